@@ -4,7 +4,7 @@
 //! compares the findings of `doctor` and the shipped alerts with [the truth](truth): each cause is reported
 //! once, the report names the culprit, and the report is gone a minute after the repair.
 
-use memberlist_tests::campaign::seeds;
+use memberlist_tests::campaign::{by_tier, narrate, seeds};
 use memberlist_tests::{paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -31,19 +31,13 @@ const GONE_AFTER: u64 = 60;
 
 #[test]
 fn each_cause_is_reported_once_with_its_culprit_until_it_is_repaired() {
-    let (seeds, is_printed) = seeds("PAIR", causes::KINDS);
-    let mut failed = Vec::new();
-    for seed in seeds {
+    seeds(0..by_tier(causes::KINDS, causes::KINDS, causes::KINDS.pow(2))).run(|seed| {
         let (mut story, prometheus) = paused(run(seed));
         if let Err(difference) = prometheus.check_alerts() {
             story.fail(format!("the alerts differ from the truth:\n{difference}"));
         }
-        if is_printed || story.has_failed {
-            println!("PAIR_SEED={seed}\n{}\n", story.lines.join("\n"));
-        }
-        failed.extend(story.has_failed.then_some(seed));
-    }
-    assert!(failed.is_empty(), "these seeds failed; repeat one with PAIR_SEED: {failed:?}");
+        assert!(!story.has_failed, "the reports differ from the truth:\n{}", story.lines.join("\n"));
+    });
 }
 
 /// The steps of a run, and its differences from the truth.
@@ -55,6 +49,7 @@ struct Story {
 
 impl Story {
     fn tell(&mut self, site: &Site, what: &str) {
+        narrate(|| what.to_owned());
         self.lines.push(format!("{:>5} s  {what}", site.age().as_secs()));
     }
 

@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use actix_memberlist::testing::{Deploy, TestCluster};
-use actix_memberlist::{Cluster, MapOptions, cluster_test};
+use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_admin::Admin;
 use actix_memberlist_services::{LeaseStore, LeaseStoreError, MemoryLeaseStore, Schedule, Services};
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 
 use crate::flapping::get;
 

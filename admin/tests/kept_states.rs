@@ -2,11 +2,11 @@
 
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, PeerMessage, cluster_test};
+use actix_memberlist::{Cluster, PeerMessage};
 use actix_memberlist_admin::{Access, Admin};
 use actix_memberlist_services::{Keyed, KeyedBuilder, MAX_KEY, Services};
 use actix_web::test::TestRequest;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};

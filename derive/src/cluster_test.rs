@@ -5,7 +5,12 @@ use quote::quote;
 use syn::parse::Parser;
 use syn::{Error, LitInt, Result};
 
-pub(crate) fn expand(arguments: TokenStream, function: TokenStream) -> Result<TokenStream> {
+/// `runner` is the path of the function that runs the seeds.
+pub(crate) fn expand(
+    runner: &TokenStream,
+    arguments: TokenStream,
+    function: TokenStream,
+) -> Result<TokenStream> {
     let seeds = seeds(arguments)?;
     let tokens: Vec<_> = function.into_iter().collect();
     let is_async = |token: &TokenTree| matches!(token, TokenTree::Ident(word) if word == "async");
@@ -23,7 +28,7 @@ pub(crate) fn expand(arguments: TokenStream, function: TokenStream) -> Result<To
         #[::core::prelude::v1::test]
         #(#attributes)* fn #name() #(#result)* {
             #(#function)*
-            ::actix_memberlist::testing::TestCluster::run_seeds(#seeds, #name, #is_failure)
+            #runner(#seeds, #name, #is_failure)
         }
     })
 }
@@ -58,7 +63,7 @@ mod tests {
             (quote!(seed = 3), valid.clone(), "`seeds = NUMBER`"),
             (quote!(seeds = 0), valid, "at least one seed"),
         ] {
-            let error = expand(arguments, function).unwrap_err().to_string();
+            let error = expand(&quote!(run), arguments, function).unwrap_err().to_string();
             assert!(error.contains(advice), "{error}");
         }
     }

@@ -42,7 +42,9 @@ pub fn cluster_test(
     arguments: proc_macro::TokenStream,
     function: proc_macro::TokenStream,
 ) -> proc_macro::TokenStream {
-    cluster_test::expand(arguments.into(), function.into()).unwrap_or_else(Error::into_compile_error).into()
+    let runner = quote!(::actix_memberlist::testing::TestCluster::run_seeds);
+    let test = cluster_test::expand(&runner, arguments.into(), function.into());
+    test.unwrap_or_else(Error::into_compile_error).into()
 }
 
 #[derive(Default)]

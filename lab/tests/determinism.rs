@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use memberlist_tests::campaign::{by_tier, seeds};
+
 /// Runs the `story` binary in a separate process and returns its trace hash.
 fn hash(seed: u64, nodes: usize, plant: bool) -> String {
     let mut story = Command::new(env!("CARGO_BIN_EXE_story"));
@@ -27,11 +29,10 @@ fn hash_map_order_in_a_run_changes_its_trace() {
     assert_ne!(hash(7, 20, true), hash(7, 20, true));
 }
 
-/// Release builds run more seeds and require each to finish within five seconds.
+/// A release build requires each seed to finish within five seconds.
 #[test]
 fn story_ends_well_and_soon_from_each_seed() {
-    let seeds = if cfg!(debug_assertions) { 1..=3 } else { 1..=30 };
-    for seed in seeds {
+    for seed in seeds(1..1 + by_tier(3, 3, 30)) {
         let start = std::time::Instant::now();
         hash(seed, 100, false);
         let took = start.elapsed();

@@ -1,12 +1,12 @@
 //! A short simulator campaign that checks the invariants under generated fault schedules.
 //!
-//! Release builds run more seeds. Set `SIMULATE_SEEDS=2000` to override the count. For long campaigns, replay
-//! and shrinking, use `cargo run --release -p memberlist-lab --bin simulate`.
+//! For long campaigns and shrinking, use `cargo run --release -p memberlist-lab --bin simulate`.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Output};
 
-use memberlist_lab::simulator::{Campaign, Fault, Plan, Report, hush, run};
+use memberlist_lab::simulator::{Campaign, Fault, Plan, Report, guarded, hush, run};
+use memberlist_tests::campaign::{by_tier, seeds};
 use serde::Deserialize;
 
 /// Runs a plan, and measures its memory.
@@ -17,22 +17,30 @@ fn run_measuring_memory(plan: &Plan) -> Report {
     report
 }
 
-/// Number of seeds if `SIMULATE_SEEDS` is unset.
-const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 60 };
+/// The number of seeds that cover every kind of fault and message.
+const SEEDS: u64 = 20;
 
 #[test]
 fn simulated_faults_break_no_rule_and_all_agree_again() {
     hush();
-    let seeds = std::env::var("SIMULATE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(SEEDS);
-    let nodes = |seed| [5, 8, 12, 16][(seed % 4) as usize];
-    let all = Campaign::go(0..seeds, nodes, run_measuring_memory, 2, 10, |seed, report| {
-        if let Some((at, broken)) = &report.broken {
-            println!("seed {seed}, {} nodes, at {:.1} s: {broken}", nodes(seed), at.as_secs_f64());
-        }
+    let reports = seeds(0..by_tier(SEEDS, SEEDS, 60)).run(|seed| {
+        let nodes = [5, 8, 12, 16][(seed % 4) as usize];
+        let report = guarded(run_measuring_memory, &Plan::of(seed, nodes));
+        assert_eq!(report.broken, None, "{nodes} nodes");
+        (seed, report)
     });
-    assert_eq!((all.failed.len(), all.runs), (0, seeds));
+
+    let mut all = Campaign::default();
+    for (seed, report) in reports {
+        all.add(seed, report);
+    }
+    if all.runs < SEEDS {
+        return;
+    }
+
     // Every kind of fault and message must occur.
     assert_eq!(all.missing(), Vec::<&str>::new());
+    all.kinds.sort_unstable();
     assert!(all.kinds[all.kinds.len() / 2] >= 3, "{:?}", all.kinds);
     for kind in ["alive", "suspect", "dead", "left", "told-alive", "told-suspect", "told-dead", "told-left"] {
         let met = |state| all.met.get(&(state, kind)).copied().unwrap_or_default();

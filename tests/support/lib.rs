@@ -3,6 +3,7 @@
 pub mod altered_network;
 pub mod campaign;
 pub mod directory;
+pub mod faults;
 pub mod forged;
 pub mod log;
 pub mod loopback;
@@ -39,4 +40,5 @@ pub mod sources;
 #[cfg(feature = "full")]
 pub mod tools;
 
+pub use memberlist_test_macros::cluster_test;
 pub use world::*;

@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use tracing::field::{Field, Visit};
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber, span};
 
+use crate::campaign::narrate;
 use crate::paused;
 
 /// A captured log line.
@@ -97,6 +98,8 @@ impl Subscriber for Log {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line { level: *event.metadata().level(), text: String::new(), fields: String::new() };
         event.record(&mut line);
+        narrate(|| format!("{} {} {}", line.level, line.text, line.fields));
+
         let mut fail_point = self.1.lock().expect("lock poisoned");
         if fail_point.panics > 0 && line.text.contains(fail_point.words) {
             fail_point.panics -= 1;

@@ -1,10 +1,9 @@
 //! A generator of malformed messages: random, truncated and corrupted bytes, and extreme values in every
 //! field.
-//!
-//! The random seed is fixed, so that failures are reproducible. Set `HOSTILE_SEED` to override it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use actix_memberlist::{Cluster, Evidence, NodeId, Versions};
 use bytes::Bytes;
@@ -31,7 +30,10 @@ pub const DATAGRAM_BUDGET: u64 = 256 << 10;
 pub const LABEL: &str = "our town";
 pub const OTHER_LABEL: &str = "elsewhere";
 
-/// A test's random number generator and its last input. A failing test prints the seed and the input.
+/// The usual seed of a [`Fuzzer`].
+pub const FUZZER_SEEDS: Range<u64> = 20_260..20_261;
+
+/// A test's random number generator and its last input. A failing test prints the input.
 pub struct Fuzzer {
     pub seed: u64,
     pub rng: Xoshiro256PlusPlus,
@@ -39,8 +41,7 @@ pub struct Fuzzer {
 }
 
 impl Fuzzer {
-    pub fn new() -> Self {
-        let seed = std::env::var("HOSTILE_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(20_260);
+    pub fn new(seed: u64) -> Self {
         Self { seed, rng: Xoshiro256PlusPlus::seed_from_u64(seed), case: Vec::new() }
     }
 
@@ -79,7 +80,7 @@ impl Drop for Fuzzer {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let shown = &self.case[..self.case.len().min(200)];
-            eprintln!("HOSTILE_SEED={}; the last of {} bytes: {shown:02x?}", self.seed, self.case.len());
+            eprintln!("the last input has {} bytes: {shown:02x?}", self.case.len());
         }
     }
 }

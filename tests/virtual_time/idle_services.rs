@@ -7,10 +7,10 @@ use std::time::Duration;
 use actix::prelude::*;
 use actix_memberlist::metrics::RateLimitMetrics;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, PeerMessage, cluster_test};
+use actix_memberlist::{Cluster, PeerMessage};
 use actix_memberlist_services::rate_limit::RateLimiter;
 use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedStats, Services};
-use memberlist_tests::{IMMEDIATE, ms, secs, wakeups_during};
+use memberlist_tests::{IMMEDIATE, cluster_test, ms, secs, wakeups_during};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 

@@ -16,6 +16,8 @@ mod application;
 #[cfg(feature = "full")]
 mod broadcast_spread;
 #[cfg(feature = "full")]
+mod campaign_runner;
+#[cfg(feature = "full")]
 mod deploys;
 #[cfg(feature = "full")]
 mod hidden_api;

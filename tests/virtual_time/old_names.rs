@@ -10,12 +10,12 @@ use actix_memberlist::network::faulty::{Faults, NoSuchPeer, Way};
 use actix_memberlist::network::memory::MemoryNetwork;
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{BroadcastSent, MapOptions, Rare, Sparse, Spread, cluster_test};
+use actix_memberlist::{BroadcastSent, MapOptions, Rare, Sparse, Spread};
 use actix_memberlist_services::prelude::*;
 use actix_memberlist_services::{
     Key, LeaseStoreError, MemoryRegister, Numbered, Register, RegisterError, RegisterFailure, Term,
 };
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use tokio::sync::mpsc::unbounded_channel;
 
 /// An application's own implementation of the released trait.

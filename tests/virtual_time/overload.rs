@@ -6,6 +6,7 @@ use std::time::Duration;
 use actix_memberlist::network::memory::Work;
 use actix_memberlist::{Config, MemberState};
 use futures_util::future::{join, join_all};
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
@@ -63,7 +64,7 @@ fn most_accused(seed: u64, n: usize, config: Config) -> (usize, usize) {
 
 #[test]
 fn overloaded_cluster_suspects_no_member() {
-    for (seed, n) in (1..=20).map(|seed| (seed, 16)).chain([(3, 100), (4, 300)]) {
+    for (seed, n) in seeds(1..21).map(|seed| (seed, 16)).chain([(3, 100), (4, 300)]) {
         assert_eq!(most_accused(seed, n, Config::lan()), (0, 0), "seed {seed}, {n} nodes");
     }
 }

@@ -1,17 +1,14 @@
 //! Partition healing. After a partition of minutes or a day, the cluster must merge again promptly and
 //! without intervention.
 //!
-//! A release build uses larger clusters and more seeds. `HEAL_SEEDS` sets the number of seeds for the
-//! ten-minute partitions. The longest test runs only with `cargo test --release -p memberlist-tests
-//! --features full partitions:: -- --ignored`.
+//! A release build uses larger clusters. The longest test runs only with
+//! `cargo test --release -p memberlist-tests --features full partitions:: -- --ignored`.
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant as Clock};
 
 use actix_memberlist::{Config, MemberState, Until};
+use memberlist_tests::campaign::{by_tier, seeds};
 use memberlist_tests::{World, addr, paused, secs};
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -25,9 +22,6 @@ const MINUTE: Duration = secs(60);
 
 /// Exceeds the retention of members that left, and of the last incarnation of reaped members.
 const DAY: Duration = secs(25 * 3600);
-
-/// Number of simulations that run in parallel.
-const THREADS: usize = 2;
 
 /// A partition that separates `apart` of `nodes` nodes from the rest for `time`.
 #[derive(Clone, Copy, Debug)]
@@ -137,29 +131,23 @@ async fn heals(world: &World, seed: u64) {
     assert!(agree(world, &all(world)) && suspicions(world) == before, "seed {seed}");
 }
 
-/// Runs a partition with many seeds. At most one seed in 100 may miss the expectations.
-fn campaign(split: Split, seeds: u64) {
-    let (clock, next, outcomes) = (Clock::now(), AtomicU64::new(1), Mutex::new(Vec::new()));
-    std::thread::scope(|scope| {
-        for _ in 0..THREADS {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Relaxed);
-                    if seed > seeds {
-                        return;
-                    }
-                    let outcome = run(seed, split);
-                    outcomes.lock().expect("no simulation panicked").push(outcome);
-                }
-            });
-        }
+/// Runs a partition with `count` seeds.
+fn campaign(split: Split, count: u64) {
+    let clock = Clock::now();
+    let outcomes = seeds(1..count + 1).run(|seed| {
+        let outcome = run(seed, split);
+        let [during, after] = outcome.suspected;
+        assert!(outcome.healed.is_some() && after == 0, "{outcome:#?}");
+        // Healing two halves must cause no suspicions. An isolated node may still suspect its peers.
+        assert!(during == 0 || split.apart == 1, "{outcome:#?}");
+        outcome
     });
-    let outcomes = outcomes.into_inner().expect("no simulation panicked");
+
     let mut times: Vec<_> = outcomes.iter().filter_map(|outcome| outcome.healed).collect();
     times.sort();
     let most = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).max();
     eprintln!(
-        "{split:?}, {seeds} seeds: healed {}, median {:?}, longest {:?} (seed {:?}); at most {:?} suspicions while healing, {:?} \
+        "{split:?}: healed {}, median {:?}, longest {:?} (seed {:?}); at most {:?} suspicions while healing, {:?} \
          after, {:?} datagrams, {:?} exchanges; {:?}",
         times.len(),
         times.get(times.len() / 2),
@@ -171,23 +159,12 @@ fn campaign(split: Split, seeds: u64) {
         most(|outcome| outcome.exchanges),
         clock.elapsed(),
     );
-    // Healing two halves must cause no suspicions. An isolated node may still suspect its peers.
-    let halves = split.apart > 1;
-    let is_good = |outcome: &Outcome| {
-        let [during, after] = outcome.suspected;
-        outcome.healed.is_some() && after == 0 && (during == 0 || !halves)
-    };
-    let bad: Vec<_> = outcomes.iter().filter(|outcome| !is_good(outcome)).collect();
-    assert_eq!(outcomes.len() as u64, seeds);
-    assert!(bad.len() as u64 <= seeds / 100, "{bad:#?}");
 }
 
 /// Returns the number of nodes and of seeds for the ten-minute partitions.
 fn ten_minutes() -> (usize, u64) {
-    let (nodes, usual) = if cfg!(debug_assertions) { (16, 3) } else { (100, 100) };
-    let seeds =
-        std::env::var("HEAL_SEEDS").map_or(usual, |text| text.parse().expect("HEAL_SEEDS is a number"));
-    (nodes, seeds)
+    let nodes = if cfg!(debug_assertions) { 16 } else { 100 };
+    (nodes, by_tier(3, 3, 20))
 }
 
 /// Isolates a node for two seconds while a member changes its metadata. Returns whether the node catches up
@@ -271,7 +248,7 @@ fn halves_do_not_meet_again_with_a_heal_interval_of_zero() {
 
 #[test]
 fn one_way_partition_heals() {
-    for seed in 1..=3 {
+    for seed in seeds(1..4) {
         paused(async move {
             let world = cluster(seed, Config::lan(), 10).await;
             for i in 0..5 {
@@ -289,7 +266,7 @@ fn one_way_partition_heals() {
 
 #[test]
 fn deaths_leaves_and_restarts_during_a_partition_are_known_to_all_after_it() {
-    for seed in 1..=if cfg!(debug_assertions) { 3 } else { 100 } {
+    for seed in seeds(1..1 + by_tier(3, 3, 100)) {
         paused(async move {
             let mut world = cluster(seed, Config::lan(), 12).await;
             let (one, other): (Vec<_>, Vec<_>) = (0..12).partition(|i| i % 2 == 0);

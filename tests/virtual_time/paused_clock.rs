@@ -4,11 +4,11 @@ use std::thread::{self, ThreadId};
 
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, Config, PeerMessage, cluster_test};
+use actix_memberlist::{Cluster, Config, PeerMessage};
 use actix_memberlist_services::{Schedule, Services};
 use memberlist_tests::loopback::{WAIT_LIMIT, real, started};
 use memberlist_tests::wall_clock::WallClock;
-use memberlist_tests::{World, ms, paused};
+use memberlist_tests::{World, cluster_test, ms, paused};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use actix_memberlist::{Config, MemberState};
 use memberlist_protocol::membership::suspicion::Bounds;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::{World, addr, paused, secs};
 
 /// Crashes a node, and returns the time until the last survivor declares it dead.
@@ -22,18 +23,23 @@ async fn crash(seed: u64, config: &Config, n: usize) -> Duration {
 #[test]
 fn crash_is_known_to_all_within_the_bounds_of_the_paper() {
     for (config, n) in [(Config::local(), 5), (Config::lan(), 5), (Config::lan(), 32)] {
-        let mut times: Vec<_> = (0..20).map(|seed| paused(crash(seed, &config, n))).collect();
-        times.sort();
         let bounds = Bounds::new(&config, n);
         let rounds = 4 * config.gossip_interval;
         let worst = config.probe_interval * (2 * n as u32) + bounds.max + rounds;
         let median = config.probe_interval * 2 + bounds.min + rounds;
-        println!(
-            "{n} nodes: median {:?} of at most {median:?}, worst {:?} of {worst:?}",
-            times[10], times[19]
+
+        let mut times = seeds(0..20).run(|seed| {
+            let time = paused(crash(seed, &config, n));
+            assert!(time <= worst, "{n} nodes: {time:?} exceeds {worst:?}");
+            time
+        });
+
+        times.sort();
+        println!("{n} nodes: {times:?}");
+        assert!(
+            times.len() < 20 || times[times.len() / 2] <= median,
+            "{n} nodes: the median exceeds {median:?}"
         );
-        assert!(times[19] <= worst, "{n} nodes: {:?} exceeds {worst:?}", times[19]);
-        assert!(times[10] <= median, "{n} nodes: {:?} exceeds {median:?}", times[10]);
     }
 }
 
@@ -61,8 +67,9 @@ async fn missed_dead_message(seed: u64, has_suspicion: bool) -> Duration {
 #[test]
 fn node_that_missed_a_dead_message_does_not_wait_for_the_suspicion_timeout() {
     for has_suspicion in [true, false] {
-        let times: Vec<_> = (0..8).map(|seed| paused(missed_dead_message(seed, has_suspicion))).collect();
-        println!("{times:?}");
-        assert!(times.iter().all(|time| *time < secs(10)), "{times:?}");
+        for seed in seeds(0..8) {
+            let time = paused(missed_dead_message(seed, has_suspicion));
+            assert!(time < secs(10), "{time:?}");
+        }
     }
 }

@@ -84,7 +84,7 @@ const HANG_TIMEOUT: (Duration, Duration) = (Duration::from_secs(60), Duration::f
 
 /// Runs a plan, and reports the seed if the simulator itself panics or hangs. Actor panics are handled within
 /// the run.
-fn guarded(run: impl Fn(&Plan) -> Report, plan: &Plan) -> Report {
+pub fn guarded(run: impl Fn(&Plan) -> Report, plan: &Plan) -> Report {
     let (seed, nodes) = (plan.seed, plan.nodes);
     let most = HANG_TIMEOUT.0 + HANG_TIMEOUT.1 * u32::try_from(nodes).unwrap_or(u32::MAX);
     // The only way to stop a thread in an endless loop is to exit the process.
@@ -146,7 +146,8 @@ impl Campaign {
         all
     }
 
-    fn add(&mut self, seed: u64, report: Report) {
+    /// Adds the report of one run.
+    pub fn add(&mut self, seed: u64, report: Report) {
         self.runs += 1;
         self.tcp_only_runs += u64::from(report.is_tcp_only);
         for fault in report.faults.keys() {

@@ -24,7 +24,7 @@ mod network_faults;
 mod run;
 mod schedule;
 
-pub use campaign::{Campaign, KINDS, RARE, STATES, shrink};
+pub use campaign::{Campaign, KINDS, RARE, STATES, guarded, shrink};
 pub use invariants::{Broken, Rule};
 pub use middleboxes::Topology;
 pub(crate) use network_faults::LAG;

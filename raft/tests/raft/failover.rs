@@ -51,11 +51,13 @@ fn longest_gap(seed: u64, voters: usize, end: End) -> Duration {
 
 fn assert_gaps(ends: &[End], limit: Duration) {
     for end in ends {
-        let gaps = seeds("FAILOVER", 2).0.map(|seed| longest_gap(seed, 3 + 2 * (seed as usize % 2), *end));
-        let mut gaps: Vec<_> = gaps.collect();
+        let mut gaps = seeds(0..2).run(|seed| {
+            let gap = longest_gap(seed, 3 + 2 * (seed as usize % 2), *end);
+            assert!(gap < limit, "{end:?}: {gap:?}");
+            gap
+        });
         gaps.sort();
         println!("{end:?}: median {:?}, longest {:?}", gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
-        assert!(gaps[gaps.len() - 1] < limit, "{end:?}: {gaps:?}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Checks that histories of reads and compare-and-swaps are linearizable under seeded random faults.
 //!
-//! `RAFT_SEEDS=N` runs N seeds, and `RAFT_SEED=N` runs and prints one seed. A seed determines the faults and
+//! A seed determines the faults and
 //! the calls but not openraft's election timeouts, so runs are not exactly reproducible.
 
 use std::cell::{Cell, RefCell};
@@ -9,7 +9,7 @@ use std::rc::Rc;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist_raft::RowChange::CompareAndSwap;
 use actix_memberlist_raft::{Raft, RaftError, Rows};
-use memberlist_tests::campaign::{Story, seeds, spawn};
+use memberlist_tests::campaign::{by_tier, narrate, seeds, spawn};
 use memberlist_tests::{addr, ms, paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
@@ -161,7 +161,7 @@ const FAULTS: [Fault; 8] = {
 };
 
 /// Injects a fault, and heals it after a random duration.
-async fn inject(group: &mut Group, fault: Fault, story: &Story) {
+async fn inject(group: &mut Group, fault: Fault) {
     let (n, network) = (group.initial_voters.len(), group.world.network.clone());
     let mut voters: Vec<_> = (0..n).collect();
     voters.shuffle(&mut group.rng);
@@ -175,7 +175,7 @@ async fn inject(group: &mut Group, fault: Fault, story: &Story) {
         _ => group.rng.random_range(1..=n / 2 + 1),
     };
     let ((victims, others), length) = (voters.split_at(count), ms(group.rng.random_range(100..4000)));
-    story.tell(|| format!("{fault:?} {victims:?} for {length:?}"));
+    narrate(|| format!("{fault:?} {victims:?} for {length:?}"));
     let addrs =
         |nodes: &[usize], more: &[usize]| nodes.iter().chain(more).map(|i| addr(*i)).collect::<Vec<_>>();
     match fault {
@@ -218,7 +218,7 @@ async fn inject(group: &mut Group, fault: Fault, story: &Story) {
 
 /// Runs clients on two nodes while injecting the faults. Returns the number of successful swaps, or `None` if
 /// the history is not linearizable.
-async fn run(mut group: Group, faults: &[Fault], story: Story) -> Option<u64> {
+async fn run(mut group: Group, faults: &[Fault]) -> Option<u64> {
     let (calls, mut clients) = (Calls::default(), Vec::new());
     for i in [0, 0, 0, 1, 1, 1] {
         // Each client has its own handle, so that clients can cache different leaders.
@@ -227,22 +227,20 @@ async fn run(mut group: Group, faults: &[Fault], story: Story) -> Option<u64> {
     }
     for fault in faults {
         sleep(ms(group.rng.random_range(0..2500))).await;
-        inject(&mut group, *fault, &story).await;
+        inject(&mut group, *fault).await;
     }
     calls.is_over.set(true);
     futures_util::future::try_join_all(clients).await.unwrap();
     group.settle().await;
     let are_linearizable = calls.are_linearizable(&group.client()).await;
-    story.tell(|| calls.all.borrow().iter().map(|call| format!("\n{call:?}")).collect());
+    narrate(|| calls.all.borrow().iter().map(|call| format!("\n{call:?}")).collect());
     let swaps = read(&group.client(), "a").await.unwrap().0 + read(&group.client(), "b").await.unwrap().0;
     are_linearizable.then_some(swaps)
 }
 
 #[test]
 fn histories_are_linearizable_under_all_faults() {
-    let ((seeds, is_printed), mut swaps) = (seeds("RAFT", 4), 0);
-    for seed in seeds.clone() {
-        eprintln!("seed {seed}");
+    let runs = seeds(0..by_tier(1, 4, 4)).run(|seed| {
         let result = paused(async {
             let mut group = Group::new(seed, if seed % 3 == 2 { 5 } else { 3 }, 2).await;
             // About twenty entries, so that restarted voters need a snapshot.
@@ -250,12 +248,14 @@ fn histories_are_linearizable_under_all_faults() {
             group.bootstrap().await;
             let mut faults = FAULTS;
             faults.shuffle(&mut group.rng);
-            run(group, &faults, Story::new(is_printed)).await
+            run(group, &faults).await
         });
-        swaps += result.unwrap_or_else(|| panic!("seed {seed} is not linearizable"));
-    }
+        result.expect("the history should be linearizable")
+    });
+
+    let swaps: u64 = runs.iter().sum();
     eprintln!("{swaps} swaps took effect");
-    assert!(swaps >= 5 * (seeds.end - seeds.start), "too few swaps succeeded for a meaningful check");
+    assert!(swaps >= 5 * runs.len() as u64, "too few swaps succeeded for a meaningful check");
 }
 
 #[test]

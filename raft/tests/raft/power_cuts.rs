@@ -1,6 +1,4 @@
 //! The store keeps every acknowledged write through power cuts, including cuts during its recovery.
-//!
-//! `POWER_SEEDS=N` runs N seeds, and `POWER_SEED=N` runs one seed.
 
 use std::ops::Range;
 
@@ -104,16 +102,17 @@ async fn survive_power_cuts(seed: u64) -> (u32, u32) {
 
 #[test]
 fn store_survives_lost_file_lengths_and_repeated_power_cuts() {
-    let ((seeds, is_single_seed), mut lost_lengths, mut interrupted) = (seeds("POWER", 16), 0, 0);
-    for seed in seeds {
-        eprintln!("seed {seed}");
-        let counts = paused(survive_power_cuts(seed));
-        lost_lengths += counts.0;
-        interrupted += counts.1;
+    let runs = seeds(0..16).run(|seed| paused(survive_power_cuts(seed)));
+
+    let mut lost_lengths = 0;
+    let mut interrupted = 0;
+    for (lengths, recoveries) in &runs {
+        lost_lengths += lengths;
+        interrupted += recoveries;
     }
     eprintln!("{lost_lengths} lost lengths, {interrupted} interrupted recoveries");
     assert!(
-        is_single_seed || (lost_lengths >= 10 && interrupted >= 10),
+        runs.len() < 16 || (lost_lengths >= 10 && interrupted >= 10),
         "too few faults for a meaningful check"
     );
 }

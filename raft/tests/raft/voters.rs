@@ -1,7 +1,5 @@
 //! Group bootstrap and membership changes.
 
-use std::collections::BTreeSet;
-
 use actix_memberlist::ReadinessCheck;
 use actix_memberlist_raft::{REGISTER, Raft, RaftError, Role, Status, Voters};
 use memberlist_tests::campaign::{seeds, spawn};
@@ -105,7 +103,7 @@ fn voter_is_not_ready_before_its_group_has_a_leader() {
 
 #[test]
 fn deploy_with_empty_disks_keeps_the_data_if_it_waits_only_for_readiness() {
-    for seed in 0..5 {
+    for seed in seeds(0..5) {
         paused(async {
             let mut group = with_spares(seed, 0).await;
             for i in 0..3 {
@@ -274,9 +272,8 @@ fn replacement_of_the_leader_succeeds_if_its_successor_is_known_before_its_answe
 
 #[test]
 fn change_whose_leader_dies_is_completed_or_undone() {
-    let mut ends = BTreeSet::new();
-    for seed in seeds("CHANGE", 8).0 {
-        let is_changed = paused(async {
+    let ends = seeds(0..8).run(|seed| {
+        paused(async {
             let mut group = with_spares(seed, 1).await;
             let ([leader, old, other], voters) = (group.roles().await, group.client().voters().clone());
             let change = spawn(async move { voters.replace(&name(old), "n003", TIMEOUT).await });
@@ -297,8 +294,9 @@ fn change_whose_leader_dies_is_completed_or_undone() {
             );
             println!("{seed}: {result:?}, changed: {is_changed}");
             is_changed
-        });
-        ends.insert(is_changed);
-    }
-    assert_eq!(ends.len(), 2, "the leader always died too early, or always too late");
+        })
+    });
+
+    let has_both_ends = ends.contains(&true) && ends.contains(&false);
+    assert!(ends.len() < 8 || has_both_ends, "the leader always died too early, or always too late");
 }

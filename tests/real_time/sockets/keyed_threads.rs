@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, PeerMessage, Until, cluster_test};
+use actix_memberlist::{Cluster, PeerMessage, Until};
 use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, MemoryLeaseStore, Services};
 use futures_util::future::{join, join_all, join3};
 use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use serde::{Deserialize, Serialize};
 
 /// Every request increments the counter, and is answered with the new count.

@@ -21,10 +21,11 @@ use memberlist_protocol::wire::packet::packing::MAX_PARTS;
 use memberlist_protocol::wire::state::{Refusal, State, StateHeader};
 use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_protocol::wire::stream::StreamRejection;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::loopback::{WAIT_LIMIT, patient, wait_until};
 use memberlist_tests::malformed::{
-    Cast, Fuzzer, LABEL, MAX_DATAGRAM, OTHER_LABEL, addr, extremes, header_of, nested, packet, packet_of,
-    read, stream_of, written,
+    Cast, FUZZER_SEEDS, Fuzzer, LABEL, MAX_DATAGRAM, OTHER_LABEL, addr, extremes, header_of, nested, packet,
+    packet_of, read, stream_of, written,
 };
 use memberlist_tests::{ms, secs};
 
@@ -269,102 +270,104 @@ fn inert(about: &NodeId, runs: [u64; 2]) -> Vec<Message> {
 
 #[actix::test]
 async fn malicious_bytes_change_no_state_and_are_counted_by_reason() {
-    let mut fuzzer = Fuzzer::new();
-    let (north, south) = pair().await;
-    let nodes = [&north, &south];
-    let before = nodes.map(table);
-    let mut events = nodes.map(|node| Box::pin(node.events(Replay::None)));
-    let (about, other) = (south.view().local().clone(), north.view().local().clone());
-    let mut stranger = UnknownSender::of(&north);
-    let mut datagrams = 0;
+    for rng_seed in seeds(FUZZER_SEEDS) {
+        let mut fuzzer = Fuzzer::new(rng_seed);
+        let (north, south) = pair().await;
+        let nodes = [&north, &south];
+        let before = nodes.map(table);
+        let mut events = nodes.map(|node| Box::pin(node.events(Replay::None)));
+        let (about, other) = (south.view().local().clone(), north.view().local().clone());
+        let mut stranger = UnknownSender::of(&north);
+        let mut datagrams = 0;
 
-    // With the wrong label, even valid messages must have no effect. Corrupting a few bytes cannot produce
-    // the right label.
-    let real = Cast { about: id(&south), from: id(&north), addr: addr(&south) };
-    let newcomer = Cast { addr: "127.0.0.1:9".parse().unwrap(), ..Cast::of("mallory", "mallory") };
-    let foreign: Vec<_> = [&real, &newcomer].iter().flat_map(|cast| cast.each_kind()).collect();
-    let mut wrong_label = Vec::new();
-    for (message, label) in foreign.iter().flat_map(|message| [(message, OTHER_LABEL), (message, "")]) {
-        let honest = packet(label, std::slice::from_ref(message));
-        wrong_label.extend((0..30).map(|_| fuzzer.corrupted(&honest, 4)));
-        wrong_label.push(honest);
-    }
-    datagrams += stranger.send_all(&mut fuzzer, wrong_label);
-
-    // With the right label: noise, inert messages (corrupted, truncated or with extreme values), valid
-    // suspicions nested in opaque payloads, and stale or irrelevant updates.
-    let runs = [about.id.run(), other.id.run()];
-    for member in [&about, &other] {
-        for message in inert(&member.id, runs) {
-            let honest = packet(LABEL, std::slice::from_ref(&message));
-            let corrupted: Vec<_> = (0..100).map(|_| fuzzer.corrupted(&honest, 2)).collect();
-            let cut = (0..honest.len()).map(|cut| honest[..cut].to_vec());
-            let message = written(&message);
-            let numbers = extremes(&message).map(|bytes| packet_of(LABEL, &[bytes]));
-            datagrams += stranger.send_all(&mut fuzzer, corrupted.into_iter().chain(cut).chain(numbers));
+        // With the wrong label, even valid messages must have no effect. Corrupting a few bytes cannot produce
+        // the right label.
+        let real = Cast { about: id(&south), from: id(&north), addr: addr(&south) };
+        let newcomer = Cast { addr: "127.0.0.1:9".parse().unwrap(), ..Cast::of("mallory", "mallory") };
+        let foreign: Vec<_> = [&real, &newcomer].iter().flat_map(|cast| cast.each_kind()).collect();
+        let mut wrong_label = Vec::new();
+        for (message, label) in foreign.iter().flat_map(|message| [(message, OTHER_LABEL), (message, "")]) {
+            let honest = packet(label, std::slice::from_ref(message));
+            wrong_label.extend((0..30).map(|_| fuzzer.corrupted(&honest, 4)));
+            wrong_label.push(honest);
         }
-    }
-    let accusation = packet(LABEL, &[real.suspect(about.incarnation), real.dead(about.incarnation)]);
-    // One of the enclosing alive messages causes a name conflict.
-    let hidden =
-        Cast { about: NodeId::new("north-tower", 1), from: id(&north), addr: RIVAL.parse().unwrap() };
-    datagrams += stranger.send_all(&mut fuzzer, nested(&hidden, LABEL, &accusation));
-    datagrams += stranger.send_all(&mut fuzzer, nested(&hidden, LABEL, &accusation[..40]));
-    let mut noise = Vec::new();
-    for n in 0..2000 {
-        let len = if n % 100 == 0 { MAX_DATAGRAM } else { fuzzer.below(300) };
-        let mut bytes = fuzzer.bytes(len);
-        let honest = packet_of(LABEL, &[[0; 1]]);
-        let known = fuzzer.below(honest.len()).min(len);
-        bytes[..known].copy_from_slice(&honest[..known]);
-        noise.push(bytes);
-    }
-    datagrams += stranger.send_all(&mut fuzzer, noise);
-    for (about, other) in [(&about, &other), (&other, &about)] {
-        let useless = useless(about, other);
-        let together = packet(LABEL, &useless);
-        let each = useless.iter().map(|message| packet(LABEL, std::slice::from_ref(message)));
-        datagrams += stranger.send_all(&mut fuzzer, each.chain([together]));
-    }
-    datagrams += stranger.send_all(&mut fuzzer, one_for_each_reason());
-    assert!(datagrams > 5000, "{datagrams}");
+        datagrams += stranger.send_all(&mut fuzzer, wrong_label);
 
-    let streams = hostile_streams(&mut fuzzer, &stranger, &north, &south);
-    assert!(streams > 300, "{streams}");
+        // With the right label: noise, inert messages (corrupted, truncated or with extreme values), valid
+        // suspicions nested in opaque payloads, and stale or irrelevant updates.
+        let runs = [about.id.run(), other.id.run()];
+        for member in [&about, &other] {
+            for message in inert(&member.id, runs) {
+                let honest = packet(LABEL, std::slice::from_ref(&message));
+                let corrupted: Vec<_> = (0..100).map(|_| fuzzer.corrupted(&honest, 2)).collect();
+                let cut = (0..honest.len()).map(|cut| honest[..cut].to_vec());
+                let message = written(&message);
+                let numbers = extremes(&message).map(|bytes| packet_of(LABEL, &[bytes]));
+                datagrams += stranger.send_all(&mut fuzzer, corrupted.into_iter().chain(cut).chain(numbers));
+            }
+        }
+        let accusation = packet(LABEL, &[real.suspect(about.incarnation), real.dead(about.incarnation)]);
+        // One of the enclosing alive messages causes a name conflict.
+        let hidden =
+            Cast { about: NodeId::new("north-tower", 1), from: id(&north), addr: RIVAL.parse().unwrap() };
+        datagrams += stranger.send_all(&mut fuzzer, nested(&hidden, LABEL, &accusation));
+        datagrams += stranger.send_all(&mut fuzzer, nested(&hidden, LABEL, &accusation[..40]));
+        let mut noise = Vec::new();
+        for n in 0..2000 {
+            let len = if n % 100 == 0 { MAX_DATAGRAM } else { fuzzer.below(300) };
+            let mut bytes = fuzzer.bytes(len);
+            let honest = packet_of(LABEL, &[[0; 1]]);
+            let known = fuzzer.below(honest.len()).min(len);
+            bytes[..known].copy_from_slice(&honest[..known]);
+            noise.push(bytes);
+        }
+        datagrams += stranger.send_all(&mut fuzzer, noise);
+        for (about, other) in [(&about, &other), (&other, &about)] {
+            let useless = useless(about, other);
+            let together = packet(LABEL, &useless);
+            let each = useless.iter().map(|message| packet(LABEL, std::slice::from_ref(message)));
+            datagrams += stranger.send_all(&mut fuzzer, each.chain([together]));
+        }
+        datagrams += stranger.send_all(&mut fuzzer, one_for_each_reason());
+        assert!(datagrams > 5000, "{datagrams}");
 
-    // Check that every drop reason occurred, and that nothing else changed.
-    let metrics = north.metrics();
-    // A node without a key decrypts nothing. See encryption_attacks.rs and replay_attacks.rs.
-    let of_seals = [WireError::Seal, WireError::Replayed, WireError::Reflected, WireError::Unaddressed];
-    let met = |e: &WireError| metrics.dropped[e.name()] > 0;
-    let never: Vec<_> = WireError::ALL.iter().filter(|e| !of_seals.contains(e) && !met(e)).collect();
-    assert!(never.is_empty(), "drop reasons not covered: {never:?} of {:?}", metrics.dropped);
-    for reason in ["stale", "unknown_member", "other_run", "incarnation_step", "address", "versions"] {
-        assert!(metrics.dropped[reason] > 0, "drop reason not covered: {reason}");
-    }
-    for reason in ["not_for_me", "unknown_sequence", "unknown_target", "stream_timeout"] {
-        assert!(metrics.dropped[reason] > 0, "drop reason not covered: {reason}");
-    }
-    // Wait for delayed effects.
-    tokio::time::sleep(ms(1500)).await;
-    assert_eq!(nodes.map(table), before);
-    for (node, events) in nodes.iter().zip(&mut events) {
-        assert_unharmed(node);
-        assert_eq!((node.metrics().refutations, node.health()), (0, 0));
-        let only_rivals = |e: &MemberEvent| {
-            matches!(e, MemberEvent::Conflict { kept, other, .. }
+        let streams = hostile_streams(&mut fuzzer, &stranger, &north, &south);
+        assert!(streams > 300, "{streams}");
+
+        // Check that every drop reason occurred, and that nothing else changed.
+        let metrics = north.metrics();
+        // A node without a key decrypts nothing. See encryption_attacks.rs and replay_attacks.rs.
+        let of_seals = [WireError::Seal, WireError::Replayed, WireError::Reflected, WireError::Unaddressed];
+        let met = |e: &WireError| metrics.dropped[e.name()] > 0;
+        let never: Vec<_> = WireError::ALL.iter().filter(|e| !of_seals.contains(e) && !met(e)).collect();
+        assert!(never.is_empty(), "drop reasons not covered: {never:?} of {:?}", metrics.dropped);
+        for reason in ["stale", "unknown_member", "other_run", "incarnation_step", "address", "versions"] {
+            assert!(metrics.dropped[reason] > 0, "drop reason not covered: {reason}");
+        }
+        for reason in ["not_for_me", "unknown_sequence", "unknown_target", "stream_timeout"] {
+            assert!(metrics.dropped[reason] > 0, "drop reason not covered: {reason}");
+        }
+        // Wait for delayed effects.
+        tokio::time::sleep(ms(1500)).await;
+        assert_eq!(nodes.map(table), before);
+        for (node, events) in nodes.iter().zip(&mut events) {
+            assert_unharmed(node);
+            assert_eq!((node.metrics().refutations, node.health()), (0, 0));
+            let only_rivals = |e: &MemberEvent| {
+                matches!(e, MemberEvent::Conflict { kept, other, .. }
                 if before[0].contains_key(kept.name()) && *other == RIVAL.parse().unwrap())
-        };
-        let told = told(events);
-        assert!(told.iter().all(only_rivals), "{told:?}");
-    }
+            };
+            let told = told(events);
+            assert!(told.iter().all(only_rivals), "{told:?}");
+        }
 
-    // The cluster still accepts new members.
-    let third = start("third-tower", patient()).await;
-    third.join(&[&stranger.node.to_string()]).await.unwrap();
-    for node in [&north, &south, &third] {
-        assert!(node.ready(Until::Members(3), WAIT_LIMIT).await.unwrap());
-        node.shutdown().await;
+        // The cluster still accepts new members.
+        let third = start("third-tower", patient()).await;
+        third.join(&[&stranger.node.to_string()]).await.unwrap();
+        for node in [&north, &south, &third] {
+            assert!(node.ready(Until::Members(3), WAIT_LIMIT).await.unwrap());
+            node.shutdown().await;
+        }
     }
 }
 

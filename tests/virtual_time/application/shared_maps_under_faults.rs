@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Cluster, Config, SharedCell, SharedCounter, SharedMap, SharedSet};
-use memberlist_tests::campaign::{Story, seeds};
+use memberlist_tests::campaign::{narrate, seeds};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
@@ -61,7 +61,7 @@ impl Values {
     }
 }
 
-async fn run(run_seed: u64, story: Story) {
+async fn run(run_seed: u64) {
     let rng = &mut Xoshiro256PlusPlus::seed_from_u64(run_seed);
     let mut world = World::new(run_seed, Config::lan()).unrecorded();
     world.start(rng.random_range(2..8)).await;
@@ -78,7 +78,7 @@ async fn run(run_seed: u64, story: Story) {
         // dead.
         let (loss, step) =
             ([0.0, 0.2][rng.random_range(0..2)], [ms(10), ms(100), secs(1)][rng.random_range(0..3)]);
-        story.tell(|| format!("{one:?} partitioned from {other:?} for {:?}, loss {loss}", step * 100));
+        narrate(|| format!("{one:?} partitioned from {other:?} for {:?}, loss {loss}", step * 100));
         world.network.set_default(Link::lossy(loss));
         world.network.partition(one, other);
         for _ in 0..100 {
@@ -92,9 +92,9 @@ async fn run(run_seed: u64, story: Story) {
         let took = world
             .wait_until(secs(180), |world| is_whole(world) && all.iter().all(|v| v.read() == model))
             .await;
-        story.tell(|| format!("converged after {took:?}"));
+        narrate(|| format!("converged after {took:?}"));
         for values in &all {
-            assert_eq!(values.read(), model, "SHARED_SEED={run_seed}, round {round}, node {}", values.node);
+            assert_eq!(values.read(), model, "round {round}, node {}", values.node);
         }
 
         // As in a deploy, a node writes, leaves immediately, and is replaced.
@@ -105,12 +105,11 @@ async fn run(run_seed: u64, story: Story) {
         let i = world.nodes.len();
         world.add(world.builder(i).seeds(seed(all[0].node))).await;
         all.push(Values::open(i, &world.nodes[i]).await);
-        assert_eq!(all[all.len() - 1].read(), model, "SHARED_SEED={run_seed}, round {round}: the new node");
+        assert_eq!(all[all.len() - 1].read(), model, "round {round}: the new node");
     }
 }
 
 #[test]
 fn shared_values_converge_to_the_last_write_after_partitions() {
-    let (seeds, is_printed) = seeds("SHARED", 20);
-    seeds.for_each(|seed| paused(async { run(seed, Story::new(is_printed)).await }));
+    seeds(0..20).run(|seed| paused(run(seed)));
 }

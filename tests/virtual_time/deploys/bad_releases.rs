@@ -10,19 +10,13 @@
 //! - Requests in flight while the copies merge can have an unknown outcome.
 
 use std::cell::{Cell, RefCell};
-use std::panic::catch_unwind;
 use std::rc::Rc;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
-use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
 use actix_memberlist::testing::{Deploy, FailedDeploy, ReleaseFault, StartupFault, TestCluster};
 use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_services::{Keyed, Run, Schedule, Services};
-use memberlist_tests::campaign::{seeds, spawn};
-use memberlist_tests::log::Log;
+use memberlist_tests::campaign::{by_tier, narrate, seeds, spawn};
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
@@ -35,9 +29,6 @@ use super::logins::{self, Logins};
 use super::outages::{Outage, Traffic, roll};
 use super::service::{fail_startup, healthy, never_ready, serve};
 use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
-
-/// The number of seeds if `BAD_RELEASE_SEEDS` is not set. Consecutive seeds have different kinds of release.
-const SEEDS: u64 = 36;
 
 const JOB_PERIOD: u64 = 5;
 const CLOCK_ERROR: Duration = secs(2 * 3600);
@@ -297,6 +288,7 @@ fn job_starts(node: &Cluster) -> u64 {
 
 async fn run(cluster: TestCluster) {
     let scenario = Scenario::draw(cluster.seed());
+    narrate(|| format!("{scenario:?}"));
     let (logins, occurrences, bad_replicas, traffic) = Default::default();
     let shop = Shop::new(scenario.is_fenced);
     shop.ledger.borrow_mut().has_backups = true;
@@ -328,30 +320,6 @@ async fn run(cluster: TestCluster) {
 
 #[test]
 fn bad_releases_cost_the_healthy_replicas_no_state_and_no_request() {
-    let (seeds, is_printed) = seeds("BAD_RELEASE", SEEDS);
-    let has_failed = |seed: &u64| {
-        let run_seed = || catch_unwind(|| TestCluster::run(*seed, run)).is_err();
-        let has_failed = if is_printed {
-            Log::during(|log| {
-                let has_failed = run_seed();
-                log.lines().iter().for_each(|line| println!("{} {}", line.text, line.fields));
-                has_failed
-            })
-        } else {
-            run_seed()
-        };
-        if has_failed {
-            println!("seed {seed} failed: {:?}", Scenario::draw(*seed));
-        }
-        has_failed
-    };
-    let (next, failed) = (AtomicU64::new(seeds.start), Mutex::new(Vec::new()));
-    let work = || {
-        let own = std::iter::repeat_with(|| next.fetch_add(1, Relaxed)).take_while(|seed| *seed < seeds.end);
-        own.filter(has_failed).for_each(|seed| failed.lock().unwrap().push(seed));
-    };
-    let threads = thread::available_parallelism().map_or(1, usize::from);
-    thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(work)));
-    let failed = failed.into_inner().unwrap();
-    assert!(failed.is_empty(), "BAD_RELEASE_SEED: {failed:?}");
+    // Consecutive seeds have different kinds of release.
+    seeds(0..by_tier(9, 36, 2000)).run(|seed| TestCluster::run(seed, run));
 }

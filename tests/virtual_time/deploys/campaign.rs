@@ -7,18 +7,12 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::panic::catch_unwind;
 use std::rc::Rc;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
-use std::thread::available_parallelism;
 use std::time::Duration;
 
 use actix_memberlist::testing::{Deploy, DeployOrder, Replica, TestCluster};
 use actix_memberlist::{Config, LeaveReport};
-use memberlist_tests::campaign::{Story, seeds, spawn};
-use memberlist_tests::log::Log;
+use memberlist_tests::campaign::{by_tier, narrate, seeds, spawn};
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
@@ -28,9 +22,6 @@ use tokio::time::sleep;
 use super::schedule_ledger::{self, ScheduleLedger};
 use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
 use super::values::{self, Values, Version};
-
-/// The number of seeds if `DEPLOY_SEEDS` is not set.
-const SEEDS: u64 = if cfg!(debug_assertions) { 24 } else { 200 };
 
 /// Enough keys that some slow carts share their slot with idle ones.
 pub(super) const KEYS: usize = 200;
@@ -146,13 +137,12 @@ struct Outcome {
     schedule: schedule_ledger::Outcome,
 }
 
-async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
-    let story = Story::new(is_printed);
+async fn run(cluster: TestCluster) -> Outcome {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(!cluster.seed());
     let scenario = Scenario::draw(&mut rng);
     let shop = Shop::new(scenario.is_fenced);
-    let values = Values::new(&cluster, is_printed);
-    let schedule = ScheduleLedger::new(&cluster, is_printed);
+    let values = Values::new(&cluster);
+    let schedule = ScheduleLedger::new(&cluster);
     let app = |release, version| values.beside(schedule.beside(shop.app(release)), version);
     cluster.start_bystanders(scenario.bystanders.max(values.plan.bystanders)).await;
     cluster.start(scenario.replicas, app(scenario.releases.0, Version::Old)).await;
@@ -164,7 +154,7 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     if rng.random_ratio(1, 25) {
         deploy.batch_size = usize::MAX;
     }
-    story.tell(|| format!("{scenario:?}\n{:?}\n{:?}\n{deploy:?}", values.plan, schedule.plan));
+    narrate(|| format!("{scenario:?}\n{:?}\n{:?}\n{deploy:?}", values.plan, schedule.plan));
     let is_traffic_on = Rc::new(Cell::new(true));
     spawn(send_traffic(cluster.clone(), shop.clone(), scenario.load, is_traffic_on.clone()));
     spawn(values.clone().send_traffic(is_traffic_on.clone()));
@@ -183,7 +173,7 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     values.begin_deploy(&deploy);
     schedule.begin_deploy(&deploy);
     let reports = cluster.deploy(&deploy, app(scenario.releases.1, Version::New)).await;
-    story.tell(|| format!("deployed: {reports:?}"));
+    narrate(|| format!("deployed: {reports:?}"));
     sleep(secs(4)).await;
     is_traffic_on.set(false);
     // The audit must run before the latest writes expire.
@@ -229,56 +219,25 @@ fn check_reports(scenario: &Scenario, deploy: &Deploy, reports: &[LeaveReport], 
     }
 }
 
-fn run_seed(seed: u64, is_printed: bool) -> std::thread::Result<Outcome> {
-    catch_unwind(|| TestCluster::run(seed, async |cluster| run(cluster, is_printed).await))
-}
-
-fn run_and_print_warnings(seed: u64) -> std::thread::Result<Outcome> {
-    Log::during(|log| {
-        let outcome = run_seed(seed, true);
-        for line in log.lines().iter().filter(|line| line.level <= tracing::Level::WARN) {
-            println!("{} {}", line.text, line.fields);
-        }
-        outcome
-    })
-}
-
 #[test]
 fn planned_deploys_lose_nothing_and_all_other_losses_are_counted() {
-    let (seeds, is_printed) = seeds("DEPLOY", SEEDS);
-    let (seeds, results) = (Mutex::new(seeds), Mutex::new((Vec::new(), BTreeMap::<_, (u64, u64)>::new())));
-    let (complete_flushes, interrupted_runs) = (AtomicU64::new(0), AtomicU64::new(0));
-    let next_seed = || seeds.lock().unwrap().next();
-    let work = || {
-        while let Some(seed) = next_seed() {
-            let outcome = if is_printed { run_and_print_warnings(seed) } else { run_seed(seed, false) };
-            let (failed, summary) = &mut *results.lock().unwrap();
-            match outcome {
-                Ok(Outcome { excuse, lost_states, values, schedule }) => {
-                    interrupted_runs.fetch_add(schedule.interrupted_runs, Relaxed);
-                    complete_flushes.fetch_add(values.complete_flushes, Relaxed);
-                    for (what, excuse, lost) in [
-                        ("states", excuse, lost_states),
-                        ("values", values.excuse, values.lost_values),
-                        ("occurrences", schedule.excuse, schedule.missed_occurrences),
-                    ] {
-                        let (runs, all_lost) =
-                            summary.entry((what, excuse.unwrap_or("planned"))).or_default();
-                        (*runs, *all_lost) = (*runs + 1, *all_lost + lost);
-                    }
-                }
-                Err(_) => {
-                    println!("seed {seed} failed");
-                    failed.push(seed);
-                }
-            }
+    let outcomes = seeds(0..by_tier(6, 24, 2000)).run(|seed| TestCluster::run(seed, run));
+
+    let mut summary = BTreeMap::<_, (u64, u64)>::new();
+    for Outcome { excuse, lost_states, values, schedule } in &outcomes {
+        for (subject, excuse, lost) in [
+            ("states", *excuse, *lost_states),
+            ("values", values.excuse, values.lost_values),
+            ("occurrences", schedule.excuse, schedule.missed_occurrences),
+        ] {
+            let (runs, all_lost) = summary.entry((subject, excuse.unwrap_or("planned"))).or_default();
+            *runs += 1;
+            *all_lost += lost;
         }
-    };
-    std::thread::scope(|scope| {
-        (0..available_parallelism().map_or(1, usize::from)).for_each(|_| _ = scope.spawn(work))
-    });
-    let (failed, summary) = results.into_inner().unwrap();
-    println!("runs and losses: {summary:?}\ncomplete flushes: {complete_flushes:?}");
-    println!("interrupted runs of the scheduled job: {interrupted_runs:?}");
-    assert!(failed.is_empty(), "DEPLOY_SEED: {failed:?}");
+    }
+
+    let complete_flushes: u64 = outcomes.iter().map(|outcome| outcome.values.complete_flushes).sum();
+    let interrupted_runs: u64 = outcomes.iter().map(|outcome| outcome.schedule.interrupted_runs).sum();
+    println!("runs and losses: {summary:?}\ncomplete flushes: {complete_flushes}");
+    println!("interrupted runs of the scheduled job: {interrupted_runs}");
 }

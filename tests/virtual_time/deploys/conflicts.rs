@@ -1,12 +1,12 @@
 //! Best-effort placement with a replica that has not joined, or was cut off from its peers.
 
+use actix_memberlist::Cluster;
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{Deploy, StartupFault, TestCluster};
-use actix_memberlist::{Cluster, cluster_test};
 use actix_memberlist_services::Keyed;
 use futures_util::future::join_all;
 use memberlist_tests::campaign::spawn;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::sleep;
 
 use super::shop::counted_losses;

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use actix_memberlist::internal::readiness;
 use actix_memberlist::testing::{FailedDeploy, TestCluster};
-use actix_memberlist::{Cluster, GracefulShutdown, ReadinessCheck, cluster_test};
+use actix_memberlist::{Cluster, GracefulShutdown, ReadinessCheck};
 use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::service::{fail_startup, healthy, never_ready, serve};

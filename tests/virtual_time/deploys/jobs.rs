@@ -2,10 +2,10 @@
 
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{Deploy, TestCluster};
-use actix_memberlist::{Cluster, Config, cluster_test};
+use actix_memberlist::{Cluster, Config};
 use actix_memberlist_services::Services;
 use memberlist_tests::log::Log;
-use memberlist_tests::{World, addr, secs, seed};
+use memberlist_tests::{World, addr, cluster_test, secs, seed};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::shop::{Release, Shop};

@@ -12,6 +12,7 @@ use actix_memberlist_services::{
     StateOrigin,
 };
 use futures_util::future::join_all;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::log::Log;
 use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
@@ -268,7 +269,7 @@ fn switch_from_hand_over_and_its_rollback_keep_the_states_in_any_deploy() {
         counters.hand_over(|counter| Json(std::mem::take(counter)), |counter, Json(saved)| *counter = saved)
     };
     let new: Configure = |counters| counters.keep_state().state_kind(Counter::KIND);
-    for (seed, lease_store) in (0..3).flat_map(|seed| both_modes().map(|mode| (seed, mode))) {
+    for (seed, lease_store) in seeds(0..3).flat_map(|seed| both_modes().map(|mode| (seed, mode))) {
         TestCluster::run(seed, async |cluster| {
             start_counted(&cluster, 3, app_with(&lease_store, old)).await;
             let mut deploy = Deploy::default();

@@ -1,13 +1,13 @@
 //! Hosts under stress: blocking handlers, a hung thread, a stuck key, and panics.
 
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{AskError, Cluster, cluster_test};
+use actix_memberlist::{AskError, Cluster};
 use actix_memberlist_services::{
     Keyed, KeyedError, LeaseStore, LeaseStoreError, MemoryLeaseStore, NotHandled, Services,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::sleep;
 
 use super::shop::{Release, Shop};

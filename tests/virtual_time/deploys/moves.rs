@@ -3,11 +3,11 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use actix_memberlist::Cluster;
 use actix_memberlist::testing::{Deploy, StartupFault, TestCluster};
-use actix_memberlist::{Cluster, cluster_test};
 use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
 use futures_util::future::join_all;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::shop::{LATEST_ALARM, Release, Shop};

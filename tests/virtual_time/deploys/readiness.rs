@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{FailedDeploy, ReleaseFault, TestCluster};
-use actix_memberlist::{Cluster, JoinState, MapOptions, Readiness, ReadinessCheck, SharedMap, cluster_test};
+use actix_memberlist::{Cluster, JoinState, MapOptions, Readiness, ReadinessCheck, SharedMap};
 use actix_memberlist_services::{Keyed, Services};
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 
 use super::shop::{Release, Shop};
 

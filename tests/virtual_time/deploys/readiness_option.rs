@@ -5,7 +5,7 @@ use actix_memberlist::internal::{Eligibility, eligibility};
 use actix_memberlist::prelude::*;
 use actix_memberlist_services::prelude::*;
 use futures_util::FutureExt;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 
 const WAITING: &str = r#"waiting for the shared value "flags""#;
 

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use actix_memberlist::testing::{Deploy, TestCluster};
 use actix_memberlist::{Cluster, LeaveReport, NodeId};
 use actix_memberlist_services::{FencingToken, MemoryLeaseStore, Run, Schedule, Services};
-use memberlist_tests::campaign::{Story, spawn};
+use memberlist_tests::campaign::{narrate, spawn};
 use memberlist_tests::run_ledger::{Ending, RunLedger, RunRecord, unix_seconds};
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -79,7 +79,6 @@ pub struct ScheduleLedger {
     last_scheduled: Cell<SystemTime>,
     excuse: Cell<Option<&'static str>>,
     crash: RefCell<Option<(NodeId, Instant)>>,
-    story: Story,
 }
 
 /// The outcome of a deploy for the scheduled job.
@@ -90,7 +89,7 @@ pub struct Outcome {
 }
 
 impl ScheduleLedger {
-    pub fn new(cluster: &TestCluster, is_printed: bool) -> Rc<Self> {
+    pub fn new(cluster: &TestCluster) -> Rc<Self> {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(cluster.seed().rotate_left(32) ^ 2);
         Rc::new(Self {
             plan: Plan::draw(&mut rng),
@@ -102,7 +101,6 @@ impl ScheduleLedger {
             last_scheduled: Cell::new(cluster.now()),
             excuse: Cell::default(),
             crash: RefCell::default(),
-            story: Story::new(is_printed),
         })
     }
 
@@ -145,7 +143,7 @@ impl ScheduleLedger {
 
     async fn work(&self, node: &Cluster, run: Run, token: Option<FencingToken>) -> Result<(), &'static str> {
         let active = self.runs.start(node, run.scheduled_for(), token.map(u64::from));
-        self.story.tell(|| format!("{:?}, attempt {}", self.runs.active().unwrap(), run.attempt()));
+        narrate(|| format!("{:?}, attempt {}", self.runs.active().unwrap(), run.attempt()));
         tokio::select! {
             biased;
             () = sleep(self.plan.duration) => active.end(Ending::Completed),

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{
-    Cluster, Config, GracefulShutdown, MemberState, Readiness, SharedCell, ShutdownError, cluster_test,
+    Cluster, Config, GracefulShutdown, MemberState, Readiness, SharedCell, ShutdownError,
 };
 use actix_memberlist_services::{Schedule, Services};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use memberlist_tests::log::Log;
-use memberlist_tests::{World, ms, paused, secs, seed};
+use memberlist_tests::{World, cluster_test, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
 use super::shop::{Release, Shop, Work};

@@ -7,9 +7,9 @@ use std::panic::AssertUnwindSafe;
 
 use actix_memberlist::internal::{Eligibility, Probe, eligibility, request_shutdown};
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, GracefulShutdown, MemberState, ShutdownError, cluster_test};
+use actix_memberlist::{Cluster, GracefulShutdown, MemberState, ShutdownError};
 use futures_util::FutureExt;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Starts two replicas, and returns the shutdown of the first.

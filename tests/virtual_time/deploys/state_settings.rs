@@ -2,7 +2,8 @@
 
 use actix_memberlist::internal::{accepts_unreadable_states, machine};
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, GracefulShutdown, cluster_test};
+use actix_memberlist::{Cluster, GracefulShutdown};
+use memberlist_tests::cluster_test;
 
 #[cluster_test]
 async fn settings_apply_to_the_replicas_that_start_afterwards(cluster: TestCluster) {

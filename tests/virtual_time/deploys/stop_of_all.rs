@@ -1,10 +1,10 @@
 //! All replicas shut down at the same time.
 
+use actix_memberlist::Cluster;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, cluster_test};
 use actix_memberlist_services::{Keyed, Services};
 use futures_util::future::join_all;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::service::{healthy, serve};

@@ -2,9 +2,9 @@
 
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{AskError, Cause, Cluster, NotSent, PeerMessage, cluster_test};
+use actix_memberlist::{AskError, Cause, Cluster, NotSent, PeerMessage};
 use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, NotHandled, Services, ServicesError};
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 

@@ -12,7 +12,7 @@ use actix_memberlist::{
     SharedMap, SharedSet, SyncState,
 };
 use futures_util::future::join_all;
-use memberlist_tests::campaign::{Story, spawn};
+use memberlist_tests::campaign::{narrate, spawn};
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::{IndexedRandom, IteratorRandom};
@@ -220,11 +220,10 @@ pub struct Values {
     rng: RefCell<Xoshiro256PlusPlus>,
     next_number: Cell<u32>,
     complete_flushes: Cell<u64>,
-    story: Story,
 }
 
 impl Values {
-    pub fn new(cluster: &TestCluster, is_printed: bool) -> Rc<Self> {
+    pub fn new(cluster: &TestCluster) -> Rc<Self> {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(cluster.seed().rotate_left(32) ^ 1);
         let plan = Plan::draw(&mut rng);
         let values = plan.values.iter().map(|settings| {
@@ -243,7 +242,6 @@ impl Values {
             rng: RefCell::new(rng),
             next_number: Cell::new(1),
             complete_flushes: Cell::default(),
-            story: Story::new(is_printed),
         })
     }
 
@@ -302,7 +300,7 @@ impl Values {
             Err(ShareError::Send(SendError::Leaving | SendError::Stopped)) => return,
             Err(error) => return value.fail(format!("cannot open {name}: {error}")),
         };
-        self.story.tell(|| format!("{name} is open: {version:?}, {:?}", handle.sync_state()));
+        narrate(|| format!("{name} is open: {version:?}, {:?}", handle.sync_state()));
         let mut record = CopyRecord::default();
         (record.name, record.ttl) = (name, ttl);
         let is_filled = handle.sync_state() == SyncState::Synced && self.excuse.get().is_none();
@@ -357,8 +355,7 @@ impl Values {
             Err(ShareError::Send(SendError::Leaving | SendError::Stopped)) => return None,
             Err(error) => value.fail(format!("a write to {} failed: {error}", value.name)),
         }
-        self.story
-            .tell(|| format!("{}: {key} = {written:?}", value.ledger.borrow().copies[copy.number].name));
+        narrate(|| format!("{}: {key} = {written:?}", value.ledger.borrow().copies[copy.number].name));
         value.forbid(
             "after its own write",
             self.check(value, copy, key, self.required_of(copy, Required::Nothing)),
@@ -372,7 +369,7 @@ impl Values {
         // The current time would also cover a write that follows the start of the flush in the same instant.
         let last_write = value.ledger.borrow().copies[writer.number].last_write;
         let report = writer.handle.flush().await;
-        self.story.tell(|| format!("{}: {report:?}", value.ledger.borrow().copies[writer.number].name));
+        narrate(|| format!("{}: {report:?}", value.ledger.borrow().copies[writer.number].name));
         if !report.is_complete() || !report.unreachable.is_empty() {
             return;
         }
@@ -494,7 +491,7 @@ impl Values {
             .filter(has_entries)
             .collect();
         let reports = self.cluster.deploy(&outage, self.beside(async |_| (), Version::New)).await;
-        self.story.tell(|| format!("restarted: {reports:?}"));
+        narrate(|| format!("restarted: {reports:?}"));
         for value in doomed {
             assert!(
                 value.is_named_in(&reports),

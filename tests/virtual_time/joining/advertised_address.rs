@@ -7,7 +7,7 @@ use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{Cluster, ClusterBuilder, Config, MemberState};
 use memberlist_tests::log::Log;
 use memberlist_tests::moving_host::{Machine, anywhere, host};
-use memberlist_tests::{World, addr, paused, secs};
+use memberlist_tests::{World, addr, campaign, paused, secs};
 use tokio::time::sleep;
 
 const CHANGED: &str = "advertised address changed";
@@ -98,7 +98,7 @@ fn first_node_and_joining_nodes_advertise_the_shared_network() {
 
 #[test]
 fn nodes_that_start_together_ignore_unreachable_seeds_and_themselves() {
-    for seed in 1..=3 {
+    for seed in campaign::seeds(1..4) {
         paused(async {
             let mut world = World::new(seed, Config::lan());
             for i in 0..3 {

@@ -10,13 +10,9 @@ use actix_memberlist::{
     Cluster, ClusterBuilder, Config, Evidence, Member, MemberEvent, MemberState, NodeId, Replay,
 };
 use futures_util::future::join_all;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::{World, addr, drain, events, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
-
-/// Returns the RNG seed. A failed test prints it.
-fn first_seed() -> u64 {
-    std::env::var("RESTART_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(2)
-}
 
 /// Size of the large clusters.
 const MANY: usize = if cfg!(debug_assertions) { 50 } else { 100 };
@@ -41,9 +37,7 @@ struct Fleet {
 }
 
 impl Fleet {
-    async fn new(n: usize, told: Discovery) -> Self {
-        let seed = first_seed();
-        println!("RESTART_SEED={seed}");
+    async fn new(seed: u64, n: usize, told: Discovery) -> Self {
         let world = World::new(seed, Config::lan());
         let stores = (0..n).map(|_| MemoryStore::new()).collect();
         let mut fleet = Self {
@@ -159,11 +153,13 @@ impl Fleet {
 
 fn restarted(told: Discovery, who: &[usize], places: impl Fn(usize) -> usize, gap: Duration) {
     println!("{told:?}: {} nodes from {} at {}, after {gap:?}", who.len(), who[0], places(who[0]));
-    paused(async {
-        let mut fleet = Fleet::new(MANY, told).await;
-        fleet.restart(who, places, gap).await;
-        fleet.settles().await;
-    });
+    for seed in seeds(2..3) {
+        paused(async {
+            let mut fleet = Fleet::new(seed, MANY, told).await;
+            fleet.restart(who, &places, gap).await;
+            fleet.settles().await;
+        });
+    }
 }
 
 /// An address index that no node has used.

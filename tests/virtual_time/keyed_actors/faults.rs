@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::panic::catch_unwind;
 use std::rc::Rc;
 
-use memberlist_tests::campaign::{Story, seeds, spawn};
+use memberlist_tests::campaign::{by_tier, narrate, seeds, spawn};
 use memberlist_tests::{addr, ms, paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -21,9 +21,6 @@ use super::account::Balance;
 use super::bank::{BOTH_MODES, Bank, PlacementMode, keys};
 use super::lease_store::Condition;
 use super::storage::FencingBug;
-
-/// The number of seeds if `KEYED_SEEDS` is not set.
-const SEEDS: u64 = if cfg!(debug_assertions) { 6 } else { 200 };
 
 const KEYS: usize = 12;
 
@@ -60,7 +57,6 @@ const FAULTS: [Fault; 10] = {
 struct Run {
     bank: Bank,
     rng: Xoshiro256PlusPlus,
-    story: Story,
     /// Whether the nodes keep sending requests.
     asks: Rc<std::cell::Cell<bool>>,
     /// The requests that may miss their deadlines because their callers were paused or killed.
@@ -101,7 +97,7 @@ impl Run {
     }
 
     async fn start(&mut self, nodes: Vec<usize>) {
-        self.story.tell(|| format!("start {nodes:?}"));
+        narrate(|| format!("start {nodes:?}"));
         self.bank.start(nodes.clone()).await;
         nodes.into_iter().for_each(|i| self.ask_from(i));
     }
@@ -112,7 +108,7 @@ impl Run {
     }
 
     async fn end(&mut self, i: usize, is_planned: bool) {
-        self.story.tell(|| format!("{i} {}", if is_planned { "leaves" } else { "is killed" }));
+        narrate(|| format!("{i} {}", if is_planned { "leaves" } else { "is killed" }));
         if is_planned {
             self.bank.leave(i).await
         } else {
@@ -134,7 +130,7 @@ impl Run {
     }
 
     fn set_condition(&mut self, nodes: &[usize], condition: Condition) {
-        self.story.tell(|| format!("the lease store is {condition:?} for {nodes:?}"));
+        narrate(|| format!("the lease store is {condition:?} for {nodes:?}"));
         nodes.iter().for_each(|i| self.bank.processes[*i].lease_store.condition.set(condition));
     }
 
@@ -154,7 +150,7 @@ impl Run {
         let mut running = self.bank.running();
         running.shuffle(&mut self.rng);
         let (side, other) = running.split_at(self.rng.random_range(1..running.len()));
-        self.story.tell(|| format!("{fault:?}: {i}, {side:?} and {other:?}"));
+        narrate(|| format!("{fault:?}: {i}, {side:?} and {other:?}"));
         match fault {
             Fault::Kill => {
                 self.delay_storage(i).await;
@@ -167,7 +163,7 @@ impl Run {
                 self.bank.set_stopped(i, true);
                 self.excuse_open_requests();
                 self.pass(500..25_000).await;
-                self.story.tell(|| format!("{i} resumes"));
+                narrate(|| format!("{i} resumes"));
                 self.bank.set_stopped(i, false);
             }
             Fault::Partition => {
@@ -250,7 +246,7 @@ impl Run {
                 }
             }
         }
-        self.story.tell(|| "the fault ends".into());
+        narrate(|| "the fault ends".into());
         network.heal();
         for process in &self.bank.processes {
             process.lease_store.condition.set(Condition::Good);
@@ -282,7 +278,7 @@ impl Run {
             let is_in_time = request.result.as_ref().is_some_and(|(at, _)| *at <= request.deadline + ms(2));
             assert!(is_in_time || self.excused.contains(&id), "request {id} missed its deadline");
         }
-        self.story.tell(|| "the cluster has recovered".into());
+        narrate(|| "the cluster has recovered".into());
         // Just after a partition heals, a link may still be in its reconnect backoff.
         let outdated = || keys(KEYS).find_map(|key| self.bank.ledger.borrow().outdated(&key).cloned());
         let told = self.bank.world.wait_until(secs(10), |_| outdated().is_none()).await;
@@ -306,18 +302,12 @@ impl Run {
 }
 
 /// Runs one seed. Even seeds use best-effort placement, and odd seeds use fenced placement.
-async fn run(seed: u64, bug: Option<FencingBug>, is_printed: bool) {
+async fn run(seed: u64, bug: Option<FencingBug>) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let (mode, n) = (BOTH_MODES[seed as usize % 2], rng.random_range(2..=6));
     let bank = Bank::with_bug(seed, mode, n, bug).await;
-    let mut run = Run {
-        bank,
-        rng,
-        story: Story::new(is_printed),
-        asks: Rc::new(true.into()),
-        excused: BTreeSet::new(),
-    };
-    run.story.tell(|| format!("{mode:?} on {n} nodes"));
+    let mut run = Run { bank, rng, asks: Rc::new(true.into()), excused: BTreeSet::new() };
+    narrate(|| format!("{mode:?} on {n} nodes"));
     (0..n).for_each(|i| run.ask_from(i));
     for _ in 0..run.rng.random_range(1..=4) {
         run.pass(0..6000).await;
@@ -335,10 +325,7 @@ async fn run(seed: u64, bug: Option<FencingBug>, is_printed: bool) {
 
 #[test]
 fn accounts_keep_their_guarantees_under_faults() {
-    let (seeds, is_printed) = seeds("KEYED", SEEDS);
-    let failed: Vec<_> =
-        seeds.filter(|seed| catch_unwind(|| paused(run(*seed, None, is_printed))).is_err()).collect();
-    assert!(failed.is_empty(), "KEYED_SEED: {failed:?}");
+    seeds(0..by_tier(6, 6, 200)).run(|seed| paused(run(seed, None)));
 }
 
 #[test]
@@ -346,7 +333,7 @@ fn accounts_keep_their_guarantees_under_faults() {
 fn fencing_bugs_are_detected_with_fenced_placement() {
     for bug in [FencingBug::FenceNotCompared, FencingBug::FenceRaisedAtFirstWrite] {
         let is_caught = |seed: u64| {
-            let failure = catch_unwind(|| paused(run(seed, Some(bug), false))).err();
+            let failure = catch_unwind(|| paused(run(seed, Some(bug)))).err();
             failure.is_some_and(|why| {
                 why.downcast_ref::<String>().is_some_and(|why| why.contains("stale writes"))
             })

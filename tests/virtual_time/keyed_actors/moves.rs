@@ -8,7 +8,7 @@ use std::time::Duration;
 use actix_memberlist_services::{KeyedError, NotHandled, StopReason};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use memberlist_tests::campaign::spawn;
+use memberlist_tests::campaign::{seeds, spawn};
 use memberlist_tests::{addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
@@ -122,7 +122,7 @@ fn keys_stall_for_less_than_100_ms_while_ten_nodes_join_at_once_and_all_are_repl
 
 #[test]
 fn keys_stall_for_less_than_100_ms_while_most_nodes_leave_at_once() {
-    for (mode, seed) in BOTH_MODES.into_iter().flat_map(|mode| [(mode, 3), (mode, 4)]) {
+    for (mode, seed) in BOTH_MODES.into_iter().flat_map(|mode| seeds(3..5).map(move |seed| (mode, seed))) {
         paused(async {
             let mut bank = Bank::open(seed, mode, 7).await;
             let stalls = stalls(&mut bank, 30, async |bank| {

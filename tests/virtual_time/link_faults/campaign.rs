@@ -4,25 +4,26 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use actix_memberlist::Config;
-use memberlist_tests::campaign::{Story, put};
+use memberlist_tests::campaign::{Findings, Rng, Script, narrate, put};
 use memberlist_tests::middlebox::Middlebox;
-use memberlist_tests::{World, ms, secs};
+use memberlist_tests::{World, secs};
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
-use super::checks::{self, Check, Findings};
+use super::checks::{self, Check};
 use super::faults::Fault;
 use super::ledger::{Entry, Ledger, SharedLedger};
 use super::messages::Kind;
-use super::plan::{Load, Plan, Rng, Route, pick};
+use super::plan::{Load, Plan, Route};
 use super::process::Process;
 use super::sender::{Allowance, Sender};
+use super::steps::Step;
 
 /// The initial allowance of payload bytes, which is enough to fill both the window and the queue of a type.
 const INITIAL_BYTES: usize = 10 << 20;
 
-/// The allowance that each step adds, so that large messages occur throughout a run.
-const BYTES_PER_STEP: usize = 1 << 20;
+/// The allowance that each load adds, so that large messages occur throughout a run.
+const BYTES_PER_LOAD: usize = 1 << 20;
 
 pub struct Campaign {
     pub rng: Rng,
@@ -36,13 +37,19 @@ pub struct Campaign {
     pub allowance: Rc<Allowance>,
     /// The sending node, receiving node, route and type of all loads so far.
     pub used_paths: BTreeSet<(usize, usize, Route, Kind)>,
-    pub story: Story,
 }
 
 impl Campaign {
-    pub async fn begin(seed: u64, is_replay: bool) -> Self {
-        let mut rng = Rng::seed_from_u64(seed);
-        let plan = Plan::draw(&mut rng);
+    pub async fn run(script: Script<Plan, Step>) -> Findings {
+        let mut campaign = Self::begin(script.seed, script.plan, script.rng).await;
+        campaign.allowance.bytes.set(INITIAL_BYTES);
+        for step in script.steps {
+            campaign.perform(step).await;
+        }
+        campaign.finish().await
+    }
+
+    async fn begin(seed: u64, plan: Plan, rng: Rng) -> Self {
         let nodes = plan.nodes;
         let mut campaign = Self {
             rng,
@@ -54,9 +61,8 @@ impl Campaign {
             ledger: Ledger::shared(),
             allowance: Rc::default(),
             used_paths: BTreeSet::new(),
-            story: Story::new(is_replay),
         };
-        campaign.story.tell(|| format!("{:?}", campaign.plan));
+        narrate(|| format!("{:?}", campaign.plan));
 
         for index in 0..nodes {
             campaign.start_process(index).await;
@@ -67,27 +73,20 @@ impl Campaign {
         campaign
     }
 
-    pub async fn run(mut self) -> Findings {
-        self.allowance.bytes.set(INITIAL_BYTES);
-        for _ in 0..self.rng.random_range(10..40) {
-            if !self.plan.faults.is_empty() && self.rng.random_ratio(1, 3) {
-                self.inject_fault().await;
-            } else {
-                let (from, to) = self.plan.draw_pair(&mut self.rng);
-                self.start_random_load(from, to);
+    async fn perform(&mut self, step: Step) {
+        narrate(|| format!("{step:?}"));
+        match step {
+            Step::Start(load) => {
+                self.allowance.bytes.update(|bytes| bytes + BYTES_PER_LOAD);
+                self.start_load(&load);
             }
-
-            let max_delay = pick(&mut self.rng, &[10, 100, 3000, 3000]);
-            sleep(ms(self.rng.random_range(0..max_delay))).await;
-            self.allowance.bytes.update(|bytes| bytes + BYTES_PER_STEP);
-            self.check_queue_limits();
+            Step::Inject { node, fault, duration } => self.inject(node, fault, duration).await,
+            Step::Wait(duration) => sleep(duration).await,
         }
+        self.check_queue_limits();
+    }
 
-        // Some outcomes occur only if a fault outlasts the link window.
-        if self.rng.random_ratio(1, 3) {
-            sleep(self.config.link_window + secs(15)).await;
-        }
-
+    async fn finish(mut self) -> Findings {
         let recovery = self.recover().await;
         let findings = checks::audit(&mut self.ledger.borrow_mut(), &self.plan, recovery);
         for node in &self.world.nodes {
@@ -105,21 +104,17 @@ impl Campaign {
         let process = Process::start(builder, &self.plan, self.ledger.clone()).await;
         process.replace_worker(self.rng.random());
 
-        self.story.tell(|| format!("node {index} starts as process {}", process.number));
+        narrate(|| format!("node {index} starts as process {}", process.number));
         put(&mut self.world.nodes, index, process.node.clone());
         put(&mut self.processes, index, Rc::new(process));
     }
 
-    pub fn start_random_load(&mut self, from: usize, to: usize) {
-        let load = self.plan.draw_load(&mut self.rng, from, to);
-        self.start_load(&load);
-    }
-
     pub fn start_load(&mut self, load: &Load) {
-        self.story.tell(|| format!("{load:?}"));
         self.used_paths.extend(load.kinds.iter().map(|kind| (load.from, load.to, load.route, *kind)));
+
+        let mut task_seeds = Rng::seed_from_u64(load.seed.into());
         for _ in 0..load.tasks {
-            let rng = Rng::seed_from_u64(self.rng.random());
+            let rng = Rng::seed_from_u64(task_seeds.random());
             Sender::spawn(self.processes[load.from].clone(), load.clone(), rng, self.allowance.clone());
         }
     }

@@ -3,35 +3,20 @@
 use std::time::Duration;
 
 use actix_memberlist::GracefulShutdown;
-use actix_memberlist::network::memory::Link;
 use futures_util::FutureExt;
-use memberlist_tests::campaign::{cut_for, spawn};
+use memberlist_tests::campaign::{narrate, spawn};
+use memberlist_tests::faults::{cut_for, pause_for, stall_for};
 use memberlist_tests::{addr, ms, secs, seed};
-use rand::RngExt;
 use tokio::time::sleep;
 
 use super::campaign::Campaign;
 use super::checks::Check;
 use super::ledger::Leave;
-use super::plan::pick;
 use super::recovery::RECONNECT_TIMEOUT;
+use super::steps::Injection;
 
 /// The time in which a link establishes both of its connections.
 const HANDSHAKE_TIME: Duration = ms(12);
-
-/// The (actor, message) pairs at which panics are injected.
-const PANIC_POINTS: [(&str, &str); 10] = [
-    ("PeerLink", "wanted"),
-    ("PeerLink", "up"),
-    ("PeerLink", "ended"),
-    ("PeerLink", "alive"),
-    ("PeerLink", "gone"),
-    ("Transport", "link"),
-    ("Transport", "stream"),
-    ("Delegates", "events"),
-    ("NodeState", "alive"),
-    ("NodeState", "dead"),
-];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -69,26 +54,10 @@ impl Fault {
 }
 
 impl Campaign {
-    pub async fn inject_fault(&mut self) {
-        let fault = pick(&mut self.rng, &self.plan.faults);
-        let (index, peer) = self.plan.draw_pair(&mut self.rng);
-        // Node 0 stays, because the other nodes join through it.
-        if index == 0 && matches!(fault, Fault::Crash | Fault::Deploy | Fault::Rejoin) {
-            return;
-        }
-
-        // A fault on an idle link shows little.
-        if self.rng.random_ratio(2, 3) {
-            let (from, to) = pick(&mut self.rng, &[(peer, index), (peer, index), (index, peer)]);
-            self.start_random_load(from, to);
-            sleep(ms(self.rng.random_range(0..40))).await;
-        }
-
-        let duration = self.draw_duration(fault);
-        self.story.tell(|| format!("{fault:?} at node {index} (peer {peer}, {duration:?})"));
-
+    pub async fn inject(&mut self, index: usize, injection: Injection, duration: Duration) {
+        let fault = injection.kind();
         let began = self.ledger.borrow().now();
-        self.apply(fault, index, peer, duration).await;
+        self.apply(index, injection, duration).await;
 
         // An armed panic can happen at any later time.
         let mut ledger = self.ledger.borrow_mut();
@@ -100,68 +69,48 @@ impl Campaign {
         }
     }
 
-    fn draw_duration(&mut self, fault: Fault) -> Duration {
-        let window = self.config.link_window.as_millis() as u64;
-        let range = match fault {
-            Fault::Cut if self.rng.random_ratio(1, 4) => window..3 * window,
-            Fault::Cut => 1..window,
-            Fault::Stall => 1..RECONNECT_TIMEOUT.as_millis() as u64 + window,
-            Fault::Pause => 1..1500,
-            Fault::SlowWorker => 1..10_000,
-            Fault::Crash => 1..20_000,
-            Fault::Deploy | Fault::Rejoin => 1..3000,
-            Fault::Reset | Fault::Forget | Fault::StopWorker | Fault::Panic => return Duration::ZERO,
-        };
-        ms(self.rng.random_range(range))
-    }
-
-    async fn apply(&mut self, fault: Fault, index: usize, peer: usize, duration: Duration) {
+    async fn apply(&mut self, index: usize, injection: Injection, duration: Duration) {
         let network = self.world.network.clone();
         let process = self.processes[index].clone();
-        if matches!(fault, Fault::StopWorker | Fault::Crash | Fault::Deploy) {
+        if matches!(injection.kind(), Fault::StopWorker | Fault::Crash | Fault::Deploy) {
             self.ledger.borrow_mut().stopped.insert(process.number);
         }
 
-        match fault {
-            Fault::Cut => cut_for(network, addr(index), addr(peer), self.rng.random(), duration),
-            Fault::Stall => {
-                let set_stalled =
-                    move |mute| network.set_link(addr(peer), addr(index), Link { mute, ..Link::default() });
-                set_stalled(true);
-                spawn(sleep(duration).map(move |()| set_stalled(false)));
+        match injection {
+            Injection::Cut { peer, both_ways } => {
+                cut_for(network, addr(index), addr(peer), both_ways, duration)
             }
-            Fault::Reset => network.reset_streams(addr(index), addr(peer)),
-            Fault::Pause => {
-                network.pause(addr(index));
-                spawn(sleep(duration).map(move |()| network.resume(addr(index))));
-            }
-            Fault::Forget => self.middlebox.forget_connections(),
-            Fault::SlowWorker => {
-                process.work_time.set(ms(self.rng.random_range(10..2000)));
+            Injection::Stall { peer } => stall_for(network, addr(peer), addr(index), duration),
+            Injection::Reset { peer } => network.reset_streams(addr(index), addr(peer)),
+            Injection::Pause => pause_for(network, addr(index), duration),
+            Injection::Forget => self.middlebox.forget_connections(),
+            Injection::SlowWorker { work_time } => {
+                process.work_time.set(work_time);
                 let usual = self.plan.work_time;
                 spawn(sleep(duration).map(move |()| process.work_time.update(|time| time.min(usual))));
             }
-            Fault::StopWorker => process.replace_worker(self.rng.random()),
-            Fault::Panic => process.strikes.arm(pick(&mut self.rng, &PANIC_POINTS)),
-            Fault::Crash => {
+            Injection::StopWorker { is_next_concurrent } => process.replace_worker(is_next_concurrent),
+            Injection::Panic(point) => process.strikes.arm(point),
+            Injection::Crash => {
                 process.node.shutdown().await;
                 self.return_after(index, duration).await;
             }
-            Fault::Deploy | Fault::Rejoin => {
-                self.leave(fault, index).await;
+            Injection::Deploy { drain_delay, timeout } => {
+                self.leave(Fault::Deploy, index, drain_delay, timeout).await;
+                self.return_after(index, duration).await;
+            }
+            Injection::Rejoin { timeout } => {
+                self.leave(Fault::Rejoin, index, Duration::ZERO, timeout).await;
                 self.return_after(index, duration).await;
             }
         }
     }
 
-    async fn leave(&mut self, fault: Fault, index: usize) {
+    async fn leave(&self, fault: Fault, index: usize, drain_delay: Duration, timeout: Duration) {
         let process = self.processes[index].clone();
-        let timeout = secs(pick(&mut self.rng, &[2, 8, 22]));
         let began = self.ledger.borrow().now();
 
-        let mut drain_delay = Duration::ZERO;
         let report = if fault == Fault::Deploy {
-            drain_delay = secs(pick(&mut self.rng, &[0, 2, 2]));
             let shutdown = GracefulShutdown::manual(&process.node)
                 .drain_delay(drain_delay)
                 .deadline(drain_delay + timeout);
@@ -170,7 +119,7 @@ impl Campaign {
         } else {
             process.node.leave(timeout).await.ok()
         };
-        self.story.tell(|| format!("node {index} has left: {report:?}"));
+        narrate(|| format!("node {index} has left: {report:?}"));
 
         let mut ledger = self.ledger.borrow_mut();
         let Some(report) = report else {

@@ -7,9 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix_memberlist::{Cause, Cluster, LeaveReport, NodeId};
+use memberlist_tests::campaign::Findings;
 use tokio::time::Instant;
 
-use super::checks::{Check, Findings};
+use super::checks::Check;
 use super::faults::Fault;
 use super::messages::{Kind, number_of};
 use super::plan::Route;

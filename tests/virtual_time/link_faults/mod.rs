@@ -1,8 +1,8 @@
 //! A randomized campaign for messages between actors.
 //!
-//! Each seed draws its settings, its workload and its kinds of faults (`plan.rs`). Tasks on two to five nodes
+//! Each seed draws its settings (`plan.rs`), and its loads and faults (`steps.rs`). Tasks on two to five nodes
 //! then send messages through the public API, and a ledger records what happens to each message. The campaign
-//! checks the properties in [`Check`], and reports all that a seed violates.
+//! checks the properties in [`checks::Check`], and reports all that a seed violates.
 //!
 //! # Excuses
 //!
@@ -17,19 +17,9 @@
 //! - A leave may abandon accepted work after half of its timeout, and need not refuse local messages.
 //! - A link that loses a connection while it is still connecting may wait for `tcp_timeout`.
 //! - Leaves and latencies are checked only while no unrelated fault can have an effect.
-//!
-//! `LINK_SEEDS=5000` runs 5,000 seeds. `LINK_SEED=17` runs one seed and prints its events:
-//!
-//! ```text
-//! LINK_SEED=17 cargo test --profile optimized --workspace --test virtual_time link_faults:: -- --nocapture
-//! ```
-
-use std::collections::BTreeMap;
-use std::panic::catch_unwind;
 
 use actix_memberlist::Cause;
-use actix_memberlist::internal::panic_message;
-use memberlist_tests::campaign::{run_all, seeds};
+use memberlist_tests::campaign::{by_tier, seeds};
 use memberlist_tests::paused;
 
 mod calls;
@@ -42,40 +32,19 @@ mod plan;
 mod process;
 mod recovery;
 mod sender;
+mod steps;
 mod worker;
 
 use campaign::Campaign;
-use checks::{Check, Findings};
 use ledger::Outcome;
 
-/// The number of seeds without `LINK_SEEDS`.
-const SEEDS: u64 = if cfg!(debug_assertions) { 120 } else { 5000 };
-
-/// Maximum number of seeds for which the violation of one check is printed in full.
-const MAX_EXAMPLES: usize = 5;
+/// The number of seeds that cover every situation.
+const SEEDS: u64 = 120;
 
 #[test]
 fn messages_keep_their_guarantees_under_random_workloads_and_faults() {
-    let (seeds, is_replay) = seeds("LINK", SEEDS);
-    let mut outcomes = BTreeMap::<Outcome, usize>::new();
-    let mut failures = BTreeMap::<Check, BTreeMap<u64, String>>::new();
-    for (seed, findings) in run_all(seeds.clone(), |seed| run(seed, is_replay)) {
-        for (outcome, count) in findings.outcomes {
-            *outcomes.entry(outcome).or_default() += count;
-        }
-        for (check, example) in findings.violations {
-            failures.entry(check).or_default().insert(seed, example);
-        }
-    }
-
-    println!("seeds {seeds:?}: {outcomes:?}");
-    for (check, examples) in &failures {
-        println!("{check:?} fails for {} seeds: {:?}", examples.len(), examples.keys());
-        for (seed, example) in examples.iter().take(MAX_EXAMPLES) {
-            println!("  LINK_SEED={seed}: {example}");
-        }
-    }
-    assert!(failures.is_empty(), "{:?} failed; set LINK_SEED to replay a seed", failures.keys());
+    let run = |script| paused(Campaign::run(script));
+    let totals = seeds(0..by_tier(SEEDS, SEEDS, 5000)).run_scripts(steps::draw, run);
 
     // Runs without any failed call would prove little.
     let expected = [
@@ -86,16 +55,5 @@ fn messages_keep_their_guarantees_under_random_workloads_and_faults() {
         Outcome::Unknown(Cause::LinkLost),
         Outcome::Unanswered,
     ];
-    for outcome in expected {
-        assert!(is_replay || outcomes.contains_key(&outcome), "{outcome:?} never occurred");
-    }
-}
-
-fn run(seed: u64, is_replay: bool) -> Findings {
-    let run = || paused(async { Campaign::begin(seed, is_replay).await.run().await });
-    catch_unwind(run).unwrap_or_else(|panic| {
-        let mut findings = Findings::default();
-        findings.fail(Check::NoPanic, || panic_message(&*panic));
-        findings
-    })
+    totals.assert_covered(SEEDS, expected.map(|outcome| format!("{outcome:?}")));
 }

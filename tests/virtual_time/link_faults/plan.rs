@@ -5,14 +5,13 @@
 use std::time::Duration;
 
 use actix_memberlist::Config;
+use memberlist_tests::campaign::{Rng, pick};
 use memberlist_tests::{ms, secs};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::faults::Fault;
 use super::messages::{Kind, MAX_ORDERED_BYTES, WINDOW_BYTES};
-
-pub type Rng = rand::rngs::Xoshiro256PlusPlus;
 
 /// The API through which a task reaches an actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +68,7 @@ impl Size {
 }
 
 /// The features that one seed enables.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Plan {
     pub nodes: usize,
     pub faults: Vec<Fault>,
@@ -99,6 +98,8 @@ pub struct Load {
     /// Whether the tasks use `send_wait` and `ask_wait`.
     pub waits: bool,
     pub timeout: Duration,
+    /// Determines the type and the size of each message, whichever other loads run.
+    pub seed: u16,
 }
 
 impl Load {
@@ -115,6 +116,7 @@ impl Load {
             sizes: vec![Size::Small],
             waits: false,
             timeout: secs(20),
+            seed: 0,
         }
     }
 }
@@ -180,6 +182,7 @@ impl Plan {
                 count: 12,
                 interval: ms(700),
                 sizes,
+                seed: rng.random(),
                 ..Load::single(from, to, Route::Peer, Kind::Health)
             };
         }
@@ -209,12 +212,20 @@ impl Plan {
         let max_timeout = pick(rng, &[50, 1000, 30_000, 30_000]);
         let timeout = ms(rng.random_range(1..max_timeout));
 
-        Load { from, to, route, tasks, count: total.div_ceil(tasks), interval, kinds, sizes, waits, timeout }
+        Load {
+            from,
+            to,
+            route,
+            tasks,
+            count: total.div_ceil(tasks),
+            interval,
+            kinds,
+            sizes,
+            waits,
+            timeout,
+            seed: rng.random(),
+        }
     }
-}
-
-pub fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
-    choices[rng.random_range(0..choices.len())]
 }
 
 /// Draws at least one of the choices, in random order.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use actix_memberlist::MemberState;
 use actix_memberlist::network::memory::Link;
+use memberlist_tests::campaign::narrate;
 use memberlist_tests::{addr, ms, secs, seed};
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,7 +25,7 @@ const DRAIN_TIME: Duration = secs(10);
 
 impl Campaign {
     pub async fn recover(&mut self) -> Result<(), String> {
-        self.story.tell(|| "all faults and loads end".into());
+        narrate(|| "all faults and loads end".into());
         self.allowance.has_ended.set(true);
         self.world.network.heal();
         for (index, process) in self.processes.iter().enumerate() {
@@ -64,7 +65,7 @@ impl Campaign {
             }
             sleep(ms(500)).await;
         }
-        self.story.tell(|| "membership has converged".into());
+        narrate(|| "membership has converged".into());
         Ok(())
     }
 

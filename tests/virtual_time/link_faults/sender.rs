@@ -8,7 +8,7 @@ use std::time::Duration;
 use actix::Recipient;
 use actix_memberlist::{NodeId, Peer, PeerMessage};
 use bytes::Bytes;
-use memberlist_tests::campaign::spawn;
+use memberlist_tests::campaign::{Rng, pick, spawn};
 use rand::RngExt;
 use tokio::task::coop::unconstrained;
 use tokio::time::sleep;
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::calls::{Call, Target};
 use super::ledger::{Entry, Outcome};
 use super::messages::{Command, Kind, Query};
-use super::plan::{Load, Rng, Route, Size, pick};
+use super::plan::{Load, Route, Size};
 use super::process::{POOL, Process, node_name};
 
 /// Limits that all sending tasks of a run share.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Config, JoinState, MemberState, NodeEvent};
 use memberlist_tests::altered_network::{Alteration, Altered};
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::moving_host::{Machine, anywhere, eth, host};
 use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
@@ -140,7 +141,7 @@ fn unreachable_node_reports_it_and_recovers() {
 
 #[test]
 fn node_behind_loss_a_cut_or_a_pause_does_not_report_itself_unreachable() {
-    for seed in 1..=3 {
+    for seed in seeds(1..4) {
         paused(async move {
             let world = World::cluster(seed, Config::lan(), 6).await;
             let (events, listener) = record();

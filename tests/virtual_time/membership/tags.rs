@@ -2,7 +2,7 @@
 
 use actix_memberlist::UpdateError;
 use actix_memberlist::prelude::*;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 
 /// Returns the tags of the first replica, as `node` sees them.
 fn tags(node: &Cluster) -> Vec<String> {

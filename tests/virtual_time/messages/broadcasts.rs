@@ -5,6 +5,7 @@ use std::time::Duration;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Broadcast, Cause, Config, NotSent, Sender};
 use bytes::Bytes;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{World, ms, paused, secs};
@@ -14,7 +15,7 @@ use super::listener::{CRASH_TIMEOUT, TIMEOUT, broadcast, listen, until};
 
 #[test]
 fn small_cluster_delivers_many_concurrent_broadcasts() {
-    for seed in 0..8 {
+    for seed in seeds(0..8) {
         with_cluster(seed, Config::lan(), 3 + seed as usize % 2, async |world| {
             let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
             for node in &world.nodes {

@@ -241,18 +241,10 @@ async fn campaign(seed: u64) -> Result<usize, String> {
     Ok(asked.iter().filter(|asked| asked.told.is_ok()).count())
 }
 
-/// Set `DEADLINE_SEED=7` to run one seed, or `DEADLINE_SEEDS=1000` to run 1,000 seeds.
 #[test]
 fn requests_never_begin_after_their_deadline_whatever_delays_them() {
-    let (mut answered, mut failed) = (0, Vec::new());
-    for seed in seeds("DEADLINE", 60).0 {
-        match paused(campaign(seed)) {
-            Ok(count) => answered += count,
-            Err(why) => failed.push(format!("\nDEADLINE_SEED={seed}: {why}")),
-        }
-    }
-    assert!(failed.is_empty(), "{} seeds fail:{}", failed.len(), failed.concat());
-    assert!(answered > 0, "no request was answered");
+    let answered = seeds(0..60).run(|seed| paused(campaign(seed)).unwrap());
+    assert!(answered.len() < 60 || answered.iter().any(|count| *count > 0), "no request was answered");
 }
 
 /// The caller and the deadline that a handler sees.

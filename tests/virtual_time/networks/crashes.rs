@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use actix_memberlist::MemberEvent;
 use actix_memberlist::MemberState::Dead;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::networks::{Disturbance, Environment};
 use memberlist_tests::{addr, ms, paused, secs};
 use tokio::time::sleep;
 
-use super::{Events, SEEDS, cluster, cluster_with, key, seeds, time_until};
+use super::{Events, SEEDS, cluster, cluster_with, key, seeds_for, time_until};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Failure {
@@ -51,21 +52,24 @@ async fn detect(
 }
 
 fn assert_within_limits(environments: &[Environment], failure: Failure, sizes: &[usize], keyed: bool) {
-    let mut too_slow = Vec::new();
     for &environment in environments {
         for &nodes in sizes {
-            let mut times: Vec<_> =
-                seeds(nodes).map(|seed| paused(detect(environment, failure, nodes, seed, keyed))).collect();
-            let case = format!("{failure:?}, {environment:?}, {nodes} nodes, by seed: {times:?}");
-            println!("{case}");
-            times.sort_unstable();
+            let case = format!("{failure:?}, {environment:?}, {nodes} nodes");
             let (median, worst) = limits(environment, failure);
-            if times[times.len() / 2] > median || times[times.len() - 1] > worst {
-                too_slow.push(case);
-            }
+            let mut times = seeds_for(nodes).run(|seed| {
+                let time = paused(detect(environment, failure, nodes, seed, keyed));
+                assert!(time <= worst, "{case}: {time:?} exceeds {worst:?}");
+                time
+            });
+
+            println!("{case}, by seed: {times:?}");
+            times.sort_unstable();
+            assert!(
+                times.len() < 3 || times[times.len() / 2] <= median,
+                "{case}: the median exceeds {median:?}"
+            );
         }
     }
-    assert!(too_slow.is_empty(), "{too_slow:#?}");
 }
 
 #[test]
@@ -90,7 +94,7 @@ fn crash_is_detected_in_a_mesh_without_a_key() {
 
     // Without UDP and a key, helpers cannot verify who asks them for an indirect probe.
     for (tcp_only, limit) in [(false, ms(1500)), (true, secs(10))] {
-        for seed in SEEDS {
+        for seed in seeds(SEEDS) {
             paused(async {
                 let mut world = World::new(seed, Config::lan()).unrecorded();
                 for i in 0..3 {
@@ -130,7 +134,7 @@ fn unplugged_host_among_60_members_is_detected_within_5_s() {
 /// Unread data makes the kernel reset the connection that carries the packets.
 #[test]
 fn crash_with_unread_packets_is_detected_quickly_without_udp() {
-    for (nodes, seed) in [2, 3, 5].into_iter().flat_map(|nodes| SEEDS.map(move |seed| (nodes, seed))) {
+    for (nodes, seed) in [2, 3, 5].into_iter().flat_map(|nodes| seeds(SEEDS).map(move |seed| (nodes, seed))) {
         paused(async {
             let world = cluster(Environment::TcpOnly, nodes, seed).await;
             world.network.pause(addr(1));
@@ -147,7 +151,7 @@ fn crash_with_unread_packets_is_detected_quickly_without_udp() {
 
 #[test]
 fn consecutive_crashes_are_each_detected_quickly_down_to_the_last_member() {
-    for seed in SEEDS {
+    for seed in seeds(SEEDS) {
         paused(async {
             let world = cluster(Environment::Plain, 5, seed).await;
             let mut victims = Vec::new();
@@ -167,7 +171,7 @@ fn consecutive_crashes_are_each_detected_quickly_down_to_the_last_member() {
 fn two_simultaneous_crashes_are_both_detected() {
     // If the victims are neighbours, no survivor watches the second victim, so a regular probe must find it.
     for nodes in [3, 4, 8] {
-        for seed in SEEDS {
+        for seed in seeds(SEEDS) {
             paused(async {
                 let world = cluster(Environment::Plain, nodes, seed).await;
                 let events = Events::record(&world);
@@ -183,7 +187,7 @@ fn two_simultaneous_crashes_are_both_detected() {
 
 #[test]
 fn crash_is_detected_quickly_after_a_middlebox_reset_the_watched_stream() {
-    for seed in SEEDS {
+    for seed in seeds(SEEDS) {
         paused(async {
             let world = cluster(Environment::Plain, 2, seed).await;
             Disturbance::IdleResets(secs(5)).run(&world.network, addr(1)).await;
@@ -199,7 +203,8 @@ fn crash_is_detected_quickly_after_a_middlebox_reset_the_watched_stream() {
 #[test]
 fn unplugged_peer_is_unreachable_before_it_is_dead_even_with_two_members() {
     for environment in [Environment::Plain, Environment::Icmp, Environment::TcpOnly, Environment::Mesh] {
-        for (nodes, seed) in [2, 5].into_iter().flat_map(|nodes| SEEDS.map(move |seed| (nodes, seed))) {
+        for (nodes, seed) in [2, 5].into_iter().flat_map(|nodes| seeds(SEEDS).map(move |seed| (nodes, seed)))
+        {
             paused(async {
                 let case = format!("{environment:?}, {nodes} nodes, seed {seed}");
                 let world = cluster(environment, nodes, seed).await;

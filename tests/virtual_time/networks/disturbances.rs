@@ -7,7 +7,7 @@ use memberlist_tests::networks::{Disturbance, Environment};
 use memberlist_tests::{addr, ms, paused, secs};
 use tokio::time::sleep;
 
-use super::{Events, cluster, seeds};
+use super::{Events, cluster, seeds_for};
 
 const ENVIRONMENTS: &[Environment] = &[Plain, TcpOnly, UdpBlocked, Mesh, MeshTcpOnly];
 
@@ -32,17 +32,15 @@ async fn survive(
 }
 
 fn assert_harmless(disturbance: Disturbance, environments: &[Environment], sizes: &[usize]) {
-    let mut failures = Vec::new();
     for &environment in environments.iter().filter(|environment| disturbance.applies_to(**environment)) {
         for &nodes in sizes {
-            for seed in seeds(nodes) {
+            for seed in seeds_for(nodes) {
                 if let Err(why) = paused(survive(disturbance, environment, nodes, seed)) {
-                    failures.push(format!("{environment:?}, {nodes} nodes, seed {seed}: {why}"));
+                    panic!("{disturbance:?}, {environment:?}, {nodes} nodes: {why}");
                 }
             }
         }
     }
-    assert!(failures.is_empty(), "{disturbance:?}: {failures:#?}");
 }
 
 #[test]
@@ -98,7 +96,7 @@ fn disturbances_cause_no_death_among_60_members() {
 #[test]
 fn simultaneous_restart_of_all_sidecars_causes_no_death() {
     for environment in [Mesh, MeshTcpOnly] {
-        for (nodes, seed) in SIZES.iter().flat_map(|&nodes| seeds(nodes).map(move |seed| (nodes, seed))) {
+        for (nodes, seed) in SIZES.iter().flat_map(|&nodes| seeds_for(nodes).map(move |seed| (nodes, seed))) {
             paused(async {
                 let world = cluster(environment, nodes, seed).await;
                 let events = Events::record(&world);

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix_memberlist::{ClusterBuilder, Config, Key, MemberEvent, MemberState, Replay};
+use memberlist_tests::campaign::{Seeds, seeds};
 use memberlist_tests::networks::Environment;
 use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, secs};
@@ -21,8 +22,8 @@ use tokio::time::sleep;
 const SEEDS: Range<u64> = 0..7;
 
 /// Returns fewer seeds for large clusters, which are slow to simulate.
-fn seeds(nodes: usize) -> Range<u64> {
-    if nodes > 10 { 0..3 } else { SEEDS }
+fn seeds_for(nodes: usize) -> Seeds {
+    seeds(if nodes > 10 { 0..3 } else { SEEDS })
 }
 
 fn key(byte: u8) -> Key {

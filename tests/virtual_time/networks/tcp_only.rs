@@ -3,13 +3,14 @@
 use actix_memberlist::MemberState::{Alive, Dead, Left};
 use actix_memberlist::testing::memory::Tap;
 use actix_memberlist::{Cluster, Config};
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::log::Log;
 use memberlist_tests::networks::Environment::{MeshTcpOnly, Plain, TcpOnly};
 use memberlist_tests::{World, addr, paused, secs, seed as seed_of};
 use tokio::time::sleep;
 use tracing::Level;
 
-use super::{Events, SEEDS, cluster, cluster_with, key, seeds, time_of_tag_change, time_until};
+use super::{Events, SEEDS, cluster, cluster_with, key, seeds_for, time_of_tag_change, time_until};
 
 const SIZES: &[usize] = &[2, 3, 5, 60];
 
@@ -20,7 +21,7 @@ fn all_alive(world: &World) -> bool {
 
 #[test]
 fn tag_change_and_leave_reach_all_members_within_a_second() {
-    for (nodes, seed) in SIZES.iter().flat_map(|&nodes| seeds(nodes).map(move |seed| (nodes, seed))) {
+    for (nodes, seed) in SIZES.iter().flat_map(|&nodes| seeds_for(nodes).map(move |seed| (nodes, seed))) {
         paused(async {
             let world = cluster(TcpOnly, nodes, seed).await;
             let time = time_of_tag_change(&world, 1, "green").await;
@@ -71,7 +72,7 @@ fn idle_cluster_sends_no_datagram_logs_no_warning_and_reuses_its_streams() {
 
 #[test]
 fn node_joins_through_a_seed_and_restarts_at_the_same_address() {
-    for seed in SEEDS {
+    for seed in seeds(SEEDS) {
         paused(async {
             let mut world = cluster(TcpOnly, 3, seed).await;
             let builder =
@@ -102,7 +103,9 @@ fn node_joins_through_a_seed_and_restarts_at_the_same_address() {
 
 #[test]
 fn partition_heals() {
-    for (environment, seed) in [TcpOnly, MeshTcpOnly].into_iter().flat_map(|e| SEEDS.map(move |s| (e, s))) {
+    for (environment, seed) in
+        [TcpOnly, MeshTcpOnly].into_iter().flat_map(|e| seeds(SEEDS).map(move |s| (e, s)))
+    {
         paused(async {
             let world = cluster(environment, 6, seed).await;
             world.network.partition(&[0, 1, 2].map(addr), &[3, 4, 5].map(addr));
@@ -123,7 +126,7 @@ fn partition_heals() {
 #[test]
 fn segment_loss_causes_no_death() {
     use actix_memberlist::testing::memory::Link;
-    for (nodes, seed) in [2, 5].into_iter().flat_map(|nodes| SEEDS.map(move |seed| (nodes, seed))) {
+    for (nodes, seed) in [2, 5].into_iter().flat_map(|nodes| seeds(SEEDS).map(move |seed| (nodes, seed))) {
         paused(async {
             let world = cluster(TcpOnly, nodes, seed).await;
             let events = Events::record(&world);
@@ -136,7 +139,7 @@ fn segment_loss_causes_no_death() {
 
 #[test]
 fn key_is_rotated_without_a_suspicion() {
-    for seed in SEEDS {
+    for seed in seeds(SEEDS) {
         paused(async {
             let world = cluster_with(TcpOnly, 4, seed, |_, node| node.key(key(1))).await;
             let events = Events::record(&world);
@@ -156,7 +159,7 @@ fn key_is_rotated_without_a_suspicion() {
 
 #[test]
 fn members_with_and_without_the_setting_form_one_cluster() {
-    for seed in SEEDS {
+    for seed in seeds(SEEDS) {
         paused(async {
             let world = cluster_with(Plain, 4, seed, |i, node| node.tcp_only(i % 2 == 0)).await;
             let (events, tap) = (Events::record(&world), Tap::default());
@@ -177,7 +180,9 @@ fn members_with_and_without_the_setting_form_one_cluster() {
 
 #[test]
 fn member_with_wire_version_3_gets_datagrams_and_no_packet_stream() {
-    for (tcp_only, seed) in [false, true].into_iter().flat_map(|mode| SEEDS.map(move |seed| (mode, seed))) {
+    for (tcp_only, seed) in
+        [false, true].into_iter().flat_map(|mode| seeds(SEEDS).map(move |seed| (mode, seed)))
+    {
         paused(async {
             // Without periodic push/pulls, any long-lived stream is a packet stream.
             let config = Config { push_pull_interval: secs(0), ..Config::lan() };

@@ -2,6 +2,7 @@
 
 use actix_memberlist::{Broadcast, UserBytes};
 use bytes::Bytes;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::networks::Environment::{MeshTcpOnly, TcpOnly};
 use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{addr, ms, paused, secs};
@@ -16,7 +17,9 @@ fn received(inbox: &mut UnboundedReceiver<UserBytes>) -> Vec<Bytes> {
 
 #[test]
 fn casts_broadcasts_and_pings_arrive_without_a_datagram() {
-    for (environment, seed) in [TcpOnly, MeshTcpOnly].into_iter().flat_map(|e| SEEDS.map(move |s| (e, s))) {
+    for (environment, seed) in
+        [TcpOnly, MeshTcpOnly].into_iter().flat_map(|e| seeds(SEEDS).map(move |s| (e, s)))
+    {
         paused(async {
             let case = format!("{environment:?}, seed {seed}");
             let world = cluster_with(environment, 5, seed, |_, node| node.key(key(1))).await;
@@ -50,7 +53,7 @@ fn casts_broadcasts_and_pings_arrive_without_a_datagram() {
 
 #[test]
 fn flood_to_a_stalled_peer_is_bounded_and_delays_no_other_peer() {
-    for seed in SEEDS {
+    for seed in seeds(SEEDS) {
         paused(async {
             let world = cluster(TcpOnly, 4, seed).await;
             let events = Events::record(&world);

@@ -2,6 +2,7 @@
 
 use actix_memberlist::MemberState::Dead;
 use actix_memberlist::testing::memory::Link;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::networks::Environment::{Plain, UdpBlocked};
 use memberlist_tests::{World, addr, paused, secs};
 use tokio::time::sleep;
@@ -15,7 +16,7 @@ fn in_fallback(world: &World) -> Vec<usize> {
 
 #[test]
 fn cluster_without_udp_falls_back_and_returns_to_udp() {
-    for (nodes, seed) in [2, 5].into_iter().flat_map(|nodes| SEEDS.map(move |seed| (nodes, seed))) {
+    for (nodes, seed) in [2, 5].into_iter().flat_map(|nodes| seeds(SEEDS).map(move |seed| (nodes, seed))) {
         paused(async {
             let case = format!("{nodes} nodes, seed {seed}");
             let world = cluster(UdpBlocked, nodes, seed).await;
@@ -43,7 +44,7 @@ fn cluster_without_udp_falls_back_and_returns_to_udp() {
 
 #[test]
 fn host_that_has_lost_tcp_as_well_returns_when_udp_is_reopened() {
-    for seed in SEEDS {
+    for seed in seeds(SEEDS) {
         paused(async {
             let world = cluster(UdpBlocked, 5, seed).await;
             world.network.set_outward(addr(2), Some(Link { segment_loss: 1.0, ..Link::default() }));
@@ -58,7 +59,7 @@ fn host_that_has_lost_tcp_as_well_returns_when_udp_is_reopened() {
 
 #[test]
 fn one_host_that_loses_udp_stays_a_member_and_its_crash_is_detected() {
-    for seed in SEEDS {
+    for seed in seeds(SEEDS) {
         paused(async {
             let world = cluster(Plain, 5, seed).await;
             let events = Events::record(&world);

@@ -1,8 +1,7 @@
 //! Random limits, clusters and faults, with the default fallback and with `whole_burst_without_owner`.
 //!
 //! In both modes, a flood stays within the manual's bound, and the limit is exact again after the fault. With the whole
-//! burst, no client is refused that sends one burst. `LIMITER_SEEDS` sets the number of seeds, and `LIMITER_SEED`
-//! selects one.
+//! burst, no client is refused that sends one burst.
 //!
 //! The excuses, each of which the manual states:
 //! - A share has room for at least one request, even if the burst is smaller than the number of replicas.
@@ -19,7 +18,8 @@ use actix_memberlist::{Cluster, MemberState};
 use actix_memberlist_services::Services;
 use actix_memberlist_services::rate_limit::RateLimiter;
 use futures_util::future::join_all;
-use memberlist_tests::campaign::{run_all, seeds};
+use memberlist_tests::campaign::{by_tier, pick, seeds};
+use memberlist_tests::faults::lose_hosts;
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
@@ -50,10 +50,6 @@ enum Fault {
     Join,
     Leave,
     Deploy(DeployOrder),
-}
-
-fn pick<T: Copy>(rng: &mut Xoshiro256PlusPlus, choices: &[T]) -> T {
-    *choices.choose(rng).unwrap()
 }
 
 impl Plan {
@@ -123,8 +119,7 @@ impl Round<'_> {
             }
             Fault::Crash => cluster.kill(victim).await,
             Fault::LostHost => {
-                cluster.network().unplug(cluster.replica(victim).addr());
-                cluster.kill(victim).await;
+                lose_hosts(cluster, &[cluster.replica(victim)]).await;
                 sleep(secs(12)).await;
             }
             Fault::Join => cluster.start(1, self.plan.app()).await,
@@ -250,10 +245,7 @@ fn run(seed: u64) -> Result<(), String> {
                 was_declared_dead: Cell::new(false),
                 is_over: Cell::new(false),
             };
-            round
-                .run(rng)
-                .await
-                .map_err(|why| format!("seed {seed}, {plan:?}, round {number}, {fault:?}: {why}"))?;
+            round.run(rng).await.map_err(|why| format!("{plan:?}, round {number}, {fault:?}: {why}"))?;
         }
         Ok(())
     })
@@ -261,7 +253,5 @@ fn run(seed: u64) -> Result<(), String> {
 
 #[test]
 fn faults_refuse_no_modest_client_and_keep_floods_within_the_bound() {
-    let (seeds, _) = seeds("LIMITER", 8);
-    let failures: Vec<_> = run_all(seeds, run).into_iter().filter_map(|(_, result)| result.err()).collect();
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    seeds(0..by_tier(8, 8, 500)).run(|seed| run(seed).unwrap());
 }

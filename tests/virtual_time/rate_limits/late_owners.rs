@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use actix_memberlist::cluster_test;
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
 use actix_memberlist_services::rate_limit::{Decision, RateLimiter, RateLimiterBuilder};
 use futures_util::future::join_all;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::{BURST, YEAR, allowance, app, flood_during, keys, start, total};

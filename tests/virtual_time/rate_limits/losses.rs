@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use actix_memberlist::cluster_test;
 use actix_memberlist::testing::TestCluster;
-use memberlist_tests::secs;
+use memberlist_tests::faults::lose_hosts;
+use memberlist_tests::{cluster_test, secs};
 
 use super::{BURST, YEAR, allowance, app, check_all, flood_during, start};
 
@@ -16,11 +16,7 @@ async fn loss_of_a_machine_gives_only_its_keys_one_extra_burst(cluster: TestClus
         check_all(&[cluster.app(4)], &mut BTreeMap::new()).await;
     }
 
-    for replica in &cluster.replicas()[..2] {
-        cluster.network().unplug(replica.addr());
-    }
-    cluster.kill(0).await;
-    cluster.kill(0).await;
+    lose_hosts(&cluster, &cluster.replicas()[..2]).await;
 
     // The flood begins before the failure is detected, and ends after the keys have moved.
     assert_eq!(flood_during(&cluster, async {}, secs(20)).await, (0, BURST));

@@ -10,6 +10,7 @@ use actix_memberlist::testing::memory::Link;
 use actix_memberlist_services::Services;
 use actix_memberlist_services::rate_limit::{RateLimiter, RateLimiterBuilder};
 use futures_util::future::join_all;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -96,7 +97,7 @@ fn total(cluster: &TestCluster, metric: fn(&RateLimitMetrics) -> u64) -> u64 {
 fn concurrent_callers_get_the_decisions_of_a_single_process() {
     const INTERVAL: u64 = 700;
     const WINDOW: u64 = BURST as u64 * INTERVAL;
-    for seed in 0..4 {
+    for seed in seeds(0..4) {
         TestCluster::run(seed, async |cluster| {
             start(&cluster, 4, app(10, ms(10 * INTERVAL), |builder| builder.burst(BURST))).await;
             let (limiters, mut rng) = (ready_limiters(&cluster), Xoshiro256PlusPlus::seed_from_u64(seed));
@@ -166,7 +167,7 @@ fn flood_of_refused_requests_causes_no_traffic() {
 
 #[test]
 fn deploys_keep_the_usage_of_idle_keys_and_can_change_the_limit() {
-    for seed in 0..6 {
+    for seed in seeds(0..6) {
         TestCluster::run(seed, async |cluster| {
             start(&cluster, 3, app(BURST, YEAR, |builder| builder)).await;
             for _ in 0..3 {
@@ -299,7 +300,7 @@ fn longer_timeout_waits_for_a_distant_owner() {
 
 #[test]
 fn new_owner_answers_without_waiting_for_the_old_one() {
-    for seed in 0..3 {
+    for seed in seeds(0..3) {
         TestCluster::run(seed, async |cluster| {
             // No key is exhausted, so every check goes to an owner.
             let app = app(1_000_000, YEAR, |builder| builder);

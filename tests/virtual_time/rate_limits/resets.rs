@@ -1,12 +1,11 @@
 //! A reset frees a key on every replica, or reports the replica that it has missed.
 
-use actix_memberlist::cluster_test;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist_services::Services;
 use actix_memberlist_services::rate_limit::{RateLimiter, ResetError};
 use futures_util::future::join_all;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::late_owners::refusals;

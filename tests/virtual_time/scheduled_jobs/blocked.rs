@@ -4,11 +4,11 @@ use std::cell::Cell;
 use std::future::pending;
 use std::rc::Rc;
 
+use actix_memberlist::Cluster;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, cluster_test};
 use actix_memberlist_services::{Schedule, Services};
 use memberlist_tests::campaign::spawn;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use tokio::time::sleep;
 
 use super::app::{HOUR, MINUTE, failures, in_both_modes, in_mode, midnight, skip_to, sleep_until};

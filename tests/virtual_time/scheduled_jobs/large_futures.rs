@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use actix_memberlist::prelude::*;
 use actix_memberlist_services::prelude::*;
+use memberlist_tests::cluster_test;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 

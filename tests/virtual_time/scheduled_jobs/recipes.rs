@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use actix_memberlist::Cluster;
 use actix_memberlist::testing::{Deploy, TestCluster};
 use actix_memberlist_services::{FencingToken, MemoryLeaseStore, Run, Schedule, Services};
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::run_ledger::{Ending, RunLedger, unix_seconds};
 use memberlist_tests::{ms, secs};
 use tokio::time::{Instant, sleep};
@@ -93,7 +94,7 @@ fn rollout(ready_delay: Duration) -> Deploy {
 fn for_each_night(test: impl AsyncFn(TestCluster, usize, bool)) {
     for has_lease_store in [false, true] {
         for replicas in 1..=3 {
-            for seed in (1..=12).step_by(if has_lease_store { 3 } else { 1 }) {
+            for seed in seeds(1..13).step_by(if has_lease_store { 3 } else { 1 }) {
                 println!("lease store: {has_lease_store}, replicas: {replicas}, seed: {seed}");
                 TestCluster::run(seed, async |cluster| test(cluster, replicas, has_lease_store).await);
             }

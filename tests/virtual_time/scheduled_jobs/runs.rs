@@ -4,11 +4,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use actix_memberlist::cluster_test;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist_services::{JobError, Schedule, Services};
 use futures_util::FutureExt;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{sleep, timeout};
 
 use super::app::{

@@ -9,6 +9,7 @@ use actix_memberlist::testing::Deploy;
 use actix_memberlist::testing::memory::Firewall;
 use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_services::{LeaseStore, Schedule, Services};
+use memberlist_tests::faults::lose_hosts;
 use memberlist_tests::secs;
 use tokio::time::sleep;
 
@@ -342,12 +343,7 @@ fn successor_repeats_the_run_of_a_lost_machine() {
         // The machine has the runner and one more replica. A kill renumbers the later replicas.
         let runner = app.runner(&cluster);
         let machine = [runner.max(1), 0];
-        for replica in machine {
-            cluster.network().unplug(cluster.replica(replica).addr());
-        }
-        for replica in machine {
-            cluster.kill(replica).await;
-        }
+        lose_hosts(&cluster, &machine.map(|number| cluster.replica(number))).await;
 
         sleep(MINUTE * 3).await;
         assert_eq!(app.history(origin), [(3600, false), (3600, true)]);

@@ -10,17 +10,11 @@ mod calendar;
 mod plan;
 mod simulation;
 
-use std::panic::catch_unwind;
-
 use actix_memberlist::testing::TestCluster;
-use memberlist_tests::campaign::seeds;
-use memberlist_tests::log::Log;
+use memberlist_tests::campaign::{by_tier, seeds};
 
 use self::billing::Storage;
 use self::simulation::{Hits, Simulation};
-
-/// The number of seeds if `YEAR_SEEDS` is not set.
-const SEEDS: u64 = if cfg!(debug_assertions) { 1 } else { 4 };
 
 /// The faults that must each affect at least one run, so that the test covers what it claims.
 const REQUIRED_HITS: [&str; 25] = [
@@ -51,40 +45,16 @@ const REQUIRED_HITS: [&str; 25] = [
     "manual run that waits for a scheduled run",
 ];
 
-fn run_seed(seed: u64, storage: Storage, is_printed: bool) -> std::thread::Result<Hits> {
-    catch_unwind(|| {
-        TestCluster::run(seed, async |cluster| Simulation::run(cluster, storage, is_printed).await)
-    })
-}
-
-fn run_and_print_warnings(seed: u64, storage: Storage) -> std::thread::Result<Hits> {
-    Log::during(|log| {
-        let outcome = run_seed(seed, storage, true);
-        let lines = log.lines();
-        // The year stops at the night that failed, so the last warnings belong to that night.
-        let warnings: Vec<_> = lines.iter().filter(|line| line.level <= tracing::Level::WARN).collect();
-        for line in &warnings[warnings.len().saturating_sub(30)..] {
-            println!("{} {}", line.text, line.fields);
-        }
-        outcome
-    })
-}
-
 fn run_years(storage: Storage) {
-    let (seeds, is_printed) = seeds("YEAR", SEEDS);
-    let (mut failed, mut hits) = (Vec::new(), Hits::new());
-    for seed in seeds {
-        match if is_printed { run_and_print_warnings(seed, storage) } else { run_seed(seed, storage, false) }
-        {
-            Ok(year) => year.into_iter().for_each(|(kind, count)| *hits.entry(kind).or_default() += count),
-            Err(_) => {
-                println!("seed {seed} failed");
-                failed.push(seed);
-            }
-        }
+    let run_year = |seed| TestCluster::run(seed, async |cluster| Simulation::run(cluster, storage).await);
+    let years = seeds(0..by_tier(1, 1, 50)).run(run_year);
+
+    let mut hits = Hits::new();
+    for (kind, count) in years.into_iter().flatten() {
+        *hits.entry(kind).or_default() += count;
     }
     println!("{storage:?}: {hits:#?}");
-    assert!(failed.is_empty(), "YEAR_SEED: {failed:?}");
+
     let missing: Vec<_> = REQUIRED_HITS.iter().filter(|kind| !hits.contains_key(**kind)).collect();
     assert!(missing.is_empty(), "these faults never hit a run: {missing:?}");
 }

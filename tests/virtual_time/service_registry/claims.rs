@@ -1,23 +1,19 @@
 //! Claims: which actor holds a name after partitions and restarts, standby nodes, and singleton jobs.
 
 use std::cell::{Cell, RefCell};
-use std::panic::catch_unwind;
 use std::rc::Rc;
 
 use actix::prelude::*;
 use actix_memberlist::{Config, MemberState};
 use actix_memberlist_services::{Ended, Registration, Services, ServicesError};
 use futures_util::FutureExt;
-use memberlist_tests::campaign::{seeds, spawn};
+use memberlist_tests::campaign::{by_tier, seeds, spawn};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::actors::{Desk, PROPAGATION_DELAY, Quote, cluster, with_cluster};
-
-/// The number of seeds if `CLAIM_SEEDS` is not set.
-const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 1000 };
 
 /// Long enough for each side of a partition to declare the other one dead.
 const DETECTION_DELAY: std::time::Duration = secs(60);
@@ -102,7 +98,7 @@ fn claim_of_a_partitioned_node_ends_even_if_its_successor_has_released_the_name(
 
 #[test]
 fn claim_reaches_all_nodes_promptly_after_a_partition_into_three_sides() {
-    for seed in 0..4 {
+    for seed in seeds(0..4) {
         with_cluster(seed, 5, async |world, nodes| {
             sleep(secs(10)).await;
             cut(&world, &[0, 1, 2, 0, 2]);
@@ -188,9 +184,7 @@ async fn partition(seed: u64) {
 
 #[test]
 fn claim_belongs_to_the_side_with_at_least_half_of_the_members_after_any_partition() {
-    let (seeds, _) = seeds("CLAIM", SEEDS);
-    let failed: Vec<_> = seeds.filter(|seed| catch_unwind(|| paused(partition(*seed))).is_err()).collect();
-    assert!(failed.is_empty(), "CLAIM_SEED: {failed:?}");
+    seeds(0..by_tier(20, 20, 1000)).run(|seed| paused(partition(seed)));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use actix_memberlist::Cluster;
 use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
 use actix_memberlist_services::{Services, Topic};
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::recorder::Records;
 use memberlist_tests::{ms, secs};
 
@@ -100,7 +101,7 @@ fn deploy_reports_no_loss_to_subscribers_that_start_with_their_replica() {
         .into_iter()
         .flat_map(|count| [DeployOrder::StartFirst, DeployOrder::InPlace].map(|order| (count, order)))
     {
-        for seed in 1..=4 {
+        for seed in seeds(1..5) {
             TestCluster::run(seed, async |cluster| {
                 let (recorder, received) = subscriber::<Price>();
                 let app = async move |node| {

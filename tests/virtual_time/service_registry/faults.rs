@@ -8,16 +8,9 @@
 //!   loss.
 //! - Each watch ends exactly once.
 //! - A publisher's messages arrive in order and at most once, and every gap is reported to subscribers.
-//!
-//! `REGISTRY_SEED=17` runs one seed and prints its steps. `REGISTRY_SEEDS=10000` runs 10,000 seeds.
-//!
-//! ```text
-//! REGISTRY_SEED=17 cargo test --profile optimized --workspace --test virtual_time service_registry::faults -- --nocapture
-//! ```
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +20,8 @@ use actix_memberlist::testing::Strikes;
 use actix_memberlist::{Config, MemberState, NodeId};
 use actix_memberlist_services::{Entry, Registration, Services, Topic};
 use futures_util::FutureExt;
-use memberlist_tests::campaign::{Story, cut_for, put, seeds, spawn};
+use memberlist_tests::campaign::{by_tier, narrate, put, seeds, spawn};
+use memberlist_tests::faults::cut_for;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -35,9 +29,6 @@ use tokio::time::{Instant, sleep};
 
 use super::actors::{Desk, Panic, Quote, Stop};
 use super::ledger::{DeliveryStats, EndWatch, Listener, Numbered, SharedLedger, differences};
-
-/// The number of seeds if `REGISTRY_SEEDS` is not set.
-const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 2000 };
 
 const TOPIC: &str = "prices";
 
@@ -82,7 +73,6 @@ struct Campaign {
     /// The number of node starts so far.
     runs: u64,
     shared_ledger: SharedLedger,
-    story: Story,
 }
 
 fn text(entry: &Entry) -> String {
@@ -90,24 +80,13 @@ fn text(entry: &Entry) -> String {
 }
 
 impl Campaign {
-    async fn begin(seed: u64, tell: bool) -> Self {
+    async fn begin(seed: u64) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let nodes = rng.random_range(2..=5);
         let world = World::new(seed, Config::lan()).unrecorded();
         let (test_nodes, actors, watches, stale_entries, shared_ledger) = Default::default();
-        let story = Story::new(tell);
-        let mut this = Self {
-            seed,
-            rng,
-            world,
-            test_nodes,
-            actors,
-            watches,
-            stale_entries,
-            runs: 0,
-            shared_ledger,
-            story,
-        };
+        let mut this =
+            Self { seed, rng, world, test_nodes, actors, watches, stale_entries, runs: 0, shared_ledger };
         for i in 0..nodes {
             this.start(i).await;
         }
@@ -148,20 +127,20 @@ impl Campaign {
                 let desk = Desk(0).start();
                 let registration =
                     self.test_nodes[on].services.register::<Quote>(&name, desk.clone()).expect("room");
-                self.story.tell(|| format!("{on} registers {name}"));
+                narrate(|| format!("{on} registers {name}"));
                 self.actors.push(Registered { on, desk, registration });
             }
             3 => {
                 let desk = Desk(0).start();
                 let claimed = self.test_nodes[on].services.claim::<Quote>("leader", desk.clone());
-                self.story.tell(|| format!("{on} claims a name: {claimed:?}"));
+                narrate(|| format!("{on} claims a name: {claimed:?}"));
                 self.actors.extend(claimed.ok().map(|registration| Registered { on, desk, registration }));
             }
             4..7 if !self.actors.is_empty() => {
                 let at = self.rng.random_range(0..self.actors.len());
                 let Registered { on, desk, registration } = self.actors.swap_remove(at);
                 let how = self.rng.random_range(0..3);
-                self.story.tell(|| format!("{registration:?} on {on} ends, variant {how}"));
+                narrate(|| format!("{registration:?} on {on} ends, variant {how}"));
                 match how {
                     0 => return drop(registration),
                     1 => desk.do_send(Stop),
@@ -203,20 +182,20 @@ impl Campaign {
         match self.rng.random_range(0..8) {
             0..3 => {
                 let both = self.rng.random::<bool>();
-                self.story.tell(|| format!("{one} to {other} is cut for {span:?}, both ways: {both}"));
+                narrate(|| format!("{one} to {other} is cut for {span:?}, both ways: {both}"));
                 cut_for(network, a, b, both, span);
             }
             3 => {
-                self.story.tell(|| format!("streams between {one} and {other} break"));
+                narrate(|| format!("streams between {one} and {other} break"));
                 network.reset_streams(a, b);
             }
             4..6 => {
                 let fail_point = FAIL_POINTS[self.rng.random_range(0..FAIL_POINTS.len())];
-                self.story.tell(|| format!("{fail_point:?} of {one} will panic"));
+                narrate(|| format!("{fail_point:?} of {one} will panic"));
                 self.test_nodes[one].strikes.arm(fail_point);
             }
             6 if one > 0 => {
-                self.story.tell(|| format!("{one} leaves, and joins again after {span:?}"));
+                narrate(|| format!("{one} leaves, and joins again after {span:?}"));
                 let node = self.world.nodes[one].clone();
                 let _ = node.leave(secs(2)).await;
                 self.pass(span).await;
@@ -231,7 +210,7 @@ impl Campaign {
             }
             _ if one > 0 => {
                 let leaves = self.rng.random::<bool>();
-                self.story.tell(|| format!("{one} stops (graceful: {leaves}), and restarts after {span:?}"));
+                narrate(|| format!("{one} stops (graceful: {leaves}), and restarts after {span:?}"));
                 if leaves {
                     let _ = self.world.nodes[one].leave(secs(2)).await;
                 }
@@ -279,7 +258,7 @@ impl Campaign {
 
     /// Ends all faults, and waits until all nodes see each other and hold the expected entries.
     async fn settle(&mut self) {
-        self.story.tell(|| "the network heals".into());
+        narrate(|| "the network heals".into());
         self.world.network.heal();
         self.test_nodes.iter().for_each(|test_node| drop(test_node.strikes.disarm()));
         let n = self.test_nodes.len();
@@ -291,7 +270,7 @@ impl Campaign {
             }
             self.pass(secs(1)).await;
         }
-        self.story.tell(|| "membership has converged".into());
+        narrate(|| "membership has converged".into());
         let agreed = Instant::now();
         loop {
             self.pass(secs(1)).await;
@@ -368,8 +347,8 @@ impl Campaign {
     }
 }
 
-async fn campaign(seed: u64, tell: bool) -> Vec<String> {
-    let mut this = Campaign::begin(seed, tell).await;
+async fn campaign(seed: u64) -> Vec<String> {
+    let mut this = Campaign::begin(seed).await;
     for _ in 0..this.rng.random_range(10..80) {
         for _ in 0..this.rng.random_range(0..4) {
             this.act();
@@ -396,13 +375,9 @@ async fn campaign(seed: u64, tell: bool) -> Vec<String> {
 
 #[test]
 fn registries_converge_after_faults_and_report_each_end_and_gap_once() {
-    let (seeds, is_one) = seeds("REGISTRY", SEEDS);
-    let report = |seed| {
-        let faults = catch_unwind(AssertUnwindSafe(|| paused(campaign(seed, is_one))));
-        let mut faults = faults.unwrap_or_else(|_| vec!["the test has panicked".into()]);
-        faults.truncate(5);
-        (!faults.is_empty()).then(|| format!("REGISTRY_SEED={seed}:\n  {}", faults.join("\n  ")))
-    };
-    let failed: Vec<_> = seeds.filter_map(report).take(5).collect();
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
+    seeds(0..by_tier(20, 20, 2000)).run(|seed| {
+        let mut violations = paused(campaign(seed));
+        violations.truncate(5);
+        assert!(violations.is_empty(), "{violations:#?}");
+    });
 }

@@ -13,6 +13,7 @@ use actix_memberlist::{
 };
 use actix_memberlist_services::Services;
 use futures_util::future::join_all;
+use memberlist_tests::faults::lose_hosts;
 use memberlist_tests::recorder::{Records, record};
 use memberlist_tests::{ms, secs};
 use tokio::sync::Mutex;
@@ -137,12 +138,8 @@ impl Failure {
             Self::Crash => cluster.kill(replica).await,
             Self::MachineLoss => {
                 let neighbour = (replica + 1) % REPLICAS;
-                cluster.network().unplug(cluster.replica(replica).addr());
-                cluster.network().unplug(cluster.replica(neighbour).addr());
-
-                // A kill renumbers the later replicas.
-                cluster.kill(replica.max(neighbour)).await;
-                cluster.kill(replica.min(neighbour)).await;
+                let machine = [replica.max(neighbour), replica.min(neighbour)];
+                lose_hosts(cluster, &machine.map(|number| cluster.replica(number))).await;
             }
         }
         cluster.run_for(SETTLING_TIME).await;

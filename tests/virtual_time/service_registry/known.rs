@@ -6,6 +6,7 @@ use actix::prelude::*;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Config, MemberState, Stopped};
 use actix_memberlist_services::{NotKnown, Registration, Services};
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::time::{Instant, sleep};
 
@@ -18,7 +19,7 @@ fn desk(services: &Services, name: &str) -> Registration {
 #[test]
 fn registration_that_is_known_is_found_and_reached_by_each_member() {
     paused(async {
-        for seed in 0..20 {
+        for seed in seeds(0..20) {
             let (world, nodes) = cluster(seed, 4).await;
             // Half of the datagrams are lost, including registry broadcasts.
             for other in 1..4 {

@@ -1,6 +1,4 @@
 //! The manual's recipes for topics, through partitions, crashes and deploys.
-//!
-//! `CACHE_SEED=17` runs one seed of the cache campaign, and `CACHE_SEEDS=1000` runs 1,000 seeds.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -9,7 +7,7 @@ use std::rc::Rc;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, channel};
 use actix_memberlist_services::{Services, TopicEvent};
-use memberlist_tests::campaign::seeds;
+use memberlist_tests::campaign::{by_tier, seeds};
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
@@ -22,8 +20,6 @@ mod room;
 
 use self::cache::Cache;
 use self::room::Rooms;
-
-const CACHE_SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 1000 };
 
 /// There are many keys, so that a later write rarely hides a stale entry.
 const KEYS: usize = 200;
@@ -93,9 +89,8 @@ fn request(cluster: &TestCluster, versions: &Rc<[Cell<u64>]>, rng: &mut Xoshiro2
 
 #[test]
 fn cache_has_no_stale_entry_after_slow_loads_partitions_and_deploys() {
-    let mut checked = 0;
-    for seed in seeds("CACHE", CACHE_SEEDS).0 {
-        checked += TestCluster::run(seed, async |cluster| {
+    let checked = seeds(0..by_tier(20, 20, 1000)).run(|seed| {
+        TestCluster::run(seed, async |cluster| {
             let [mut traffic, mut faults] = [seed, !seed].map(Xoshiro256PlusPlus::seed_from_u64);
             let versions: Rc<[_]> = vec![Cell::new(0); KEYS].into();
             cluster.start(3, start_cache).await;
@@ -124,18 +119,17 @@ fn cache_has_no_stale_entry_after_slow_loads_partitions_and_deploys() {
                     else {
                         continue;
                     };
-                    assert_eq!(
-                        version,
-                        versions[key].get().to_string(),
-                        "CACHE_SEED={seed}: key {key} on replica {replica}"
-                    );
+                    assert_eq!(version, versions[key].get().to_string(), "key {key} on replica {replica}");
                     cached += 1;
                 }
             }
             cached
-        });
-    }
-    assert!(checked > 0, "a cache that is always empty proves nothing");
+        })
+    });
+    assert!(
+        checked.len() < 20 || checked.iter().any(|count| *count > 0),
+        "a cache that is always empty proves nothing"
+    );
 }
 
 #[test]

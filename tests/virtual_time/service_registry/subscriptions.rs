@@ -7,12 +7,6 @@
 //! - Only messages from before the subscription are marked as kept.
 //! - No other message arrives that was published long before the subscription.
 //! - `Missed` counts no more messages than were published.
-//!
-//! `SUBSCRIPTION_SEED=17` runs one seed and prints its steps. `SUBSCRIPTION_SEEDS=10000` runs 10,000 seeds.
-//!
-//! ```text
-//! SUBSCRIPTION_SEED=17 cargo test --profile optimized --workspace --test virtual_time service_registry::subscriptions -- --nocapture
-//! ```
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,7 +17,7 @@ use actix::prelude::*;
 use actix_memberlist::Config;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist_services::{Registration, Services, Topic, TopicEvent};
-use memberlist_tests::campaign::{Story, put, seeds};
+use memberlist_tests::campaign::{by_tier, narrate, put, seeds};
 use memberlist_tests::recorder::Recorder;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -32,8 +26,6 @@ use tokio::time::{Instant, sleep};
 
 use super::actors::with_cluster;
 use super::ledger::Numbered;
-
-const SEEDS: u64 = if cfg!(debug_assertions) { 30 } else { 2000 };
 
 /// The sequence numbers that one subscriber received from each instance, and its count of missed messages.
 #[derive(Default)]
@@ -77,7 +69,6 @@ struct TestNode {
 }
 
 struct Campaign {
-    seed: u64,
     rng: Xoshiro256PlusPlus,
     world: World,
     test_nodes: Vec<TestNode>,
@@ -88,7 +79,6 @@ struct Campaign {
     latency: Duration,
     /// When each message was published, by instance.
     published: BTreeMap<u64, Vec<Instant>>,
-    story: Story,
 }
 
 impl Campaign {
@@ -101,7 +91,7 @@ impl Campaign {
         let topic = services.topic("prices");
         let topic = if self.keep > 0 { topic.keep_last(self.keep) } else { topic };
         let topic = self.rng.random::<bool>().then_some(topic);
-        self.story.tell(|| format!("{i} starts as {run:x}"));
+        narrate(|| format!("{i} starts as {run:x}"));
         let test_node = TestNode { run, services, topic };
         put(&mut self.world.nodes, i, node);
         put(&mut self.test_nodes, i, test_node);
@@ -123,7 +113,7 @@ impl Campaign {
         let topic = self.test_nodes[on].services.topic::<Numbered>("prices");
         let here = topic.subscribe(recorder(received.clone())).unwrap();
         let before = self.published.iter().map(|(run, all)| (*run, all.len() as u64)).collect();
-        self.story.tell(|| format!("{on} subscribes"));
+        narrate(|| format!("{on} subscribes"));
         self.subscribers.push(Subscriber { on, received, before, at: Instant::now(), _here: here });
     }
 
@@ -135,20 +125,20 @@ impl Campaign {
             1 if one > 0 => {
                 self.world.nodes[one].shutdown().await;
                 self.subscribers.retain(|subscriber| subscriber.on != one);
-                self.story.tell(|| format!("{one} stops"));
+                narrate(|| format!("{one} stops"));
                 self.start(one).await;
             }
             2 | 3 if one != other => {
                 let loss = [0.3, 0.9, 1.0][self.rng.random_range(0..3)];
-                self.story.tell(|| format!("{one} to {other} loses {loss} of the datagrams"));
+                narrate(|| format!("{one} to {other} loses {loss} of the datagrams"));
                 self.world.network.set_link(addr(one), addr(other), Link { loss, ..Link::default() });
             }
             4 if one != other => {
-                self.story.tell(|| format!("{one} and {other} are partitioned"));
+                narrate(|| format!("{one} and {other} are partitioned"));
                 self.world.network.partition(&[addr(one)], &[addr(other)]);
             }
             _ => {
-                self.story.tell(|| "the network heals".into());
+                narrate(|| "the network heals".into());
                 self.world.network.heal();
             }
         }
@@ -158,7 +148,7 @@ impl Campaign {
     fn audit(&self, is_fault_free: bool) {
         for Subscriber { on, received, before, at, .. } in &self.subscribers {
             let (received, mut lacks, mut extra) = (received.borrow(), 0, 0);
-            let who = format!("SUBSCRIPTION_SEED={}: the subscriber on {on}", self.seed);
+            let who = format!("the subscriber on {on}");
             for TestNode { run, .. } in &self.test_nodes {
                 let (none, published) = (Vec::new(), self.published.get(run).map_or(0, Vec::len) as u64);
                 let (numbers, before) =
@@ -205,16 +195,15 @@ impl Campaign {
     }
 }
 
-async fn campaign(seed: u64, tell: bool) {
+async fn campaign(seed: u64) {
     let world = World::new(seed, Config::lan()).unrecorded();
-    let story = Story::new(tell);
     let (test_nodes, subscribers, published) = Default::default();
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let keep = [0, 0, 1, 7, 100][rng.random_range(0..5)];
     let latency = ms([2, 20, 300][rng.random_range(0..3)]);
     world.network.set_default(Link { latency: latency / 2..latency, ..Link::default() });
-    let mut this = Campaign { seed, rng, world, test_nodes, subscribers, keep, latency, published, story };
-    this.story.tell(|| format!("publishers retain {keep} messages; maximum latency {latency:?}"));
+    let mut this = Campaign { rng, world, test_nodes, subscribers, keep, latency, published };
+    narrate(|| format!("publishers retain {keep} messages; maximum latency {latency:?}"));
     for i in 0..this.rng.random_range(2..5) {
         this.start(i).await;
     }
@@ -280,8 +269,5 @@ fn late_subscriber_gets_the_retained_messages_first() {
 
 #[test]
 fn subscriber_gets_all_later_messages_or_the_number_that_it_missed() {
-    let (seeds, is_one) = seeds("SUBSCRIPTION", SEEDS);
-    for seed in seeds {
-        paused(campaign(seed, is_one));
-    }
+    seeds(0..by_tier(30, 30, 2000)).run(|seed| paused(campaign(seed)));
 }

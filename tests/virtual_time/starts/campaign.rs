@@ -11,14 +11,13 @@ use actix_memberlist::{Cluster, ClusterBuilder, Key};
 use futures_util::future::join_all;
 use memberlist_protocol::snapshot::Snapshot;
 use memberlist_tests::addr;
-use memberlist_tests::campaign::Story;
-use memberlist_tests::log::Log;
+use memberlist_tests::campaign::{Findings, Rng, Script, narrate};
 use memberlist_tests::one_way::OneWayNetwork;
-use rand::{RngExt, SeedableRng};
+use rand::RngExt;
 
-use super::checks::{Totals, Verdict};
+use super::checks::Verdict;
 use super::dns::{Dns, EXTRA_HOSTS, SERVICE_NAME, host_name};
-use super::plan::{Defect, Plan, Rng, SeedList};
+use super::plan::{Defect, Episode, Plan, SeedList};
 use super::replica::Replica;
 
 /// The seeds name no port, so a replica that listens on this port also dials it.
@@ -34,16 +33,11 @@ pub struct Campaign {
     rejoin_files: BTreeMap<usize, MemoryStore>,
     /// The number of hosts that have been used.
     hosts: usize,
-    totals: Totals,
-    story: Story,
-    log: Option<Log>,
+    findings: Findings,
 }
 
 impl Campaign {
-    /// Creates a run, which prints its events if it has a `log`.
-    pub fn new(seed: u64, log: Option<Log>) -> Self {
-        let mut rng = Rng::seed_from_u64(seed);
-        let plan = Plan::draw(&mut rng);
+    fn new(seed: u64, plan: Plan, rng: Rng) -> Self {
         let network = MemoryNetwork::new(seed);
         network.set_default(Link { latency: plan.max_latency / 4..plan.max_latency, ..Link::default() });
 
@@ -56,24 +50,29 @@ impl Campaign {
             network,
             rejoin_files: BTreeMap::new(),
             hosts: plan.replicas + plan.dead_addresses,
-            totals: Totals::new(),
-            story: Story::new(log.is_some()),
-            log,
+            findings: Findings::default(),
         }
     }
 
-    pub async fn run(mut self) -> Verdict<Totals> {
-        self.tell(|| format!("{:?}", self.plan));
+    pub async fn run(script: Script<Plan, Episode>) -> Findings {
+        let mut campaign = Self::new(script.seed, script.plan, script.rng);
+        if let Err((check, violation)) = campaign.run_episodes(script.steps).await {
+            campaign.findings.fail(check, || violation);
+        }
+        campaign.findings
+    }
+
+    async fn run_episodes(&mut self, later_episodes: Vec<Episode>) -> Verdict {
+        narrate(|| format!("{:?}", self.plan));
         EXTRA_HOSTS.for_each(|host| self.network.unplug(addr(host)));
         self.first_hosts().for_each(|host| self.make_idle(host));
         self.first_hosts().skip(self.plan.replicas).for_each(|host| self.dns.publish(host, None));
 
-        for episode in self.plan.draw_episodes(&mut self.rng) {
-            self.tell(|| format!("{episode:?}"));
-            let verdict = self.run_episode(episode).await;
-            verdict.map_err(|(check, text)| (check, format!("{text}; {episode:?}; {:?}", self.plan)))?;
+        for episode in [Episode::FirstStart(self.plan.first_start)].into_iter().chain(later_episodes) {
+            narrate(|| format!("{episode:?}"));
+            self.run_episode(episode).await?;
         }
-        Ok(self.totals)
+        Ok(())
     }
 
     /// Returns the hosts of a fixed seed list: those of the first replicas, followed by the dead addresses.
@@ -96,7 +95,7 @@ impl Campaign {
     }
 
     pub async fn start_replica(&mut self, host: usize, defect: Option<Defect>) {
-        self.tell(|| format!("n{host} starts at {} with defect {defect:?}", addr(host).ip()));
+        narrate(|| format!("n{host} starts at {} with defect {defect:?}", addr(host).ip()));
         self.connect(host, defect);
         self.dns.publish(host, defect);
 
@@ -169,7 +168,7 @@ impl Campaign {
     }
 
     pub async fn stop_replicas(&mut self, hosts: &[usize], is_graceful: bool) {
-        self.tell(|| format!("the replicas {hosts:?} stop"));
+        narrate(|| format!("the replicas {hosts:?} stop"));
         let stopping: Vec<_> =
             self.replicas.extract_if(.., |replica| hosts.contains(&replica.host)).collect();
 
@@ -187,21 +186,7 @@ impl Campaign {
     }
 
     pub fn count(&mut self, name: &'static str) {
-        *self.totals.entry(name).or_default() += 1;
-    }
-
-    /// In a replay, prints an event after the lines that the library has logged before it.
-    pub fn tell(&self, event: impl FnOnce() -> String) {
-        self.print_log();
-        self.story.tell(event);
-    }
-
-    pub fn print_log(&self) {
-        let Some(log) = &self.log else { return };
-        for line in log.lines() {
-            self.story.tell(|| format!("{} {} {}", line.level, line.text, line.fields));
-        }
-        log.clear();
+        self.findings.count(name, 1);
     }
 }
 

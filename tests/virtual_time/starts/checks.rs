@@ -1,9 +1,9 @@
 //! The properties, and the probes that check them while time passes.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use memberlist_tests::campaign::narrate;
 use memberlist_tests::{ms, secs};
 use tokio::time::{Instant, sleep};
 
@@ -44,14 +44,10 @@ pub enum Check {
     StaysReady,
     /// The healthy replicas serve every key, run the job once, and sync the map.
     Works,
-    NoPanic,
 }
 
 /// The first violation ends a run.
-pub type Verdict<T = ()> = Result<T, (Check, String)>;
-
-/// How often each situation has occurred.
-pub type Totals = BTreeMap<&'static str, usize>;
+pub type Verdict = Result<(), (Check, String)>;
 
 impl Campaign {
     /// Probes the replicas for `duration`.
@@ -84,13 +80,12 @@ impl Campaign {
     }
 
     fn probe(&mut self) -> Verdict {
-        self.print_log();
         self.record_excuses();
 
         for replica in &self.replicas {
             let is_ready = replica.is_ready();
             if is_ready && !replica.was_ready {
-                self.tell(|| format!("{replica} is ready"));
+                narrate(|| format!("{replica} is ready"));
                 self.check_new_readiness(replica)?;
             }
             if !is_ready && replica.was_ready && replica.defect.is_none() {

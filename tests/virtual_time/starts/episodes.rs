@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use actix_memberlist::JoinState;
+use memberlist_tests::campaign::narrate;
 use memberlist_tests::{addr, ms, secs};
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -76,7 +77,7 @@ impl Campaign {
         }
 
         self.count("bootstraps");
-        self.tell(|| "an operator bootstraps the oldest healthy replica".into());
+        narrate(|| "an operator bootstraps the oldest healthy replica".into());
         let replica = self.replicas.iter_mut().find(|replica| replica.defect.is_none()).unwrap();
         replica.may_found = true;
         replica.node.bootstrap();
@@ -124,7 +125,7 @@ impl Campaign {
         self.watch(OBSERVATION_TIME).await?;
         self.audit_broken_replicas(defect).await?;
 
-        self.tell(|| format!("disturbance: {disturbance:?}"));
+        narrate(|| format!("disturbance: {disturbance:?}"));
         match disturbance {
             Some(Disturbance::Dns(outage)) => self.disturb_dns(outage).await?,
             Some(Disturbance::Partition(duration)) => self.partition(&hosts, duration).await?,
@@ -176,7 +177,7 @@ impl Campaign {
 
     /// Checks that replicas become ready without a restart once their firewalls are corrected.
     async fn remove_firewalls(&mut self, defect: Defect, hosts: &[usize]) -> Verdict {
-        self.tell(|| "the firewalls are removed".into());
+        narrate(|| "the firewalls are removed".into());
         hosts.iter().for_each(|host| self.firewalls.block(addr(*host), None));
         for replica in self.replicas.iter_mut().filter(|replica| replica.defect.is_some()) {
             replica.may_found = true;

@@ -2,7 +2,7 @@
 //!
 //! Each seed draws a deployment, its first start, and one or two further episodes (`plan.rs`): restarts, DNS
 //! faults, and releases with a wrong setting or firewall. The campaign probes every replica ten times a second,
-//! and checks the properties in [`Check`]. `rules.rs` derives the expected results from the deployment, not from
+//! and checks the properties in [`checks::Check`]. `rules.rs` derives the expected results from the deployment, not from
 //! the replicas' reports.
 //!
 //! # Excuses
@@ -22,19 +22,8 @@
 //! - Replicas refuse each other, and no healthy replica that was ever ready is running.
 //! - Only one of two groups can dial the other, and neither has a replica that was ever ready or that a peer of
 //!   its own group can dial.
-//!
-//! `START_SEEDS=2000` runs 2,000 seeds. `START_SEED=17` runs one seed, and prints its events and its log:
-//!
-//! ```text
-//! START_SEED=17 cargo test --profile optimized --workspace --test virtual_time starts::replicas -- --nocapture
-//! ```
 
-use std::collections::BTreeMap;
-use std::panic::catch_unwind;
-
-use actix_memberlist::internal::panic_message;
-use memberlist_tests::campaign::{run_all, seeds};
-use memberlist_tests::log::Log;
+use memberlist_tests::campaign::{by_tier, seeds};
 use memberlist_tests::paused;
 
 mod application;
@@ -47,49 +36,15 @@ mod replica;
 mod rules;
 
 use campaign::Campaign;
-use checks::{Check, Totals, Verdict};
 
-/// The number of seeds without `START_SEEDS`.
+/// The number of seeds that cover every situation.
 const SEEDS: u64 = 200;
-
-/// Maximum number of seeds for which the violation of one check is printed in full.
-const MAX_EXAMPLES: usize = 5;
 
 #[test]
 fn replicas_are_ready_only_in_their_cluster_under_random_starts_and_faults() {
-    let (seeds, is_replay) = seeds("START", SEEDS);
-    let mut totals = Totals::new();
-    let mut failures = BTreeMap::<Check, BTreeMap<u64, String>>::new();
-    for (seed, verdict) in run_all(seeds.clone(), |seed| run(seed, is_replay)) {
-        match verdict {
-            Ok(counts) => {
-                for (name, count) in counts {
-                    *totals.entry(name).or_default() += count;
-                }
-            }
-            Err((check, example)) => {
-                failures.entry(check).or_default().insert(seed, example);
-            }
-        }
-    }
-
-    println!("seeds {seeds:?}: {totals:?}");
-    for (check, examples) in &failures {
-        println!("{check:?} fails for {} seeds: {:?}", examples.len(), examples.keys());
-        for (seed, example) in examples.iter().take(MAX_EXAMPLES) {
-            println!("  START_SEED={seed}: {example}");
-        }
-    }
-    assert!(failures.is_empty(), "{:?} failed; set START_SEED to replay a seed", failures.keys());
+    let run = |script| paused(Campaign::run(script));
+    let totals = seeds(0..by_tier(50, SEEDS, 2000)).run_scripts(plan::draw, run);
 
     // Runs in which every broken replica has an excuse would prove little.
-    for name in ["refused replicas", "undialable replicas", "bootstraps", "audits of work"] {
-        assert!(seeds.end - seeds.start < SEEDS || totals.contains_key(name), "there were no {name}");
-    }
-}
-
-fn run(seed: u64, is_replay: bool) -> Verdict<Totals> {
-    let run = |log| paused(async { Campaign::new(seed, log).run().await });
-    let result = catch_unwind(|| if is_replay { Log::during(|log| run(Some(log))) } else { run(None) });
-    result.unwrap_or_else(|panic| Err((Check::NoPanic, panic_message(&*panic))))
+    totals.assert_covered(SEEDS, ["refused replicas", "undialable replicas", "bootstraps", "audits of work"]);
 }

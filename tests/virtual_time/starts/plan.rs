@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
+use memberlist_tests::campaign::{Rng, Script, pick};
 use memberlist_tests::networks::Environment;
 use memberlist_tests::one_way::Blocked;
 use memberlist_tests::{ms, secs};
-use rand::RngExt;
-use rand::rngs::Xoshiro256PlusPlus;
-use rand::seq::IndexedRandom;
-
-pub type Rng = Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
@@ -25,6 +22,7 @@ pub struct Plan {
     /// Whether the replicas have keyed actors, a singleton job and a shared map.
     pub has_work: bool,
     pub keeps_state: bool,
+    pub first_start: Start,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +47,7 @@ pub enum Episode {
     BadRelease(BadRelease),
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Start {
     /// The time between the starts of two replicas.
     pub interval: Duration,
@@ -120,18 +118,22 @@ pub enum DnsFault {
     ExtraAddresses,
 }
 
-fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
-    *values.choose(rng).unwrap()
+/// The steps are the episodes that follow the first start.
+pub fn draw(seed: u64) -> Script<Plan, Episode> {
+    let mut rng = Rng::seed_from_u64(seed);
+    let plan = Plan::draw(&mut rng);
+    let steps = plan.draw_episodes(&mut rng);
+    Script { seed, plan, steps, rng }
 }
 
 impl Plan {
-    pub fn draw(rng: &mut Rng) -> Self {
+    fn draw(rng: &mut Rng) -> Self {
         use Environment::{Mesh, MeshTcpOnly, Plain, TcpOnly};
         use SeedList::{Addresses, Empty, HostNames, Service};
 
         let replicas = rng.random_range(1..=5);
         let has_seeds = replicas > 1 || rng.random_ratio(5, 6);
-        Self {
+        let plan = Self {
             replicas,
             environment: pick(rng, &[Plain, Plain, Plain, TcpOnly, Mesh, MeshTcpOnly]),
             max_latency: ms(pick(rng, &[1, 1, 5, 80])),
@@ -141,11 +143,13 @@ impl Plan {
             has_rejoin_files: rng.random_ratio(1, 3),
             has_work: rng.random_ratio(1, 5),
             keeps_state: rng.random_ratio(1, 3),
-        }
+            first_start: Start::default(),
+        };
+        Self { first_start: plan.draw_start(rng), ..plan }
     }
 
-    pub fn draw_episodes(&self, rng: &mut Rng) -> Vec<Episode> {
-        let mut episodes = vec![Episode::FirstStart(self.draw_start(rng))];
+    fn draw_episodes(&self, rng: &mut Rng) -> Vec<Episode> {
+        let mut episodes = Vec::new();
 
         // Work makes an episode six times as expensive.
         let count = if self.has_work { 1 } else { rng.random_range(1..=2) };

@@ -7,17 +7,15 @@ use std::time::Duration;
 use actix_memberlist::testing::{Replica, TestCluster};
 use actix_memberlist::{Cluster, Config, NodeId};
 use actix_memberlist_services::{Keyed, KeyedStats, MemoryLeaseStore};
-use memberlist_tests::campaign::Story;
-use memberlist_tests::log::Log;
+use memberlist_tests::campaign::{Findings, Rng, Script, narrate};
 use memberlist_tests::{ms, secs};
-use rand::SeedableRng;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::cart::{Action, SeededState, StartFailure};
-use super::checks::{Check, Evidence, Findings};
+use super::checks::{Check, Evidence};
 use super::ledger::{Episode, Ledger, Losses};
-use super::plan::{Fault, MACHINES, Plan, Rng};
+use super::plan::{Fault, MACHINES, Plan};
 use super::release::{Release, StateType};
 
 /// How long a recovery may take, besides the waits for leases. A host that has lost most of its peers can need a
@@ -41,16 +39,16 @@ pub struct Campaign {
     pub start_failure: Cell<Option<StartFailure>>,
     pub ledger: RefCell<Ledger>,
     pub in_flight: RefCell<Vec<oneshot::Receiver<()>>>,
-    story: Story,
-    log: Option<Log>,
 }
 
 impl Campaign {
-    /// Creates a run, which prints its events if it has a `log`.
-    pub fn new(cluster: TestCluster, log: Option<Log>) -> Rc<Self> {
+    pub fn run(script: Script<Plan, Fault>) -> Findings {
+        let Script { seed, plan, steps, rng } = script;
+        TestCluster::run(seed, async |cluster| Self::new(cluster, plan, rng).run_episodes(&steps).await)
+    }
+
+    fn new(cluster: TestCluster, plan: Plan, rng: Rng) -> Rc<Self> {
         SeededState::reset(cluster.seed());
-        let mut rng = Rng::seed_from_u64(!cluster.seed());
-        let plan = Plan::draw(&mut rng);
 
         let Plan { has_machines, has_wan_preset, .. } = plan;
         let started = Cell::new(0);
@@ -74,23 +72,20 @@ impl Campaign {
             start_failure: Cell::default(),
             ledger: RefCell::default(),
             in_flight: RefCell::default(),
-            story: Story::new(log.is_some()),
-            log,
         })
     }
 
-    pub async fn run(self: Rc<Self>) -> Findings {
-        self.tell(|| format!("{:?}", self.plan));
+    async fn run_episodes(self: Rc<Self>, faults: &[Fault]) -> Findings {
+        narrate(|| format!("{:?}", self.plan));
         self.recover().await.expect("the cluster should form");
         self.audit().await;
 
         let mut findings = Findings::default();
-        for fault in &self.plan.faults {
+        for fault in faults {
             if let Err(problem) = self.run_episode(*fault, &mut findings).await {
-                findings.fail(Check::Recovers, problem);
+                findings.fail(Check::Recovers, || problem);
             }
-            if !findings.violations.is_empty() {
-                findings.violations.values_mut().for_each(|text| *text = format!("{fault:?}: {text}"));
+            if findings.has_failed() {
                 break;
             }
         }
@@ -102,9 +97,9 @@ impl Campaign {
         let course = async {
             sleep(secs(3)).await;
             self.send_burst(fault).await;
-            self.tell(|| format!("fault: {fault:?}"));
+            narrate(|| format!("fault: {fault:?}"));
             self.inflict(fault).await;
-            self.tell(|| "fault: over".into());
+            narrate(|| "fault: over".into());
             self.recover().await
         };
         tokio::select! {
@@ -181,17 +176,6 @@ impl Campaign {
                 *episode.counted.entry(reason).or_default() += count;
             }
         }
-    }
-
-    /// In a replay, prints an event after the lines that the library has logged before it.
-    pub fn tell(&self, event: impl FnOnce() -> String) {
-        if let Some(log) = &self.log {
-            for line in log.lines() {
-                self.story.tell(|| format!("{} {} {}", line.level, line.text, line.fields));
-            }
-            log.clear();
-        }
-        self.story.tell(event);
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use actix::prelude::*;
 use actix_memberlist::{NodeId, PeerMessage};
 use actix_memberlist_services::KeyedContext;
+use memberlist_tests::campaign::narrate;
 use memberlist_tests::ms;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -87,7 +88,7 @@ pub struct Cart {
 
 impl Cart {
     fn record(&self, number: usize) {
-        self.campaign.tell(|| format!("key {}: #{number} runs on {}", self.key, self.host));
+        narrate(|| format!("key {}: #{number} runs on {}", self.key, self.host));
         let mut ledger = self.campaign.ledger.borrow_mut();
         ledger.requests[number].executions.push((self.host.clone(), Instant::now()));
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use actix_memberlist::testing::Replica;
 use actix_memberlist_services::Keyed;
 use futures_util::future::join_all;
+use memberlist_tests::campaign::narrate;
 use memberlist_tests::{ms, secs};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
@@ -98,7 +99,7 @@ impl Campaign {
             ended: Instant::now() + REQUEST_TIMEOUT,
             result: None,
         };
-        self.tell(|| request.to_string());
+        narrate(|| request.to_string());
         ledger.requests.push(request);
 
         let (sender, finished) = oneshot::channel();
@@ -128,7 +129,7 @@ impl Campaign {
             }
         };
 
-        self.tell(|| format!("key {key}: #{number} returns {result:?}"));
+        narrate(|| format!("key {key}: #{number} returns {result:?}"));
         let request = &mut self.ledger.borrow_mut().requests[number];
         request.hosts.extend(cart.node());
         request.ended = Instant::now();

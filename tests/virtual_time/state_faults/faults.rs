@@ -3,10 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use actix_memberlist::network::memory::Link;
 use actix_memberlist::testing::Replica;
 use actix_memberlist_services::Keyed;
 use futures_util::future::join_all;
+use memberlist_tests::campaign::{narrate, pick};
+use memberlist_tests::faults::{crash, isolate, lose_hosts, number_of, pause, set_round_trip};
 use memberlist_tests::{ms, secs};
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout};
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::campaign::{Campaign, Counters, id};
 use super::cart::StartFailure;
 use super::ledger::Leave;
-use super::plan::{Fault, LONG_LIFETIME, MACHINES, Victims, pick};
+use super::plan::{Fault, LONG_LIFETIME, MACHINES, Victims};
 use super::release::{Release, StateType};
 
 impl Campaign {
@@ -56,12 +57,11 @@ impl Campaign {
                 self.terminate(&self.choose(Victims::One)).await;
             }
             Fault::Pause(victims, time) => {
-                let paused = self.choose_faulty(victims);
-                join_all(paused.iter().map(|replica| self.cluster.pause(self.number(replica), time))).await;
+                pause(&self.cluster, &self.choose_faulty(victims), time).await;
             }
             Fault::Block(time) => {
                 let blocked = &self.choose_faulty(Victims::One)[0];
-                self.cluster.block(self.number(blocked), time).await;
+                self.cluster.block(number_of(&self.cluster, blocked), time).await;
             }
             Fault::Partition { victims, time, .. } => self.partition(victims, time).await,
             Fault::Slow(round_trip) => self.slow_down(round_trip).await,
@@ -105,10 +105,9 @@ impl Campaign {
     async fn crash(&self, victims: Victims, is_silent: bool) {
         let victims = self.choose_faulty(victims);
         if is_silent {
-            victims.iter().for_each(|replica| self.cluster.network().unplug(replica.addr()));
-        }
-        for replica in &victims {
-            self.cluster.kill(self.number(replica)).await;
+            lose_hosts(&self.cluster, &victims).await;
+        } else {
+            crash(&self.cluster, &victims).await;
         }
     }
 
@@ -118,9 +117,7 @@ impl Campaign {
         chosen.truncate(self.plan.replicas / 2);
         self.record_faulty(&chosen);
 
-        let one: Vec<_> = chosen.iter().map(|replica| self.number(replica)).collect();
-        let other: Vec<_> = (0..self.plan.replicas).filter(|number| !one.contains(number)).collect();
-        self.cluster.partition(&one, &other);
+        isolate(&self.cluster, &chosen);
         sleep(time).await;
         self.cluster.heal();
     }
@@ -149,22 +146,20 @@ impl Campaign {
 
     async fn terminate(&self, replicas: &[Replica]) {
         let leaves = replicas.iter().map(async |replica| {
-            self.tell(|| format!("fault: {replica:?} is told to stop"));
+            narrate(|| format!("fault: {replica:?} is told to stop"));
             let before = Counters::of(replica);
-            let report = self.cluster.terminate(self.number(replica), self.plan.grace).await;
+            let report = self.cluster.terminate(number_of(&self.cluster, replica), self.plan.grace).await;
             let counted = Counters::of(replica).since(&before).losses;
 
-            self.tell(|| format!("fault: {replica:?} has left with {report:?} and {counted:?}"));
+            narrate(|| format!("fault: {replica:?} has left with {report:?} and {counted:?}"));
             self.ledger.borrow_mut().episode.leaves.push(Leave { node: id(replica.node()), report, counted });
         });
         join_all(leaves).await;
     }
 
     fn set_round_trip(&self, replica: &Replica, round_trip: Option<Duration>) {
-        self.tell(|| format!("fault: {replica:?} has the round trip {round_trip:?}"));
-        let link = round_trip.map(|time| Link { latency: time / 2..time / 2, ..Link::default() });
-        self.cluster.network().set_outward(replica.addr(), link.clone());
-        self.cluster.network().set_inward(replica.addr(), link);
+        narrate(|| format!("fault: {replica:?} has the round trip {round_trip:?}"));
+        set_round_trip(self.cluster.network(), replica.addr(), round_trip);
     }
 
     /// Returns random replicas, but never all of them.
@@ -191,13 +186,9 @@ impl Campaign {
     }
 
     fn record_faulty(&self, chosen: &[Replica]) {
-        self.tell(|| format!("fault: affects {chosen:?}"));
+        narrate(|| format!("fault: affects {chosen:?}"));
         let episode = &mut self.ledger.borrow_mut().episode;
         episode.faulty = chosen.iter().map(|replica| id(replica.node())).collect();
         episode.fault_began = Some(Instant::now());
-    }
-
-    fn number(&self, replica: &Replica) -> usize {
-        self.cluster.replicas().iter().position(|other| other.addr() == replica.addr()).unwrap()
     }
 }

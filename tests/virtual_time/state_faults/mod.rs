@@ -2,7 +2,7 @@
 //!
 //! Each seed draws a cluster, a workload and up to three faults (`plan.rs`). Each fault has its own episode:
 //! clients use carts through the public API, the fault happens, the cluster recovers, and an audit reads every
-//! cart. The campaign then checks the properties in [`Check`] against the ledger of that episode.
+//! cart. The campaign then checks the properties in [`checks::Check`] against the ledger of that episode.
 //!
 //! # Excuses
 //!
@@ -25,20 +25,8 @@
 //! - The lease of a faulty replica outlasts the request.
 //! - A round trip is too long for the `lan` preset, so that replicas are declared dead.
 //! - Its actor cannot start, stops, panics, grows too large, or outlasts a short grace period.
-//!
-//! `STATE_SEEDS=2000` runs 2,000 seeds. `STATE_SEED=17` runs one seed, and prints its events and its log:
-//!
-//! ```text
-//! STATE_SEED=17 cargo test --profile optimized --workspace --test virtual_time state_faults:: -- --nocapture
-//! ```
 
-use std::collections::BTreeMap;
-use std::panic::catch_unwind;
-
-use actix_memberlist::internal::panic_message;
-use actix_memberlist::testing::TestCluster;
-use memberlist_tests::campaign::{run_all, seeds};
-use memberlist_tests::log::Log;
+use memberlist_tests::campaign::{by_tier, seeds};
 
 mod campaign;
 mod cart;
@@ -51,49 +39,15 @@ mod release;
 mod takeovers;
 
 use campaign::Campaign;
-use checks::{Check, Findings};
 
-/// The number of seeds without `STATE_SEEDS`.
+/// The number of seeds that cover every situation.
 const SEEDS: u64 = 24;
-
-/// Maximum number of seeds for which the violation of one check is printed in full.
-const MAX_EXAMPLES: usize = 5;
 
 #[test]
 fn kept_states_keep_their_guarantees_under_random_workloads_and_faults() {
-    let (seeds, is_replay) = seeds("STATE", SEEDS);
-    let mut totals = BTreeMap::<&str, usize>::new();
-    let mut failures = BTreeMap::<Check, BTreeMap<u64, String>>::new();
-    for (seed, findings) in run_all(seeds.clone(), |seed| run(seed, is_replay)) {
-        for (name, count) in findings.totals {
-            *totals.entry(name).or_default() += count;
-        }
-        for (check, example) in findings.violations {
-            failures.entry(check).or_default().insert(seed, example);
-        }
-    }
-
-    println!("seeds {seeds:?}: {totals:?}");
-    for (check, examples) in &failures {
-        println!("{check:?} fails for {} seeds: {:?}", examples.len(), examples.keys());
-        for (seed, example) in examples.iter().take(MAX_EXAMPLES) {
-            println!("  STATE_SEED={seed}: {example}");
-        }
-    }
-    assert!(failures.is_empty(), "{:?} failed; set STATE_SEED to replay a seed", failures.keys());
+    let totals = seeds(0..by_tier(6, SEEDS, 2000)).run_scripts(plan::draw, Campaign::run);
 
     // Runs in which the faults have no effect would prove little.
-    for name in ["responses", "refusals", "unknown outcomes", "lost carts", "counted losses"] {
-        assert!(seeds.end - seeds.start < SEEDS || totals[name] > 0, "there were no {name}");
-    }
-}
-
-fn run(seed: u64, is_replay: bool) -> Findings {
-    let run = |log| TestCluster::run(seed, async |cluster| Campaign::new(cluster, log).run().await);
-    let result = catch_unwind(|| if is_replay { Log::during(|log| run(Some(log))) } else { run(None) });
-    result.unwrap_or_else(|panic| {
-        let mut findings = Findings::default();
-        findings.fail(Check::NoPanic, panic_message(&*panic));
-        findings
-    })
+    totals
+        .assert_covered(SEEDS, ["responses", "refusals", "unknown outcomes", "lost carts", "counted losses"]);
 }

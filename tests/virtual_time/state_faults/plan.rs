@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
+use memberlist_tests::campaign::{Rng, Script, pick};
 use memberlist_tests::{ms, secs};
-use rand::RngExt;
-use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 
 use super::cart::{Action, StartFailure};
 use super::release::{Release, StateType};
-
-pub type Rng = Xoshiro256PlusPlus;
 
 /// A lifetime that no run reaches.
 pub const LONG_LIFETIME: Duration = secs(86_400);
@@ -20,7 +18,7 @@ pub const FULL_GRACE: Duration = secs(30);
 
 pub const MACHINES: usize = 3;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Plan {
     pub replicas: usize,
     /// The lease duration, or `None` for best-effort placement.
@@ -46,7 +44,6 @@ pub struct Plan {
     pub actions: Vec<(Action, u32)>,
     /// Maximum time between two requests.
     pub request_interval: Duration,
-    pub faults: Vec<Fault>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -101,16 +98,24 @@ pub enum Victims {
     Machine,
 }
 
-pub fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
-    *values.choose(rng).unwrap()
-}
-
 fn pick_weighted<T: Copy>(rng: &mut Rng, values: &[(T, u32)]) -> T {
     values.choose_weighted(rng, |(_, weight)| *weight).unwrap().0
 }
 
+/// Each step is the fault of one episode.
+pub fn draw(seed: u64) -> Script<Plan, Fault> {
+    // The cluster's own generator starts from `seed`.
+    let mut rng = Rng::seed_from_u64(!seed);
+    let mut plan = Plan::draw(&mut rng);
+
+    let episodes = if plan.replicas > 4 { 1 } else { pick_weighted(&mut rng, &[(1, 17), (2, 2), (3, 1)]) };
+    let steps: Vec<_> = (0..episodes).map(|_| plan.draw_fault(&mut rng)).collect();
+    plan.has_wan_preset = matches!(steps[..], [Fault::Slow(_)]) && rng.random();
+    Script { seed, plan, steps, rng }
+}
+
 impl Plan {
-    pub fn draw(rng: &mut Rng) -> Self {
+    fn draw(rng: &mut Rng) -> Self {
         // Large clusters and long waits are rare, because they take most of the CPU time.
         let sizes: &[usize] =
             if rng.random_ratio(1, 12) { &[5, 6, 6, 6, 8, 12] } else { &[2, 2, 3, 3, 3, 4] };
@@ -131,14 +136,10 @@ impl Plan {
             has_hash_maps: rng.random(),
             actions: Vec::new(),
             request_interval: ms(pick(rng, &[200, 500, 1000])),
-            faults: Vec::new(),
         };
 
         plan.idle = (plan.has_keep_for && rng.random()).then_some(secs(2));
         plan.actions = plan.draw_actions(rng);
-        let episodes = if plan.replicas > 4 { 1 } else { pick_weighted(rng, &[(1, 17), (2, 2), (3, 1)]) };
-        plan.faults = (0..episodes).map(|_| plan.draw_fault(rng)).collect();
-        plan.has_wan_preset = matches!(plan.faults[..], [Fault::Slow(_)]) && rng.random();
         plan
     }
 

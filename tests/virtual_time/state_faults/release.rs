@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use actix_memberlist::{Cluster, GracefulShutdown};
 use actix_memberlist_services::{ActorKey, Keyed, KeyedBuilder, Services, StateOrigin};
-use memberlist_tests::campaign::spawn;
+use memberlist_tests::campaign::{narrate, spawn};
 use memberlist_tests::ms;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -111,7 +111,7 @@ async fn builder(campaign: &Rc<Campaign>, node: &Cluster) -> KeyedBuilder<Cart> 
 
         let key = actor_key.parse().unwrap();
         let origin = actor_key.state_origin();
-        shared.tell(|| format!("key {key}: starts on {host} as {origin:?}"));
+        narrate(|| format!("key {key}: starts on {host} as {origin:?}"));
         if origin == StateOrigin::MaybeLost {
             shared.ledger.borrow_mut().episode.maybe_lost.insert(key);
         }

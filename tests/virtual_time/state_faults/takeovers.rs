@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use actix::prelude::*;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, PeerMessage, cluster_test};
+use actix_memberlist::{Cluster, PeerMessage};
 use actix_memberlist_services::{Keyed, KeyedError, Services};
 use futures_util::future::join_all;
 use memberlist_tests::campaign::spawn;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::faults::set_round_trip;
+use memberlist_tests::{cluster_test, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -64,24 +65,18 @@ async fn start_and_fill(cluster: &TestCluster, replicas: usize) {
     assert_eq!(append_to_all(cluster.app(0), 'a').await, vec![Ok("a".into()); KEYS]);
 }
 
-fn set_link_of_first(cluster: &TestCluster, link: Option<Link>) {
-    let first = cluster.replica(0).addr();
-    cluster.network().set_outward(first, link.clone());
-    cluster.network().set_inward(first, link);
-}
-
 /// The owner is declared dead now and then, and takes its slots over again before any store has responded.
 #[cluster_test(seeds = 2)]
 async fn slow_owner_does_not_confirm_its_unacknowledged_changes(cluster: TestCluster) {
     start_and_fill(&cluster, 4).await;
 
-    set_link_of_first(&cluster, Some(Link { latency: ms(600)..ms(600), ..Link::default() }));
+    set_round_trip(cluster.network(), cluster.replica(0).addr(), Some(ms(1200)));
     let mut rounds = Vec::new();
     for (round, letter) in ('A'..='Z').chain('b'..='z').enumerate() {
         rounds.push(spawn(append_to_all(cluster.app(round % 2), letter)));
         sleep(ms(700)).await;
     }
-    set_link_of_first(&cluster, None);
+    set_round_trip(cluster.network(), cluster.replica(0).addr(), None);
     let rounds = join_all(rounds).await;
     sleep(secs(5)).await;
 
@@ -100,7 +95,7 @@ async fn slow_owner_does_not_confirm_its_unacknowledged_changes(cluster: TestClu
 #[cluster_test(seeds = 1)]
 async fn flapping_owner_answers_no_outdated_read_once_it_learns_of_its_death(cluster: TestCluster) {
     start_and_fill(&cluster, 6).await;
-    set_link_of_first(&cluster, Some(Link { latency: ms(400)..ms(400), ..Link::default() }));
+    set_round_trip(cluster.network(), cluster.replica(0).addr(), Some(ms(800)));
     let death = async {
         while cluster.node(1).view().alive_count() == 6 {
             sleep(ms(20)).await;
@@ -119,7 +114,7 @@ async fn flapping_owner_answers_no_outdated_read_once_it_learns_of_its_death(clu
         assert_eq!(texts, ["ab".to_owned()].into());
     }
 
-    set_link_of_first(&cluster, None);
+    set_round_trip(cluster.network(), cluster.replica(0).addr(), None);
     sleep(secs(60)).await;
     assert_eq!(read_all().await, vec![Ok("ab".into()); KEYS]);
 }

@@ -2,9 +2,9 @@
 
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, Config, MapOptions, ShareError, SharedMap, cluster_test};
+use actix_memberlist::{Cluster, Config, MapOptions, ShareError, SharedMap};
 use memberlist_tests::members::with_cluster;
-use memberlist_tests::{World, paused, secs, seed};
+use memberlist_tests::{World, cluster_test, paused, secs, seed};
 use tokio::time::sleep;
 
 use super::{open_all, open_with, ttl};

@@ -1,8 +1,8 @@
 //! Which writes survive a crash, the loss of a machine, a partition, and a stop of all replicas.
 
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, MapOptions, SharedMap, cluster_test};
-use memberlist_tests::secs;
+use actix_memberlist::{Cluster, MapOptions, SharedMap};
+use memberlist_tests::{cluster_test, secs};
 
 use super::open_with;
 

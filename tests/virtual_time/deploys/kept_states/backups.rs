@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use actix_memberlist::network::memory::Link;
+use memberlist_tests::faults::{lose_hosts, set_round_trip};
 
 use super::*;
 
@@ -11,9 +12,7 @@ fn slow_owner_fails_no_request() {
     for round_trip in [ms(400), ms(600), ms(800)] {
         TestCluster::run(1, async |cluster| {
             start_counted(&cluster, 3, app(&None)).await;
-            let slow = Link { latency: round_trip / 2..round_trip / 2, ..Link::default() };
-            cluster.network().set_outward(cluster.replica(0).addr(), Some(slow.clone()));
-            cluster.network().set_inward(cluster.replica(0).addr(), Some(slow));
+            set_round_trip(cluster.network(), cluster.replica(0).addr(), Some(round_trip));
 
             let counters = &cluster.app::<Keyed>(1);
             let requests = (0..10 * KEYS).map(async |number| {
@@ -36,11 +35,7 @@ fn six_replicas_on_three_machines_survive_the_loss_of_one_machine() {
         });
         start_counted(&cluster, 6, app(&lease_store)).await;
 
-        for replica in &cluster.replicas()[..2] {
-            cluster.network().unplug(replica.addr());
-        }
-        cluster.kill(0).await;
-        cluster.kill(0).await;
+        lose_hosts(&cluster, &cluster.replicas()[..2]).await;
         sleep(secs(45)).await;
         assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
         assert_eq!(total(&cluster, |stats| stats.lost_slots as usize), 0);

@@ -1,5 +1,7 @@
 //! A leaving replica passes on every copy that is needed, and counts the rest.
 
+use memberlist_tests::faults::lose_hosts;
+
 use super::*;
 
 #[test]
@@ -30,8 +32,7 @@ fn last_copies_are_passed_on_while_their_next_owner_waits_for_a_lease() {
 fn backups_are_passed_on_before_the_failure_of_their_owner_is_detected() {
     in_both_modes(async |cluster, lease_store| {
         start_counted(&cluster, 3, app(&lease_store)).await;
-        cluster.network().unplug(cluster.replica(0).addr());
-        cluster.kill(0).await;
+        lose_hosts(&cluster, &[cluster.replica(0)]).await;
         assert_eq!(cluster.terminate(0, secs(3)).await.lost_states, 0);
 
         sleep(secs(90)).await;

@@ -1,5 +1,7 @@
 //! Partitions in which both sides get requests.
 
+use memberlist_tests::campaign::seeds;
+
 use super::*;
 
 /// Long enough for each side to declare the other dead, and to take over its slots.
@@ -160,7 +162,7 @@ fn request_that_the_network_has_held_up_does_not_outrank_the_changes_since() {
 
 #[test]
 fn paused_replica_whose_peer_was_replaced_does_not_continue_alone() {
-    for seed in 0..6 {
+    for seed in seeds(0..6) {
         TestCluster::run(seed, async |cluster| {
             start_counted(&cluster, 2, app(&None)).await;
             all(&cluster, 0, Step::AddLater(secs(5))).await;

@@ -1,6 +1,4 @@
 //! Malicious input to a node that uses encryption, from senders with and without the key.
-//!
-//! The random seed is fixed, so that failures are reproducible. Set `HOSTILE_SEED` to override it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,7 +15,8 @@ use memberlist_protocol::wire::packet::packing::{Packer, PacketMessages};
 use memberlist_protocol::wire::packet::{Labels, PacketCodec, StreamPreamble};
 use memberlist_protocol::wire::stream::{StreamKind, StreamRejection};
 use memberlist_protocol::wire::{WireError, native as codec};
-use memberlist_tests::malformed::{Cast, DATAGRAM_BUDGET, Fuzzer};
+use memberlist_tests::campaign::seeds;
+use memberlist_tests::malformed::{Cast, DATAGRAM_BUDGET, FUZZER_SEEDS, Fuzzer};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
@@ -85,86 +84,92 @@ impl Reader {
 
 #[test]
 fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
-    let mut fuzzer = Fuzzer::new();
-    let mut reader = Reader { guard: guard("town", 1), read: 0, reasons: BTreeMap::new() };
-    let compressing = Config { compress_packets: true, ..Config::lan() };
-    let mut peer = guard_of("town", 1, &compressing);
-    let mut out = Vec::new();
-    let mut sealed = |guard: &mut PacketCodec, own, to, body: &[u8]| {
-        guard.wrap(own, to, body, &mut out).unwrap();
-        out.clone()
-    };
-    let about = NodeId::new("reader", READER);
-    let honest: Vec<Vec<u8>> = messages(&about, 1200)
-        .iter()
-        .map(|message| sealed(&mut peer, PEER, Some(READER), &body(std::slice::from_ref(message))))
-        .collect();
-    for packet in &honest {
-        for len in 0..packet.len() {
-            assert!(!reader.read(&packet[..len]), "{len} bytes of {}", packet.len());
-        }
-        for _ in 0..4000 {
-            let corrupted = fuzzer.corrupted(packet, 4);
-            // Random corruption may leave the packet unchanged.
-            if corrupted != *packet {
-                assert!(!reader.read(&corrupted));
+    for rng_seed in seeds(FUZZER_SEEDS) {
+        let mut fuzzer = Fuzzer::new(rng_seed);
+        let mut reader = Reader { guard: guard("town", 1), read: 0, reasons: BTreeMap::new() };
+        let compressing = Config { compress_packets: true, ..Config::lan() };
+        let mut peer = guard_of("town", 1, &compressing);
+        let mut out = Vec::new();
+        let mut sealed = |guard: &mut PacketCodec, own, to, body: &[u8]| {
+            guard.wrap(own, to, body, &mut out).unwrap();
+            out.clone()
+        };
+        let about = NodeId::new("reader", READER);
+        let honest: Vec<Vec<u8>> = messages(&about, 1200)
+            .iter()
+            .map(|message| sealed(&mut peer, PEER, Some(READER), &body(std::slice::from_ref(message))))
+            .collect();
+        for packet in &honest {
+            for len in 0..packet.len() {
+                assert!(!reader.read(&packet[..len]), "{len} bytes of {}", packet.len());
             }
+            for _ in 0..4000 {
+                let corrupted = fuzzer.corrupted(packet, 4);
+                // Random corruption may leave the packet unchanged.
+                if corrupted != *packet {
+                    assert!(!reader.read(&corrupted));
+                }
+            }
+            assert!(reader.read(packet), "a valid packet should still decrypt");
+            assert!(!reader.read(packet), "a replayed packet should be dropped");
         }
-        assert!(reader.read(packet), "a valid packet should still decrypt");
-        assert!(!reader.read(packet), "a replayed packet should be dropped");
+        // Random bytes after valid prefixes of increasing length.
+        for _ in 0..20_000 {
+            let len = fuzzer.below(300);
+            let mut bytes = fuzzer.bytes(len);
+            let known = fuzzer.below(48).min(len);
+            let right = &honest[fuzzer.below(honest.len())];
+            bytes[..known].copy_from_slice(&right[..known]);
+            assert!(!reader.read(&bytes));
+        }
+        // Packets with the wrong key, label or receiver, a reflected packet and a replayed packet.
+        let good = body(&messages(&about, 60));
+        for (packet, reason) in [
+            (sealed(&mut guard("town", 9), PEER, Some(READER), &good), WireError::Sealed),
+            (sealed(&mut guard("other", 1), PEER, Some(READER), &good), WireError::Label),
+            (sealed(&mut peer, PEER, Some(3), &good), WireError::Seal),
+            (sealed(&mut guard("town", 1), READER, Some(PEER), &good), WireError::Reflected),
+            (honest[0].clone(), WireError::Replayed),
+        ] {
+            let before = reader.reasons.get(&reason).copied().unwrap_or_default();
+            assert!(!reader.read(&packet));
+            assert_eq!(reader.reasons[&reason], before + 1, "{reason:?}");
+        }
+        let mut plain =
+            PacketCodec::new(&Config::lan(), Labels::new("town"), None, EncryptionMode::Required).unwrap();
+        assert!(!reader.read(&sealed(&mut plain, PEER, None, &good)));
+        assert!(reader.reasons[&WireError::Unsealed] > 0);
+        // Correctly encrypted packets with random bodies, half of them marked as compressed.
+        for n in 0..20_000_u32 {
+            let len = fuzzer.below(200);
+            let bytes = fuzzer.bytes(len);
+            reader.read(&match n % 2 {
+                0 => forged_compressed(&mut peer, &bytes),
+                _ => sealed(&mut peer, PEER, Some(READER), &bytes),
+            });
+        }
+        assert!(reader.read > 60_000, "{}", reader.read);
+        for reason in [
+            WireError::Foreign,
+            WireError::Label,
+            WireError::Flags,
+            WireError::Sealed,
+            WireError::Unsealed,
+            WireError::Seal,
+            WireError::Replayed,
+            WireError::Reflected,
+            WireError::Truncated,
+            WireError::Compressed,
+            WireError::Empty,
+        ] {
+            assert!(
+                reader.reasons.contains_key(&reason),
+                "never dropped for {reason:?}: {:?}",
+                reader.reasons
+            );
+        }
+        assert!(reader.guard.seals().senders() < 10, "packets that fail to decrypt should leave no state");
     }
-    // Random bytes after valid prefixes of increasing length.
-    for _ in 0..20_000 {
-        let len = fuzzer.below(300);
-        let mut bytes = fuzzer.bytes(len);
-        let known = fuzzer.below(48).min(len);
-        let right = &honest[fuzzer.below(honest.len())];
-        bytes[..known].copy_from_slice(&right[..known]);
-        assert!(!reader.read(&bytes));
-    }
-    // Packets with the wrong key, label or receiver, a reflected packet and a replayed packet.
-    let good = body(&messages(&about, 60));
-    for (packet, reason) in [
-        (sealed(&mut guard("town", 9), PEER, Some(READER), &good), WireError::Sealed),
-        (sealed(&mut guard("other", 1), PEER, Some(READER), &good), WireError::Label),
-        (sealed(&mut peer, PEER, Some(3), &good), WireError::Seal),
-        (sealed(&mut guard("town", 1), READER, Some(PEER), &good), WireError::Reflected),
-        (honest[0].clone(), WireError::Replayed),
-    ] {
-        let before = reader.reasons.get(&reason).copied().unwrap_or_default();
-        assert!(!reader.read(&packet));
-        assert_eq!(reader.reasons[&reason], before + 1, "{reason:?}");
-    }
-    let mut plain =
-        PacketCodec::new(&Config::lan(), Labels::new("town"), None, EncryptionMode::Required).unwrap();
-    assert!(!reader.read(&sealed(&mut plain, PEER, None, &good)));
-    assert!(reader.reasons[&WireError::Unsealed] > 0);
-    // Correctly encrypted packets with random bodies, half of them marked as compressed.
-    for n in 0..20_000_u32 {
-        let len = fuzzer.below(200);
-        let bytes = fuzzer.bytes(len);
-        reader.read(&match n % 2 {
-            0 => forged_compressed(&mut peer, &bytes),
-            _ => sealed(&mut peer, PEER, Some(READER), &bytes),
-        });
-    }
-    assert!(reader.read > 60_000, "{}", reader.read);
-    for reason in [
-        WireError::Foreign,
-        WireError::Label,
-        WireError::Flags,
-        WireError::Sealed,
-        WireError::Unsealed,
-        WireError::Seal,
-        WireError::Replayed,
-        WireError::Reflected,
-        WireError::Truncated,
-        WireError::Compressed,
-        WireError::Empty,
-    ] {
-        assert!(reader.reasons.contains_key(&reason), "never dropped for {reason:?}: {:?}", reader.reasons);
-    }
-    assert!(reader.guard.seals().senders() < 10, "packets that fail to decrypt should leave no state");
 }
 
 /// Returns a validly encrypted packet with an arbitrary body that is flagged as compressed. The flag must be
@@ -373,23 +378,25 @@ fn compressed_blocks_with_false_lengths_end_their_encrypted_stream() {
 
 #[test]
 fn malformed_key_commands_and_states_are_dropped_also_when_encrypted() {
-    paused(async {
-        let mut intruder = Intruder::of(1).await;
-        let mut fuzzer = Fuzzer::new();
-        let orders = intruder.node().metrics().orders;
-        for kind in 0..=255_u8 {
-            for _ in 0..4 {
-                let len = fuzzer.below(300);
-                intruder.send_encrypted(kind, len as u32, &fuzzer.bytes(len)).await;
+    for rng_seed in seeds(FUZZER_SEEDS) {
+        paused(async {
+            let mut intruder = Intruder::of(1).await;
+            let mut fuzzer = Fuzzer::new(rng_seed);
+            let orders = intruder.node().metrics().orders;
+            for kind in 0..=255_u8 {
+                for _ in 0..4 {
+                    let len = fuzzer.below(300);
+                    intruder.send_encrypted(kind, len as u32, &fuzzer.bytes(len)).await;
+                }
+                if kind == 5 {
+                    assert!(intruder.dropped("kind") > 0);
+                }
             }
-            if kind == 5 {
-                assert!(intruder.dropped("kind") > 0);
-            }
-        }
-        assert_eq!(intruder.node().metrics().orders, orders);
-        assert_eq!(keys(intruder.node()), [key(1)]);
-        intruder.assert_unharmed().await;
-    });
+            assert_eq!(intruder.node().metrics().orders, orders);
+            assert_eq!(keys(intruder.node()), [key(1)]);
+            intruder.assert_unharmed().await;
+        });
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use actix_memberlist::{
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::recorder::{Recorder, Records, record};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::time::{Instant, sleep, timeout};
@@ -401,11 +402,12 @@ fn scenario(seed: u64, change: Change, when: When, absence: Absence) {
 /// Runs a rotation under load, with a partition starting at each step. The partitioned member returns quickly
 /// in one run and is declared dead in another.
 fn with_one_away(change: Change, steps: usize) {
-    let first = std::env::var("ROLLOUT_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1_u64);
-    for absence in [Absence::Brief, Absence::UntilDead] {
-        let moments = (0..steps).map(When::During);
-        for (seed, when) in (first..).zip([When::Before].into_iter().chain(moments)) {
-            scenario(seed, change, when, absence);
+    for first in seeds(1..2) {
+        for absence in [Absence::Brief, Absence::UntilDead] {
+            let moments = (0..steps).map(When::During);
+            for (seed, when) in (first..).zip([When::Before].into_iter().chain(moments)) {
+                scenario(seed, change, when, absence);
+            }
         }
     }
 }
@@ -427,7 +429,7 @@ fn enabling_encryption_under_load_reports_an_unreachable_member() {
 
 #[test]
 fn retry_reunites_a_cluster_after_concurrent_rotations() {
-    for seed in 1..4 {
+    for seed in seeds(1..4) {
         paused(async {
             let stage = LoadScenario::set(seed, Change::Key).await;
             let [leader, next] = [LEADER, LEADER + 1].map(|i| &stage.world.nodes[i]);

@@ -13,6 +13,7 @@ use actix_memberlist::{
     Replay, UserBytes,
 };
 use bytes::Bytes;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -319,7 +320,7 @@ fn is_for_anybody(packet: &[u8]) -> bool {
 
 #[test]
 fn replayed_packets_change_nothing_wherever_they_are_sent() {
-    for seed in [1, 2] {
+    for seed in seeds(1..3) {
         paused(async {
             let stage = ReplayScenario::set(seed).await;
             let recorded = datagrams(&stage.tap);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use actix_memberlist::SyncState;
 use actix_memberlist::testing::{FailedDeploy, ReleaseFault};
-use actix_memberlist::{SyncState, cluster_test};
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::browser::*;

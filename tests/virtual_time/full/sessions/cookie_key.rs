@@ -1,10 +1,10 @@
 //! All replicas agree on the key that encrypts the cookie. The tests with two seeds leave out `tower-sessions`, which
 //! does not use that key.
 
-use actix_memberlist::{Config, Key, SyncState, cluster_test};
+use actix_memberlist::{Config, Key, SyncState};
 use actix_web::cookie::{Cookie, CookieJar};
 use memberlist_tests::log::Log;
-use memberlist_tests::{World, addr, paused, secs, seed};
+use memberlist_tests::{World, addr, cluster_test, paused, secs, seed};
 use tokio::time::sleep;
 
 use super::browser::*;

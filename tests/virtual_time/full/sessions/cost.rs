@@ -1,6 +1,7 @@
 //! The cost of an operation does not grow with the number of sessions.
 
 use allocation_counter::measure;
+use memberlist_tests::campaign::seeds;
 
 use super::browser::*;
 use super::*;
@@ -42,7 +43,7 @@ fn total_cost(seed: u64, sessions: usize, rounds: usize) -> (u64, usize) {
 
 #[test]
 fn allocations_and_traffic_per_operation_do_not_grow_with_the_number_of_sessions() {
-    for seed in 0..3 {
+    for seed in seeds(0..3) {
         let [small, large] = [100, 1000].map(|sessions| {
             let ((idle, _), (busy, sent)) =
                 (total_cost(seed, sessions, 0), total_cost(seed, sessions, ROUNDS));

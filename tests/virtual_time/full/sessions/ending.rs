@@ -2,8 +2,7 @@
 
 use std::pin::pin;
 
-use actix_memberlist::cluster_test;
-use memberlist_tests::ms;
+use memberlist_tests::{cluster_test, ms};
 
 use tokio::time::sleep;
 

@@ -1,8 +1,9 @@
 //! Sessions are evicted when their budget is full.
 
-use actix_memberlist::{SyncState, cluster_test};
+use actix_memberlist::SyncState;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::log::Log;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 
 use super::browser::*;
 use super::*;
@@ -44,7 +45,7 @@ async fn crawlers_evict_only_each_other(cluster: TestCluster) {
 
 #[test]
 fn beyond_the_capacity_the_longest_unused_sessions_go_and_are_reported() {
-    for seed in 0..3 {
+    for seed in seeds(0..3) {
         Log::during(|log| {
             TestCluster::run(seed, async |cluster| {
                 let [a, b, _] = start_with(&cluster, options().ttl(7 * DAY)).await;

@@ -1,8 +1,8 @@
 //! The TTL of a session, its extensions, and its maximum lifetime.
 
-use actix_memberlist::cluster_test;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::log::Log;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 
 use super::browser::*;
 use super::*;
@@ -171,7 +171,7 @@ async fn an_extension_does_not_undo_a_concurrent_change(cluster: TestCluster) {
 
 #[test]
 fn a_ttl_above_the_maximum_lifetime_causes_one_warning() {
-    for seed in 0..3 {
+    for seed in seeds(0..3) {
         Log::during(|log| {
             TestCluster::run(seed, async |cluster| {
                 let [site] = start(&cluster).await;

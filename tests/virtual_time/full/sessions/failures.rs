@@ -2,9 +2,9 @@
 
 use std::cell::Cell;
 
-use actix_memberlist::cluster_test;
 use actix_memberlist::testing::{Deploy, DeployOrder};
-use memberlist_tests::{ms, secs};
+use memberlist_tests::faults::lose_hosts;
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::browser::*;
@@ -34,11 +34,7 @@ async fn acknowledged_changes_survive_the_loss_of_a_machine_with_two_replicas(cl
     logout(&b, &ended).await;
     let kept = login(&a, "ann").await;
 
-    for replica in &cluster.replicas()[..2] {
-        cluster.network().unplug(replica.addr());
-    }
-    cluster.kill(0).await;
-    cluster.kill(0).await;
+    lose_hosts(&cluster, &cluster.replicas()[..2]).await;
     assert_everywhere(&cluster, &kept, Some("ann"));
     let new = login(&c, "joe").await;
 

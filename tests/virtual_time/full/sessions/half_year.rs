@@ -1,19 +1,13 @@
 //! Months of traffic through all adapters on three replicas, whose clocks differ by up to ten minutes. Each day has a
 //! deploy, a crash, a partition, a pause and several password changes. On some days, a bot with cookies fills the store.
 //!
-//! The budgets and the traffic are scaled down by the same factor. `SESSION_DAYS` and `SESSION_SCALE` change the length
-//! and that factor.
-//!
-//! The checks have these excuses, which are limits in the manual:
-//!
-//! - Until a replica is back in contact, it may lack a login, and may accept a session that has ended.
-//! - A full store evicts the sessions that have been unused for longest, so the users stay active during a flood.
+//! The budgets and the traffic are scaled down by the same factor. Only the tier `nightly` runs all 183 days.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use memberlist_tests::campaign::seeds;
+use memberlist_tests::campaign::{by_tier, seeds};
 use memberlist_tests::secs;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -24,6 +18,9 @@ use super::*;
 
 mod traffic;
 
+/// The factor by which the budgets and the traffic are scaled down.
+const SCALE: usize = 1000;
+
 /// The default of both budgets, and the part of a map's memory that does not grow with its entries.
 const BUDGET: usize = 80 << 20;
 const FIXED_MEMORY: usize = 17 << 10;
@@ -33,10 +30,6 @@ const OLD_DISKS: usize = 40;
 
 /// The number of days between two floods.
 const FLOOD_INTERVAL: usize = 8;
-
-fn variable(name: &str, default: usize) -> usize {
-    std::env::var(name).map_or(default, |value| value.parse().expect("a number"))
-}
 
 /// The sites are in the order of [`Adapter::ALL`].
 #[derive(Clone)]
@@ -215,11 +208,10 @@ impl Simulation {
 
 #[test]
 fn no_login_fails_no_active_user_is_logged_out_and_no_ended_session_returns() {
-    let days = variable("SESSION_DAYS", 8);
-    let scale = variable("SESSION_SCALE", 1000);
-    for seed in seeds("SESSION", 1).0 {
+    let days = by_tier(8, 8, 183);
+    for seed in seeds(0..1) {
         TestCluster::run(seed, async |cluster| {
-            let mut simulation = Simulation::new(cluster, scale);
+            let mut simulation = Simulation::new(cluster, SCALE);
             simulation.cluster.start(3, simulation.app()).await;
             for day in 0..days {
                 simulation.run_day(day % FLOOD_INTERVAL == 0).await;
@@ -228,7 +220,7 @@ fn no_login_fails_no_active_user_is_logged_out_and_no_ended_session_returns() {
             let Simulation { ended, coverage, violations, .. } = &simulation;
             println!("seed {seed}: {days} days, {} ended sessions, {coverage:?}", ended.len());
             violations.iter().for_each(|(violation, hours)| println!("{violation}, in the hours {hours:?}"));
-            assert!(violations.is_empty(), "to repeat the run, set SESSION_SEED={seed}");
+            assert!(violations.is_empty(), "{:?}", violations.keys());
             assert!(coverage.values().min() > Some(&0), "the run is too short: {coverage:?}");
         });
     }

@@ -1,11 +1,11 @@
 //! `actix-identity` on `actix-session` 0.11.
 
 use actix_identity::{Identity, IdentityMiddleware};
-use actix_memberlist::cluster_test;
 use actix_memberlist_services::session::actix_session_0_11::ClusterSessionMiddleware;
 use actix_web::cookie::Cookie;
 use actix_web::test::{TestRequest, call_service, init_service, read_body};
 use actix_web::{App, HttpMessage, HttpRequest, web};
+use memberlist_tests::cluster_test;
 
 use super::*;
 

@@ -1,7 +1,6 @@
 //! A replica that lacks a session, or has another clock, does not cost the user the cookie.
 
-use actix_memberlist::cluster_test;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::sleep;
 
 use super::browser::*;

@@ -1,7 +1,6 @@
 //! Oversized states and invalid options.
 
-use actix_memberlist::cluster_test;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use serde_json::json;
 
 use super::calls::*;

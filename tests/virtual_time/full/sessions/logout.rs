@@ -1,7 +1,6 @@
 //! No write that races with a logout revives the session.
 
-use actix_memberlist::cluster_test;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::sleep;
 
 use super::browser::*;

@@ -1,8 +1,8 @@
 //! Logins and renewals behind each middleware.
 
-use actix_memberlist::{Config, cluster_test};
+use actix_memberlist::Config;
 use memberlist_tests::campaign::spawn;
-use memberlist_tests::{World, addr, ms, paused, secs, seed};
+use memberlist_tests::{World, addr, cluster_test, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
 use super::browser::*;

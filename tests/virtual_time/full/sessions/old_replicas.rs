@@ -1,7 +1,7 @@
 //! A replica of version 0.1.4 drops the stamp that exempts a session from the rules of `end_where`.
 
-use actix_memberlist::{Json, MapOptions, SharedMap, cluster_test};
-use memberlist_tests::secs;
+use actix_memberlist::{Json, MapOptions, SharedMap};
+use memberlist_tests::{cluster_test, secs};
 use serde::{Deserialize, Serialize};
 
 use super::browser::*;

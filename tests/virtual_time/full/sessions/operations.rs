@@ -3,9 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use actix_memberlist::cluster_test;
 use actix_session::storage::generate_session_key;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use serde_json::json;
 
 use super::calls::*;

@@ -1,6 +1,6 @@
 //! A request calls `end_where`, and logs its own browser in again.
 
-use actix_memberlist::cluster_test;
+use memberlist_tests::cluster_test;
 
 use super::browser::*;
 use super::*;

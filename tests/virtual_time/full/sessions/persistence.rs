@@ -2,8 +2,8 @@
 
 use std::io::ErrorKind;
 
-use actix_memberlist::{Key, cluster_test};
-use memberlist_tests::{ms, secs};
+use actix_memberlist::Key;
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::browser::*;

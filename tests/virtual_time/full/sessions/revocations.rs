@@ -1,7 +1,6 @@
 //! Revocations are evicted, and their sessions stay ended.
 
-use actix_memberlist::cluster_test;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use tower_sessions::session::Id;
 
 use super::browser::*;

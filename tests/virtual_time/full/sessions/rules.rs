@@ -2,8 +2,7 @@
 
 use std::cell::Cell;
 
-use actix_memberlist::cluster_test;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::sleep;
 
 use super::browser::*;

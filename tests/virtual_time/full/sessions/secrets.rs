@@ -1,5 +1,6 @@
 //! Session keys and states stay out of `Debug`, errors and logs, and keys stay off the network.
 
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::log::Log;
 use memberlist_tests::secs;
 
@@ -14,7 +15,7 @@ pub fn contains_part_of(key: &str, bytes: &[u8]) -> bool {
 
 #[test]
 fn debug_errors_and_logs_contain_no_key_and_no_state() {
-    for seed in 0..3 {
+    for seed in seeds(0..3) {
         Log::during(|log| {
             TestCluster::run(seed, async |cluster| {
                 let options =
@@ -42,7 +43,7 @@ fn debug_errors_and_logs_contain_no_key_and_no_state() {
 
 #[test]
 fn replicas_send_no_session_keys() {
-    for seed in 0..3 {
+    for seed in seeds(0..3) {
         TestCluster::run(seed, async |cluster| {
             let tap = Tap::default();
             cluster.network().tap(tap.clone());

@@ -1,13 +1,13 @@
 //! The store's readiness option, and its complete layer for axum.
 
 use ::tower::ServiceExt;
-use actix_memberlist::{Readiness, cluster_test};
+use actix_memberlist::Readiness;
 use actix_memberlist_services::session::tower_sessions_0_15::CompleteSessionLayer;
 use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
 use axum::response::Response;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use tower_sessions::cookie::SameSite;
 use tower_sessions::{Expiry, Session};
 

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::convert::Infallible;
 
-use actix_memberlist::cluster_test;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist_services::session::ClusterSessionStore;
 use actix_memberlist_services::session::tower_sessions_0_15::ClusterSessionLayer;
@@ -15,7 +14,7 @@ use axum::http::{Request, StatusCode};
 use axum::middleware::map_response;
 use axum::routing::get;
 use axum_login::{AuthManagerLayerBuilder, AuthSession, AuthUser, AuthnBackend};
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use tower::ServiceExt;
 use tower_sessions::cookie::time::{Duration as Ttl, OffsetDateTime};
 use tower_sessions::session::{Id, Record};

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix_memberlist::Cause;
+use memberlist_tests::campaign::Findings;
 
+use super::Check;
 use super::timing::MAX_LATENCY;
-use super::{Check, Findings};
 use crate::link_faults::faults::Fault;
 use crate::link_faults::ledger::{Entry, Ledger, Outcome};
 use crate::link_faults::plan::Route;

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use actix_memberlist::Cause;
+use memberlist_tests::campaign::Findings;
 use memberlist_tests::secs;
 
+use super::Check;
 use super::timing::TIMER_RESOLUTION;
-use super::{Check, Findings};
 use crate::link_faults::faults::Fault;
 use crate::link_faults::ledger::{Entry, Leave, Ledger, Outcome};
 use crate::link_faults::plan::{Plan, Route};

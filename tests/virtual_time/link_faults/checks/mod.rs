@@ -1,8 +1,8 @@
 //! The properties that the ledger of a finished run must have.
 
-use std::collections::BTreeMap;
+use memberlist_tests::campaign::Findings;
 
-use super::ledger::{Ledger, Outcome};
+use super::ledger::Ledger;
 use super::plan::Plan;
 
 mod delivery;
@@ -35,27 +35,12 @@ pub enum Check {
     QueueLimits,
     /// After the faults, all calls end, all queues empty, and all paths work.
     Recovery,
-    NoPanic,
-}
-
-/// The result of one seed.
-#[derive(Default)]
-pub struct Findings {
-    /// The first violation of each check.
-    pub violations: BTreeMap<Check, String>,
-    pub outcomes: BTreeMap<Outcome, usize>,
-}
-
-impl Findings {
-    pub fn fail(&mut self, check: Check, describe: impl FnOnce() -> String) {
-        self.violations.entry(check).or_insert_with(describe);
-    }
 }
 
 pub fn audit(ledger: &mut Ledger, plan: &Plan, recovery: Result<(), String>) -> Findings {
     let mut findings = std::mem::take(&mut ledger.findings);
     for outcome in ledger.entries.iter().filter_map(|entry| entry.outcome) {
-        *findings.outcomes.entry(outcome).or_default() += 1;
+        findings.count(format_args!("{outcome:?}"), 1);
     }
 
     // Without a recovery, a message that seems lost may still be queued.

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix_memberlist::Lane;
+use memberlist_tests::campaign::Findings;
 use memberlist_tests::{ms, secs};
 
-use super::{Check, Findings};
+use super::Check;
 use crate::link_faults::faults::Fault;
 use crate::link_faults::ledger::{Entry, Ledger, Outcome};
 use crate::link_faults::messages::Kind;

@@ -3,14 +3,14 @@
 use actix::{Actor, Context, Handler, Message, MessageResponse};
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{
-    Cluster, Config, FromPeer, Json, MessageType, PeerMessage, Request, Select, Upload, channel,
-    cluster_test, from_bytes, handler_fn, to_bytes,
+    Cluster, Config, FromPeer, Json, MessageType, PeerMessage, Request, Select, Upload, channel, from_bytes,
+    handler_fn, to_bytes,
 };
 use actix_memberlist_services::{Keyed, Services, TopicEvent};
 use futures_util::{StreamExt, stream};
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::recorder::record;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::time::{sleep, timeout};

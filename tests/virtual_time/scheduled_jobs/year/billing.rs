@@ -12,7 +12,7 @@ use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_services::{
     FencingToken, LeaseStore, LeaseStoreError, MemoryLeaseStore, Run, Schedule, Services,
 };
-use memberlist_tests::campaign::Story;
+use memberlist_tests::campaign::narrate;
 use memberlist_tests::ms;
 use memberlist_tests::run_ledger::{Ending, RunLedger};
 use tokio::time::sleep;
@@ -52,21 +52,19 @@ pub struct Billing {
     pub manual_runs: RunLedger,
     /// The replicas that cannot reach the lease store.
     pub cut_from_lease_store: RefCell<Vec<SocketAddr>>,
-    pub story: Story,
     lease_store: MemoryLeaseStore,
     /// Persistent volumes with their latest users, in the order in which they were mounted.
     disks: RefCell<Vec<(Cluster, MemoryStore)>>,
 }
 
 impl Billing {
-    pub fn new(storage: Storage, is_printed: bool) -> Rc<Self> {
+    pub fn new(storage: Storage) -> Rc<Self> {
         Rc::new(Self {
             storage,
             behavior: Behavior::default(),
             ledger: RunLedger::default(),
             manual_runs: RunLedger::default(),
             cut_from_lease_store: RefCell::default(),
-            story: Story::new(is_printed),
             lease_store: MemoryLeaseStore::default(),
             disks: RefCell::default(),
         })
@@ -107,14 +105,14 @@ impl Billing {
     async fn work(&self, node: &Cluster, run: Run, token: Option<FencingToken>) -> Result<(), &'static str> {
         if run.is_manual() {
             let active = self.manual_runs.start(node, run.scheduled_for(), token.map(u64::from));
-            self.story.tell(|| format!("manual {:?}", self.manual_runs.active().unwrap()));
+            narrate(|| format!("manual {:?}", self.manual_runs.active().unwrap()));
             sleep(MANUAL_RUN).await;
             active.end(Ending::Completed);
             return Ok(());
         }
         let Behavior { duration, obeys_stop, panics, failing } = &self.behavior;
         let active = self.ledger.start(node, run.scheduled_for(), token.map(u64::from));
-        self.story.tell(|| format!("{:?}, attempt {}", self.ledger.active().unwrap(), run.attempt()));
+        narrate(|| format!("{:?}, attempt {}", self.ledger.active().unwrap(), run.attempt()));
         tokio::select! {
             biased;
             () = sleep(duration.get()) => {}
@@ -131,7 +129,7 @@ impl Billing {
             resume_unwind(Box::new("an invoice has no customer"));
         }
         active.end(Ending::Completed);
-        self.story.tell(|| format!("completed on {}", node.view().local().id));
+        narrate(|| format!("completed on {}", node.view().local().id));
         Ok(())
     }
 }

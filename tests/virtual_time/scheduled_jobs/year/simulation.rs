@@ -8,7 +8,8 @@ use std::time::{Duration, SystemTime};
 use actix_memberlist::testing::{Replica, TestCluster};
 use actix_memberlist::{MemberState, NodeId};
 use futures_util::future::join_all;
-use memberlist_tests::campaign::spawn;
+use memberlist_tests::campaign::{narrate, spawn};
+use memberlist_tests::faults::isolate;
 use memberlist_tests::run_ledger::{Ending, RunRecord};
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -46,15 +47,15 @@ fn id(replica: &Replica) -> NodeId {
 }
 
 impl Simulation {
-    pub async fn run(cluster: TestCluster, storage: Storage, is_printed: bool) -> Hits {
+    pub async fn run(cluster: TestCluster, storage: Storage) -> Hits {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(!cluster.seed());
-        let (nights, billing) = (draw_year(&mut rng, storage), Billing::new(storage, is_printed));
+        let (nights, billing) = (draw_year(&mut rng, storage), Billing::new(storage));
         cluster.start(REPLICAS, billing.app()).await;
         sleep(secs(10)).await;
         let mut simulation =
             Self { cluster, billing, audit: Rc::default(), rng, healing: None, hits: Hits::new() };
         for (number, night) in nights.iter().enumerate() {
-            simulation.billing.story.tell(|| format!("night {number}: {night:?}"));
+            narrate(|| format!("night {number}: {night:?}"));
             if night.is_outage {
                 simulation.outage(number, !nights[number + 1].is_outage).await;
             } else if let Some(event) = night.pause {
@@ -218,7 +219,7 @@ impl Simulation {
 
     async fn inject(&mut self, fault: Fault) {
         let active = self.billing.ledger.active();
-        self.billing.story.tell(|| format!("{fault:?}, during {active:?}"));
+        narrate(|| format!("{fault:?}, during {active:?}"));
         let is_runner = |replica: &Replica| active.as_ref().is_some_and(|run| run.replica == id(replica));
         match fault {
             Fault::Deploy => self.deploy().await,
@@ -261,10 +262,10 @@ impl Simulation {
         let mut deploy = self.cluster.random_deploy();
         // Longer delays would only add idle time.
         deploy.ready_delay = deploy.ready_delay.min(secs(5));
-        self.billing.story.tell(|| format!("{deploy:?}"));
+        narrate(|| format!("{deploy:?}"));
         let (start, active) = (Instant::now(), self.billing.ledger.active());
         let reports = self.cluster.deploy(&deploy, self.billing.app()).await;
-        self.billing.story.tell(|| format!("deployed: {reports:?}"));
+        narrate(|| format!("deployed: {reports:?}"));
         let running: Vec<_> = self.cluster.replicas().iter().map(id).collect();
         let Some(run) = active.filter(|run| !running.contains(&run.replica)) else { return };
         let is_same = |other: &&RunRecord| other.start == run.start && other.replica == run.replica;
@@ -289,7 +290,7 @@ impl Simulation {
             majority,
             cuts_lease_store,
         });
-        self.cluster.partition(&[number], &others);
+        isolate(&self.cluster, &[self.cluster.replica(number)]);
         if cuts_lease_store {
             self.billing.cut_from_lease_store.borrow_mut().push(self.cluster.replica(number).addr());
         }
@@ -298,9 +299,9 @@ impl Simulation {
             sleep(duration).await;
             cluster.heal();
             billing.cut_from_lease_store.take();
-            billing.story.tell(|| "the network is healed".into());
+            narrate(|| "the network is healed".into());
             wait_until_reunited(&cluster).await;
-            billing.story.tell(|| "the replicas are reunited".into());
+            narrate(|| "the replicas are reunited".into());
             audit.borrow_mut().partitions.last_mut().unwrap().end = Some(Instant::now());
         }));
     }
@@ -332,9 +333,7 @@ impl Simulation {
 
     fn set_skew(&self, number: usize, seconds: i64) {
         let (now, error) = (self.cluster.now(), secs(seconds.unsigned_abs()));
-        self.billing
-            .story
-            .tell(|| format!("the clock of {} is off by {seconds} s", id(&self.cluster.replica(number))));
+        narrate(|| format!("the clock of {} is off by {seconds} s", id(&self.cluster.replica(number))));
         self.cluster.set_clock(number, if seconds < 0 { now - error } else { now + error });
     }
 

@@ -1,6 +1,6 @@
 //! Checks the ledger of one episode.
 
-use std::collections::BTreeMap;
+use memberlist_tests::campaign::Findings;
 
 use super::ledger::{Episode, Ledger, Request};
 use super::plan::{FULL_GRACE, Fault, Plan};
@@ -11,7 +11,6 @@ mod states;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Check {
-    NoPanic,
     /// An item that a response has shown is in every later response.
     NothingLost,
     /// A request runs at most once, and a refused request never runs.
@@ -28,23 +27,6 @@ pub enum Check {
     NoFalseAlarm,
     /// A `LeaveReport` agrees with the counters of its replica.
     LeaveReports,
-}
-
-#[derive(Default)]
-pub struct Findings {
-    /// The first violation of each check.
-    pub violations: BTreeMap<Check, String>,
-    pub totals: BTreeMap<&'static str, usize>,
-}
-
-impl Findings {
-    pub fn fail(&mut self, check: Check, example: String) {
-        self.violations.entry(check).or_insert(example);
-    }
-
-    fn count(&mut self, name: &'static str, count: usize) {
-        *self.totals.entry(name).or_default() += count;
-    }
 }
 
 pub struct Evidence<'a> {

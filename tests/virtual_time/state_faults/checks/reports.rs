@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use memberlist_tests::campaign::Findings;
+
 use super::states::{Excuse, LostKeys};
-use super::{Check, Evidence, Findings};
+use super::{Check, Evidence};
 use crate::state_faults::ledger::{Leave, Losses, Request};
 use crate::state_faults::plan::Fault;
 
@@ -21,8 +23,9 @@ impl Evidence<'_> {
         for Leave { node, report, counted } in &self.episode.leaves {
             let reported = (report.lost_states as usize, report.uncertain_states as usize);
             if reported != (counted.values().sum(), sum(counted, &UNCERTAIN)) {
-                findings
-                    .fail(Check::LeaveReports, format!("{node} counts {counted:?}, but returns {report:?}"));
+                findings.fail(Check::LeaveReports, || {
+                    format!("{node} counts {counted:?}, but returns {report:?}")
+                });
             }
         }
     }
@@ -44,7 +47,7 @@ impl Evidence<'_> {
             };
             if reported < keys.len() {
                 let text = format!("{reported} losses by {excuse:?} are reported for {keys:?}: {counted:?}");
-                findings.fail(Check::LossesCounted, text);
+                findings.fail(Check::LossesCounted, || text);
             }
         }
     }
@@ -66,14 +69,15 @@ impl Evidence<'_> {
             };
             if !is_justified {
                 let text = format!("{count} losses are counted as {reason}, and at most {possible} happened");
-                findings.fail(Check::NoFalseAlarm, text);
+                findings.fail(Check::NoFalseAlarm, || text);
             }
         }
 
         let may_miss_both_copies = self.episode.faulty.len() > 1 || may_leave_alone || self.may_diverge();
         if self.episode.lost_slots > 0 && !may_miss_both_copies {
-            findings
-                .fail(Check::NoFalseAlarm, format!("{} slots are counted as lost", self.episode.lost_slots));
+            findings.fail(Check::NoFalseAlarm, || {
+                format!("{} slots are counted as lost", self.episode.lost_slots)
+            });
         }
     }
 

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use actix_memberlist::{AskError, Cause, NotSent, SendError};
 use actix_memberlist_services::{KeyedError, NotHandled};
+use memberlist_tests::campaign::Findings;
 use memberlist_tests::ms;
 
-use super::{Check, Evidence, Findings};
+use super::{Check, Evidence};
 use crate::state_faults::cart::Action;
 use crate::state_faults::clients::REQUEST_TIMEOUT;
 use crate::state_faults::ledger::Request;
@@ -24,17 +25,18 @@ impl Evidence<'_> {
 
             if request.executions.len() > usize::from(!request.is_refused()) {
                 let runs = request.executions.len();
-                findings.fail(Check::AtMostOnce, format!("{request} ran {runs} times: {:?}", request.result));
+                findings
+                    .fail(Check::AtMostOnce, || format!("{request} ran {runs} times: {:?}", request.result));
             }
             match &request.result {
                 Some(Ok(items)) if !self.are_valid(request.key, items) => {
-                    findings.fail(Check::AtMostOnce, format!("{request} shows {items:?}"));
+                    findings.fail(Check::AtMostOnce, || format!("{request} shows {items:?}"));
                 }
                 Some(Err(error)) if request.is_audit => {
-                    findings.fail(Check::Recovers, format!("{request}: {error}"));
+                    findings.fail(Check::Recovers, || format!("{request}: {error}"));
                 }
                 Some(Err(error)) if !self.may_fail(request, error) => {
-                    findings.fail(Check::RequestsSucceed, format!("{request}: {error}"));
+                    findings.fail(Check::RequestsSucceed, || format!("{request}: {error}"));
                 }
                 _ => {}
             }

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use memberlist_tests::campaign::Findings;
 use memberlist_tests::{ms, secs};
 
-use super::{Check, Evidence, Findings};
+use super::{Check, Evidence};
 use crate::state_faults::cart::Action;
 use crate::state_faults::ledger::Request;
 use crate::state_faults::plan::{Fault, LONG_LIFETIME, Victims};
@@ -35,7 +36,7 @@ impl Evidence<'_> {
                         Some(Excuse::Conflict) if check == Check::StaysDeleted => {}
                         Some(excuse) => _ = lost.entry(excuse).or_default().insert(later.key),
                         None => {
-                            findings.fail(check, format!("{later} lacks the effect of #{}", change.number))
+                            findings.fail(check, || format!("{later} lacks the effect of #{}", change.number))
                         }
                     }
                 }
@@ -46,7 +47,7 @@ impl Evidence<'_> {
             for history in &self.histories[self.plan.carts / 2..] {
                 let audit = history[history.len() - 1];
                 if audit.items().is_some_and(|items| items.iter().any(|item| *item != audit.number)) {
-                    findings.fail(Check::Expires, format!("{audit} shows {:?}", audit.result));
+                    findings.fail(Check::Expires, || format!("{audit} shows {:?}", audit.result));
                 }
             }
         }

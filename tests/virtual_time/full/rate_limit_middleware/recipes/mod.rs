@@ -5,8 +5,8 @@ mod users;
 
 use std::future::ready;
 
+use actix_memberlist::Cluster;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{Cluster, cluster_test};
 use actix_memberlist_services::Services;
 use actix_memberlist_services::session::ClusterSessionStore;
 use actix_memberlist_services::session::tower_sessions_0_15::ClusterSessionLayer;
@@ -15,7 +15,7 @@ use axum::body::Body;
 use axum::extract::{Path, Request};
 use axum::routing::get;
 use futures_util::future::join_all;
-use memberlist_tests::secs;
+use memberlist_tests::{cluster_test, secs};
 use tower::ServiceExt;
 use tower_sessions::{Session, SessionManagerLayer};
 

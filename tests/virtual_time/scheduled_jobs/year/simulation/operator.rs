@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use actix_memberlist::Cluster;
 use actix_memberlist_services::Services;
-use memberlist_tests::campaign::spawn;
+use memberlist_tests::campaign::{narrate, spawn};
 use memberlist_tests::secs;
 use rand::RngExt;
 use tokio::task::JoinHandle;
@@ -62,7 +62,7 @@ impl Simulation {
             sleep(delay).await;
             let was_running = billing.ledger.active().is_some();
             let result = Services::start(&node).await.ok()?.run_job(NAME).await;
-            billing.story.tell(|| format!("manual run: {:?}", result.as_ref().map(|status| &status.owner)));
+            narrate(|| format!("manual run: {:?}", result.as_ref().map(|status| &status.owner)));
             result.ok().map(|_| was_running)
         })
     }
