@@ -7,10 +7,10 @@ some_tests() { step .ci/some-tests "$@"; }
 
 required_programs() {
     case $1 in
-    lint) echo actionlint cargo-deny shellcheck ;;
-    packages | nightly-packages) echo curl ;;
-    semver) echo cargo-semver-checks ;;
-    fuzz | nightly-fuzz) echo c++ ;;
+    lint) echo actionlint c++ cargo-deny shellcheck ;;
+    tutorials | nightly-packages) echo curl ;;
+    nightly-semver) echo cargo-semver-checks ;;
+    nightly-fuzz) echo c++ ;;
     real-time) echo chromium haproxy kubectl nginx promtool redis-server systemd-analyze ;;
     hosts) echo go ip nft prometheus-alertmanager promtool serf ;;
     postgres) echo initdb openssl pgbouncer ;;
@@ -28,16 +28,19 @@ optimized=(--profile optimized --workspace --locked)
 # The unit tests of the node run in the stage `test`, and would take minutes to optimize.
 all_tests=("${optimized[@]}" --exclude actix-memberlist --tests)
 
+cargo_with_wrapper=(env OUTER_RUSTC_WRAPPER="${RUSTC_WRAPPER-}" RUSTC_WRAPPER="$PWD/.ci/rustc-wrapper" cargo)
+
 slow_tests=(cargo test "${optimized[@]}" --test slow --)
 
 stage_test() { some_tests cargo test --locked; }
 
 # The short tests of processes run this example.
-stage_build() { step cargo build "${all_tests[@]}" --example web_service; }
+stage_build() { step "${cargo_with_wrapper[@]}" build "${all_tests[@]}" --example web_service; }
 
 stage_clippy() {
     step cargo fmt --all -- --check
-    step cargo clippy --workspace --all-targets --locked -- -D warnings
+    # `--all-targets` would check each library and program a second time, as a benchmark.
+    step cargo clippy --workspace --lib --bins --examples --tests --bench commits --locked -- -D warnings
 }
 
 stage_api() { step tests/released/api; }
@@ -45,9 +48,9 @@ stage_api() { step tests/released/api; }
 stage_virtual() {
     # With spare threads, the long tests start earlier, and the tests that wait for files or the CLI leave no core idle.
     local threads=$((2 * $(getconf _NPROCESSORS_ONLN)))
-    some_tests cargo test "${all_tests[@]}" -- --test-threads "$threads" --skip real_time:: --skip fault_pairs::each
+    some_tests "${cargo_with_wrapper[@]}" test "${all_tests[@]}" -- --test-threads "$threads" --skip real_time:: --skip fault_pairs::each
     # The unit tests that are too slow for the stage `test`.
-    some_tests cargo test "${all_tests[@]}" tests:: -- --ignored
+    some_tests "${cargo_with_wrapper[@]}" test "${all_tests[@]}" tests:: -- --ignored
 }
 
 stage_short() {
@@ -67,29 +70,20 @@ stage_lint() {
     step shellcheck --severity=warning --external-sources $scripts .ci/stages.sh
     step .ci/deny
     step .ci/optional-dependencies
-    # `--all-targets` leaves out the test programs that cargo builds only on request.
+    # `--tests` leaves out the test programs that cargo builds only on request.
     step cargo clippy --workspace --test load --test slow --locked -- -D warnings
     # As users build the crates: without the features that tests and examples enable.
     step cargo clippy -p actix-memberlist -p actix-memberlist-raft --no-default-features --locked -- -D warnings
-    # The example selects the features of clippy's run, whose checked dependencies are then reused.
-    step env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --lib --example hello_actor --no-deps --locked
-}
-
-stage_semver() { step tests/released/run semver; }
-
-stage_fuzz() {
     step cargo clippy --manifest-path fuzz/Cargo.toml --locked --target-dir "$target/fuzz" -- -D warnings
-    # For so short a run, a quick build matters more than fast targets.
-    step env CARGO_PROFILE_RELEASE_OPT_LEVEL=1 fuzz/run replay
-    step env CARGO_PROFILE_RELEASE_OPT_LEVEL=1 FUZZ_SEED=1 fuzz/run 5
 }
 
 stage_prepare() {
-    step cargo build "${optimized[@]}" --examples --bins --test load --test slow
+    # The tests of their own packages have built the other programs. The benchmarks that no test runs are only linted.
+    step cargo build "${optimized[@]}" --examples --bin accounts --bin helper --bin measure --test load --test slow
     step tests/released/run build
 }
 
-stage_packages() { step tests/repository/packages/run; }
+stage_tutorials() { step tests/repository/packages/run; }
 
 stage_pairs() { some_tests cargo test "${optimized[@]}" --test admin fault_pairs::each; }
 
@@ -99,7 +93,7 @@ stage_simulate() {
     step "$target/optimized/simulate" campaign --seeds 0..100
 }
 
-stage_real-time() { some_tests cargo test "${all_tests[@]}" real_time:: -- --skip ::short:: --test-threads 6; }
+stage_real-time() { some_tests "${cargo_with_wrapper[@]}" test "${all_tests[@]}" real_time:: -- --skip ::short:: --test-threads 6; }
 
 # Runs the slow tests that belong to no other stage, so that no new module is left out. They mostly wait, so many run
 # concurrently.
@@ -158,24 +152,28 @@ stage_nightly-lint() {
     step env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 }
 
-stage_nightly-packages() { step tests/repository/packages/run all; }
+stage_nightly-semver() { step tests/released/run semver; }
 
-stage_nightly-released() { step tests/released/run examples older; }
+stage_nightly-packages() { step tests/repository/packages/run packages; }
+
+stage_nightly-publishing() {
+    step tests/repository/packages/run alone
+    step tests/repository/packages/run git
+}
+
+stage_nightly-released() { step tests/released/run older examples; }
 
 # A release build has more seeds and larger clusters, and checks time limits.
 release_tests=(cargo test --release --locked -p memberlist-tests -p memberlist-lab --features memberlist-tests/full)
 
 stage_nightly-campaigns() {
     # The ignored test with a hundred nodes covers the skipped test with ten.
-    some_tests env DEPLOY_SEEDS="${DEPLOY_SEEDS:-2000}" HEAL_SEEDS="${HEAL_SEEDS:-20}" YEAR_SEEDS="${YEAR_SEEDS:-50}" \
-        BAD_RELEASE_SEEDS="${BAD_RELEASE_SEEDS:-2000}" STATE_SEEDS="${STATE_SEEDS:-2000}" \
-        START_SEEDS="${START_SEEDS:-2000}" LIMITER_SEEDS="${LIMITER_SEEDS:-500}" \
-        "${release_tests[@]}" --test virtual_time -- --skip ten_nodes_merge_within_30s
+    some_tests "${release_tests[@]}" --test virtual_time -- --skip ten_nodes_merge_within_30s
     some_tests "${release_tests[@]}" --test virtual_time partitions:: -- --ignored
-    some_tests env SESSION_DAYS="${SESSION_DAYS:-183}" cargo test "${optimized[@]}" --test full sessions::half_year
+    some_tests cargo test "${optimized[@]}" --test full sessions::half_year
 }
 
-stage_nightly-pairs() { some_tests env PAIR_SEEDS="${PAIR_SEEDS:-625}" cargo test "${optimized[@]}" --test admin fault_pairs::; }
+stage_nightly-pairs() { some_tests cargo test "${optimized[@]}" --test admin fault_pairs::; }
 
 stage_nightly-simulate() {
     some_tests "${release_tests[@]}" --test lab -- --test-threads 1
@@ -193,4 +191,7 @@ stage_nightly-load() {
 
 stage_nightly-counts() { step cargo run --release --locked -p memberlist-count -- --check lab/count/budgets.toml; }
 
-stage_nightly-fuzz() { step fuzz/run "${FUZZ_SECONDS:-60}"; }
+stage_nightly-fuzz() {
+    step fuzz/run replay
+    step fuzz/run "${FUZZ_SECONDS:-60}"
+}

@@ -47,21 +47,21 @@ jobs:
       matrix:
         stages:
           # The stages of `quick` are named, so that the campaigns run with all their seeds.
-          - test build clippy api virtual short doctests pairs simulate real-time hosts postgres kubernetes released load
-          - lint
-          - semver fuzz packages
+          - build virtual doctests tutorials pairs simulate
+          - build short real-time hosts postgres kubernetes released load
+          - clippy lint api
           - msrv
     runs-on: ubuntu-latest
     timeout-minutes: 90
     # .ci/require installs Debian's packages, and the network namespaces need root. The compiler has a fixed version,
-    # because each new one brings new lints, and cargo-semver-checks must understand its rustdoc output.
+    # because each new one brings new lints, and the stage `api` must understand its rustdoc output.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
         with:
-          # The stages `released` and `semver` read the released commits.
+          # The stage `released` reads the released commits.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
@@ -71,12 +71,10 @@ jobs:
           go-version-file: tests/real_time/slow/interop/go/go.mod
           cache: false
       - uses: mamba-org/setup-micromamba@v2
-        if: matrix.stages == 'lint' || contains(matrix.stages, 'kubernetes')
+        if: contains(matrix.stages, 'lint') || contains(matrix.stages, 'kubernetes')
         with:
           init-shell: none
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.stages }}
-          # The released programs and their API; see .ci/cache.
-          cache-directories: ~/.cache/actix-memberlist/released
       - run: .ci/run ${{ matrix.stages }}

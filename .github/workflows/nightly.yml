@@ -20,7 +20,7 @@ jobs:
       fail-fast: false
       matrix:
         stage:
-          - nightly-packages nightly-pairs
+          - nightly-packages nightly-publishing nightly-pairs
           - nightly-campaigns
           - nightly-simulate nightly-load
           - nightly-fuzz
@@ -32,7 +32,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # `nightly-packages` uses the clone as a Git dependency, and cargo cannot fetch from a shallow clone.
+          # `nightly-publishing` uses the clone as a Git dependency, and cargo cannot fetch from a shallow clone.
           # `nightly-released` reads the released commits.
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
@@ -54,8 +54,11 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
-      # The compiler of ci.yml, because each new one brings new lints and changes the instruction counts.
+        with:
+          # `nightly-semver` reads the latest released commit.
+          fetch-depth: 0
+      # The compiler of ci.yml, because each new one changes the lints, rustdoc's output and the instruction counts.
       - uses: dtolnay/rust-toolchain@1.95
         with:
           components: clippy
-      - run: .ci/run nightly-lint nightly-counts
+      - run: .ci/run nightly-lint nightly-semver nightly-counts

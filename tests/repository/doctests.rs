@@ -66,3 +66,7 @@ pub struct Security;
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/testing.md")]
 pub struct Testing;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+pub struct TestsReadme;
