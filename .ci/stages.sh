@@ -149,8 +149,9 @@ stage_nightly-lint() {
     step cargo clippy -p actix-memberlist-services --features kubernetes --locked -- -D warnings
     step cargo clippy -p actix-memberlist-services --features actix-web --locked -- -D warnings
     step cargo clippy -p memberlist-examples --example axum --features axum --locked -- -D warnings
-    step env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 }
+
+stage_nightly-docs() { step env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked; }
 
 stage_nightly-semver() { step tests/released/run semver; }
 
@@ -161,7 +162,9 @@ stage_nightly-publishing() {
     step tests/repository/packages/run git
 }
 
-stage_nightly-released() { step tests/released/run older examples; }
+stage_nightly-released() { step tests/released/run older; }
+
+stage_nightly-examples() { step tests/released/run examples; }
 
 # A release build has more seeds and larger clusters, and checks time limits.
 release_tests=(cargo test --release --locked -p memberlist-tests -p memberlist-lab --features memberlist-tests/full)

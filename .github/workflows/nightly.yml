@@ -25,6 +25,7 @@ jobs:
           - nightly-simulate nightly-load
           - nightly-fuzz
           - nightly-released
+          - nightly-examples
           - fresh
           - msrv
     runs-on: ubuntu-latest
@@ -33,7 +34,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           # `nightly-publishing` uses the clone as a Git dependency, and cargo cannot fetch from a shallow clone.
-          # `nightly-released` reads the released commits.
+          # `nightly-released` and `nightly-examples` read the released commits.
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
       - uses: mamba-org/setup-micromamba@v2
@@ -61,4 +62,4 @@ jobs:
       - uses: dtolnay/rust-toolchain@1.95
         with:
           components: clippy
-      - run: .ci/run nightly-lint nightly-semver nightly-counts
+      - run: .ci/run nightly-lint nightly-docs nightly-semver nightly-counts
