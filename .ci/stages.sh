@@ -40,7 +40,7 @@ stage_build() { step "${cargo_with_wrapper[@]}" build "${all_tests[@]}" --exampl
 stage_clippy() {
     step cargo fmt --all -- --check
     # `--all-targets` would check each library and program a second time, as a benchmark.
-    step cargo clippy --workspace --lib --bins --examples --tests --bench commits --locked -- -D warnings
+    step cargo clippy --workspace --lib --bins --examples --tests --bench '*' --locked -- -D warnings
 }
 
 stage_api() { step tests/released/api; }
@@ -166,7 +166,7 @@ stage_nightly-released() { step tests/released/run older; }
 
 stage_nightly-examples() { step tests/released/run examples; }
 
-# A release build has more seeds and larger clusters, and checks time limits.
+# A release build has larger clusters, and checks time limits.
 release_tests=(cargo test --release --locked -p memberlist-tests -p memberlist-lab --features memberlist-tests/full)
 
 stage_nightly-campaigns() {

@@ -13,6 +13,7 @@ use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Broadcast, Cluster, Config, Until, UserBytes};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::recorder::Recorder;
 use memberlist_tests::{World, ms, paused, secs};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -233,12 +234,7 @@ fn size() -> Size {
 
 #[test]
 fn broadcasts_reach_all_staying_members_once_and_soon_despite_churn() {
-    check_spread(1, size());
-}
-
-#[test]
-fn broadcasts_reach_all_despite_churn_from_another_seed() {
-    check_spread(2, size());
+    seeds(1..3).run(|seed| check_spread(seed, size()));
 }
 
 /// Returns the expected number of rounds until all `nodes` have a broadcast, if each informed node sends it
@@ -284,14 +280,15 @@ fn broadcast_reach_and_latency_under_loss_match_the_model() {
     const RUNS: u64 = 4;
     let sizes = if cfg!(debug_assertions) { [3, 10, 40] } else { [3, 40, 500] };
     for (nodes, loss) in sizes.into_iter().flat_map(|nodes| [0.0, 0.1, 0.3].map(|loss| (nodes, loss))) {
-        let runs: Vec<_> = (0..RUNS).map(|seed| paused(lossy(seed, nodes, loss))).collect();
+        let runs = seeds(0..RUNS).run(|seed| paused(lossy(seed, nodes, loss)));
+        let run_count = runs.len();
         let missed: usize = runs.iter().map(|(missed, _)| missed).sum();
         let rounds: Vec<_> = runs.into_iter().flat_map(|(_, rounds)| rounds).collect();
         let (config, arrives) = (Config::lan(), 1.0 - loss);
         let formula = expected(nodes, config.gossip_nodes as f64 * arrives);
         // Expected number of copies per node that reach a random member.
         let told = f64::from(config.retransmit_limit(nodes)) * arrives;
-        let missing = (RUNS as usize * BROADCASTS * (nodes - 1)) as f64 * (-told).exp();
+        let missing = (run_count * BROADCASTS * (nodes - 1)) as f64 * (-told).exp();
         let (median, worst) = (median(&rounds), worst(&rounds));
         eprintln!(
             "{nodes} nodes, loss {loss}: median {median:.1} rounds, max {worst:.1}, expected \

@@ -128,6 +128,7 @@ fn invalid_variable_fails_the_test_and_is_named() {
         ("SEEDS=0", "SEEDS must be a number above 0"),
         ("TIER=long", "TIER must be quick, full or nightly"),
         ("STEPS=1", "requires SEED"),
+        ("SEED=1 STEPS=2,2", "in ascending order"),
         ("SEED=1 STEPS=1-3", "STEPS must be a list"),
         ("SEED=1 STEPS=2,26", "there is no step 26"),
     ] {

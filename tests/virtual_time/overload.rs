@@ -64,8 +64,10 @@ fn most_accused(seed: u64, n: usize, config: Config) -> (usize, usize) {
 
 #[test]
 fn overloaded_cluster_suspects_no_member() {
-    for (seed, n) in seeds(1..21).map(|seed| (seed, 16)).chain([(3, 100), (4, 300)]) {
-        assert_eq!(most_accused(seed, n, Config::lan()), (0, 0), "seed {seed}, {n} nodes");
+    for (nodes, usual_seeds) in [(16, 1..21), (100, 3..4), (300, 4..5)] {
+        for seed in seeds(usual_seeds) {
+            assert_eq!(most_accused(seed, nodes, Config::lan()), (0, 0), "{nodes} nodes");
+        }
     }
 }
 

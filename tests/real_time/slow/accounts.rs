@@ -344,6 +344,8 @@ fn accounts_without_a_server_name_the_script_that_starts_one() {
     for (register, variable) in [("postgres", "DATABASE_URL"), ("kubernetes", "KUBERNETES_URL")] {
         let output = accounts(&format!("--register {register}")).env_remove(variable).output().unwrap();
         assert_eq!(output.status.code(), Some(2));
-        assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("tests/support/scripts/{register}")));
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains(&format!("tests/support/scripts/{register}"))
+        );
     }
 }

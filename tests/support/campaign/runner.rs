@@ -24,8 +24,9 @@ const NO_PANIC: &str = "NoPanic";
 
 /// Returns the seeds to run: the `usual` ones, unless `SEED` or `SEEDS` is set.
 pub fn seeds(usual: Range<u64>) -> Seeds {
-    // The report of a failure reads the tier, and must not panic in a destructor.
+    // Invalid values must fail now, and not while a failure is being reported.
     by_tier((), (), ());
+    replayed_steps();
 
     let usual_count = NonZeroU64::new(usual.end - usual.start).expect("a test needs at least one seed");
     let count = seed_count().unwrap_or(usual_count).get();

@@ -33,8 +33,11 @@ pub(super) fn replayed_steps() -> Option<Vec<usize>> {
         return Some(Vec::new());
     }
 
-    let steps: Result<_, _> = list.split(',').map(|step| step.trim().parse()).collect();
-    Some(steps.unwrap_or_else(|_| panic!("STEPS must be a list such as 0,4,7, but is {list:?}")))
+    let steps: Option<Vec<usize>> = list.split(',').map(|step| step.trim().parse().ok()).collect();
+    match steps {
+        Some(steps) if steps.is_sorted_by(|earlier, later| earlier < later) => Some(steps),
+        _ => panic!("STEPS must be a list in ascending order, such as 0,4,7, but is {list:?}"),
+    }
 }
 
 fn parse<T: FromStr>(name: &str, expected: &str) -> Option<T> {

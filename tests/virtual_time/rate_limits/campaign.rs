@@ -22,7 +22,6 @@ use memberlist_tests::campaign::{by_tier, pick, seeds};
 use memberlist_tests::faults::lose_hosts;
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
-use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 

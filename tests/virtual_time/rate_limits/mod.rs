@@ -184,10 +184,11 @@ fn deploys_keep_the_usage_of_idle_keys_and_can_change_the_limit() {
 
 #[test]
 fn move_or_crash_under_a_flood_admits_at_most_one_extra_burst() {
-    for (seed, event) in (0..).zip(["join", "leave", "drain", "crash", "pause"].repeat(3)) {
+    for seed in seeds(0..15) {
+        let event = ["join", "leave", "drain", "crash", "pause"][seed as usize % 5];
         TestCluster::run(seed, async |cluster| {
             let app = app(BURST, YEAR, |builder| builder);
-            start(&cluster, 3 + seed as usize / 5, app).await;
+            start(&cluster, 3 + seed as usize / 5 % 3, app).await;
             // With a single caller, no other replica knows that the keys are exhausted.
             for _ in 0..BURST {
                 check_all(&[cluster.app(0)], &mut BTreeMap::new()).await;

@@ -3,6 +3,7 @@
 use actix_memberlist::Config;
 use actix_memberlist::MemberState::{Alive, Dead};
 use bytes::Bytes;
+use memberlist_tests::campaign::seeds;
 use memberlist_tests::certificates::Authority;
 use memberlist_tests::networks::{Disturbance, Environment};
 use memberlist_tests::recorder::user_bytes;
@@ -40,7 +41,8 @@ fn crash_is_detected_quickly_although_tls_reports_the_fin_as_an_error() {
     for (environment, limit) in
         [(Environment::Plain, secs(1)), (Environment::TcpOnly, ms(1500)), (Environment::Mesh, ms(1500))]
     {
-        for (seed, nodes) in [(0, 2), (1, 2), (2, 3), (3, 3), (4, 5)] {
+        for seed in seeds(0..5) {
+            let nodes = [2, 2, 3, 3, 5][seed as usize % 5];
             paused(async {
                 let world = cluster(environment, nodes, seed).await;
                 world.kill(0).await;

@@ -2,6 +2,11 @@
 //! deploy, a crash, a partition, a pause and several password changes. On some days, a bot with cookies fills the store.
 //!
 //! The budgets and the traffic are scaled down by the same factor. Only the tier `nightly` runs all 183 days.
+//!
+//! The checks have these excuses, which are limits in the manual:
+//!
+//! - Until a replica is back in contact, it may lack a login, and may accept a session that has ended.
+//! - A full store evicts the sessions that have been unused for longest, so the users stay active during a flood.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
