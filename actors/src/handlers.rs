@@ -37,17 +37,22 @@ use crate::send_queues::link::ReceivedTypes;
 
 mod blocked;
 mod deadline;
+mod excess;
 mod feed;
 mod flow_control;
 mod gate;
 mod label;
+mod progress;
 mod pump;
 mod pumps;
 mod queue;
 mod registration;
 mod remote_types;
+mod request_policy;
+mod results;
 pub(crate) mod route;
 mod table;
+mod ticker;
 mod uploads;
 mod wakeups;
 mod window;
@@ -107,6 +112,8 @@ pub(crate) struct IncomingMessage<'a> {
     pub(crate) answer: Option<Answer>,
     /// The request's deadline.
     pub(crate) until: Option<Instant>,
+    /// The time of arrival. It is read for the first request of a series.
+    pub(crate) at: Option<Instant>,
     /// The message kinds that the sending peer has been asked to pause. `None` if the peer does not support
     /// flow control.
     pub(crate) paused: Option<&'a PausedKinds>,
@@ -125,6 +132,7 @@ impl<'a> IncomingMessage<'a> {
             reliable: true,
             answer: None,
             until: None,
+            at: None,
             paused: None,
             types: None,
             trace: None,
@@ -137,6 +145,13 @@ impl<'a> IncomingMessage<'a> {
         let extract = |context| core.extract_trace(context, label, self.from, self.answer.is_some());
         self.trace.map_or(HandlerSpan::NONE, extract)
     }
+}
+
+/// What happens to the queued messages of a handler that is removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Backlog {
+    Deliver,
+    Discard,
 }
 
 /// All handlers of a node, for use on the node's thread.
@@ -182,10 +197,10 @@ impl Handlers {
         begun
     }
 
-    /// Removes the handler whose subscription ID is `number`, and fails the messages in its queue.
-    pub(crate) fn remove(&self, number: u64) {
+    /// Removes the handler whose subscription ID is `number`.
+    pub(crate) fn remove(&self, number: u64, backlog: Backlog) {
         self.uploads.borrow_mut().retain(|_, route| route.number != number);
-        self.table.remove(number);
+        self.table.remove(number, backlog);
     }
 
     /// Removes all handlers. Messages that are already queued are still delivered.

@@ -26,6 +26,7 @@ pub use crate::assembly::agent::{for_agent, keyring_error, start_errors};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::parse_dead_retention;
 pub use crate::assembly::environment::written_keys::WrittenKeys;
+use crate::handlers::Backlog;
 pub use crate::handlers::FlowGate;
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::metrics::topics::TopicCounters;
@@ -69,6 +70,11 @@ pub fn view_changes(node: &Cluster) -> u64 {
 #[inline]
 pub fn peer_at(node: &Cluster, id: NodeId, number: u64) -> Peer {
     Peer::new(id, node.node().clone()).into_numbered(number)
+}
+
+/// Returns a handle for one-way messages whose losses the caller repairs or reports, so that the node does not log them.
+pub fn unlogged(peer: Peer) -> Peer {
+    peer.into_unlogged()
 }
 
 /// Works like [`Peer::ask`], for a caller that has already read the clock.
@@ -143,6 +149,11 @@ pub fn recipient<M: PeerMessage<Result: Send>>(
     forwarder: impl Forwarder<M>,
 ) -> Result<actix::Recipient<M>, Stopped> {
     node.node().relays.recipient(node.node(), forwarder)
+}
+
+/// Removes a handler, and fails the messages that have not reached its mailbox.
+pub fn cancel_handler(mut serving: Subscription) {
+    serving.end(Backlog::Discard);
 }
 
 /// Returns whether messages of `kind` wait for the peer's handler; see [`Forwarder::is_at_limit`].

@@ -37,6 +37,7 @@ use crate::streams::{LinkService, Serving};
 use crate::supervisor::Child;
 use crate::user_messages::senders::Senders;
 
+mod answer_box;
 mod buffers;
 mod connection;
 mod delayed_ack;

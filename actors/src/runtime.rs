@@ -12,6 +12,7 @@ pub(crate) mod last_contact;
 pub(crate) mod latest;
 pub(crate) mod logs;
 pub(crate) mod main_user;
+pub(crate) mod overload;
 pub(crate) mod refused_peers;
 pub(crate) mod restarts;
 pub(crate) mod rewritten_sources;

@@ -8,7 +8,7 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{Name, NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
-use crate::handlers::HandlerRegistration;
+use crate::handlers::{Backlog, HandlerRegistration};
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{Admit, Export, MemberEvent, Merge};
 use crate::runtime::inbox::{Item, Named, messages};
@@ -81,7 +81,7 @@ messages! {
     /// `Cluster` handle.
     "work" Work(Pump),
     /// Removes the subscription whose registration ID is `number`. Sent when a `Subscription` is dropped.
-    "unsubscribe" Unsubscribe { number: u64 },
+    "unsubscribe" Unsubscribe { number: u64, backlog: Backlog },
 }
 
 impl Item for ToDelegates {

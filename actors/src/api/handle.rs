@@ -140,9 +140,17 @@ impl HandleNode {
         if self.is_stopped() { Phase::Stopped } else { self.life.borrow().phase }
     }
 
+    pub(super) fn losses_until_now(&self) -> ShutdownStart {
+        ShutdownStart {
+            at: now(),
+            lost_before: self.counters.keyed.state_counts(),
+            lost_messages: self.intake.lost(),
+        }
+    }
+
     /// Begins the shutdown. Returns the earlier start if it has begun before.
     pub(super) fn begin_shutdown(&self) -> Option<ShutdownStart> {
-        let start = ShutdownStart { at: now(), lost_before: self.counters.keyed.state_counts() };
+        let start = self.losses_until_now();
         let mut earlier = None;
         self.life.modify(|life| {
             earlier = life.shutdown;

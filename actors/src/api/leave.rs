@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::actor_messages::{ToQueue, ToState};
 use crate::api::handle::HandleNode;
+use crate::api::life::ShutdownStart;
 use crate::joining::push_pull_now::push_pull_before_leave;
 use crate::metrics::StateCounts;
 use crate::public_types::leave_report::LeaveReport;
@@ -41,8 +42,9 @@ impl HandleNode {
         let end = after(within);
         let half_of_the_rest = || end.saturating_duration_since(now()) / 2;
         // In a shutdown, the handoff has begun before the leave.
-        let lost_before = self.life.borrow().shutdown.map(|start| start.lost_before);
-        let lost_before = lost_before.unwrap_or_else(|| self.counters.keyed.state_counts());
+        let shutdown = self.life.borrow().shutdown;
+        let ShutdownStart { lost_before, lost_messages, .. } =
+            shutdown.unwrap_or_else(|| self.losses_until_now());
 
         self.notify_before_leave(within / 4 * 3).await;
 
@@ -69,7 +71,7 @@ impl HandleNode {
         LeaveReport {
             drained,
             discarded,
-            unhandled: self.report_unhandled(),
+            unhandled: self.report_unhandled() + self.intake.lost() - lost_messages,
             lost_states: self.report_lost_states(states, lost_before.lost, &lost_maps),
             uncertain_states: states.uncertain - lost_before.uncertain,
             lost_maps,

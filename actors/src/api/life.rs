@@ -53,6 +53,8 @@ pub(crate) struct ShutdownStart {
     pub(crate) at: Instant,
     /// The actor states that the node had lost until then.
     pub(crate) lost_before: StateCounts,
+    /// The accepted messages that the node had lost until then.
+    pub(crate) lost_messages: u64,
 }
 
 impl Life {

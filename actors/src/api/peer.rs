@@ -26,7 +26,7 @@ use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
 use crate::runtime::{Core, after};
 use crate::send_queues::datagrams::Target;
 use crate::send_queues::delivery::DeliveryReport;
-use crate::send_queues::link::{LinkStatus, MessageKind, OutboundMessage, WhenFull};
+use crate::send_queues::link::{LinkStatus, MessageKind, OutboundMessage, WhenFull, losses};
 use crate::user_messages::requests::{Outcome, Response, lost};
 
 /// A handle for sending messages to one member. Get it from [`Cluster::peer`](crate::Cluster::peer) or
@@ -44,6 +44,8 @@ pub struct Peer {
     /// message type under different IDs. ID 0 selects the default handler.
     pub(super) number: u64,
     datagrams: bool,
+    /// False for the library's one-way messages, whose losses it repairs or reports elsewhere.
+    logs_losses: bool,
     pub(super) trace: TraceSource,
     pub(crate) node: Arc<HandleNode>,
 }
@@ -63,11 +65,15 @@ impl std::fmt::Debug for Peer {
 
 impl Peer {
     pub(crate) fn new(id: NodeId, node: Arc<HandleNode>) -> Self {
-        Self { id, number: 0, datagrams: true, trace: TraceSource::Hook, node }
+        Self { id, number: 0, datagrams: true, logs_losses: true, trace: TraceSource::Hook, node }
     }
 
     pub(crate) fn into_numbered(self, number: u64) -> Self {
         Self { number, datagrams: false, ..self }
+    }
+
+    pub(crate) fn into_unlogged(self) -> Self {
+        Self { logs_losses: false, ..self }
     }
 
     /// Returns a handle whose messages carry `context` instead of the context of the current span.
@@ -242,8 +248,8 @@ impl Peer {
     /// A request can also start late if the peer's machine was suspended, or if a handler blocks the node's
     /// own thread. Your actors run on that thread only if you use `ClusterBuilder::arbiter`.
     ///
-    /// The deadline does not cancel a handler that has already started. Soon after its deadline, a request
-    /// stops counting towards the 64 messages that a handler receives at a time.
+    /// The deadline does not cancel a handler that has already started. Dropping the future does not cancel the
+    /// request either. [`serve`](crate::Cluster::serve) describes which requests an overloaded handler skips.
     ///
     /// # Errors
     /// - [`AskError::Send`] if the request could not be queued.
@@ -254,8 +260,18 @@ impl Peer {
     #[doc(alias = "request", alias = "rpc")]
     pub async fn ask<M: PeerMessage>(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
         let until = Instant::from_std(after(within));
-        let response = self.begin_ask(msg, until)?;
-        self.node.response::<M>(response, until).await
+        let report = |error: &AskError| self.report_failed(M::KIND, within, error);
+        let response = self.begin_ask(msg, until).inspect_err(report)?;
+        self.node.response::<M>(response, until).await.inspect_err(report)
+    }
+
+    #[cold]
+    fn report_failed(&self, kind: &'static str, timeout: Duration, error: &AskError) {
+        match (error, self.node.links.get(&self.id)) {
+            (AskError::Send(error), _) => losses::report_refused(&self.node, &self.id, kind, error),
+            (AskError::Timeout, Some(link)) => link.note_timeout(self.handler(kind), timeout),
+            _ => {}
+        }
     }
 
     /// Encodes and queues a request.
@@ -293,12 +309,18 @@ impl Peer {
             self.queue_request::<M>(bytes.clone(), until, WhenFull::Wait)
         };
         let queued = self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue);
-        let response = self.node.timers.timeout_at(until, queued).await.ok().transpose()?;
+        let response = self.node.timers.timeout_at(until, queued).await.ok().transpose();
+        let report_refused = |error: &SendError| losses::report_refused(&self.node, &self.id, M::KIND, error);
+        let response = response.inspect_err(report_refused)?;
+        if response.is_none() {
+            report_refused(&SendError::Full);
+        }
 
-        let node = self.node.clone();
+        let peer = self.clone();
         Ok(async move {
             let response = response.ok_or(AskError::NotSent(NotSent::Never(Cause::Expired)))?;
-            node.response::<M>(response, until).await
+            let result = peer.node.response::<M>(response, until).await;
+            result.inspect_err(|error| peer.report_failed(M::KIND, within, error))
         })
     }
 
@@ -310,8 +332,12 @@ impl Peer {
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
         let until = Instant::from_std(after(within));
         let asked = bytes.and_then(|bytes| self.queue_request::<M>(bytes.into(), until, WhenFull::Fail));
-        let node = self.node.clone();
-        async move { node.response::<M>(asked.map_err(AskError::Send)?, until).await }
+        let peer = self.clone();
+        async move {
+            let report = |error: &AskError| peer.report_failed(M::KIND, within, error);
+            let response = asked.map_err(AskError::Send).inspect_err(report)?;
+            peer.node.response::<M>(response, until).await.inspect_err(report)
+        }
     }
 
     fn queue_request<M: PeerMessage>(
@@ -451,7 +477,13 @@ impl Peer {
         when_full: WhenFull,
     ) -> Result<Sent, SendError> {
         let (reply, report) = oneshot::channel();
-        self.queue_one_way(kind, lane, of, bytes, DeliveryReport::One(reply), when_full)?;
+        let reply =
+            if self.logs_losses { DeliveryReport::One(reply) } else { DeliveryReport::Unlogged(reply) };
+        self.queue_one_way(kind, lane, of, bytes, reply, when_full).inspect_err(|error| {
+            if self.logs_losses && (when_full == WhenFull::Fail || *error != SendError::Full) {
+                losses::report_refused(&self.node, &self.id, kind, error);
+            }
+        })?;
         Ok(Sent(Outcome::new(report, &self.node)))
     }
 
@@ -498,7 +530,8 @@ fn gone(core: &Core) -> SendError {
     if *core.closing.borrow() { SendError::Stopped } else { SendError::Gone }
 }
 
-/// A future for the delivery result of [`Peer::send`]. Dropping it does not cancel the message.
+/// A future for the delivery result of [`Peer::send`]. Dropping it does not cancel the message, and a later
+/// failure is then logged.
 ///
 /// `Ok` means that the message has reached the queue of the peer's handler. The message is still lost if that
 /// handler stops before processing it. [`NotSent::Never`] means that no handler will receive the message.

@@ -3,10 +3,11 @@
 use std::sync::{Arc, Weak};
 
 use crate::actor_messages::ToDelegates;
+use crate::handlers::Backlog;
 use crate::runtime::Inbox;
 
 /// Keeps a subscriber or a handler registered. Dropping this value cancels the registration, unless it was
-/// [detached](Subscription::detach).
+/// [detached](Subscription::detach). A handler still receives the messages that the node has accepted for it.
 ///
 /// The node holds the actor's address while the subscription exists, so an actor that stores its own
 /// subscription keeps itself alive. To avoid that, detach the subscription or store it outside the actor.
@@ -32,12 +33,16 @@ impl Subscription {
     pub fn detach(mut self) {
         self.node = None;
     }
+
+    pub(crate) fn end(&mut self, backlog: Backlog) {
+        if let Some(delegates) = self.node.take().and_then(|node| node.upgrade()) {
+            let _ = delegates.push_unbounded(ToDelegates::Unsubscribe { number: self.number, backlog });
+        }
+    }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        if let Some(delegates) = self.node.take().and_then(|node| node.upgrade()) {
-            let _ = delegates.push_unbounded(ToDelegates::Unsubscribe { number: self.number });
-        }
+        self.end(Backlog::Deliver);
     }
 }

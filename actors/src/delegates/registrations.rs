@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Delegates;
 use crate::actor_messages::ToDelegates;
+use crate::handlers::Backlog;
 use crate::metrics::actor_names::DELEGATES;
 use crate::public_types::{MemberEvent, Replay};
 use crate::runtime::inbox::{BATCH, Named};
@@ -73,7 +74,7 @@ impl Delegates {
         match message {
             ToDelegates::Subscribe(subscribing) => self.replay(subscribing),
             ToDelegates::Share(sharing) => self.remove_share(sharing.key),
-            ToDelegates::Unsubscribe { number } => self.unsubscribe(*number),
+            ToDelegates::Unsubscribe { number, backlog } => self.unsubscribe(*number, *backlog),
             _ => {}
         }
     }
@@ -93,14 +94,14 @@ impl Delegates {
         }
     }
 
-    fn unsubscribe(&self, number: u64) {
+    fn unsubscribe(&self, number: u64, backlog: Backlog) {
         let mut state = self.state.borrow_mut();
         unsubscribe(&mut state.subscribers, number);
         state.shares.retain(|share| share.number != number);
         self.node.shares.store(state.shares.len(), Relaxed);
         drop(state);
 
-        self.node.handlers.remove(number);
+        self.node.handlers.remove(number, backlog);
         self.node.node_events.remove(number);
         self.node.link_events.remove(number);
         self.node.pings.remove(number);

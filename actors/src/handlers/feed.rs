@@ -1,23 +1,29 @@
-//! A feed moves messages from one handler's queue into the actor's mailbox, and sends the results back.
+//! A feed moves messages from one handler's queue into the actor's mailbox.
 
 use std::mem::needs_drop;
 use std::sync::Arc;
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use actix::MailboxError;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 use tokio::task::JoinSet;
 
-use super::blocked;
-use super::label::HandlerLabel;
 use super::queue::{HandlerItem, HandlerQueue, MessageContext, MessageQueue, NotTaken, drop_all};
-use super::window::{ActorThread, RequestWindow, is_late, last_late_deadline};
-use crate::metrics::DropReason;
+use super::request_policy::{BatchSize, BatchTime};
+use super::results::Results;
+use super::ticker::Ticker;
+use super::window::{ActorThread, RequestWindow};
+use super::{blocked, deadline};
+use crate::runtime::overload::Overload;
 use crate::runtime::restarts::report_panic;
 use crate::runtime::tasks::SendTask;
-use crate::runtime::{Core, LogLine, now};
-use crate::send_queues::answers::{Handled, HandlerResult};
+use crate::runtime::{LogLine, now};
+use crate::send_queues::answers::Handled;
 use crate::supervisor::catch;
+
+/// The time after which a full window without progress is logged.
+const FULL_WINDOW_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// A feed with its message type erased, as its pump uses it.
 pub(super) trait Feed: Send {
@@ -30,8 +36,14 @@ pub(super) trait Feed: Send {
     /// Returns the actor's thread, which is known once the actor has woken this feed.
     fn actor_thread(&self) -> Option<&ActorThread>;
 
-    /// Starts the tasks that watch the requests from the timer thread, if the pump has moved and they are needed.
-    fn start_watchdogs(&mut self);
+    /// Returns the KIND of the feed's messages.
+    fn kind(&self) -> &'static str;
+
+    /// Returns whether the handler has been removed or replaced.
+    fn is_closed(&self) -> bool;
+
+    /// Moves the feed's timers to the timer thread, because the pump moves to the actor's thread.
+    fn leave_node_thread(&mut self);
 }
 
 /// The reason why a feed has stopped forwarding.
@@ -44,19 +56,20 @@ pub(super) enum FeedStatus {
         /// Whether the feed has forwarded messages in this pass. The actor has had no time for those messages yet.
         is_new: bool,
     },
+    /// The actor must get a turn before any further message is forwarded.
+    EndOfBatch,
     Empty,
     /// The queue is closed, and all its messages have been handled.
     Finished,
 }
 
 pub(super) struct HandlerFeed<T: Handled> {
-    about: HandlerLabel,
     queue: Arc<HandlerQueue<T>>,
-    core: Arc<Core>,
     waker: Waker,
     /// Messages that have been taken from the handler's queue but not yet sent to the handler's mailbox.
     taken: BoundedQueue<HandlerItem<T>>,
     window: RequestWindow<T, MessageContext>,
+    results: Results<T>,
     /// Total size of `taken` and of the requests in flight, in bytes.
     bytes: usize,
     /// The number of messages that have been taken from the queue, and not yet reported as finished.
@@ -64,9 +77,12 @@ pub(super) struct HandlerFeed<T: Handled> {
     has_forwarded: bool,
     /// Whether a request has failed since the last check that the actor is running.
     has_failed: bool,
-    /// Whether the actor has panicked and has not handled a message since. One panic fails all requests in
-    /// the mailbox. This flag ensures that only one warning is logged for all of those requests.
-    panicked: bool,
+    batch_size: BatchSize,
+    /// The number of further requests that this pass may forward. `None` before its first request.
+    batch_left: Option<usize>,
+    full_window_check: Ticker,
+    /// The handler's progress at the last check of a full window.
+    checked_progress: Option<u64>,
     /// The task that cancels expired requests, while the pump runs on the node's thread.
     expiry: Option<SendTask>,
     watchdogs: Option<[JoinSet<()>; 2]>,
@@ -74,35 +90,52 @@ pub(super) struct HandlerFeed<T: Handled> {
 
 impl<T: Handled> Feed for HandlerFeed<T> {
     fn collect(&mut self) {
-        let Self { core, window, bytes, has_failed, panicked, .. } = self;
+        let Self { window, results, bytes, has_failed, .. } = self;
+        let mut has_succeeded = false;
         let ended = window.poll_woken(|request, result| {
             *bytes -= request.len;
             *has_failed |= result.is_err();
-            *panicked &= result.is_err();
+            has_succeeded |= result.is_ok();
             result.is_err() || needs_drop::<T::Result>() || request.needs_ending()
         });
-        ended.for_each(|(request, result)| end::<T>(core, request, result));
-        self.has_forwarded = false;
+        ended.for_each(|(request, result)| results.end(request, result));
 
-        if window.take_panicked() && *has_failed && !std::mem::replace(panicked, true) {
-            let warning = "message handler panicked; some messages were lost";
-            self.about.warn(core, LogLine::HandlerPanicked, warning);
+        if has_succeeded {
+            results.note_success();
         }
+        results.report_lost(window.take_panicked());
+        results.check_responses(&self.waker);
+
+        self.has_forwarded = false;
+        self.batch_left = None;
     }
 
     fn forward(&mut self, up_to: u64) -> FeedStatus {
+        let unreported_before = self.unreported;
         let mut next = self.fill_window(up_to);
 
         // A supervised handler may restart after a panic, but a stopped handler never runs again.
-        if std::mem::take(&mut self.has_failed) && !self.queue.to.connected() {
-            self.abandon();
-            next = self.fill_window(up_to);
+        if std::mem::take(&mut self.has_failed) {
+            self.results.report_lost(false);
+            if !self.queue.to.connected() {
+                self.abandon();
+                next = self.fill_window(up_to);
+            }
         }
 
+        let taken = self.unreported - unreported_before;
         let unfinished = self.taken.len() + self.window.pending();
-        self.queue.finish(self.unreported - unfinished);
-        self.unreported = unfinished;
+        let finished = std::mem::replace(&mut self.unreported, unfinished) - unfinished;
+        self.queue.finish(finished);
+        if taken > 0 || finished > 0 || self.has_forwarded || !self.taken.is_empty() {
+            self.queue.progress.record(&self.queue.feed.pump.progress, taken, finished, unfinished);
+        }
 
+        match next {
+            FeedStatus::AtLimit { .. } => self.watch_full_window(),
+            FeedStatus::Empty if unfinished == 0 => self.results.shedding.overload = Overload::default(),
+            _ => {}
+        }
         self.watch_deadlines();
         self.start_watchdogs();
         next
@@ -112,30 +145,29 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         self.window.actor_thread()
     }
 
-    fn start_watchdogs(&mut self) {
-        if self.watchdogs.is_some() || !self.window.is_used() {
-            return;
-        }
-        let Some((_, arbiter)) = self.queue.thread() else { return };
-        self.expiry = None;
+    fn kind(&self) -> &'static str {
+        self.queue.label.kind
+    }
 
-        // These tasks run on the timer thread, because the handler may block the thread that it shares with the pump.
-        let core = &self.core;
-        let spawn = |name, task: SendTask| core.timers.spawn(report_panic(core.clone(), name, task));
-        let is_busy = Box::new(self.window.is_busy());
-        let warn_if_blocked = blocked::warn(self.about.clone(), core.clone(), arbiter.clone(), is_busy);
-        let deadlines = spawn("deadlines", Box::pin(self.expiry_task()));
-        self.watchdogs = Some([deadlines, spawn("blocked", Box::pin(warn_if_blocked))]);
+    fn is_closed(&self) -> bool {
+        self.queue.is_closed()
+    }
+
+    fn leave_node_thread(&mut self) {
+        self.start_watchdogs();
+        self.results.response_check.stop();
+        self.full_window_check.stop();
+        self.checked_progress = None;
+        self.waker.wake_by_ref();
     }
 }
 
 impl<T: Handled> HandlerFeed<T> {
-    pub(super) fn new(about: HandlerLabel, queue: Arc<HandlerQueue<T>>, core: Arc<Core>) -> Self {
+    pub(super) fn new(queue: Arc<HandlerQueue<T>>) -> Self {
         let waker = Waker::from(Arc::new(queue.feed.clone()));
         Self {
-            about,
+            results: Results::new(queue.clone()),
             queue,
-            core,
             taken: HandlerItem::empty_list(),
             window: RequestWindow::new(waker.clone()),
             waker,
@@ -143,7 +175,10 @@ impl<T: Handled> HandlerFeed<T> {
             unreported: 0,
             has_forwarded: false,
             has_failed: false,
-            panicked: false,
+            batch_size: BatchSize::default(),
+            batch_left: None,
+            full_window_check: Ticker::default(),
+            checked_progress: None,
             expiry: None,
             watchdogs: None,
         }
@@ -154,41 +189,45 @@ impl<T: Handled> HandlerFeed<T> {
         // Release this lock before application code runs, so that the application cannot block the expiry task.
         let mut slots = None;
         // The clock is read again only after application code has run.
-        let mut late_until = None;
+        let mut clock = None;
         let not_taken = loop {
-            if let Some((item, _)) = self.taken.front().filter(|(item, _)| item.arrival > up_to) {
-                return FeedStatus::Later(item.arrival);
+            match self.taken.front() {
+                Some((item, _)) if item.arrival > up_to => return FeedStatus::Later(item.arrival),
+                Some(_) if self.batch_left == Some(0) => return FeedStatus::EndOfBatch,
+                _ => {}
             }
-            let Some(item) = self.taken.pop() else {
-                match self.queue.take(&mut self.taken, self.window.free(), self.bytes) {
-                    Ok(bytes) => self.bytes = bytes,
+            let Some(HandlerItem { msg, mut context, .. }) = self.taken.pop() else {
+                match self.take_from_queue() {
+                    Ok(()) => continue,
                     Err(not_taken) => break not_taken,
                 }
-                self.unreported += self.taken.len();
-                continue;
             };
-            if let Some(until) = item.context.until
-                && until <= *late_until.get_or_insert_with(|| last_late_deadline(now()))
-            {
-                slots = None;
-                late_until = None;
-                self.drop_expired(item);
-                continue;
+
+            let mut announced = None;
+            if let Some(times) = context.times {
+                let time = *clock.get_or_insert_with(|| BatchTime::new(now()));
+                let Some(start_by) = self.results.shedding.admit(times, time) else {
+                    slots = None;
+                    clock = None;
+                    self.drop_expired(msg, context);
+                    continue;
+                };
+                context.must_start_early = start_by != times.until;
+                announced = Some(deadline::announce(start_by));
+                self.add_to_batch(time);
             }
 
-            let HandlerItem { msg, context, .. } = item;
             let locked = slots.get_or_insert_with(|| shared.lock());
             let offer = context.span.offer();
-            let ended = self.window.push(locked, &self.queue.to, msg, context.until, context);
-            drop(offer);
+            let until = context.times.map(|times| times.until);
+            let ended = self.window.push(locked, &self.queue.to, msg, until, context);
+            drop((offer, announced));
             self.has_forwarded = true;
 
             if let Some((request, result)) = ended {
                 slots = None;
-                late_until = None;
-                self.bytes -= request.len;
-                self.has_failed |= result.is_err();
-                end::<T>(&self.core, request, result);
+                clock = None;
+                self.end_immediately(request, result);
             }
         };
         drop(slots);
@@ -200,75 +239,102 @@ impl<T: Handled> HandlerFeed<T> {
         }
     }
 
-    fn drop_expired(&mut self, item: HandlerItem<T>) {
-        self.core.counters.drop(DropReason::Expired);
-        self.bytes -= item.context.len;
-        if let Some(answer) = item.context.answer {
-            answer.discard();
+    fn take_from_queue(&mut self) -> Result<(), NotTaken> {
+        let free = self.window.free().saturating_sub(self.results.held_places);
+        self.bytes = self.queue.take(&mut self.taken, free, self.bytes)?;
+        self.unreported += self.taken.len();
+        Ok(())
+    }
+
+    #[inline]
+    fn add_to_batch(&mut self, time: BatchTime) {
+        let size = || if self.queue.thread().is_some() { self.batch_size.next(time.now) } else { usize::MAX };
+        *self.batch_left.get_or_insert_with(size) -= 1;
+    }
+
+    /// Ends a message for an actor that has stopped, or that runs on another thread and has already responded.
+    #[cold]
+    fn end_immediately(&mut self, request: MessageContext, result: Result<T::Result, MailboxError>) {
+        self.bytes -= request.len;
+        match result {
+            Ok(_) => self.results.note_success(),
+            Err(_) => self.has_failed = true,
         }
+        self.results.end(request, result);
+        self.results.check_responses(&self.waker);
+    }
+
+    #[cold]
+    fn drop_expired(&mut self, msg: T, context: MessageContext) {
+        self.bytes -= context.len;
+        self.results.expire(context);
         // The message's `Drop` is application code, which may panic.
-        let _ = catch(|| drop(item.msg));
+        let _ = catch(|| drop(msg));
+    }
+
+    fn watch_full_window(&mut self) {
+        if !self.full_window_check.tick(&self.queue.core, FULL_WINDOW_THRESHOLD, &self.waker) {
+            return;
+        }
+
+        let progress = self.queue.progress();
+        if self.checked_progress.replace(progress) == Some(progress) {
+            self.queue.warn(
+                LogLine::WindowFull,
+                "handler has finished none of its messages for 5s; further messages wait, because it gets at most 64 \
+                    messages or 4 MiB at a time",
+            );
+        }
     }
 
     /// Cancels expired requests, unless the timer thread does so.
     fn watch_deadlines(&mut self) {
         if self.window.has_deadlines() && self.queue.thread().is_none() {
-            let mut expiry = self.expiry.take().unwrap_or_else(|| Box::pin(self.expiry_task()));
+            let expiry = self.expiry.get_or_insert_with(|| Box::pin(self.window.expiry_task()));
             let _ = expiry.as_mut().poll(&mut Context::from_waker(&self.waker));
-            self.expiry = Some(expiry);
         }
     }
 
-    /// Returns the task that cancels requests whose deadline has passed.
-    fn expiry_task(&self) -> impl Future<Output = ()> + Send + use<T> {
-        let core = self.core.clone();
-        self.window.expiry_task(move |request| {
-            core.counters.drop(DropReason::Expired);
-            request.nested = None;
-            if let Some(answer) = request.answer.take() {
-                answer.discard();
-            }
-        })
+    /// Starts the tasks that watch the requests from the timer thread, if the pump has moved and they are needed.
+    fn start_watchdogs(&mut self) {
+        if self.watchdogs.is_some() || self.window.pending() == 0 {
+            return;
+        }
+        let Some((_, arbiter)) = self.queue.thread() else { return };
+        self.expiry = None;
+
+        // These tasks run on the timer thread, because the handler may block the thread that it shares with the pump.
+        let core = &self.queue.core;
+        let spawn = |name, task: SendTask| core.timers.spawn(report_panic(core.clone(), name, task));
+        let is_busy = Box::new(self.window.is_busy());
+        let warn_if_blocked = blocked::warn(self.queue.label.clone(), core.clone(), arbiter.clone(), is_busy);
+        let deadlines = spawn("deadlines", Box::pin(self.window.expiry_task()));
+        self.watchdogs = Some([deadlines, spawn("blocked", Box::pin(warn_if_blocked))]);
     }
 
     /// Drops the queued messages. Senders of requests get an error.
     fn abandon(&mut self) {
         self.queue.cancel();
         self.bytes -= self.taken.bytes();
-        let lost = drop_all(self.taken.take_all());
-        self.core.counters.drop_many(DropReason::HandlerGone, lost);
+        self.queue.report_lost(drop_all(self.taken.take_all()));
     }
 }
 
 impl<T: Handled> Drop for HandlerFeed<T> {
-    /// Fails the queued messages, regardless of why the feed ended.
+    /// Fails the unfinished messages, regardless of why the feed ended.
     fn drop(&mut self) {
         self.queue.end_feed();
         self.abandon();
-        self.queue.finish(self.unreported);
-    }
-}
 
-/// Sends a request's result to the requester, if the requester is waiting for a response.
-fn end<T: Handled>(core: &Core, request: MessageContext, result: Result<T::Result, MailboxError>) {
-    match (result, request.answer) {
-        // The result's `Drop` is application code, which may panic.
-        (Ok(result), None) => drop(catch(|| drop(result))),
-        (Ok(result), Some(answer)) => answer.send(T::encode_result(result, core.config.max_message_size)),
-        // The request has already been cancelled and counted.
-        (Err(MailboxError::Timeout), _) => {}
-        // The handler skipped the expired request before the expiry task ran.
-        (Err(MailboxError::Closed), answer) if request.until.is_some_and(|until| is_late(until, now())) => {
-            core.counters.drop(DropReason::Expired);
-            if let Some(answer) = answer {
-                answer.discard();
-            }
+        // Unless the node has stopped, the actor's arbiter has, perhaps with some results uncollected.
+        let mut lost = self.window.pending();
+        self.window.poll_woken(|_, result| {
+            lost -= usize::from(result.is_ok());
+            true
+        });
+        if !*self.queue.core.closing.borrow() {
+            self.queue.report_lost(lost);
         }
-        (Err(MailboxError::Closed), answer) => {
-            core.counters.drop(DropReason::HandlerGone);
-            if let Some(answer) = answer {
-                answer.send(HandlerResult::HandlerGone);
-            }
-        }
+        self.queue.finish(self.unreported);
     }
 }

@@ -1,6 +1,9 @@
 //! Per-kind flow control on the receiving side. If a peer sends messages faster than their handler can
 //! process them, this node asks the peer to pause that kind of message. Other kinds are unaffected.
 //!
+//! A sender gives up a pause after `link_window`, so the pause is repeated while the handler makes progress. Versions up
+//! to 0.1.5 ignore the repetition.
+//!
 //! The main connection carries every pause and every resume. The bulk connection also carries pauses, so that they
 //! precede the acknowledgement that lets the peer send its next large message. A resume can overtake such a pause.
 //! Versions up to 0.1.4 would then stay paused forever, so that resume is repeated.
@@ -16,6 +19,9 @@ use memberlist_protocol::wire::message::MAX_KIND;
 use crate::handlers::HandlerTable;
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::now;
+
+/// The interval at which a pause is repeated. It is half of the shortest `link_window`.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The delay before the first repetition of a resume. Each further delay is twice as long.
 const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(10);
@@ -38,6 +44,23 @@ struct Pause {
     is_sent: bool,
     /// Whether a pause frame for this kind may be in flight on the bulk connection.
     is_sent_over_bulk: bool,
+    /// The handler's progress at the last check, and the time of the next check.
+    progress: u64,
+    check_due: Instant,
+}
+
+impl Pause {
+    /// Returns whether a check was due, and the handler has made progress since the previous check.
+    fn has_progressed(&mut self, handlers: &HandlerTable, waker: &Waker) -> bool {
+        let now = now();
+        if now < self.check_due {
+            return false;
+        }
+
+        self.check_due = now + PROGRESS_INTERVAL;
+        let progress = handlers.progress(self.kind, waker);
+        std::mem::replace(&mut self.progress, progress) != progress
+    }
 }
 
 struct RepeatedResume {
@@ -60,7 +83,7 @@ impl PausedKinds {
         let is_sent_over_bulk = repeats.iter().any(|repeat| repeat.kind == kind);
         repeats.retain(|repeat| repeat.kind != kind);
 
-        paused.push(Pause { kind, is_sent: false, is_sent_over_bulk });
+        paused.push(Pause { kind, is_sent: false, is_sent_over_bulk, progress: 0, check_due: now() });
         self.task.borrow().iter().for_each(Waker::wake_by_ref);
     }
 
@@ -91,17 +114,23 @@ impl PausedKinds {
         keep_waker(&mut self.task.borrow_mut(), waker);
         let mut repeats = self.repeats.borrow_mut();
 
-        self.paused.borrow_mut().retain_mut(|Pause { kind, is_sent, is_sent_over_bulk }| {
-            let has_room = handlers.is_half_free(*kind, waker);
-            match (has_room, std::mem::replace(is_sent, true)) {
-                (true, _) if *is_sent_over_bulk => {
-                    repeats.push(RepeatedResume { kind: *kind, due: now(), delay: FIRST_REPEAT_DELAY });
+        let mut paused = self.paused.borrow_mut();
+        paused.retain_mut(|pause| {
+            let kind = pause.kind;
+            let was_sent = std::mem::replace(&mut pause.is_sent, true);
+            if !handlers.is_half_free(kind, waker) {
+                if pause.has_progressed(handlers, waker) || !was_sent {
+                    send(FlowControl::Pause(kind.write(&mut [0; MAX_KIND])));
                 }
-                (true, true) => send(FlowControl::Resume(kind.write(&mut [0; MAX_KIND]))),
-                (false, false) => send(FlowControl::Pause(kind.write(&mut [0; MAX_KIND]))),
-                _ => {}
+                return true;
             }
-            !has_room
+
+            if pause.is_sent_over_bulk {
+                repeats.push(RepeatedResume { kind, due: now(), delay: FIRST_REPEAT_DELAY });
+            } else if was_sent {
+                send(FlowControl::Resume(kind.write(&mut [0; MAX_KIND])));
+            }
+            false
         });
 
         for repeat in repeats.iter_mut().filter(|repeat| repeat.due <= now()) {
@@ -110,7 +139,7 @@ impl PausedKinds {
             repeat.delay *= 2;
         }
         repeats.retain(|repeat| repeat.delay <= 2 * MAX_REPEAT_DELAY);
-        repeats.iter().map(|repeat| repeat.due).min()
+        repeats.iter().map(|repeat| repeat.due).chain(paused.iter().map(|pause| pause.check_due)).min()
     }
 }
 

@@ -44,8 +44,17 @@ pub(super) struct Pump {
     woken: Vec<FeedId>,
     /// The feeds that take part in the current pass, by the arrival number of their next message.
     by_arrival: BinaryHeap<Reverse<(u64, FeedId)>>,
+    /// The closed feeds that are at their limit. If the actor is served again, the new feed must not overtake them.
+    draining: Vec<DrainingFeed>,
     knows_actor_thread: bool,
     first_result_timeout: Option<Pin<Box<Sleep>>>,
+}
+
+struct DrainingFeed {
+    id: FeedId,
+    kind: &'static str,
+    /// The arrival number of the feed's next message.
+    arrival: u64,
 }
 
 impl Pump {
@@ -57,6 +66,7 @@ impl Pump {
             feeds: SortedMap::new(),
             woken: Vec::new(),
             by_arrival: BinaryHeap::new(),
+            draining: Vec::new(),
             knows_actor_thread: false,
             first_result_timeout: None,
         }
@@ -70,7 +80,7 @@ impl Pump {
     pub(super) async fn run(mut self) {
         // Disable tokio's cooperative budget, which would make completed requests appear to be pending.
         let Some(arbiter) = unconstrained(poll_fn(|cx| self.poll(cx))).await else { return };
-        self.feeds.values_mut().for_each(|feed| feed.start_watchdogs());
+        self.feeds.values_mut().for_each(|feed| feed.leave_node_thread());
 
         let core = self.core.clone();
         let relay = RelayGuard(self.wakeups.clone());
@@ -104,6 +114,7 @@ impl Pump {
             return Poll::Ready(Some(arbiter));
         }
 
+        self.draining.retain(|feed| self.woken.binary_search(&feed.id).is_err());
         // With the number 0, every feed reveals its next message before any message is forwarded.
         self.by_arrival.extend(self.woken.drain(..).map(|id| Reverse((0, id))));
         let forwarded = self.forward_in_order(latest, cx);
@@ -121,17 +132,29 @@ impl Pump {
             }
             let Some(feed) = self.feeds.get_mut(&id) else { continue };
             let next_of_others = self.by_arrival.peek().map_or(u64::MAX, |Reverse((arrival, _))| *arrival);
+            let predecessors =
+                self.draining.iter().filter(|other| other.id < id && other.kind == feed.kind());
+            let next_of_predecessors = predecessors.map(|other| other.arrival).min().unwrap_or(u64::MAX);
 
-            match feed.forward(next_of_others.min(latest)) {
+            match feed.forward(next_of_others.min(next_of_predecessors).min(latest)) {
+                FeedStatus::Later(arrival) if arrival > next_of_predecessors => self.woken.push(id),
                 FeedStatus::Later(arrival) => self.by_arrival.push(Reverse((arrival, id))),
                 FeedStatus::AtLimit { arrival, .. } if arrival > next_of_others => {
                     self.by_arrival.push(Reverse((arrival, id)));
                 }
-                FeedStatus::AtLimit { is_new, .. } => {
+                FeedStatus::AtLimit { arrival, is_new } => {
+                    if feed.is_closed() {
+                        self.draining.push(DrainingFeed { id, kind: feed.kind(), arrival });
+                    }
                     if self.waits_for_actor(is_new, cx) {
                         self.woken.push(id);
                         break;
                     }
+                }
+                FeedStatus::EndOfBatch => {
+                    self.woken.push(id);
+                    cx.waker().wake_by_ref();
+                    break;
                 }
                 FeedStatus::Empty => {}
                 FeedStatus::Finished => {

@@ -21,9 +21,10 @@ use crate::send_queues::answers::Handled;
 pub(super) struct ActorId(u64);
 
 impl ActorId {
-    /// actix hashes a `Recipient` by the address of its mailbox, whatever the message type.
-    pub(super) fn of<T: Handled>(to: &Recipient<T>) -> Self {
-        Self(BuildHasherDefault::<DefaultHasher>::new().hash_one(to))
+    /// actix hashes a `Recipient` by the address of its mailbox, whatever the message type. A type that is not ordered
+    /// relative to other types counts as a separate actor.
+    pub(super) fn of<T: Handled>(to: &Recipient<T>, unordered_kind: Option<&str>) -> Self {
+        Self(BuildHasherDefault::<DefaultHasher>::new().hash_one((to, unordered_kind)))
     }
 }
 

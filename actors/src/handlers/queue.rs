@@ -6,19 +6,23 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::thread::ThreadId;
-use std::time::Instant;
 
 use actix::Recipient;
 use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 
+use super::IncomingMessage;
+use super::excess::ExcessBytes;
+use super::label::HandlerLabel;
+use super::progress::HandlerProgress;
 use super::wakeups::FeedWaker;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
-use crate::runtime::Core;
 use crate::runtime::intake::{Accepted, NestedRequest};
+use crate::runtime::overload::RequestTimes;
+use crate::runtime::{Core, LogLine, now};
 use crate::send_queues::answers::{Answer, Handled};
 use crate::supervisor::catch;
 
@@ -33,35 +37,6 @@ pub(super) const PAUSE_BYTES: usize = 4 << 20;
 /// Hard limit on the number of queued messages per handler. Some messages are already in flight when their
 /// senders are asked to pause. This limit is higher than [`PAUSE_DEPTH`] to leave room for those messages.
 const MAX_DEPTH: usize = 64 * PAUSE_DEPTH;
-
-/// Tracks the excess bytes in all of a node's handler queues, and limits their total. A queue's excess is the
-/// number of bytes that it holds beyond [`PAUSE_BYTES`].
-pub(super) struct ExcessBytes {
-    used: AtomicUsize,
-    max: usize,
-}
-
-impl ExcessBytes {
-    pub(super) fn new(max: usize) -> Self {
-        Self { used: AtomicUsize::new(0), max }
-    }
-
-    /// Updates the total of excess bytes after one queue's size has changed from `before` to `after` bytes.
-    #[inline]
-    fn note(&self, before: usize, after: usize) {
-        if before > PAUSE_BYTES || after > PAUSE_BYTES {
-            let before = before.saturating_sub(PAUSE_BYTES);
-            let after = after.saturating_sub(PAUSE_BYTES);
-            self.used.fetch_add(after.wrapping_sub(before), Relaxed);
-        }
-    }
-
-    /// Returns whether a queue that holds `bytes` may grow by `more` bytes.
-    fn has_room(&self, bytes: usize, more: usize) -> bool {
-        let excess = (bytes + more).saturating_sub(PAUSE_BYTES) - bytes.saturating_sub(PAUSE_BYTES);
-        self.used.load(Relaxed) + excess <= self.max
-    }
-}
 
 /// A handler's queue, with the message type erased.
 pub(super) trait MessageQueue: Send + Sync {
@@ -89,6 +64,11 @@ pub(super) trait MessageQueue: Send + Sync {
     /// mark is cleared once the handler has processed half a queue's worth of messages.
     fn stop_waiting(&self);
 
+    /// Returns a number that changes while the handler makes progress.
+    fn progress(&self) -> u64;
+
+    fn owner(&self) -> HandlerOwner;
+
     /// Closes the queue. The handler still receives the queued messages.
     fn close(&self);
 
@@ -109,13 +89,32 @@ pub(super) struct MessageContext {
     /// The length of the encoded message.
     pub(super) len: usize,
     pub(super) answer: Option<Answer>,
-    /// The request's deadline.
-    pub(super) until: Option<Instant>,
+    pub(super) times: Option<RequestTimes>,
+    /// Whether the request was passed to an overloaded handler, which may skip it before its deadline.
+    pub(super) must_start_early: bool,
     pub(super) span: HandlerSpan,
     pub(super) nested: Option<NestedRequest>,
 }
 
 impl MessageContext {
+    #[inline]
+    pub(super) fn new(
+        arrived: &mut IncomingMessage<'_>,
+        span: HandlerSpan,
+        nested: Option<NestedRequest>,
+    ) -> Self {
+        let times =
+            arrived.until.map(|until| RequestTimes { since: *arrived.at.get_or_insert_with(now), until });
+        Self {
+            len: arrived.bytes.len(),
+            answer: arrived.answer.take(),
+            times,
+            must_start_early: false,
+            span,
+            nested,
+        }
+    }
+
     /// Returns whether something must be sent or released after the message has been handled.
     #[inline]
     pub(super) fn needs_ending(&self) -> bool {
@@ -183,8 +182,10 @@ pub(super) struct HandlerQueue<T: Handled> {
     /// The bytes that fit before peers must pause. Changes only while `waiting` is locked.
     free_bytes: AtomicUsize,
     pub(super) feed: FeedWaker,
+    pub(super) progress: HandlerProgress,
+    pub(super) label: HandlerLabel,
     owner: HandlerOwner,
-    core: Arc<Core>,
+    pub(super) core: Arc<Core>,
     excess: Arc<ExcessBytes>,
 }
 
@@ -192,6 +193,7 @@ impl<T: Handled> HandlerQueue<T> {
     pub(super) fn new(
         to: Recipient<T>,
         feed: FeedWaker,
+        label: HandlerLabel,
         owner: HandlerOwner,
         core: Arc<Core>,
         excess: Arc<ExcessBytes>,
@@ -209,6 +211,8 @@ impl<T: Handled> HandlerQueue<T> {
             is_closed: AtomicBool::new(false),
             free_bytes: PAUSE_BYTES.into(),
             feed,
+            progress: HandlerProgress::default(),
+            label,
             owner,
             core,
             excess,
@@ -232,7 +236,40 @@ impl<T: Handled> HandlerQueue<T> {
         }
     }
 
-    fn is_closed(&self) -> bool {
+    /// Counts accepted messages that the handler will not finish. The caller must still [`finish`](Self::finish) them.
+    pub(super) fn count_lost(&self, count: usize) {
+        self.core.counters.drop_many(DropReason::HandlerGone, count);
+        if self.owner == HandlerOwner::Application {
+            self.core.intake.note_lost(count);
+        }
+    }
+
+    /// Counts and logs lost messages. The library repeats its own messages, so their loss is only counted.
+    pub(super) fn report_lost(&self, count: usize) {
+        self.count_lost(count);
+        if count > 0 && self.owner == HandlerOwner::Application {
+            self.warn(
+                LogLine::HandlerGone,
+                "accepted messages were lost because the handler stopped, dropped them or lost its claim",
+            );
+        }
+    }
+
+    /// Counts and logs a message that is refused because the queue is full.
+    pub(super) fn report_full(&self) {
+        self.core.counters.drop(DropReason::HandlerBusy);
+        self.warn(
+            LogLine::HandlerBusy,
+            "message dropped: handler queue is full; it holds 1024 messages or 4 MiB, and up to 65536 messages or \
+                total_queue_bytes from senders that can pause",
+        );
+    }
+
+    pub(super) fn warn(&self, line: LogLine, warning: &str) {
+        self.label.warn(&self.core, line, warning);
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Relaxed)
     }
 
@@ -370,11 +407,19 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
         lock(&self.waiting).no_wait = PAUSE_DEPTH / 2;
     }
 
+    fn progress(&self) -> u64 {
+        self.progress.read(&self.feed.pump.progress)
+    }
+
+    fn owner(&self) -> HandlerOwner {
+        self.owner
+    }
+
     fn close(&self) {
         let mut waiting = lock(&self.waiting);
         self.is_closed.store(true, Relaxed);
         let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
-        let feed = if std::mem::take(&mut waiting.is_feed_waiting) { self.feed.mark() } else { None };
+        let feed = if waiting.has_feed_ended { None } else { self.feed.mark() };
         let wakers = feed.into_iter().chain(capacity_wakers);
         drop(waiting);
         wakers.for_each(Waker::wake);
@@ -389,7 +434,7 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
         self.close();
 
         let lost = drop_all(items);
-        self.core.counters.drop_many(DropReason::HandlerGone, lost);
+        self.report_lost(lost);
         self.finish(lost);
     }
 }

@@ -214,10 +214,11 @@ fn create_queue<T: Handled>(
     if owner == HandlerOwner::Application {
         core.intake.note_handler();
     }
-    let is_ordered = owner == HandlerOwner::Application && lane == Lane::Ordered;
-    let slot = handlers.pumps.reserve(core, is_ordered.then(|| ActorId::of(&to)));
+    let actor = ActorId::of(&to, (lane != Lane::Ordered).then_some(label.kind));
+    let slot = handlers.pumps.reserve(core, (owner == HandlerOwner::Application).then_some(actor));
 
-    let queue = HandlerQueue::new(to, slot.waker.clone(), owner, core.clone(), handlers.table.excess(core));
-    let pump = slot.fill(Box::new(HandlerFeed::new(label, queue.clone(), core.clone())));
+    let queue =
+        HandlerQueue::new(to, slot.waker.clone(), label, owner, core.clone(), handlers.table.excess(core));
+    let pump = slot.fill(Box::new(HandlerFeed::new(queue.clone())));
     (queue, pump)
 }

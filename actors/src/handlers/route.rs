@@ -98,7 +98,7 @@ where
         let len = arrived.bytes.len();
         // Check the capacity first, to avoid decoding a message that will be refused.
         if !queue.has_room(len, arrived.paused.is_some()) {
-            busy(core);
+            queue.report_full();
             return refused(arrived.answer.take(), Receipt::Busy);
         }
         let Some(Accepted { arrival, nested }) = queue.accept(arrived.from, arrived.answer.is_some()) else {
@@ -114,8 +114,7 @@ where
             return refused(arrived.answer.take(), Receipt::Undecodable);
         };
 
-        let answer = arrived.answer.take();
-        let context = MessageContext { len, answer, until: arrived.until, span, nested };
+        let context = MessageContext::new(arrived, span, nested);
         match queue.push(HandlerItem { msg, arrival, context }) {
             Ok(is_full) => {
                 pause_if(is_full, arrived.paused, route.name);
@@ -254,12 +253,6 @@ pub(super) fn pause_if(is_full: bool, paused: Option<&PausedKinds>, name: Handle
 pub(crate) fn unserved(core: &Core, arrived: &mut IncomingMessage<'_>) -> Receipt {
     core.counters.drop(DropReason::NoHandler);
     refused(arrived.answer.take(), Receipt::NoHandler)
-}
-
-/// Counts and logs a message that was refused because its handler's queue is full.
-pub(crate) fn busy(core: &Core) {
-    core.counters.drop(DropReason::HandlerBusy);
-    log!(core, LogLine::HandlerBusy, warn, "message dropped: handler queue is full");
 }
 
 /// Rejects a message and returns `receipt` unchanged. If the message is a request, its response handle is

@@ -11,9 +11,10 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::tagged_kind::untag;
 
-use super::IncomingMessage;
-use super::queue::{ExcessBytes, HandlerItem, HandlerQueue, MessageContext, MessageQueue};
-use super::route::{Route, busy, check_same_type, pause_if, refused, unserved};
+use super::excess::ExcessBytes;
+use super::queue::{HandlerItem, HandlerOwner, HandlerQueue, MessageContext, MessageQueue};
+use super::route::{Route, check_same_type, pause_if, refused, unserved};
+use super::{Backlog, IncomingMessage};
 use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;
@@ -84,14 +85,14 @@ impl Routes {
         for (_, queue) in self.bytes.iter().filter(|(_, queue)| queue.is_open()) {
             let len = bytes.len();
             if !queue.has_room(len, arrived.paused.is_some()) {
-                busy(core);
+                queue.report_full();
                 continue;
             }
             let Some(Accepted { arrival, nested }) = queue.accept(arrived.from, false) else { continue };
 
             let msg =
                 UserBytes { from: arrived.from.clone(), bytes: bytes.clone(), reliable: arrived.reliable };
-            let context = MessageContext { len, answer: None, until: None, span: HandlerSpan::NONE, nested };
+            let context = MessageContext::new(arrived, HandlerSpan::NONE, nested);
             match queue.push(HandlerItem { msg, arrival, context }) {
                 Ok(is_full) => {
                     pause_if(is_full, arrived.paused, HandlerName::of(""));
@@ -175,9 +176,14 @@ impl HandlerTable {
             return false;
         }
         let kind = route.name.kind;
-        let before = self.write().insert(route);
-        if let Some(queue) = before.as_ref().and_then(|before| before.queue.as_ref()) {
-            queue.close();
+
+        // Close the previous queue under the lock, so that its pump knows of it before the new queue gets a message.
+        let mut routes = self.write();
+        let before = routes.insert(route);
+        let closed = before.as_ref().and_then(|before| before.queue.as_ref()).inspect(|queue| queue.close());
+        drop(routes);
+
+        if closed.is_some() {
             // A panic in the application's log subscriber must not lose the new handler.
             let _ = catch(|| {
                 tracing::info!(
@@ -238,6 +244,11 @@ impl HandlerTable {
             && routes.queues(name).all(|queue| queue.is_half_free(waker))
     }
 
+    /// Returns a number that changes while the handlers for `name` that pause their senders make progress.
+    pub(super) fn progress(&self, name: HandlerName<'static>, waker: &Waker) -> u64 {
+        self.read().queues(name).filter(|queue| !queue.is_half_free(waker)).map(MessageQueue::progress).sum()
+    }
+
     /// Returns whether `more` additional messages of this `kind` can be delivered without waiting. Every
     /// handler for `kind` must have enough queue capacity. Handlers that are marked as too slow are ignored.
     ///
@@ -256,17 +267,21 @@ impl HandlerTable {
         full.for_each(MessageQueue::stop_waiting);
     }
 
-    /// Removes the handler whose subscription ID is `number`, and fails the messages in its queue.
-    pub(super) fn remove(&self, number: u64) {
+    /// Removes the handler whose subscription ID is `number`. The library's handlers never get their backlog.
+    pub(super) fn remove(&self, number: u64, backlog: Backlog) {
         let mut routes = self.write();
         let name = routes.names.get(&number).copied();
         let typed = name.and_then(|name| routes.remove(name));
         let bytes = routes.bytes.iter().position(|(n, _)| *n == number).map(|at| routes.bytes.remove(at));
         drop(routes);
-        if let Some(queue) = typed.as_ref().and_then(|route| route.queue.as_ref()) {
-            queue.cancel();
-        }
-        if let Some((_, queue)) = bytes {
+
+        let typed = typed.as_ref().and_then(|route| route.queue.as_deref());
+        let Some(queue) = typed.or(bytes.as_ref().map(|(_, queue)| &**queue as &dyn MessageQueue)) else {
+            return;
+        };
+        if backlog == Backlog::Deliver && queue.owner() == HandlerOwner::Application {
+            queue.close();
+        } else {
             queue.cancel();
         }
     }

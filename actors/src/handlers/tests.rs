@@ -79,8 +79,9 @@ fn open(node: &TestNode, registration: HandlerRegistration) {
 struct RecordedAnswers(Mutex<Vec<(u64, HandlerResult)>>);
 
 impl AnswerSink for RecordedAnswers {
-    fn answer(&self, question: u64, answered: HandlerResult) {
+    fn answer(&self, question: u64, answered: HandlerResult, _: Option<Instant>) -> Option<u64> {
         self.0.lock().unwrap().push((question, answered));
+        None
     }
 }
 
@@ -321,7 +322,7 @@ fn handler_receives_messages_before_delegates_processes_its_registration() {
         let registered = HandlerRegistration::typed::<Number>(1, 0, None, addr.recipient());
         let delegates = &node.mailboxes.delegates;
         assert!(delegates.command(ToDelegates::Serve(registered)).is_ok());
-        assert!(delegates.command(ToDelegates::Unsubscribe { number: 2 }).is_ok());
+        assert!(delegates.command(ToDelegates::Unsubscribe { number: 2, backlog: Backlog::Deliver }).is_ok());
         assert_eq!(tell(&node, &Number(2)), Receipt::Taken);
         assert_eq!(delegates.len(), 1, "other messages should stay in the inbox");
         settle().await;
@@ -558,18 +559,18 @@ fn replaced_handler_gets_only_its_queued_messages() {
         assert_eq!(*node.pumps.borrow(), 1, "the first handler's pump should have ended");
         let third = slow(&node, 3, Duration::ZERO);
         // Removing the replaced handlers must not affect the third handler.
-        node.handlers.remove(1);
-        node.handlers.remove(2);
+        node.handlers.remove(1, Backlog::Deliver);
+        node.handlers.remove(2, Backlog::Deliver);
         assert_eq!(tell(&node, &Number(101)), Receipt::Taken);
         settle().await;
         assert_eq!((seen(&third), senders.borrow().len()), (vec![101], 1));
-        node.handlers.remove(3);
+        node.handlers.remove(3, Backlog::Deliver);
         assert_eq!(tell(&node, &Number(102)), Receipt::NoHandler);
     });
 }
 
 #[test]
-fn removed_handler_still_gets_the_messages_in_its_mailbox() {
+fn cancelled_handler_still_gets_the_messages_in_its_mailbox() {
     simulate(async {
         let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
         let received = slow(&node, 1, Duration::from_millis(10));
@@ -577,7 +578,7 @@ fn removed_handler_still_gets_the_messages_in_its_mailbox() {
             ask(&node, &Number(n), &answers, u64::from(n));
         }
         settle().await;
-        node.handlers.remove(1);
+        node.handlers.remove(1, Backlog::Discard);
         let gone: Vec<_> = (65..100).map(|n| (n, HandlerResult::HandlerGone)).collect();
         assert_eq!(answers.all().split_off(1), gone);
         sleep(Duration::from_secs(10)).await;

@@ -8,6 +8,7 @@ use std::thread::ThreadId;
 use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
 
+use super::progress::ActorProgress;
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::thread;
 
@@ -19,6 +20,7 @@ pub(super) struct WokenFeeds {
     state: Mutex<WakeState>,
     /// Set when the pump moves from the node's thread to the actor's thread.
     pub(super) thread: OnceLock<(ThreadId, ArbiterHandle)>,
+    pub(super) progress: ActorProgress,
 }
 
 #[derive(Default)]
@@ -110,7 +112,10 @@ impl FeedWaker {
     /// Creates the waker for the first feed of a pump.
     pub(super) fn of_new_pump() -> Self {
         let state = Mutex::new(WakeState { feeds: 1, ..WakeState::default() });
-        Self { pump: Arc::new(WokenFeeds { state, thread: OnceLock::new() }), id: 0 }
+        Self {
+            pump: Arc::new(WokenFeeds { state, thread: OnceLock::new(), progress: ActorProgress::default() }),
+            id: 0,
+        }
     }
 
     /// Marks the feed as woken. Returns the task that the caller must wake after it has released its locks.

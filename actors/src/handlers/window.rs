@@ -7,8 +7,7 @@
 //! cancels the request by dropping its future.
 //!
 //! If the handler has already started the request, the handler keeps running, and its completion cannot be
-//! observed. A cancelled request therefore counts towards the in-flight limit for a while longer. Otherwise,
-//! a slow concurrent handler would accumulate requests without limit.
+//! observed. A request that is known to have started is therefore not cancelled, and keeps its place.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -27,22 +26,17 @@ use memberlist_protocol::internal::lock;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
-use super::deadline;
 use crate::runtime::{self, now};
 use crate::send_queues::answers::Handled;
 use crate::supervisor::catch;
 
 /// Maximum number of requests in flight to one actor. It is 64 because each request is tracked by one bit of
 /// a `u64`.
-const WINDOW_SIZE: usize = u64::BITS as usize;
+pub(super) const WINDOW_SIZE: usize = u64::BITS as usize;
 
 /// The resolution of the timer. A request is cancelled this long before its deadline, so that the
 /// cancellation is never late.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
-
-/// Interval at which cancelled requests are removed from the in-flight count, one request per interval. They
-/// are removed gradually because the handler may still be running them.
-const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 
 thread_local! {
     /// Whether the current thread is running a handler that is not tied to one thread. Such a handler may
@@ -71,8 +65,6 @@ pub(super) type ActorThread = (ThreadId, Option<ArbiterHandle>);
 /// Records which in-flight requests have been woken, and stores the waker of the task that polls them.
 struct Woken {
     bits: AtomicU64,
-    /// The slots whose requests have been cancelled, as a bit set. Changes only while the slots are locked.
-    cancelled: AtomicU64,
     task: Waker,
     /// Detected the first time that the actor wakes a request.
     actor_thread: OnceLock<ActorThread>,
@@ -117,10 +109,8 @@ enum SlotState {
     Free,
     /// The request is pending.
     Pending,
-    /// The request was cancelled, but the handler may still be running it.
+    /// The request was cancelled, and the feed has not collected it yet.
     Cancelled,
-    /// The request was cancelled, and it no longer needs to count towards the in-flight limit.
-    Releasable,
 }
 
 /// Storage for one in-flight request. It is reused after the request completes.
@@ -141,13 +131,12 @@ struct RequestSlot<T: Handled, C> {
 }
 
 impl<T: Handled, C> RequestSlot<T, C> {
-    /// Returns the request's result once the request has completed. For a cancelled request, the result is
-    /// returned only after this slot has been marked as reusable.
+    /// Returns the request's result once the request has completed or has been cancelled.
     #[inline(always)]
     fn poll(&mut self) -> Option<Result<T::Result, MailboxError>> {
         let result = match self.state {
-            SlotState::Free | SlotState::Cancelled => return None,
-            SlotState::Releasable => Err(MailboxError::Timeout),
+            SlotState::Free => return None,
+            SlotState::Cancelled => Err(MailboxError::Timeout),
             SlotState::Pending => {
                 let request = self.request.as_mut().as_pin_mut()?;
                 let Poll::Ready(result) = request.poll(&mut Context::from_waker(&self.waker)) else {
@@ -170,57 +159,8 @@ pub(super) struct Slots<T: Handled, C> {
     /// One more than the highest sequence number among the completed requests. The handler is known to have
     /// started every request with a lower sequence number.
     started_below: u64,
-    /// Whether the handler has been seen to process requests concurrently.
-    is_concurrent: bool,
-    /// The time of the next check. Each check cancels expired requests, and looks for cancelled requests
-    /// whose slots can be reused.
+    /// The time of the next check for expired requests.
     next_check: Option<Instant>,
-    /// The time at which the slot of the next cancelled request becomes reusable. `None` if no release is
-    /// scheduled.
-    release: Option<Instant>,
-}
-
-impl<T: Handled, C> Slots<T, C> {
-    /// Records that the handler has started all requests with a sequence number below `started_below`.
-    ///
-    /// If the handler processes requests sequentially, any cancelled requests in that range must have
-    /// finished, so their slots can be reused. Returns the reusable slots as a bit set.
-    fn mark_started(&mut self, started_below: u64) -> u64 {
-        self.started_below = self.started_below.max(started_below);
-        if self.release.is_none() {
-            return 0;
-        }
-        let earlier = |slot: &&mut RequestSlot<T, C>| slot.number < started_below;
-        self.is_concurrent |=
-            self.all.iter_mut().filter(earlier).any(|slot| slot.state == SlotState::Pending);
-        if !self.is_concurrent {
-            let cancelled =
-                self.all.iter_mut().filter(earlier).filter(|slot| slot.state == SlotState::Cancelled);
-            cancelled.for_each(|slot| slot.state = SlotState::Releasable);
-        }
-        self.releasable()
-    }
-
-    /// Marks the slot of the oldest cancelled request as reusable. If the actor has stopped, marks the slots
-    /// of all cancelled requests as reusable.
-    fn release(&mut self) {
-        let cancelled = self.all.iter_mut().filter(|slot| slot.state == SlotState::Cancelled);
-        if let Some(first) = cancelled.min_by_key(|slot| slot.number) {
-            first.state = SlotState::Releasable;
-            if !first.to.connected() {
-                self.all
-                    .iter_mut()
-                    .filter(|slot| slot.state == SlotState::Cancelled)
-                    .for_each(|slot| slot.state = SlotState::Releasable);
-            }
-        }
-    }
-
-    /// Returns a bit set of the slots that can be reused after their requests were cancelled.
-    fn releasable(&self) -> u64 {
-        let releasable = self.all.iter().enumerate().filter(|(_, slot)| slot.state == SlotState::Releasable);
-        releasable.fold(0, |bits, (at, _)| bits | 1 << at)
-    }
 }
 
 /// The state that is shared between a `RequestWindow` and the task that cancels its expired requests.
@@ -236,43 +176,31 @@ impl<T: Handled, C> WindowShared<T, C> {
         lock(&self.slots)
     }
 
-    /// Cancels expired requests and calls `late` for each. Returns the time of the next check.
-    fn cancel_expired(&self, late: &impl Fn(&mut C)) -> Option<Instant> {
-        let (at, mut results) = (now(), Vec::new());
+    /// Cancels expired requests. Returns the time of the next check.
+    fn cancel_expired(&self) -> Option<Instant> {
+        let at = now();
         let mut guard = self.lock();
         let slots = &mut *guard;
-        if slots.release.take_if(|release| *release <= at).is_some() {
-            slots.release();
-        }
-        let mut next_check: Option<Instant> = None;
-        let mut next =
-            |time: Instant| next_check = Some(next_check.map_or(time, |next_check| next_check.min(time)));
-        for (index, slot) in
-            slots.all.iter_mut().enumerate().filter(|(_, slot)| slot.state == SlotState::Pending)
-        {
-            match slot.until {
-                // The handler has started this request.
-                Some(_) if slot.number < slots.started_below => slot.until = None,
-                Some(until) if is_late(until, at) => {
-                    results.push(std::mem::replace(&mut slot.request, Box::pin(None)));
-                    slot.state = SlotState::Cancelled;
-                    self.woken.cancelled.fetch_or(1 << index, AcqRel);
-                    slot.context.as_mut().map(late);
-                }
-                Some(until) => next(until - TIMER_RESOLUTION),
-                None => {}
+
+        let mut results = Vec::new();
+        let mut cancelled = 0;
+        let mut next_deadline: Option<Instant> = None;
+        for (index, slot) in slots.all.iter_mut().enumerate() {
+            let may_be_waiting = slot.state == SlotState::Pending && slot.number >= slots.started_below;
+            let Some(until) = slot.until.filter(|_| may_be_waiting) else { continue };
+            if is_late(until, at) {
+                results.push(std::mem::replace(&mut slot.request, Box::pin(None)));
+                slot.state = SlotState::Cancelled;
+                cancelled |= 1 << index;
+            } else {
+                next_deadline = Some(next_deadline.map_or(until, |next| next.min(until)));
             }
         }
-        if slots.all.iter().any(|slot| slot.state == SlotState::Cancelled) {
-            next(*slots.release.get_or_insert(at + RELEASE_INTERVAL));
-        }
+        let next_check = next_deadline.map(|deadline| deadline - TIMER_RESOLUTION);
         slots.next_check = next_check;
-        let releasable = slots.releasable();
         drop(guard);
-        self.woken.add(releasable);
-        if !results.is_empty() {
-            self.woken.task.wake_by_ref();
-        }
+
+        self.woken.add(cancelled);
         // A future may hold a result, whose `Drop` is application code.
         let _ = catch(|| drop(results));
         next_check
@@ -307,21 +235,9 @@ pub(super) type Ended<T, C> = (C, Result<<T as Message>::Result, MailboxError>);
 impl<T: Handled, C> RequestWindow<T, C> {
     /// Creates a window that wakes `task` when a request completes.
     pub(super) fn new(task: Waker) -> Self {
-        let slots = Slots {
-            all: Vec::new(),
-            next: 0,
-            started_below: 0,
-            is_concurrent: false,
-            next_check: None,
-            release: None,
-        };
-        let woken = Arc::new(Woken {
-            bits: 0.into(),
-            cancelled: 0.into(),
-            task,
-            actor_thread: OnceLock::new(),
-            panicked: false.into(),
-        });
+        let slots = Slots { all: Vec::new(), next: 0, started_below: 0, next_check: None };
+        let woken =
+            Arc::new(Woken { bits: 0.into(), task, actor_thread: OnceLock::new(), panicked: false.into() });
         let shared = WindowShared { slots: Mutex::new(slots), woken: woken.clone(), earlier: Notify::new() };
         Self { shared: Arc::new(shared), busy: 0, woken, ended: Vec::new(), has_deadlines: false }
     }
@@ -337,14 +253,9 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.busy.count_zeros() as usize
     }
 
-    /// Returns whether any request counts towards the in-flight limit.
-    pub(super) fn is_used(&self) -> bool {
-        self.busy != 0
-    }
-
-    /// Returns the number of requests in flight that have not been cancelled.
+    /// Returns the number of requests in flight.
     pub(super) fn pending(&self) -> usize {
-        (self.busy & !self.woken.cancelled.load(Relaxed)).count_ones() as usize
+        self.busy.count_ones() as usize
     }
 
     /// Returns whether any request so far has had a deadline. If so, the owner of this window must poll the
@@ -396,13 +307,10 @@ impl<T: Handled, C> RequestWindow<T, C> {
         slots.next += 1;
         self.has_deadlines |= until.is_some();
 
-        let sending = until.map(deadline::announce);
         let request = slot.to.send(message);
         slot.request.as_mut().set(Some(request));
         slot.state = SlotState::Pending;
-        let ended = slot.poll();
-        drop(sending);
-        if let Some(result) = ended {
+        if let Some(result) = slot.poll() {
             return Some((slot.context.take()?, result));
         }
 
@@ -437,18 +345,14 @@ impl<T: Handled, C> RequestWindow<T, C> {
             let Some(result) = slot.poll() else { continue };
             if was_awaited {
                 started_below = started_below.max(number + 1);
-            } else {
-                self.woken.cancelled.fetch_and(!(1 << at), AcqRel);
             }
             self.busy &= !(1 << at);
             if let Some(context) = slot.context.take_if(|context| select(context, &result)) {
                 self.ended.push((context, result));
             }
         }
-        // This must follow the loop, so that all completed requests have been accounted for.
-        let releasable = if started_below > 0 { slots.mark_started(started_below) } else { 0 };
+        slots.started_below = slots.started_below.max(started_below);
         drop(slots);
-        self.woken.add(releasable);
         self.ended.drain(..)
     }
 
@@ -461,14 +365,13 @@ impl<T: Handled, C> RequestWindow<T, C> {
         move || shared.lock().all.iter().any(|slot| slot.state != SlotState::Free)
     }
 
-    /// Returns the task that cancels expired requests and calls `late` for each. The task may run on any
-    /// thread, and never completes.
-    pub(super) fn expiry_task<F: Fn(&mut C)>(&self, late: F) -> impl Future<Output = ()> + use<T, C, F> {
+    /// Returns the task that cancels expired requests. The task may run on any thread, and never completes.
+    pub(super) fn expiry_task(&self) -> impl Future<Output = ()> + use<T, C> {
         let shared = self.shared.clone();
         async move {
             loop {
                 let earlier = shared.earlier.notified();
-                match shared.cancel_expired(&late) {
+                match shared.cancel_expired() {
                     Some(next_check) => _ = timeout_at(next_check.into(), earlier).await,
                     None => earlier.await,
                 }

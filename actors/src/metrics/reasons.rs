@@ -81,7 +81,7 @@ drop_reasons! {
     HandlerLeaving "users" "handler_leaving"
     /// An application message did not decode as the type that its handler expects.
     Undecodable "users" "undecodable"
-    /// The response to a peer's request was dropped because the send queue was full.
+    /// The response to a peer's request could not be sent.
     AnswerUnfit "users" "answer_lost"
     /// A peer's response was a duplicate, or arrived when this node was no longer waiting for it.
     AnswerUnheard "users" "answer_unheard"
@@ -99,6 +99,8 @@ drop_reasons! {
     Expired "users" "expired"
     /// An application message on a stream was not delivered, or its outcome is unknown.
     Undelivered "outbox" "undelivered"
+    /// An application message was refused because its send queue was full, or because it was too large.
+    NotQueued "outbox" "not_queued"
     /// An application message was addressed to another node.
     NotForUs "users" "not_for_us"
     /// An application message was dropped because no node responded at its destination address.

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use memberlist_protocol::config::Config;
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::link::{
     ClockFrame, FlowControl, Frame, MessageFrame, TraceFrame, TypeFrame, read,
@@ -30,6 +31,12 @@ pub(super) const MAX_SILENCES: u32 = 3;
 
 /// Time after which a connection with nothing to send is closed.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the time in which a sender may still resume its link. The sender must first notice that its connection has
+/// ended, and then keeps its state for one `link_window`.
+pub(super) fn reconnect_window(config: &Config) -> Duration {
+    config.link_window + config.link_window.max(KEEPALIVE_INTERVAL * (MAX_SILENCES + 1))
+}
 
 /// One end of a link's connection. It handles incoming frames and produces outgoing frames.
 pub(super) trait LinkEnd {
@@ -90,6 +97,9 @@ pub(super) trait LinkEnd {
     ) -> Result<(), StreamError> {
         Ok(())
     }
+
+    /// Called when the connection has accepted only a part of the buffered frames.
+    fn wrote_part(&mut self) {}
 
     /// Returns the deadline for sending delayed frames, such as acknowledgements, if there are any.
     /// [`fill`](Self::fill) must be called by that deadline, even if the connection is otherwise idle.
@@ -209,6 +219,9 @@ impl<E: LinkEnd> Connection<E> {
             {
                 counters.stream_bytes_sent.fetch_add(written as u64, Relaxed);
                 progress = true;
+                if !out.is_empty() {
+                    end.wrote_part();
+                }
             }
             if out.is_empty() {
                 // Keep reading while the flush is pending, because the peer may be blocked until this end

@@ -2,35 +2,25 @@
 //! This state outlives connections.
 
 use std::cell::Cell;
-use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use memberlist_protocol::internal::{SortedMap, lock};
-use memberlist_protocol::link::{
-    Carrier, ConnectionId, Hello, InvalidAck, Lane, LinkReceiver, LinkSender, Received, ReceivedRange,
-    StaleConnection,
-};
+use memberlist_protocol::link::{ConnectionId, Lane, LinkReceiver, Received, StaleConnection};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::trace_context::TraceContext;
+use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::handler_name::HandlerName;
-use memberlist_protocol::wire::link::{AnswerKind, DeliveryMode, Frame, MessageFrame, TraceFrame};
-use memberlist_protocol::wire::{WireError, link as frames};
+use memberlist_protocol::wire::link::{DeliveryMode, MessageFrame, TraceFrame};
 use tokio::sync::Notify;
 
-use super::buffers::WriteBuffer;
-use super::connection::{KEEPALIVE_INTERVAL, MAX_SILENCES};
+use super::answer_box::AnswerBox;
+use super::connection::reconnect_window;
 use crate::handlers::PausedKinds;
 use crate::handlers::{IncomingMessage, Payload};
-use crate::metrics::DropReason;
 use crate::public_types::Sender;
-use crate::public_types::message_bytes::MessageBytes;
-use crate::runtime::inbox::keep_waker;
 use crate::runtime::rewritten_sources::UnverifiedConnection;
 use crate::runtime::{Core, LogLine, log, logs, now};
-use crate::send_queues::answers::{Answer, AnswerSink, HandlerResult};
 use crate::send_queues::link::types::ReceivedTypes;
 use crate::streams::StreamError;
 
@@ -102,6 +92,7 @@ impl InboundConnection {
             reliable: true,
             answer,
             until,
+            at: None,
             paused,
             types: Some(&self.types),
             trace: self.trace.get(),
@@ -141,9 +132,7 @@ impl Inbounds {
     /// needed but no link is idle.
     pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Arc<Inbound>> {
         let mut all = lock(&self.all);
-        // The sender must first notice that its connection has ended, and then keeps its state for one `link_window`.
-        let window = core.config.link_window;
-        let lifetime = window + window.max(KEEPALIVE_INTERVAL * (MAX_SILENCES + 1));
+        let lifetime = reconnect_window(&core.config);
         let now = now();
         all.retain(|_, inbound| {
             inbound.lock().closed.is_none_or(|closed| now.saturating_duration_since(closed) <= lifetime)
@@ -156,14 +145,14 @@ impl Inbounds {
         let new = || {
             let state = InboundState {
                 incoming: LinkReceiver::default(),
-                answers: AnswerBox::new(core),
+                answers: AnswerBox::new(core, &from),
                 paused: PausedKinds::default(),
                 open: 0,
                 closed: None,
             };
             Arc::new(Inbound { state: Mutex::new(state), connection_replaced: Notify::new() })
         };
-        Some(all.entry((from, proven)).or_insert_with(new).clone())
+        Some(all.entry((from.clone(), proven)).or_insert_with(new).clone())
     }
 
     /// Returns a function that tells whether a peer still has to acknowledge a response that is queued now. Later
@@ -182,7 +171,7 @@ impl Inbounds {
                 let is_same_link = Arc::ptr_eq(answers, &state.answers);
                 is_connected
                     && is_same_link
-                    && answers.unacknowledged().start < *end
+                    && answers.unacknowledged().next().is_some_and(|first| first < *end)
                     && is_reachable(core, peer)
             });
             !awaited.is_empty()
@@ -228,131 +217,4 @@ impl InboundState {
             StaleConnection::Gap => WireError::Replayed.into(),
         })
     }
-}
-
-/// The queue of responses to one peer's requests.
-pub(super) struct AnswerBox(Mutex<AnswerQueue>, Arc<Core>);
-
-struct AnswerQueue {
-    out: LinkSender<QueuedAnswer>,
-    waker: Option<Waker>,
-    fresh: bool,
-    /// Maximum size of an answer that the peer accepts, in bytes.
-    longest: usize,
-}
-
-struct QueuedAnswer {
-    lane: Lane,
-    question: u64,
-    how: AnswerKind,
-    bytes: MessageBytes,
-}
-
-impl AnswerBox {
-    pub(super) fn new(core: &Arc<Core>) -> Arc<Self> {
-        // The queue must be deeper than the request limit, because a peer sends new requests before it
-        // acknowledges the previous answers.
-        let depth = core.config.peer_queue_depth.saturating_mul(4);
-        let out = LinkSender::new(depth, core.config.peer_queue_bytes);
-        let queue = AnswerQueue { out, waker: None, fresh: true, longest: usize::MAX };
-        Arc::new(Self(Mutex::new(queue), core.clone()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, AnswerQueue> {
-        lock(&self.0)
-    }
-
-    /// Returns the handle for the response and the deadline, if the message is a request.
-    #[inline]
-    pub(super) fn begin_request(
-        self: &Arc<Self>,
-        core: &Core,
-        frame: &MessageFrame<'_>,
-    ) -> Option<(Answer, Instant)> {
-        let until = match frame.mode {
-            DeliveryMode::RequestUntil(reading) => core.clock.instant_of(reading),
-            DeliveryMode::RequestWithin(within) => now() + Duration::from_millis(within.into()),
-            DeliveryMode::OneWay | DeliveryMode::Broadcast => return None,
-        };
-        let question = frame.number << 2 | u64::from(frame.lane.byte());
-        Some((Answer::new(self.clone(), question), until))
-    }
-
-    /// Prepares the response queue for a new connection. `hello` is the peer's handshake message. It states
-    /// which responses the peer has already received. It also gives the maximum response size that the peer
-    /// accepts.
-    pub(super) fn begin(&self, hello: &Hello) -> Result<(), InvalidAck> {
-        let mut now = self.lock();
-        let next = hello.answers;
-        now.longest = now.longest.min(hello.longest_answer as usize);
-        if std::mem::take(&mut now.fresh) {
-            now.out.begin_at(Lane::Ordered, next);
-        }
-        let first = now.out.sent(Carrier::Main)[0].first;
-        let heard = |next| ReceivedRange { next: Some(next), refused: Vec::new() };
-        now.out.welcomed(Carrier::Main, &[heard(first), heard(next)], |_, _, _| ())
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.lock().out.is_empty(Carrier::Main)
-    }
-
-    /// Returns the sequence numbers of the responses that the peer has not acknowledged.
-    fn unacknowledged(&self) -> Range<u64> {
-        let out = &self.lock().out;
-        let first = out.sent(Carrier::Main)[Lane::Ordered as usize].first;
-        first..first.saturating_add(out.held().0 as u64)
-    }
-
-    pub(super) fn arrived(&self, next: u64) -> Result<(), InvalidAck> {
-        self.lock().out.acked(Lane::Ordered, next, &[], |_, _, _| ())
-    }
-
-    /// Writes queued answers to `out`, and returns whether there were any. If there were none, `waker` is
-    /// woken when an answer is queued.
-    pub(super) fn next(&self, waker: &Waker, out: &mut WriteBuffer) -> bool {
-        let (mut now, mut any) = (self.lock(), false);
-        while !out.is_full()
-            && let Some((_, number, answer)) = now.out.next(Carrier::Main)
-        {
-            let QueuedAnswer { lane, question, how, ref bytes } = *answer;
-            let answer = Frame::Answer { number, lane, question, how, payload: &[] };
-            out.push(bytes, |out| frames::begin(&answer, bytes.len(), out));
-            any = true;
-        }
-        if !any {
-            keep_waker(&mut now.waker, waker);
-        }
-        any
-    }
-}
-
-impl AnswerSink for AnswerBox {
-    fn answer(&self, question: u64, answered: HandlerResult) {
-        let (how, bytes) = answered.split();
-        let lane = Lane::of((question & 3) as u8).unwrap_or(Lane::Ordered);
-        let mut now = self.lock();
-        let (how, bytes) =
-            if bytes.len() <= now.longest { (how, bytes) } else { oversized_answer(&bytes, now.longest) };
-        let given = QueuedAnswer { lane, question: question >> 2, how, bytes };
-        let len = given.bytes.len();
-        if let Err((_, given)) = now.out.push(Lane::Ordered, given, len) {
-            // The queue is full, because the peer sends requests without reading the answers. Reply with a
-            // short error instead, if the queue still has room for that.
-            self.1.counters.drop(DropReason::AnswerUnfit);
-            let why = Bytes::from_static(b"reply dropped: too many unread answers are queued").into();
-            let _ =
-                now.out.push(Lane::Ordered, QueuedAnswer { how: AnswerKind::Unfit, bytes: why, ..given }, 0);
-        }
-        let waker = now.waker.take();
-        drop(now);
-        waker.into_iter().for_each(Waker::wake);
-    }
-}
-
-/// Returns the error response that replaces an oversized response. A response is oversized if it exceeds the
-/// peer's size limit.
-fn oversized_answer(bytes: &MessageBytes, max: usize) -> (AnswerKind, MessageBytes) {
-    let why = format!("reply too large for the requester: {} bytes (max {max})", bytes.len());
-    (AnswerKind::Unfit, why.into_bytes().into())
 }

@@ -65,7 +65,10 @@ pub(super) async fn run(
         if at.saturating_duration_since(looked) >= KEEPALIVE_INTERVAL {
             looked = at;
             link.purge(node, at);
-            link.end_pauses(node, at);
+            // The turn of the main connection has just renewed the pauses of the handlers that make progress.
+            if carrier == Carrier::Main {
+                link.end_pauses(node, at);
+            }
         }
         let idle = link.is_idle(carrier) && at.saturating_duration_since(busy) >= IDLE_TIMEOUT;
         if idle || link.is_ended() {
@@ -127,7 +130,10 @@ impl Loopback<'_> {
         if self.carrier == Carrier::Main {
             paused.send_changes(&self.node.handlers.table, waker, |change| match change {
                 FlowControl::Pause(kind) => self.link.pause(kind, now()),
-                FlowControl::Resume(kind) => self.link.resume(kind),
+                FlowControl::Resume(kind) => {
+                    self.link.shed_paused(self.node, kind);
+                    self.link.resume(kind);
+                }
                 _ => {}
             });
         } else {
@@ -166,8 +172,18 @@ impl Loopback<'_> {
         let inbound = self.inbound.lock();
         let paused = Some(&inbound.paused);
         let types = Some(&self.types);
-        let arrived =
-            IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types, trace };
+        let arrived = IncomingMessage {
+            from,
+            name,
+            bytes,
+            reliable: true,
+            answer,
+            until,
+            at: None,
+            paused,
+            types,
+            trace,
+        };
         let receipt = self.node.handlers.deliver(self.node, arrived);
         self.node.counters.lanes[lane as usize].received(1, len, receipt);
         receipt
@@ -181,9 +197,11 @@ struct LoopbackAnswers {
 }
 
 impl AnswerSink for LoopbackAnswers {
-    fn answer(&self, question: u64, answered: HandlerResult) {
+    fn answer(&self, question: u64, answered: HandlerResult, _: Option<Instant>) -> Option<u64> {
+        answered.report_if_unfit(&self.core, &self.link.peer);
         let lane = Lane::of((question & 3) as u8).unwrap_or(Lane::Ordered);
         let (how, bytes) = answered.split();
         self.link.answer(&self.core, (lane, question >> 2), how, bytes);
+        None
     }
 }

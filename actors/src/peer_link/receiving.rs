@@ -48,7 +48,7 @@ pub(super) struct ReceivingEnd {
     /// Whether an acknowledgement must be sent immediately.
     ack_now: bool,
     requests_ack: DelayedAck,
-    resume_due: Option<Instant>,
+    flow_control_due: Option<Instant>,
 }
 
 impl LinkEnd for ReceivingEnd {
@@ -139,9 +139,9 @@ impl LinkEnd for ReceivingEnd {
         }
         // Send pauses before acknowledgements, because each acknowledgement allows the peer to send more
         // messages.
-        let resume_due =
+        let flow_control_due =
             state.paused.send_changes(&self.handlers, cx.waker(), |change| change.write(out.frames()));
-        self.resume_due = resume_due.map(Instant::from_std);
+        self.flow_control_due = flow_control_due.map(Instant::from_std);
         let answers = state.answers.next(cx.waker(), out);
         let is_due = self.requests_ack.take(&self.node.config, answers || self.ack_now);
         if std::mem::take(&mut self.ack_now) || is_due {
@@ -161,8 +161,12 @@ impl LinkEnd for ReceivingEnd {
         Ok(())
     }
 
+    fn wrote_part(&mut self) {
+        self.inbound.lock().answers.note_progress();
+    }
+
     fn due(&self) -> Option<Instant> {
-        self.requests_ack.due().into_iter().chain(self.resume_due).min()
+        self.requests_ack.due().into_iter().chain(self.flow_control_due).min()
     }
 
     fn must_acknowledge(&self) -> bool {
@@ -207,7 +211,7 @@ impl ReceivingEnd {
             pong: None,
             ack_now: false,
             requests_ack: DelayedAck::default(),
-            resume_due: None,
+            flow_control_due: None,
         }
     }
 

@@ -153,7 +153,10 @@ impl LinkEnd for SendingEnd {
     fn flow_control(&mut self, frame: FlowControl<'_>) -> Result<(), StreamError> {
         match frame {
             FlowControl::Pause(kind) => self.link.pause(kind, now()),
-            FlowControl::Resume(kind) => self.link.resume(kind),
+            FlowControl::Resume(kind) => {
+                self.link.shed_paused(&self.node, kind);
+                self.link.resume(kind);
+            }
             _ => return Err(WireError::Kind.into()),
         }
         Ok(())

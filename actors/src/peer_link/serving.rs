@@ -14,7 +14,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::timeout;
 
-use super::inbound::{AnswerBox, Inbound, InboundConnection};
+use super::answer_box::AnswerBox;
+use super::inbound::{Inbound, InboundConnection};
 use super::receiving::ReceivingEnd;
 use crate::metrics::{DropReason, up};
 use crate::peer_link::{LinkNode, large_messages, lending};
@@ -155,7 +156,7 @@ async fn admit(
     inbound.connection_replaced.notify_waiters();
     let welcome = Welcome { lanes, limits: Limits::of(&node.config) };
     if before != hello.link {
-        state.answers = AnswerBox::new(&node.core);
+        state.answers = AnswerBox::new(&node.core, &hello.from);
     }
     if hello.carrier == Carrier::Main {
         state.answers.begin(hello).map_err(|_| Refusal::Overtaken)?;

@@ -11,7 +11,8 @@ pub struct LeaveReport {
     /// The number of outgoing messages that were abandoned.
     pub discarded: u64,
     /// The number of incoming messages and uploads that this node had accepted, and that the application's handlers
-    /// had not finished when the leave ended. They are lost if the process exits now.
+    /// had not finished when the leave ended. They are lost if the process exits now. The number includes the messages
+    /// that were lost because their handler stopped during the leave or the shutdown.
     pub unhandled: u64,
     /// The number of keyed actors whose state was lost while the node was shutting down or leaving. The node
     /// logs the reason for the loss. A state is lost in these cases:

@@ -15,6 +15,8 @@ pub(crate) struct Intake {
     arrived: AtomicU64,
     /// The number of messages that have been handled, refused or dropped.
     finished: AtomicU64,
+    /// The number of accepted messages that were lost with their handlers.
+    lost: AtomicU64,
     /// The number of leaves in progress that refuse messages.
     refusals: AtomicUsize,
     has_left: AtomicBool,
@@ -87,6 +89,14 @@ impl Intake {
         if count > 0 {
             self.finished.fetch_add(count as u64, SeqCst);
         }
+    }
+
+    pub(crate) fn note_lost(&self, count: usize) {
+        self.lost.fetch_add(count as u64, SeqCst);
+    }
+
+    pub(crate) fn lost(&self) -> u64 {
+        self.lost.load(SeqCst)
     }
 
     pub(crate) fn latest_arrival(&self) -> u64 {

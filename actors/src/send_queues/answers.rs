@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use actix::Message;
 use bytes::Bytes;
@@ -12,10 +13,12 @@ use memberlist_protocol::wire::native as codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::metrics::DropReason;
 use crate::public_types::json::Json;
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request, collect_bytes};
 use crate::public_types::{AskError, UserBytes, readable};
+use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::supervisor::catch;
 
 /// Maximum length of a peer's reason for a missing result. The cause follows the full name of the result type.
@@ -105,6 +108,14 @@ impl HandlerResult {
         }
     }
 
+    /// Reports a result that could not be encoded. The log omits the error, which may quote the value.
+    #[inline]
+    pub(crate) fn report_if_unfit(&self, core: &Core, caller: &NodeId) {
+        if matches!(self, Self::Unfit(_)) {
+            report_lost(core, caller, "it exceeds max_message_size, or cannot be encoded");
+        }
+    }
+
     /// Returns the answer's kind and payload for the wire.
     #[inline]
     pub(crate) fn split(self) -> (AnswerKind, MessageBytes) {
@@ -131,7 +142,41 @@ pub(crate) fn decode(how: AnswerKind, payload: MessageBytes) -> Result<MessageBy
 
 /// Sends handlers' answers back to the peer. May be called from any thread, and must not block.
 pub(crate) trait AnswerSink: Send + Sync {
-    fn answer(&self, question: u64, answered: HandlerResult);
+    /// Queues a response that is useless after `until`. Returns a ticket if the response must wait for capacity.
+    fn answer(&self, question: u64, answered: HandlerResult, until: Option<Instant>) -> Option<u64>;
+
+    fn state(&self, _ticket: u64) -> ResponseState {
+        ResponseState::Ended
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ResponseState {
+    Waiting,
+    /// The response waits for a caller that has stopped reading.
+    Stalled,
+    /// The response is in the send queue, or has been dropped.
+    Ended,
+}
+
+/// A response that did not fit into the send queue.
+pub(crate) struct WaitingResponse {
+    to: Arc<dyn AnswerSink>,
+    ticket: u64,
+}
+
+impl WaitingResponse {
+    pub(crate) fn state(&self) -> ResponseState {
+        self.to.state(self.ticket)
+    }
+}
+
+/// Counts and logs a handler's result that its caller does not get.
+#[cold]
+pub(crate) fn report_lost(core: &Core, caller: &NodeId, why: &str) {
+    core.counters.drop(DropReason::AnswerUnfit);
+    let line = LogLine::ResponseLost.of(Subject::Messages("responses", caller.shared_name().clone()));
+    log!(core, line, warn, peer = %logs::node(caller), why, "cannot send a response");
 }
 
 /// A handle for answering one request. If it is dropped without being used, the peer is told that the handler
@@ -147,10 +192,20 @@ impl Answer {
     }
 
     #[inline]
-    pub(crate) fn send(mut self, answered: HandlerResult) {
-        if let Some(to) = self.to.take() {
-            to.answer(self.question, answered);
-        }
+    pub(crate) fn send(self, answered: HandlerResult) {
+        self.send_until(answered, None);
+    }
+
+    /// Sends a response that may be large. If it must wait for capacity, it is dropped at `until`.
+    #[inline]
+    pub(crate) fn send_until(
+        mut self,
+        answered: HandlerResult,
+        until: Option<Instant>,
+    ) -> Option<WaitingResponse> {
+        let to = self.to.take()?;
+        let ticket = to.answer(self.question, answered, until)?;
+        Some(WaitingResponse { to, ticket })
     }
 
     /// Drops this handle without sending a response. Use this when the peer learns the request's outcome from
@@ -163,7 +218,7 @@ impl Answer {
 impl Drop for Answer {
     fn drop(&mut self) {
         if let Some(to) = self.to.take() {
-            to.answer(self.question, HandlerResult::HandlerGone);
+            to.answer(self.question, HandlerResult::HandlerGone, None);
         }
     }
 }

@@ -18,6 +18,8 @@ use crate::runtime::{Reply, now};
 pub(crate) enum DeliveryReport {
     /// The message is one-way, and its outcome is reported to the sender through this reply channel.
     One(Reply<Result<(), NotSent>>),
+    /// Like `One`, for a message whose loss the library repairs or reports elsewhere, and which is never logged.
+    Unlogged(Reply<Result<(), NotSent>>),
     /// The message is a request. A delivery failure is reported to the caller through this reply channel.
     /// When the link assigns a sequence number to the request, it takes the channel out of this variant.
     Ask(Option<Reply<Result<MessageBytes, AskError>>>),
@@ -31,7 +33,7 @@ impl DeliveryReport {
     #[inline]
     pub(crate) fn end(self, outcome: Result<(), NotSent>) {
         match self {
-            Self::One(reply) => drop(reply.send(outcome)),
+            Self::One(reply) | Self::Unlogged(reply) => drop(reply.send(outcome)),
             Self::Ask(reply) => {
                 if let (Some(reply), Err(not_sent)) = (reply, outcome) {
                     let _ = reply.send(Err(AskError::NotSent(not_sent)));
@@ -57,7 +59,7 @@ impl DeliveryReport {
     /// Returns whether the message has been cancelled and need not be sent.
     pub(crate) fn is_cancelled(&self) -> bool {
         match self {
-            Self::One(_) | Self::Log => false,
+            Self::One(_) | Self::Unlogged(_) | Self::Log => false,
             Self::Ask(reply) => reply.as_ref().is_some_and(Reply::is_closed),
             Self::Part(part) => part.fanout.is_cancelled(),
         }

@@ -16,7 +16,7 @@ use memberlist_protocol::wire::tagged_kind;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::handlers::route::{busy, name_of, refused};
+use crate::handlers::route::{name_of, refused};
 use crate::handlers::{Handlers, IncomingMessage, Payload, UnlinkedMessage};
 use crate::metrics::DropReason;
 use crate::node_context::NodeLocal;
@@ -91,7 +91,13 @@ impl Handlers {
             Ok(true) => {}
             Ok(false) => return,
             Err(message) => {
-                busy(node);
+                node.counters.drop(DropReason::HandlerBusy);
+                log!(
+                    node,
+                    LogLine::HandlerBusy,
+                    warn,
+                    "message dropped: too many messages wait for the description of their type"
+                );
                 return report(message.reply, Receipt::Busy);
             }
         }

@@ -1,6 +1,6 @@
 //! Resets a key on all replicas, because each of them can remember a refusal or hold usage for the owner.
 
-use actix_memberlist::internal::SortedSet;
+use actix_memberlist::internal::{SortedSet, unlogged};
 use actix_memberlist::{Cause, Cluster, NotSent, Peer};
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -94,7 +94,7 @@ impl RateLimiter {
 
         // Unlike a request, a one-way message has no deadline, so a stalled replica still gets it. The delivery
         // confirms the reset, because the handler has no queue.
-        let sent = peer.at(handler_number(self.name())).send(&reset).map_err(|_| unconfirmed())?;
+        let sent = unlogged(peer.at(handler_number(self.name()))).send(&reset).map_err(|_| unconfirmed())?;
         match timeout(self.0.state.settings.reset_timeout(), sent).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(NotSent::Never(Cause::NoHandler))) => Err(ResetError::Unsupported(peer.name().to_owned())),

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant, SystemTime};
 
-use actix_memberlist::internal::{SortedMap, ignore_poison, lock};
+use actix_memberlist::internal::{SortedMap, cancel_handler, ignore_poison, lock};
 use actix_memberlist::{Cluster, MessageType, NodeId, PeerMessage, WeakCluster};
 use tokio::sync::{Notify, watch};
 
@@ -171,7 +171,10 @@ impl Inner {
                 removed.push(own);
                 continue;
             };
-            own.serving = serving;
+            // The claim may soon be lost, and nothing could cancel the previous queue then.
+            if let Some(previous) = std::mem::replace(&mut own.serving, serving) {
+                cancel_handler(previous);
+            }
             own.held.number.store(next, Relaxed);
             state.own.insert(next, own);
             removed.extend(state.change_own(Change::Up(record)));

@@ -15,7 +15,8 @@ use super::replica::Change;
 use super::state::{IsConnected, LocalActor, OwnClaim, RegistrationState, ServeClaim, State};
 
 /// A guard that keeps an actor registered. Dropping it ends the registration, unless it is
-/// [detached](Registration::detach).
+/// [detached](Registration::detach). The actor still receives the messages that the node has accepted for it. Only an
+/// actor that loses its claim does not.
 ///
 /// If the actor owns this guard, the registration ends as soon as the actor stops. Otherwise the registration
 /// ends within half a second after the actor stops.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::internal::{drop_in_background, now};
+use actix_memberlist::internal::{cancel_handler, drop_in_background, now};
 use actix_memberlist::{Cluster, NodeId, Stopped, Subscription, View};
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -79,7 +79,14 @@ pub(crate) struct OwnClaim {
 impl Drop for LocalActor {
     fn drop(&mut self) {
         self.held.end(Ended::Unknown);
-        drop(self.serving.take());
+
+        // A deposed singleton must not work through its backlog beside its successor.
+        let is_deposed = matches!(*self.held.ended.borrow(), Some(Ended::Replaced | Ended::NoMajority));
+        match self.serving.take() {
+            Some(serving) if is_deposed => cancel_handler(serving),
+            serving => drop(serving),
+        }
+
         if let Some(on_end) = self.on_end.take() {
             on_end();
         }

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use actix_memberlist::internal::unlogged;
 use actix_memberlist::{Cluster, NodeId, Peer, SendError, Sent, TraceContext};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -139,7 +140,7 @@ impl Destination {
             let is_own = node.view().local().id == self.node;
             let peer = if is_own { Some(node.loopback()) } else { node.peer(&self.node) };
             // Notices are not traced, and a message has the context of its `publish` call.
-            self.peer = peer.map(|peer| peer.at(self.hub).with_trace_context(None));
+            self.peer = peer.map(|peer| unlogged(peer).at(self.hub).with_trace_context(None));
         }
         self.peer.as_ref().ok_or(SendError::Gone)
     }

@@ -1,6 +1,5 @@
-//! Logs undelivered messages in cases where the sender cannot learn which peer missed the message. This
-//! applies to broadcasts. It also applies to messages sent through a `Recipient`, because a `Recipient`
-//! cannot return a delivery error.
+//! Logs the messages that a link refuses or does not deliver. Such a loss is logged if it is due to a limit, or if the
+//! sender does not learn of it.
 
 use std::fmt::Display;
 
@@ -13,8 +12,7 @@ use crate::public_types::{Cause, NotSent, SendError};
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::send_queues::delivery::{DeliveryReport, is_refusal};
 
-/// Logs an undelivered message of `len` bytes. Nothing is logged if the error is returned to the code that
-/// sent the message.
+/// Logs an undelivered message of `len` bytes.
 pub(super) fn log_lost(
     core: &Core,
     to: &NodeId,
@@ -32,8 +30,39 @@ pub(super) fn log_lost(
             }
             _ => broadcast(core, to, &why),
         },
+        (_, DeliveryReport::Unlogged(_)) => {}
+        (what, _) if lost.was_paused && matches!(why, NotSent::Never(Cause::Busy | Cause::Expired)) => {
+            let limit = match why {
+                NotSent::Never(Cause::Expired) => "the handler is too slow for the request's timeout",
+                _ => "the handler has finished nothing for link_window, or its node is overloaded or leaving",
+            };
+            undelivered(core, to, what.handler().kind, &limit);
+        }
+        // A type mismatch has its own warning.
+        _ if why == NotSent::Never(Cause::Undecodable) => {}
+        (what, DeliveryReport::One(sent)) if sent.is_closed() => {
+            undelivered(core, to, what.handler().kind, &why)
+        }
         _ => {}
     }
+}
+
+pub(crate) fn undelivered(core: &Core, to: &NodeId, kind: &'static str, why: &dyn Display) {
+    let line = LogLine::MessageLost.of(Subject::Messages(kind, to.shared_name().clone()));
+    log!(core, line, warn, kind, peer = %logs::node(to), why = %logs::text(why), "message was not delivered");
+}
+
+/// Counts and logs a call that has failed with `error`, if a limit is the cause.
+#[cold]
+pub(crate) fn report_refused(core: &Core, to: &NodeId, kind: &'static str, error: &SendError) {
+    let limit = match error {
+        SendError::Full => "peer_queue_depth, peer_queue_bytes or total_queue_bytes",
+        SendError::TooLarge { .. } => "max_message_size",
+        _ => return,
+    };
+    core.counters.drop(DropReason::NotQueued);
+    let line = LogLine::NotQueued.of(Subject::Messages(kind, to.shared_name().clone()));
+    log!(core, line, warn, kind, peer = %logs::node(to), limit, %error, "message was not queued");
 }
 
 /// Handles a broadcast that could not be queued for the member `to`. Counts the failure in the metrics, and

@@ -79,8 +79,7 @@ pub(crate) struct OutboundMessage {
     pub(crate) report: DeliveryReport,
     /// The message's trace context. It is boxed so that queue entries stay small when tracing is off.
     pub(crate) trace: Option<Box<TraceContext>>,
-    /// The time at which flow control started holding back this message, in seconds since the link was
-    /// created.
+    /// The time at which flow control started holding back this message, as a timestamp of its link.
     pub(crate) paused: Option<u32>,
     pub(crate) when_full: WhenFull,
 }
@@ -97,8 +96,9 @@ impl OutboundMessage {
 
     #[inline(always)]
     pub(super) fn ended(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
-        let Self { what, of, bytes, report, when_full, .. } = self;
-        let outcome = outcome.map_err(|why| Box::new(LostMessage { what, of, why }));
+        let Self { what, of, bytes, report, when_full, paused, .. } = self;
+        let outcome =
+            outcome.map_err(|why| Box::new(LostMessage { what, of, why, was_paused: paused.is_some() }));
         EndedMessage { lane, handler: what.handler(), bytes: bytes.len(), when_full, report, outcome }
     }
 }
@@ -116,6 +116,7 @@ pub(super) struct EndedMessage {
 /// The reason why a message was not delivered, together with the details needed to log the loss.
 pub(super) struct LostMessage {
     pub(super) why: NotSent,
+    pub(super) was_paused: bool,
     pub(super) what: MessageKind,
     pub(super) of: Option<FindType>,
 }

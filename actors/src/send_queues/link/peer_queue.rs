@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::link::{Carrier, InvalidAck, Lane, Limits, LinkSender};
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use tokio::sync::Notify;
 
@@ -23,6 +24,7 @@ use crate::metrics::{DropReason, up};
 use crate::public_types::{Cause, LinkEvent, NotSent};
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::main_user::MainUser;
+use crate::runtime::overload::Overload;
 use crate::runtime::{Core, Inbox, now};
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::ToLink;
@@ -35,7 +37,7 @@ mod pauses;
 mod pending;
 mod requests;
 
-use pauses::RecentResumes;
+use pauses::{Pause, RecentResumes};
 use requests::{PendingRequest, PendingRequests, end_message, fail_requests};
 
 /// Capacity of a PeerLink actor's inbox, in messages.
@@ -102,7 +104,9 @@ struct LinkState {
     /// The estimate of the peer's clock. `None` if the peer has not sent any clock readings.
     clock: Option<PeerClock>,
     /// The message kinds that the peer has asked this node to stop sending for now.
-    paused: Vec<Box<str>>,
+    paused: Vec<Pause>,
+    /// The paused handlers whose requests time out.
+    overloads: SortedMap<HandlerName<'static>, Overload>,
     resumed: RecentResumes,
     /// Whether the main connection must watch the peer while bulk messages are unacknowledged.
     is_bulk_watched: bool,
@@ -160,6 +164,7 @@ impl Link {
             limits: None,
             clock: None,
             paused: Vec::new(),
+            overloads: SortedMap::new(),
             resumed: RecentResumes::All,
             is_bulk_watched: false,
             differing: SortedSet::new(),
@@ -496,7 +501,6 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use memberlist_protocol::wire::handler_name::HandlerName;
 
     use super::*;
     use crate::handlers::tests::{node, simulate};

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::unlogged;
 use actix_memberlist::{AskError, Cause, Cluster, NotSent, Peer};
 use futures_util::FutureExt;
 
@@ -205,7 +206,8 @@ impl Handoffs {
             let unclaimed = unclaimed.remove(&host).unwrap_or_default();
             let update = HostUpdate { from: slots.me.clone(), number, unclaimed, acknowledged };
             // A host that misses the update retries, or reads the lease store, slightly later.
-            let _ = peer_of(node, &host).filter(|_| host != slots.me).map(|peer| peer.send(&update));
+            let _ =
+                peer_of(node, &host).filter(|_| host != slots.me).map(|peer| unlogged(peer).send(&update));
         }
     }
 }

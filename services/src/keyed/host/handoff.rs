@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use actix::prelude::*;
 use actix_memberlist::Cluster;
+use actix_memberlist::internal::unlogged;
 
 use super::{Host, Source};
 use crate::keyed::clock;
@@ -100,7 +101,7 @@ impl Host {
             && let Some(peer) = self.inner.node.upgrade().and_then(|node| peer_of(&node, host))
         {
             // The loss is counted here in any case. This only completes the sender's `LeaveReport`.
-            let _ = peer.send(&StatesRefused { from: self.slots.me.clone(), count: refused });
+            let _ = unlogged(peer).send(&StatesRefused { from: self.slots.me.clone(), count: refused });
         }
         received
     }

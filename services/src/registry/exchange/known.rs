@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::internal::Backoff;
+use actix_memberlist::internal::{Backoff, unlogged};
 use actix_memberlist::{AskError, Cause, Cluster, FromPeer, NodeId, NotSent, Peer, PeerMessage, Stopped};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -115,7 +115,7 @@ impl Inner {
                     let state = self.read();
                     let (first, changes) = state.registry.own_changes(&state.id, number);
                     drop(state);
-                    drop(peer.send(&Changes { first, changes }));
+                    drop(unlogged(peer.clone()).send(&Changes { first, changes }));
                 }
                 Err(error) => {
                     tracing::debug!(member = %peer.id(), %error, "failed to confirm a registration with a peer")

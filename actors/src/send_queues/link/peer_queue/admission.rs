@@ -32,7 +32,7 @@ impl Link {
         };
         state.unsent_requests += usize::from(outbound.report.is_unsent_request());
         let pushed = if state.is_paused(outbound.what) {
-            outbound.paused = Some(self.second(now()));
+            outbound.paused = Some(self.timestamp(now()));
             state.out.push_paused(lane, outbound, len)
         } else {
             state.out.push(lane, outbound, len)

@@ -1,0 +1,122 @@
+//! Decides whether the next request goes to its handler, waits for a turn, or is dropped.
+
+use std::time::{Duration, Instant};
+
+use super::window::{WINDOW_SIZE, last_late_deadline};
+use crate::runtime::overload::{Overload, RequestTimes};
+
+/// Under overload, a request may wait for half of the time that it had on arrival.
+pub(super) const WAIT_DIVISOR: u32 = 2;
+
+/// Expired requests stay in the mailbox of a stuck actor. Once they have this size, the actor gets only one request per
+/// [`PROBE_INTERVAL`] or timeout, until it returns a result.
+const MAX_ABANDONED_BYTES: usize = 256 << 20;
+const MIN_BYTES_PER_REQUEST: usize = 4096;
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time between two batches from which the handler may be one that blocks its thread.
+const SLOW_BATCH: Duration = Duration::from_millis(5);
+
+/// A reading of the clock, which serves a whole batch.
+#[derive(Clone, Copy)]
+pub(super) struct BatchTime {
+    pub(super) now: Instant,
+    late_until: Instant,
+}
+
+impl BatchTime {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { now, late_until: last_late_deadline(now) }
+    }
+}
+
+/// Drops the requests that the handler would not answer in time.
+#[derive(Default)]
+pub(super) struct Shedding {
+    pub(super) overload: Overload,
+    /// The size of the requests that were cancelled in the window since the handler's last result.
+    abandoned_bytes: usize,
+    next_probe: Option<Instant>,
+}
+
+impl Shedding {
+    /// Returns the time by which the handler must start a request, or `None` if the request must be dropped.
+    #[inline]
+    pub(super) fn admit(&mut self, request: RequestTimes, time: BatchTime) -> Option<Instant> {
+        let start_by = self.overload.start_by(request, WAIT_DIVISOR, time.now);
+        if start_by <= time.late_until {
+            return None;
+        }
+
+        if self.abandoned_bytes >= MAX_ABANDONED_BYTES {
+            if self.next_probe > Some(time.now) {
+                return None;
+            }
+            self.next_probe = Some(request.until.min(time.now + PROBE_INTERVAL));
+        }
+        Some(start_by)
+    }
+
+    pub(super) fn note_cancelled(&mut self, len: usize) {
+        self.abandoned_bytes = self.abandoned_bytes.saturating_add(len.max(MIN_BYTES_PER_REQUEST));
+    }
+
+    #[inline]
+    pub(super) fn note_result(&mut self) {
+        self.abandoned_bytes = 0;
+    }
+}
+
+/// Limits the requests that an actor on the pump's thread gets in one turn.
+///
+/// An actor empties its mailbox before the pump can send any response. With a slow synchronous handler, the first
+/// caller would wait for 63 other requests. So batches start small, and grow while they are quick.
+#[derive(Default)]
+pub(super) struct BatchSize {
+    size: usize,
+    slow_from: Option<Instant>,
+}
+
+impl BatchSize {
+    /// Returns the size of the batch that begins now.
+    pub(super) fn next(&mut self, now: Instant) -> usize {
+        let was_quick = self.slow_from.replace(now + SLOW_BATCH) > Some(now);
+        self.size = if was_quick { WINDOW_SIZE.min(self.size * 2) } else { 1 };
+        self.size
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::now;
+
+    #[test]
+    fn stuck_handler_gets_only_probes_until_it_returns_a_result() {
+        let start = now();
+        let admits = |shedding: &mut Shedding, millis| {
+            let since = start + Duration::from_millis(millis);
+            let request = RequestTimes { since, until: since + 10 * PROBE_INTERVAL };
+            shedding.admit(request, BatchTime::new(since)).is_some()
+        };
+        let mut shedding = Shedding::default();
+
+        shedding.note_cancelled(MAX_ABANDONED_BYTES - MIN_BYTES_PER_REQUEST);
+        assert_eq!([0, 0].map(|at| admits(&mut shedding, at)), [true, true]);
+
+        shedding.note_cancelled(1);
+        assert_eq!([0, 999, 1000, 1001].map(|at| admits(&mut shedding, at)), [true, false, true, false]);
+
+        shedding.note_result();
+        assert!(admits(&mut shedding, 1002));
+    }
+
+    #[test]
+    fn batches_grow_until_one_is_slow() {
+        let start = now();
+        let mut batch = BatchSize::default();
+        let sizes =
+            [0, 4, 8, 8, 8, 8, 8, 8, 13].map(|millis| batch.next(start + Duration::from_millis(millis)));
+        assert_eq!(sizes, [1, 2, 4, 8, 16, 32, 64, 64, 1]);
+    }
+}
