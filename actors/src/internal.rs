@@ -40,11 +40,12 @@ pub use crate::public_types::peer_message::{encode_message, encode_value, why_un
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
 use crate::public_types::trace_hook::SpanRelation;
 use crate::runtime::Restarts;
-pub use crate::runtime::clock::now;
+pub use crate::runtime::clock::{after, now};
 pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
 pub use crate::runtime::text_file::{decode_text, read_text_file};
 pub use crate::runtime::thread::start_system;
 use crate::runtime::trace_hook::SpanLabel;
+pub use crate::runtime::transfers::Transfer;
 use crate::runtime::type_mismatches;
 pub use crate::runtime::type_mismatches::{Direction, TypeMismatch};
 pub use crate::runtime::waits::Wait;

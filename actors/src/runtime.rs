@@ -25,6 +25,7 @@ pub(crate) mod text_file;
 pub(crate) mod thread;
 pub(crate) mod timers;
 pub(crate) mod trace_hook;
+pub(crate) mod transfers;
 pub(crate) mod type_mismatches;
 pub(crate) mod user_thread;
 pub(crate) mod waits;
@@ -60,6 +61,7 @@ use crate::runtime::refused_peers::RefusedPeers;
 use crate::runtime::rewritten_sources::RewrittenSources;
 use crate::runtime::subscribers::Publisher;
 use crate::runtime::timers::Timers;
+use crate::runtime::transfers::Transfers;
 use crate::runtime::type_mismatches::TypeMismatches;
 use crate::runtime::waits::Waits;
 use crate::test_hooks::fail_points::Hooks;
@@ -95,6 +97,7 @@ pub(crate) struct Core {
     pub(crate) is_withdrawn: AtomicBool,
     pub(crate) waits: Waits,
     pub(crate) intake: Intake,
+    pub(crate) transfers: Transfers,
     /// Set when the node starts to shut down.
     pub(crate) closing: Latest<bool>,
     /// A copy of the `closing` flag that can be shared with handles that outlive the node.
@@ -134,6 +137,7 @@ impl Core {
             is_withdrawn: AtomicBool::new(false),
             waits: Waits::default(),
             intake: Intake::default(),
+            transfers: Transfers::default(),
             closing: Latest::new(false),
             stopped: Arc::default(),
             numbers: 1.into(),

@@ -336,8 +336,8 @@ impl Cluster {
     /// 1. Actors registered with [`before_leave`](Cluster::before_leave) hand off their work. Keyed actors
     ///    and jobs do this automatically. [`LeaveReport::lost_states`] counts the actor states that did not
     ///    reach another node.
-    /// 2. The application's handlers refuse new messages from peers with `NotSent::Never(Busy)`. Accepted messages get
-    ///    half of the remaining time, in which their handlers can still send requests.
+    /// 2. The application's handlers refuse new messages from peers with `NotSent::Never(Busy)`. Accepted messages and
+    ///    outgoing uploads get all but 4 s of the remaining time, and at least half. Handlers can still send requests.
     ///    [`LeaveReport::unhandled`] counts the messages that remain. A handler that awaits `leave` therefore waits
     ///    for itself, so spawn the call instead.
     /// 3. Shared maps are handed off. [`LeaveReport::lost_maps`] lists the maps that no member accepted.

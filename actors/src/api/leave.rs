@@ -15,11 +15,15 @@ use crate::joining::push_pull_now::push_pull_before_leave;
 use crate::metrics::StateCounts;
 use crate::public_types::leave_report::LeaveReport;
 use crate::public_types::{BeforeLeave, Stopped};
+use crate::runtime::clock::FAR;
 use crate::runtime::inbox::Item;
 use crate::runtime::{Inbox, Reply, after, now};
 
 /// The interval at which a leave checks handlers and links. Polling spares each message a notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The time that accepted work leaves for the later steps, unless that is more than half of the remaining time.
+const TIME_AFTER_WORK: Duration = Duration::from_secs(4);
 
 /// Maximum number of times that a command is sent to an actor that panics.
 const MAX_ATTEMPTS: usize = 3;
@@ -31,7 +35,7 @@ impl HandleNode {
         let leave = async move {
             tokio::select! {
                 biased;
-                report = node.run_leave(within) => report,
+                report = node.run_leave(within.min(FAR)) => report,
                 never = node.log_waits() => match never {},
             }
         };
@@ -50,20 +54,20 @@ impl HandleNode {
 
         // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
         let refusal = self.intake.refuse();
-        let wait = self.waits.begin("the handlers of accepted messages".to_owned());
-        wait_while(after(half_of_the_rest()), || self.intake.unfinished() > 0).await;
-        drop(wait);
+        self.finish_work(end - half_of_the_rest().min(TIME_AFTER_WORK)).await;
 
         let (_refused, lost_maps) = self.replicas.hand_over(half_of_the_rest()).await;
         let view = self.view();
         let is_alone = !view.alive().any(|member| member.id != view.local().id);
 
         let deadline = after(half_of_the_rest());
-        let ((drained, discarded), (), _) = tokio::join!(
+        let ((drained, discarded), (), (), _) = tokio::join!(
             self.links.drain(self, deadline),
-            wait_while(deadline, self.inbounds.watch_responses(self)),
+            self.deliver_responses(deadline),
+            wait_while(deadline, || self.transfers.count() > 0),
             timeout_at(deadline.into(), self.flush_gossip()),
         );
+        let discarded = discarded + self.report_unfinished_uploads();
         refusal.keep();
 
         let recipients = self.announce_leave(end).await;
@@ -87,6 +91,26 @@ impl HandleNode {
             actors.iter().map(|actor| actor.send(BeforeLeave { within, deadline })).collect();
         for answer in answers {
             let _ = timeout_at(deadline.into(), answer).await;
+        }
+    }
+
+    /// Waits for the handlers, and for the uploads that have begun. Steady uploads must not prolong the leave.
+    async fn finish_work(&self, deadline: Instant) {
+        let next_transfer = self.number();
+
+        let wait = self.waits.begin("the handlers of accepted messages".to_owned());
+        wait_while(deadline, || self.intake.unfinished() > 0).await;
+        drop(wait);
+
+        let _wait = self.waits.begin("outgoing uploads and responses".to_owned());
+        wait_while(deadline, || self.transfers.has_older_than(next_transfer)).await;
+    }
+
+    async fn deliver_responses(&self, deadline: Instant) {
+        let mut are_pending = self.inbounds.watch_responses(self);
+        wait_while(deadline, &mut are_pending).await;
+        if are_pending() {
+            tracing::warn!(node = %self.logs.node(), "leaving before the callers have confirmed all responses");
         }
     }
 
@@ -135,6 +159,14 @@ impl HandleNode {
             tracing::warn!(node = %self.logs.node(), messages, "leaving before the handlers have finished their messages");
         }
         messages
+    }
+
+    fn report_unfinished_uploads(&self) -> u64 {
+        let uploads = self.transfers.count();
+        if uploads > 0 {
+            tracing::warn!(node = %self.logs.node(), uploads, "leaving before the outgoing uploads have finished");
+        }
+        uploads
     }
 
     fn report_lost_states(&self, states: StateCounts, lost_before: u64, lost_maps: &[String]) -> u64 {

@@ -23,6 +23,7 @@ use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
+use crate::runtime::transfers::Transfer;
 use crate::runtime::{Core, after};
 use crate::send_queues::datagrams::Target;
 use crate::send_queues::delivery::DeliveryReport;
@@ -374,6 +375,7 @@ impl Peer {
         head: &M,
         body: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
     ) -> Result<M::Result, AskError> {
+        let _delays_leave = Transfer::begin(&self.node.core);
         self.upload_to(0, head, body).await
     }
 

@@ -8,7 +8,7 @@ pub struct LeaveReport {
     pub announced: bool,
     /// The number of outgoing messages that were delivered while the node was leaving.
     pub drained: u64,
-    /// The number of outgoing messages that were abandoned.
+    /// The number of outgoing messages and uploads that were abandoned.
     pub discarded: u64,
     /// The number of incoming messages and uploads that this node had accepted, and that the application's handlers
     /// had not finished when the leave ended. They are lost if the process exits now. The number includes the messages

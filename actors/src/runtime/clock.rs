@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// The limit for durations that are added to an instant, which avoids an overflow.
-const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+pub(crate) const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// Returns the current time of tokio's clock, which a test may have paused.
 #[inline]
@@ -24,7 +24,7 @@ pub(crate) fn is_paused() -> bool {
 }
 
 /// Returns the instant that is `time` from now. The duration is capped at 30 years.
-pub(crate) fn after(time: Duration) -> Instant {
+pub fn after(time: Duration) -> Instant {
     now() + time.min(FAR)
 }
 

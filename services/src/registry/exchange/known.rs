@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::internal::{Backoff, unlogged};
+use actix_memberlist::internal::{Backoff, after, unlogged};
 use actix_memberlist::{AskError, Cause, Cluster, FromPeer, NodeId, NotSent, Peer, PeerMessage, Stopped};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -76,7 +76,7 @@ impl Inner {
         number: u64,
         within: Duration,
     ) -> impl Future<Output = Result<(), NotKnown>> + Send + use<> {
-        let until = Instant::now() + within;
+        let until = Instant::from_std(after(within));
         let node = self.node.upgrade().ok_or(Stopped);
         let ask = |node: &Cluster, peer: Peer| {
             let inner = self.clone();
