@@ -53,7 +53,7 @@ impl HandleNode {
         self.notify_before_leave(within / 4 * 3).await;
 
         // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
-        let refusal = self.intake.refuse();
+        let _refusal = self.intake.refuse();
         self.finish_work(end - half_of_the_rest().min(TIME_AFTER_WORK)).await;
 
         let (_refused, lost_maps) = self.replicas.hand_over(half_of_the_rest()).await;
@@ -68,7 +68,6 @@ impl HandleNode {
             timeout_at(deadline.into(), self.flush_gossip()),
         );
         let discarded = discarded + self.report_unfinished_uploads();
-        refusal.keep();
 
         let recipients = self.announce_leave(end).await;
         let states = self.counters.keyed.state_counts();

@@ -46,6 +46,8 @@ pub(crate) struct Life {
     /// The furthest phase up to `Serving`, to which a leave returns. The startup may continue during a shutdown.
     pub(crate) startup: Phase,
     pub(crate) shutdown: Option<ShutdownStart>,
+    /// The number of calls of `leave` so far.
+    leaves: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -77,11 +79,23 @@ impl Latest<Life> {
     }
 
     pub(super) fn begin_leave(&self) -> LeaveInProgress<'_> {
-        self.modify(|life| match &mut life.phase {
-            Phase::Leaving { calls } => *calls += 1,
-            _ => life.advance(Phase::Leaving { calls: 1 }),
+        self.modify(|life| {
+            life.leaves += 1;
+            match &mut life.phase {
+                Phase::Leaving { calls } => *calls += 1,
+                _ => life.advance(Phase::Leaving { calls: 1 }),
+            }
         });
         LeaveInProgress(self)
+    }
+
+    /// Waits until no leave is in progress. Returns false if a further leave or a shutdown has begun in the meantime.
+    pub(super) async fn outlast_leaves(&self) -> bool {
+        let before = *self.borrow();
+        let _ = self.follow().until(|life| !matches!(life.phase, Phase::Leaving { .. })).await;
+
+        let after = *self.borrow();
+        after.leaves == before.leaves && after.shutdown.is_some() == before.shutdown.is_some()
     }
 }
 

@@ -55,8 +55,9 @@ impl HandleNode {
     }
 
     pub(crate) async fn join(self: &Arc<Self>, seeds: Vec<String>) -> Result<Joined, JoinError> {
-        self.links.open();
-        self.intake.open();
+        if !self.life.outlast_leaves().await {
+            return Err(JoinError::Left);
+        }
         let join = join::join(self.joining.clone(), seed::each(seeds), JoinRequester::Program);
         self.work(join).await.map_err(|_| JoinError::Stopped)?.unwrap_or(Err(JoinError::Lost))
     }

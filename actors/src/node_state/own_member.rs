@@ -132,10 +132,16 @@ impl NodeState {
         }
         // Publish immediately, because all later messages must carry the new instance ID.
         self.publish();
+        self.node.links.set_leaving(false);
+        self.node.intake.set_left(false);
     }
 
     /// Marks this node as having left the cluster, and returns the encoded leave message.
     pub(super) fn leave(&self, now: Instant) -> Bytes {
+        // An earlier join may have opened the links after this leave had drained them.
+        self.node.links.set_leaving(true);
+        self.node.intake.set_left(true);
+
         if let Ok(decision) = self.decide(|members, _| members.leave(now)) {
             self.carry_out(decision, now);
         }

@@ -125,6 +125,9 @@ pub enum JoinError {
     /// [`JoinState::Alone`](crate::JoinState::Alone).
     #[error("a seed refuses this peer; see the peer's log")]
     PeerIsRefused,
+    /// The join was waiting for a leave to end when a further leave or a shutdown began.
+    #[error("the join was cancelled by a later leave")]
+    Left,
 }
 
 memberlist_protocol::debug_as_display!(JoinError);

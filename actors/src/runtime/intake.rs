@@ -121,20 +121,13 @@ impl Intake {
         RefusalGuard(self)
     }
 
-    /// Ends the refusal of a completed leave.
-    pub(crate) fn open(&self) {
-        self.has_left.store(false, SeqCst);
+    /// Refuses the messages of peers from the leave message until the next join.
+    pub(crate) fn set_left(&self, has_left: bool) {
+        self.has_left.store(has_left, SeqCst);
     }
 }
 
 pub(crate) struct RefusalGuard<'a>(&'a Intake);
-
-impl RefusalGuard<'_> {
-    /// Continues to refuse the messages of peers after the guard is dropped, until [`Intake::open`] is called.
-    pub(crate) fn keep(&self) {
-        self.0.has_left.store(true, SeqCst);
-    }
-}
 
 impl Drop for RefusalGuard<'_> {
     fn drop(&mut self) {

@@ -33,7 +33,8 @@ impl Cluster {
     ///
     /// After a [`leave`](Cluster::leave), the node rejoins as a new instance with a new [`NodeId`], and keeps
     /// its tags and metadata. Peers see an ordinary join. The node becomes active again even if no seed is
-    /// reached, unless every seed is malformed. If a leave and a join overlap, the later call wins.
+    /// reached, unless every seed is malformed. If a leave and a join overlap, the later call wins: a join
+    /// first waits for the end of a leave that is in progress.
     ///
     /// [`NodeId`]: crate::NodeId
     ///

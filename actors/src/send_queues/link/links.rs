@@ -133,7 +133,7 @@ impl Links {
     }
 
     /// Waits until all queued messages are acknowledged or `deadline` passes. Any remaining messages are then
-    /// abandoned. New sends to peers are rejected until [`Links::open`] is called.
+    /// abandoned. New sends to peers are rejected until the next join.
     ///
     /// Returns the number of acknowledged messages and the number of abandoned messages.
     pub(crate) async fn drain(&self, core: &Core, deadline: Instant) -> (u64, u64) {
@@ -175,14 +175,9 @@ impl Links {
         self.is_leaving.load(SeqCst)
     }
 
-    fn set_leaving(&self, is_leaving: bool) {
+    pub(crate) fn set_leaving(&self, is_leaving: bool) {
         let _all = self.lock();
         self.is_leaving.store(is_leaving, SeqCst);
-    }
-
-    /// Allows sends to peers again after [`Links::drain`].
-    pub(crate) fn open(&self) {
-        self.set_leaving(false);
     }
 
     /// Ends all links and prevents new links.
@@ -208,7 +203,7 @@ struct Leaving<'a>(&'a Links);
 
 impl Drop for Leaving<'_> {
     fn drop(&mut self) {
-        self.0.open();
+        self.0.set_leaving(false);
     }
 }
 
