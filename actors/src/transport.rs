@@ -138,9 +138,12 @@ impl Transport {
                     self.node.link_service.clone().start(link);
                 }
             }
-            ToTransport::Upload(upload) => match self.permit() {
+            ToTransport::Upload(upload) => match self.state.borrow().open.permit(StreamUse::Upload, None) {
                 Some(permit) => self.node.spawn("upload", uploads::send(self.node.clone(), permit, upload)),
-                None => drop(upload.reply.send(Err(AskError::NotSent(NotSent::Never(Cause::Busy))))),
+                None => {
+                    uploads::report_too_many(&self.node);
+                    let _ = upload.reply.send(Err(AskError::NotSent(NotSent::Never(Cause::Busy))));
+                }
             },
             ToTransport::PushPull { addr, why } => {
                 let Some(permit) = self.permit() else { return };
@@ -221,7 +224,7 @@ impl Transport {
 
     fn set_timer(&self) {
         let state = self.state.borrow();
-        self.node.counters.streams_open.store(state.open.all() as u64, Relaxed);
+        self.node.counters.streams_open.store((state.open.all() + state.open.uploads()) as u64, Relaxed);
         let until =
             [state.reading.until, state.accepting.until, state.backlog.until].into_iter().flatten().min();
         let until = until.map(Instant::into_std);

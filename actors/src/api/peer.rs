@@ -1,6 +1,5 @@
 //! The handle for sending messages, requests, uploads and datagrams to another member.
 
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,27 +7,25 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_core::Stream;
 use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::actor_messages::{OutboundUpload, ToTransport};
 use crate::api::handle::HandleNode;
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
-use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
-use crate::runtime::transfers::Transfer;
 use crate::runtime::{Core, after};
 use crate::send_queues::datagrams::Target;
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{LinkStatus, MessageKind, OutboundMessage, WhenFull, losses};
-use crate::user_messages::requests::{Outcome, Response, lost};
+use crate::user_messages::requests::{Outcome, Response};
+
+mod upload;
 
 /// A handle for sending messages to one member. Get it from [`Cluster::peer`](crate::Cluster::peer) or
 /// [`Cluster::peers`](crate::Cluster::peers).
@@ -354,84 +351,6 @@ impl Peer {
             (until, when_full),
             self.trace_context(),
         )
-    }
-
-    /// Streams a body of any length to the peer's [upload handler](crate::Cluster::serve_upload), and waits
-    /// for the response.
-    ///
-    /// Each upload uses a dedicated connection. The body is read only as fast as the handler consumes it, and
-    /// is dropped once the handler responds. The upload is aborted if the body returns an error or the future
-    /// is dropped.
-    ///
-    /// Throughput is limited to about 32 MiB/s while the nodes also exchange small messages.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`ask`](Self::ask), except [`AskError::Timeout`]. In addition:
-    /// - [`AskError::Body`] if the body returned an error.
-    /// - `NotSent::Never(Busy)` if either node has reached its stream limit, or the handler has 64 pending
-    ///   uploads.
-    pub async fn upload<M: PeerMessage>(
-        &self,
-        head: &M,
-        body: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
-    ) -> Result<M::Result, AskError> {
-        let _delays_leave = Transfer::begin(&self.node.core);
-        self.upload_to(0, head, body).await
-    }
-
-    pub(super) async fn upload_to<M: PeerMessage>(
-        &self,
-        number: u64,
-        head: &M,
-        body: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
-    ) -> Result<M::Result, AskError> {
-        self.node.check_kind(M::KIND).map_err(AskError::Send)?;
-        let head = peer_message::encode(head).map_err(AskError::Send)?;
-        let (len, max) = (head.len(), self.node.config.max_ordered_size);
-        if len > max {
-            return Err(AskError::Send(SendError::TooLarge { len, max }));
-        }
-        self.member().ok_or_else(|| AskError::Send(gone(&self.node)))?;
-        let (sender, pieces) = mpsc::channel(MAX_BUFFERED_CHUNKS);
-        let (reply, answer) = oneshot::channel();
-        let handler = HandlerName { kind: M::KIND, number };
-        let upload =
-            OutboundUpload { to: self.id.clone(), handler, of: MessageType::of::<M>(), head, pieces, reply };
-        let command = self.node.mailboxes.transport.command(ToTransport::Upload(upload));
-        command.map_err(|refused| AskError::Send(refused.into()))?;
-        let mut answer = std::pin::pin!(answer);
-        let mut body = std::pin::pin!(body);
-        let mut rest = Bytes::new();
-        let mut open = Some(sender);
-        let response = loop {
-            let Some(sender) = &open else { break answer.await };
-            if rest.is_empty() {
-                let piece = tokio::select! {
-                    biased;
-                    response = &mut answer => break response,
-                    piece = std::future::poll_fn(|cx| body.as_mut().poll_next(cx)) => piece,
-                };
-                match piece {
-                    Some(Ok(bytes)) => rest = bytes,
-                    Some(Err(error)) => return Err(AskError::Body(error.to_string())),
-                    None => {
-                        let _ = sender.send(BodyPiece::End).await;
-                        open = None;
-                    }
-                }
-                continue;
-            }
-            let piece = rest.split_to(rest.len().min(MAX_CHUNK_BYTES));
-            tokio::select! {
-                biased;
-                response = &mut answer => break response,
-                sent = sender.send(BodyPiece::Bytes(piece)) => if sent.is_err() {
-                    open = None;
-                },
-            }
-        };
-        let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.node.stopped))))?;
-        peer_message::decode_result::<M>(&bytes)
     }
 
     /// Sends untyped bytes over the link, like `SendReliable` in HashiCorp memberlist. Prefer

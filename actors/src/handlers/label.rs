@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
+use super::queue::HandlerOwner;
 use crate::runtime::{Core, LogLine, Subject, log};
 
 /// Identifies a handler in log lines.
@@ -14,6 +15,16 @@ pub(super) struct HandlerLabel {
 }
 
 impl HandlerLabel {
+    /// Counts and logs lost messages. The library repeats its own messages, so their loss is only counted.
+    pub(super) fn report_lost(&self, core: &Core, owner: HandlerOwner, count: usize) {
+        owner.count_lost(core, count);
+        if count > 0 && owner == HandlerOwner::Application {
+            let warning =
+                "accepted messages were lost because the handler stopped, dropped them or lost its claim";
+            self.warn(core, LogLine::HandlerGone, warning);
+        }
+    }
+
     /// Logs a warning about the handler.
     pub(super) fn warn(&self, core: &Core, line: LogLine, warning: impl Display) {
         let kind = self.kind;

@@ -147,6 +147,15 @@ pub(crate) enum HandlerOwner {
     Library,
 }
 
+impl HandlerOwner {
+    pub(super) fn count_lost(self, core: &Core, count: usize) {
+        core.counters.drop_many(DropReason::HandlerGone, count);
+        if self == Self::Application {
+            core.intake.note_lost(count);
+        }
+    }
+}
+
 struct HandlerQueueState<T> {
     items: BoundedQueue<HandlerItem<T>>,
     /// Whether the feed has ended, so that nothing takes messages from the queue any more.
@@ -236,23 +245,9 @@ impl<T: Handled> HandlerQueue<T> {
         }
     }
 
-    /// Counts accepted messages that the handler will not finish. The caller must still [`finish`](Self::finish) them.
-    pub(super) fn count_lost(&self, count: usize) {
-        self.core.counters.drop_many(DropReason::HandlerGone, count);
-        if self.owner == HandlerOwner::Application {
-            self.core.intake.note_lost(count);
-        }
-    }
-
-    /// Counts and logs lost messages. The library repeats its own messages, so their loss is only counted.
+    /// Reports accepted messages that the handler will not finish. The caller must still [`finish`](Self::finish) them.
     pub(super) fn report_lost(&self, count: usize) {
-        self.count_lost(count);
-        if count > 0 && self.owner == HandlerOwner::Application {
-            self.warn(
-                LogLine::HandlerGone,
-                "accepted messages were lost because the handler stopped, dropped them or lost its claim",
-            );
-        }
+        self.label.report_lost(&self.core, self.owner, count);
     }
 
     /// Counts and logs a message that is refused because the queue is full.

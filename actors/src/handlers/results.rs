@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use actix::MailboxError;
 
-use super::queue::{HandlerQueue, MessageContext};
+use super::queue::{HandlerQueue, MessageContext, MessageQueue};
 use super::request_policy::{Shedding, WAIT_DIVISOR};
 use super::ticker::Ticker;
 use super::window::{WINDOW_SIZE, is_late};
@@ -120,7 +120,7 @@ impl<T: Handled> Results<T> {
             self.queue.warn(LogLine::HandlerPanicked, "message handler panicked; some messages were lost");
         }
         if self.has_panicked {
-            self.queue.count_lost(lost);
+            self.queue.owner().count_lost(&self.queue.core, lost);
         } else {
             self.queue.report_lost(lost);
         }

@@ -8,6 +8,7 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::Receipt;
 use tokio::sync::oneshot;
 
+use super::label::HandlerLabel;
 use super::queue::HandlerOwner;
 use crate::handlers::read;
 use crate::metrics::DropReason;
@@ -15,8 +16,8 @@ use crate::public_types::Sender;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::{Body, Upload};
-use crate::runtime::Core;
 use crate::runtime::tasks::LocalTask;
+use crate::runtime::{Core, LogLine};
 use crate::send_queues::answers::HandlerResult;
 
 /// Maximum number of concurrent uploads per handler.
@@ -53,11 +54,13 @@ impl UploadRoute {
         let running = Rc::new(());
         let (open, head_type) = (to.clone(), of.clone());
         let begin = move |core: &Arc<Core>, from: NodeId, head: &[u8], body| {
+            let label = HandlerLabel { kind: M::KIND, name: None };
             if !to.connected() {
                 return Err(Receipt::NoHandler);
             }
             if Rc::strong_count(&running) > MAX_CONCURRENT_UPLOADS {
                 core.counters.drop(DropReason::HandlerBusy);
+                label.warn(core, LogLine::HandlerBusy, "upload refused: the handler has 64 pending uploads");
                 return Err(Receipt::Busy);
             }
             let accepted = match owner {
@@ -71,12 +74,15 @@ impl UploadRoute {
             let counted = running.clone();
             let (answer, answered) = oneshot::channel();
             let asked = to.send(upload);
-            let max = core.config.max_message_size;
+            let core = core.clone();
             let task: LocalTask = Box::pin(async move {
                 let _guards = (counted, accepted);
                 let answered = match asked.await {
-                    Ok(result) => HandlerResult::of::<M>(result, max),
-                    Err(_) => HandlerResult::HandlerGone,
+                    Ok(result) => HandlerResult::of::<M>(result, core.config.max_message_size),
+                    Err(_) => {
+                        label.report_lost(&core, owner, 1);
+                        HandlerResult::HandlerGone
+                    }
                 };
                 let _ = answer.send(answered);
             });

@@ -201,9 +201,19 @@ impl<'a> FramedStream<'a> {
             None | Some(0) => return Ok(None),
             Some(_) => {}
         }
+        self.rest_of_frame(first[0], max, deadline).await.map(Some)
+    }
+
+    /// Reads a frame whose `first` byte the caller has read. The rest of its length must arrive by `deadline`.
+    pub(crate) async fn rest_of_frame(
+        &mut self,
+        first: u8,
+        max: usize,
+        deadline: Instant,
+    ) -> Result<Bytes, StreamError> {
         let mut rest = [0; 3];
         self.read_exact(&mut rest, deadline).await?;
-        self.body([first[0], rest[0], rest[1], rest[2]], max).await.map(Some)
+        self.body([first, rest[0], rest[1], rest[2]], max).await
     }
 
     /// Reads the peer's reply on a stream that this node opened.
@@ -262,7 +272,7 @@ impl<'a> FramedStream<'a> {
 
     /// Converts a read error into a stream error. If the stream ended in the middle of a frame, the error
     /// reports truncated input.
-    fn map_read_error(&mut self, error: io::Error) -> StreamError {
+    pub(crate) fn map_read_error(&mut self, error: io::Error) -> StreamError {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             self.ended = true;
             WireError::Truncated.into()

@@ -28,11 +28,13 @@ pub(crate) enum StreamUse {
     Linked,
     /// A packet stream that a peer has dialled. These streams have a separate limit, [`MAX_PACKET_STREAMS`].
     Packets,
+    /// An upload in either direction. Uploads have a separate limit of the size of `max_streams`.
+    Upload,
 }
 
 /// Counts the open streams in each category, and enforces the limits on them.
 pub(crate) struct StreamLimits {
-    counts: [Cell<usize>; 4],
+    counts: [Cell<usize>; 5],
     max: usize,
     max_links: usize,
     pub(crate) crowded: Cell<bool>,
@@ -59,6 +61,10 @@ impl StreamLimits {
         self.counts[..StreamUse::Linked as usize].iter().map(Cell::get).sum()
     }
 
+    pub(crate) fn uploads(&self) -> usize {
+        self.counts[StreamUse::Upload as usize].get()
+    }
+
     /// Returns whether any streams are waiting to be served. Streams wait if the overall stream limit has
     /// been reached. They also wait if the address `from` has reached its own limit.
     pub(crate) fn is_crowded(&self, from: SocketAddr) -> bool {
@@ -68,9 +74,9 @@ impl StreamLimits {
     /// Returns whether the limits allow another stream in the category `of`. `waiting` is the number of
     /// streams that are not open yet but for which capacity is already reserved.
     pub(crate) fn has_room(&self, of: StreamUse, waiting: usize) -> bool {
-        let in_all = matches!(of, StreamUse::Linked | StreamUse::Packets) || self.all() + waiting < self.max;
+        let in_all = !matches!(of, StreamUse::Own | StreamUse::Served) || self.all() + waiting < self.max;
         let share = match of {
-            StreamUse::Own => self.max,
+            StreamUse::Own | StreamUse::Upload => self.max,
             StreamUse::Served => self.max / 2,
             StreamUse::Linked => self.max_links,
             StreamUse::Packets => MAX_PACKET_STREAMS,

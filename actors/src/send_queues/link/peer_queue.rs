@@ -11,7 +11,7 @@ use memberlist_protocol::link::{Carrier, InvalidAck, Lane, Limits, LinkSender};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use super::budget::QueueBudget;
 use super::losses;
@@ -42,6 +42,10 @@ use requests::{PendingRequest, PendingRequests, end_message, fail_requests};
 
 /// Capacity of a PeerLink actor's inbox, in messages.
 const INBOX_CAPACITY: usize = 64;
+
+/// Maximum number of uploads to one peer that connect at a time. Until the peer has accepted an upload, it counts
+/// against that peer's `max_streams_per_source`.
+const MAX_UPLOAD_HANDSHAKES: usize = 8;
 
 /// The state of one of the two connections of a link.
 #[derive(Default)]
@@ -146,6 +150,7 @@ pub(crate) struct Link {
     pub(crate) room: Notify,
     pub(crate) waiters: Waiters,
     pub(crate) stalls: Stalls,
+    pub(crate) upload_handshakes: Semaphore,
     /// The memory budget that all links share.
     budget: Arc<QueueBudget>,
 }
@@ -185,6 +190,7 @@ impl Link {
             room: Notify::new(),
             waiters: Waiters::default(),
             stalls: Stalls::default(),
+            upload_handshakes: Semaphore::new(MAX_UPLOAD_HANDSHAKES),
             budget,
         }
     }

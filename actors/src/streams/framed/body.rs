@@ -72,6 +72,24 @@ impl FramedStream<'_> {
         Ok(())
     }
 
+    /// Encodes a frame of at most [`BLOCK`] bytes and counts it as sent, for a caller that reads while it writes.
+    pub(crate) fn encode(&self, body: &[u8]) -> Bytes {
+        debug_assert!(body.len() <= BLOCK);
+        let len = body.len() as u32;
+        let mut frame = Vec::with_capacity(size_of::<u32>() + BLOCK_HEAD + body.len());
+        frame.extend_from_slice(&(len | COMPRESSED_FLAG).to_le_bytes());
+
+        let compress = self.node.config.compress_streams && body.len() >= WORTHWHILE;
+        if !(compress && pack_block(body, &mut frame)) {
+            frame.clear();
+            frame.extend_from_slice(&len.to_le_bytes());
+            frame.extend_from_slice(body);
+        }
+
+        self.node.counters.stream_bytes_sent.fetch_add(frame.len() as u64, Relaxed);
+        frame.into()
+    }
+
     /// Writes `head` followed by `parts`, whose total length is `len`.
     pub(super) async fn write_parts(
         &mut self,
