@@ -237,6 +237,21 @@ impl MessageType {
         (!changes.is_empty()).then(|| list_changes(&changes))
     }
 
+    /// Returns whether this type is JSON or an envelope for JSON, and `sent` has another Rust path. No other difference
+    /// between two JSON types is visible.
+    pub(crate) fn is_json_with_other_path(&self, sent: &Schema) -> bool {
+        let own = &self.0.schema;
+        if !self.0.is_envelope {
+            return self.0.is_json && sent.name != own.name;
+        }
+
+        // The path of the envelope itself differs between versions of this library.
+        let [sent_payload, own_payload] =
+            [sent, own].map(|schema| schema.name.split_once('<').map(|(_, rest)| rest));
+        sent_payload != own_payload
+            && payloads(own).is_some_and(|payload| payload.message == shape::<Json<()>>())
+    }
+
     fn payloads(&self, sent: &Schema, served: &Schema) -> Option<(Schema, Schema)> {
         if self.0.is_envelope { payloads(sent).zip(payloads(served)) } else { None }
     }

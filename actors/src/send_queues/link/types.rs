@@ -32,6 +32,11 @@ use crate::runtime::{Core, LogLine, log, logs};
 const MAX_DESCRIBED: usize = 4096;
 const MAX_BYTES: usize = 256 << 10;
 
+/// After this many schemas, all further numbered handlers of a KIND share the entry of the handler [`OTHER_HANDLERS`].
+/// Versions up to 0.1.5 ignore that entry.
+const MAX_SEPARATE: usize = MAX_DESCRIBED * 3 / 4;
+const OTHER_HANDLERS: u64 = u64::MAX;
+
 /// Maximum number of type mismatches that a node remembers. They are remembered so that the same mismatch is
 /// not logged twice.
 const MAX_LOGGED: usize = 4096;
@@ -79,12 +84,17 @@ impl SentTypes {
     #[inline(never)]
     fn switch_to(
         &mut self,
-        sent: Sent,
-        name: HandlerName<'static>,
+        mut sent: Sent,
+        mut name: HandlerName<'static>,
         find: FindType,
         describe: impl FnOnce(TypeFrame<'_>),
     ) {
         self.last = Some(sent);
+        if self.index_by_type.len() >= MAX_SEPARATE && name.number > 0 && !self.names.contains_key(&name) {
+            name.number = OTHER_HANDLERS;
+            sent = (sent.0, OTHER_HANDLERS);
+        }
+
         if self.index_by_type.get(&sent).is_some_and(|(at, _)| self.current[*at] == sent) {
             return;
         }
@@ -286,8 +296,12 @@ impl ReceivedTypes {
         (from, name): (&Sender, HandlerName<'_>),
         served: &MessageType,
     ) -> Compatibility {
-        let (mut room, mut handlers): (NameRoom, _) = ([0; MAX_KIND], self.handlers.borrow_mut());
+        let mut room: NameRoom = [0; MAX_KIND];
+        let mut handlers = self.handlers.borrow_mut();
+        let is_separate = name.number == 0 || handlers.contains_key(name.write(&mut room));
+        let name = if is_separate { name } else { HandlerName { number: OTHER_HANDLERS, ..name } };
         let name = name.write(&mut room);
+
         let current = handlers.get_mut(name).and_then(|handler| handler.types.get_mut(handler.current));
         let Some(current) = current else { return Compatibility::All };
         if let Some((_, compatibility)) = current.compared.filter(|(id, _)| *id == served.id()) {
@@ -327,6 +341,13 @@ impl ReceivedTypes {
         {
             log_mismatch(core, peer, &sent, served, &mismatch);
         }
+        if mismatch == Mismatch::default()
+            && served.is_json_with_other_path(&sent)
+            && lock(&logged.other_paths).insert(served.id())
+        {
+            log_other_path(core, &sent, served);
+        }
+
         match (mismatch.message, mismatch.result) {
             (Some(_), _) => Compatibility::Nothing,
             (None, Some(_)) => Compatibility::Messages,
@@ -343,6 +364,18 @@ impl ReceivedTypes {
             }
         }
     }
+}
+
+/// Such a message is not refused, because a type may have moved between two releases.
+fn log_other_path(core: &Core, sent: &Schema, served: &MessageType) {
+    tracing::warn!(
+        node = %core.logs.node(),
+        kind = served.kind(),
+        served = served.name(),
+        sent = %logs::text(&sent.name),
+        "two JSON types share a KIND, so one type's handler receives both; unless the type has only moved, give \
+            each type its own `kind`"
+    );
 }
 
 fn log_mismatch(core: &Core, peer: &NodeId, sent: &Schema, served: &MessageType, mismatch: &Mismatch) {
@@ -378,15 +411,19 @@ fn log_mismatch(core: &Core, peer: &NodeId, sent: &Schema, served: &MessageType,
     }
 }
 
-/// The message type mismatches that have already been logged, keyed by peer and message KIND.
+/// The message type mismatches that have already been logged.
 #[derive(Default)]
-pub(crate) struct LoggedMismatches(Mutex<SortedSet<(NodeId, &'static str)>>);
+pub(crate) struct LoggedMismatches {
+    by_peer_and_kind: Mutex<SortedSet<(NodeId, &'static str)>>,
+    /// The served types for which a type with another path has arrived.
+    other_paths: Mutex<SortedSet<TypeId>>,
+}
 
 impl LoggedMismatches {
     /// Records a type mismatch with `peer` for the message KIND `kind`. Returns true if that mismatch has not
     /// been logged before.
     fn note(&self, peer: &NodeId, kind: &'static str) -> bool {
-        let mut logged = lock(&self.0);
+        let mut logged = lock(&self.by_peer_and_kind);
         if logged.len() >= MAX_LOGGED {
             logged.clear();
         }
