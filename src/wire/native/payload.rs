@@ -22,7 +22,7 @@ const MAX_MEMORY: usize = 1 << 30;
 /// unchanged on error.
 pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), String> {
     let before = out.len();
-    let encoded = bincode::serde::encode_into_std_write(AllFields(value), out, config::standard());
+    let encoded = bincode::serde::encode_into_std_write(AllFields::new(value), out, config::standard());
     encoded.map(drop).map_err(|error| {
         out.truncate(before);
         match error {

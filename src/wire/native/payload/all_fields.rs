@@ -3,25 +3,44 @@
 //! Bincode writes fields in order without names, and ignores serde's `skip_field` call. With
 //! `skip_serializing_if`, the decoder would therefore misread the next field as the skipped field. This
 //! wrapper turns `skip_field` into an error and forwards all other calls.
+//!
+//! It also counts nesting levels as the decoder does, so that the sender of a value that is too deep learns the cause.
 
 use serde::ser::{
     Error, Serialize, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant, SerializeTuple,
     SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
+use super::bounds::{MAX_DEPTH, TOO_DEEP};
+
 /// Wraps a value or serializer so that skipping a field is an error.
-pub(super) struct AllFields<T>(pub(super) T);
+pub(super) struct AllFields<T> {
+    inner: T,
+    /// The number of further nesting levels that the decoder accepts.
+    levels: u8,
+}
+
+impl<T> AllFields<T> {
+    pub(super) fn new(inner: T) -> Self {
+        Self { inner, levels: MAX_DEPTH }
+    }
+
+    #[inline]
+    fn deeper<E: Error>(&self) -> Result<u8, E> {
+        self.levels.checked_sub(1).ok_or_else(|| E::custom(TOO_DEEP))
+    }
+}
 
 impl<T: Serialize + ?Sized> Serialize for AllFields<&T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(AllFields(to))
+        self.inner.serialize(AllFields { inner: to, levels: self.levels })
     }
 }
 
 macro_rules! forward {
     ($($method:ident($($value:ident: $type:ty),*))*) => {
         $(fn $method(self, $($value: $type),*) -> Result<S::Ok, S::Error> {
-            self.0.$method($($value),*)
+            self.inner.$method($($value),*)
         })*
     };
 }
@@ -29,7 +48,8 @@ macro_rules! forward {
 macro_rules! wrap_compound {
     ($($method:ident($($value:ident: $type:ty),*) $parts:ident)*) => {
         $(fn $method(self, $($value: $type),*) -> Result<Self::$parts, S::Error> {
-            self.0.$method($($value),*).map(AllFields)
+            let levels = self.deeper()?;
+            self.inner.$method($($value),*).map(|inner| AllFields { inner, levels })
         })*
     };
 }
@@ -62,14 +82,28 @@ impl<S: Serializer> Serializer for AllFields<S> {
         serialize_char(value: char)
         serialize_str(value: &str)
         serialize_bytes(value: &[u8])
-        serialize_none()
         serialize_unit()
         serialize_unit_struct(name: &'static str)
-        serialize_unit_variant(name: &'static str, index: u32, variant: &'static str)
+    }
+
+    fn serialize_none(self) -> Result<S::Ok, S::Error> {
+        self.deeper()?;
+        self.inner.serialize_none()
+    }
+
+    fn serialize_unit_variant(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+    ) -> Result<S::Ok, S::Error> {
+        self.deeper()?;
+        self.inner.serialize_unit_variant(name, index, variant)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
-        self.0.serialize_some(&AllFields(value))
+        let levels = self.deeper()?;
+        self.inner.serialize_some(&AllFields { inner: value, levels })
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -77,7 +111,8 @@ impl<S: Serializer> Serializer for AllFields<S> {
         name: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        self.0.serialize_newtype_struct(name, &AllFields(value))
+        let levels = self.deeper()?;
+        self.inner.serialize_newtype_struct(name, &AllFields { inner: value, levels })
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -87,7 +122,8 @@ impl<S: Serializer> Serializer for AllFields<S> {
         variant: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        self.0.serialize_newtype_variant(name, index, variant, &AllFields(value))
+        let levels = self.deeper()?;
+        self.inner.serialize_newtype_variant(name, index, variant, &AllFields { inner: value, levels })
     }
 
     wrap_compound! {
@@ -101,7 +137,7 @@ impl<S: Serializer> Serializer for AllFields<S> {
     }
 
     fn is_human_readable(&self) -> bool {
-        self.0.is_human_readable()
+        self.inner.is_human_readable()
     }
 }
 
@@ -112,11 +148,11 @@ macro_rules! parts {
             type Error = S::Error;
 
             $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
-                self.0.$method(&AllFields(value))
+                self.inner.$method(&AllFields { inner: value, levels: self.levels })
             })*
 
             fn end(self) -> Result<S::Ok, S::Error> {
-                self.0.end()
+                self.inner.end()
             }
         })*
     };
@@ -137,7 +173,7 @@ macro_rules! fields {
             type Error = S::Error;
 
             fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), S::Error> {
-                self.0.serialize_field(name, &AllFields(value))
+                self.inner.serialize_field(name, &AllFields { inner: value, levels: self.levels })
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), S::Error> {
@@ -145,7 +181,7 @@ macro_rules! fields {
             }
 
             fn end(self) -> Result<S::Ok, S::Error> {
-                self.0.end()
+                self.inner.end()
             }
         })*
     };
@@ -164,7 +200,7 @@ fn left_out<E: Error>(field: &str) -> E {
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::super::encode_payload;
+    use super::super::{decode_payload, encode_payload};
 
     #[derive(serde::Serialize)]
     enum Each {
@@ -191,6 +227,34 @@ mod tests {
         let expected = [&[0, 1, 1, 3, 2, 1, 1, b'k'][..], &number, &0.5_f32.to_le_bytes(), &[1, 0]].concat();
         assert_eq!(written(&all), Ok(expected));
         assert_eq!(written(&Each::Struct { text: "ab", list: vec![-1] }), Ok(vec![3, 2, b'a', b'b', 1, 1]));
+    }
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    enum Tree {
+        Leaf,
+        Optional(Option<Box<Tree>>),
+        Tuple(Box<Tree>, u8),
+        Fields { children: Vec<Tree> },
+    }
+
+    #[test]
+    fn value_is_too_deep_for_the_encoder_exactly_if_it_is_for_the_decoder() {
+        let parents: [fn(Tree) -> Tree; 3] = [
+            |child| Tree::Optional(Some(Box::new(child))),
+            |child| Tree::Tuple(Box::new(child), 0),
+            |child| Tree::Fields { children: vec![child] },
+        ];
+        for parent in parents {
+            for mut tree in [Tree::Leaf, Tree::Optional(None)] {
+                for _ in 0..130 {
+                    tree = parent(tree);
+                    let unchecked =
+                        bincode::serde::encode_to_vec(&tree, bincode::config::standard()).unwrap();
+                    assert_eq!(written(&tree).is_ok(), decode_payload::<Tree>(&unchecked).is_ok());
+                }
+                assert_eq!(written(&tree).unwrap_err(), "the value is nested too deeply (max 128 levels)");
+            }
+        }
     }
 
     #[test]

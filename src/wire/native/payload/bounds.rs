@@ -18,6 +18,7 @@ use serde::de::{
 
 /// Maximum nesting depth, as in `serde_json`.
 pub(super) const MAX_DEPTH: u8 = 128;
+pub(super) const TOO_DEEP: &str = "the value is nested too deeply (max 128 levels)";
 
 /// Maximum number of elements for which a list preallocates memory. Without this limit, serde would trust the
 /// declared length and allocate up to 1 MiB at each nesting level.
@@ -55,7 +56,7 @@ struct Budget<'a> {
 
 impl Budget<'_> {
     fn deeper<E: Error>(self) -> Result<Self, E> {
-        let levels = self.levels.checked_sub(1).ok_or_else(|| E::custom("nested too deep"))?;
+        let levels = self.levels.checked_sub(1).ok_or_else(|| E::custom(TOO_DEEP))?;
         Ok(Self { levels, ..self })
     }
 
