@@ -6,7 +6,7 @@
 //! pings is either the member or could impersonate it anyway. Later messages from the ack's source address
 //! are therefore attributed to the member.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::internal::SortedMap;
 
@@ -36,7 +36,9 @@ impl SenderAddresses {
     /// Returns `true` if a message from the IP address `from` can be attributed to the member whose
     /// advertised address is `member`.
     pub fn speaks(&self, member: SocketAddr, from: IpAddr) -> bool {
-        member.ip() == from || self.others.get(&member) == Some(&from)
+        // Linux opens connections to all loopback addresses from 127.0.0.1, and any local process can use any of them.
+        let is_local = member.ip().is_loopback() && from == Ipv4Addr::LOCALHOST;
+        is_local || member.ip() == from || self.others.get(&member) == Some(&from)
     }
 }
 
@@ -61,6 +63,13 @@ mod tests {
         assert_eq!(speaks(&addresses), [true, false, true]);
         addresses.answered(member, own);
         assert_eq!(speaks(&addresses), [true, false, false]);
+    }
+
+    #[test]
+    fn localhost_speaks_only_for_members_on_loopback() {
+        let speaks =
+            |member: [u8; 4]| SenderAddresses::default().speaks((member, 1).into(), [127, 0, 0, 1].into());
+        assert_eq!([[127, 0, 0, 2], [10, 0, 0, 2]].map(speaks), [true, false]);
     }
 
     #[test]
