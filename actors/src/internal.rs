@@ -30,7 +30,7 @@ use crate::handlers::Backlog;
 pub use crate::handlers::FlowGate;
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::metrics::topics::TopicCounters;
-use crate::metrics::{RateLimitMetrics, RegistryMetrics};
+use crate::metrics::{DropReason, RateLimitMetrics, RegistryMetrics};
 pub use crate::public_types::embedded::{Embedded, Encoding};
 pub use crate::public_types::handler_span::SavedSpan;
 pub use crate::public_types::json::fields::{decode_value, unknown_fields};
@@ -49,6 +49,8 @@ pub use crate::runtime::transfers::Transfer;
 use crate::runtime::type_mismatches;
 pub use crate::runtime::type_mismatches::{Direction, TypeMismatch};
 pub use crate::runtime::waits::Wait;
+use crate::send_queues::answers;
+use crate::send_queues::link::losses;
 pub use crate::supervisor::spawn::can_run_actors;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
 use crate::{
@@ -150,6 +152,26 @@ pub fn recipient<M: PeerMessage<Result: Send>>(
     forwarder: impl Forwarder<M>,
 ) -> Result<actix::Recipient<M>, Stopped> {
     node.node().relays.recipient(node.node(), forwarder)
+}
+
+/// Makes a leave wait for a message that is not queued yet.
+pub fn begin_transfer(node: &Cluster) -> Transfer {
+    Transfer::begin(&node.node().core)
+}
+
+/// Counts and logs a result that could not be sent to its `caller`.
+pub fn report_lost_response(caller: &Peer, why: &str) {
+    answers::report_lost(&caller.node, caller.id(), why);
+}
+
+/// Counts and logs a request to `peer` that has finally failed with `error`, if a limit is the cause.
+pub fn report_refused(node: &Cluster, peer: &NodeId, kind: &'static str, error: &SendError) {
+    losses::report_refused(node.node(), peer, kind, error);
+}
+
+/// Counts a message that a `Recipient` has dropped before it reached a link.
+pub fn count_undelivered(node: &Cluster) {
+    node.node().counters.drop(DropReason::Undelivered);
 }
 
 /// Removes a handler, and fails the messages that have not reached its mailbox.

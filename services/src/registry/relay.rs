@@ -56,7 +56,7 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for ToName<M> {
     fn forward(&mut self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
         let losses = self.losses.clone();
         let found = Service::find(&self.services, &losses.name, Choice::Any);
-        let to = found.inspect_err(|error| losses.log("had no receiver", error)).ok()?;
+        let to = found.inspect_err(|error| self.report_dropped("had no receiver", error)).ok()?;
         self.latest = Some(to.clone());
         let within = self.within.saturating_sub(now() - sent_at);
 
@@ -80,7 +80,16 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for ToName<M> {
     }
 
     fn expired(&self) {
-        self.losses.log("was not sent", &Cause::Expired);
+        self.report_dropped("was not sent", &Cause::Expired);
+    }
+}
+
+impl<M> ToName<M> {
+    fn report_dropped(&self, how: &'static str, why: &dyn Display) {
+        if let Some(node) = self.services.node.upgrade() {
+            internal::count_undelivered(&node);
+        }
+        self.losses.log(how, why);
     }
 }
 

@@ -20,8 +20,8 @@ use std::thread::{self, ThreadId};
 use std::time::Instant;
 
 use actix::Recipient;
-use actix_memberlist::WeakCluster;
 use actix_memberlist::internal::{FlowGate, LogLimiter, TopicCounters, lock, now};
+use actix_memberlist::{NodeId, WeakCluster};
 
 use super::backlog::{Backlog, Batch, Cursor};
 use super::group::{Group, Members, Place};
@@ -51,7 +51,7 @@ pub(super) struct FanOut<M: Send + Sync + 'static> {
     pub(super) gate: Arc<FlowGate>,
     /// The counters of all topics with this message type.
     pub(super) counters: Arc<TopicCounters>,
-    pub(super) missed: AtomicU64,
+    missed: AtomicU64,
     node: WeakCluster,
     topic: Arc<str>,
     warnings: Arc<LogLimiter>,
@@ -227,6 +227,19 @@ impl<M: Send + Sync + 'static> FanOut<M> {
     fn spawn_on_node(&self, task: impl Future<Output = ()> + Send + 'static) {
         // The subscriptions end when the node stops.
         let _ = self.node.upgrade().map(|node| node.spawn(task));
+    }
+
+    /// Counts and logs the messages of a publisher that have not reached this node.
+    pub(super) fn report_lost(&self, publisher: &NodeId, messages: u64) {
+        self.counters.lost.fetch_add(messages, Relaxed);
+        self.missed.fetch_add(messages, Relaxed);
+        if self.warnings.allow("lost", now()).is_some() {
+            tracing::warn!(
+                topic = %self.topic, %publisher, messages,
+                "published messages did not reach this node (possible causes: a lost connection, another type, or a \
+                    publisher that exceeds peer_queue_depth or peer_queue_bytes because it does not await `publish`)"
+            );
+        }
     }
 
     fn count_dropped(&self, dropped: &[(Event<M>, usize)]) {

@@ -146,8 +146,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
         }
         let counters = &self.fan_out.counters;
         if missed > 0 {
-            counters.lost.fetch_add(missed, Relaxed);
-            self.fan_out.missed.fetch_add(missed, Relaxed);
+            self.fan_out.report_lost(&from, missed);
         } else if message.is_none() {
             return true;
         }

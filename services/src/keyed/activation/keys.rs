@@ -90,7 +90,7 @@ impl Keys {
             shared: Arc::new(shared),
             backlog: Vec::new(),
             sweep_at: None,
-            load: Arc::new(Load::new()),
+            load: Arc::default(),
             spare_outlet: None,
         }
     }

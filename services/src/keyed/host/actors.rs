@@ -199,7 +199,6 @@ impl Host {
 
     fn refuse_key(&self, queue: &Queue, why: &Rejection) {
         if matches!(why, Rejection::Crowded) {
-            self.reporter.borrow_mut().stats.refused += 1;
             return queue.refuse_all(&Refusal::Busy);
         }
         queue.refuse_all(&Refusal::Start(why.to_string()));

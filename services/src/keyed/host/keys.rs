@@ -31,7 +31,6 @@ impl Host {
             None => self.keys.get_or_add(slot, &key.into()),
         };
         if !entry.has_capacity() {
-            self.reporter.borrow_mut().stats.refused += 1;
             envelope.caller.refuse(Refusal::Busy);
             return false;
         }

@@ -76,6 +76,7 @@ impl Host {
             is_standing_by,
             cannot_read_states: self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed()),
             overdue_requests: reporter.stats.overdue_requests + overdue,
+            refused: reporter.stats.refused + self.keys.load.refused.take(),
             ..reporter.stats
         };
         reporter.publish();
@@ -130,6 +131,7 @@ impl Host {
             maybe_lost_slots: 0,
             is_ready: false,
             is_standing_by: false,
+            refused: reporter.stats.refused + self.keys.load.refused.take(),
             ..reporter.stats
         };
         reporter.publish();

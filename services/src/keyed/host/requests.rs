@@ -110,10 +110,9 @@ impl Host {
             },
             None => {
                 let node = self.inner.node.clone();
-                let budget = load.answer_budget.clone();
-                outlet.connect(move |outcome| {
-                    answer(&node, budget, &from, Answer { ticket, outcome }, deadline)
-                });
+                let load = load.clone();
+                outlet
+                    .connect(move |outcome| answer(&node, load, &from, Answer { ticket, outcome }, deadline));
                 Admission::Deferred
             }
         }
@@ -171,8 +170,8 @@ impl Host {
         {
             return Err(Refusal::OutOfTouch);
         }
-        if !self.keys.load.has_capacity(request.body.len()) {
-            self.reporter.borrow_mut().stats.refused += 1;
+        if !self.keys.load.has_capacity(&request.from, request.body.len()) {
+            self.keys.load.refused.fetch_add(1);
             return Err(Refusal::Busy);
         }
         Ok(())

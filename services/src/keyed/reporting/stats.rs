@@ -29,7 +29,7 @@ pub struct KeyedStats {
     /// The number of actors dropped because they did not stop in time.
     pub stopped_late: u64,
     /// The number of times that a request was rejected because the host or the request's key had too many
-    /// pending requests.
+    /// pending requests, or because the request expired in its queue.
     pub refused: u64,
     /// The number of actor states lost on this node, for any reason. The log and the metric
     /// `memberlist_keyed_lost_states` give the reasons.

@@ -8,3 +8,4 @@ pub(super) mod payload;
 pub(super) mod queue;
 pub(super) mod redirects;
 pub(super) mod responses;
+mod unsent;

@@ -5,13 +5,14 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use actix_memberlist::NodeId;
 use actix_memberlist::internal::lock;
 use crossbeam_utils::atomic::AtomicCell;
-use tokio::sync::Semaphore;
 use tracing::Span;
 
 use super::messages::{Outcome, Refusal};
 use super::payload::Payload;
+use super::unsent::UnsentAnswers;
 
 /// Returns the safety margin for a queued request. `left` is the time until the request's deadline.
 ///
@@ -27,6 +28,7 @@ const MAX_REQUESTS: usize = 65_536;
 const MAX_BYTES: usize = 64 << 20;
 
 /// The number and total size of the requests on a host.
+#[derive(Default)]
 pub(crate) struct Load {
     pub(crate) requests: AtomicCell<usize>,
     bytes: AtomicCell<usize>,
@@ -35,30 +37,17 @@ pub(crate) struct Load {
     pub(crate) held: AtomicCell<usize>,
     /// The number of requests that have exceeded their deadline since the host last published its statistics.
     pub(crate) overdue: AtomicCell<u64>,
-    /// The remaining buffer space, in bytes, for request outcomes that cannot be sent yet because the link to
-    /// the caller is full.
-    pub(crate) answer_budget: Arc<Semaphore>,
+    /// The number of requests that were refused as busy since then.
+    pub(crate) refused: AtomicCell<u64>,
+    pub(crate) unsent: UnsentAnswers,
 }
 
 impl Load {
-    pub(crate) fn new() -> Self {
-        let answer_budget = Arc::new(Semaphore::new(MAX_BYTES));
-        Self {
-            requests: AtomicCell::new(0),
-            bytes: AtomicCell::new(0),
-            held: AtomicCell::new(0),
-            overdue: AtomicCell::new(0),
-            answer_budget,
-        }
-    }
-
-    /// Returns whether the host can accept another request of the given size.
-    ///
-    /// While many outcomes are waiting to be sent, the remaining buffer space is reserved for the outcomes of
-    /// accepted requests. This method then returns `false`.
-    pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
-        let answers_leave = self.answer_budget.available_permits() > MAX_BYTES * 3 / 4;
-        self.requests.load() < MAX_REQUESTS && self.bytes.load() + bytes <= MAX_BYTES && answers_leave
+    /// Returns whether the host can accept another request of the given size from `caller`.
+    pub(crate) fn has_capacity(&self, caller: &NodeId, bytes: usize) -> bool {
+        self.requests.load() < MAX_REQUESTS
+            && self.bytes.load() + bytes <= MAX_BYTES
+            && !self.unsent.is_behind(caller)
     }
 }
 
@@ -232,6 +221,9 @@ impl Caller {
     }
 
     pub(crate) fn refuse(self, why: Refusal) {
+        if matches!(why, Refusal::Busy) {
+            self.outlet.load.refused.fetch_add(1);
+        }
         self.send(Outcome::Refused(why));
     }
 }

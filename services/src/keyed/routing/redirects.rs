@@ -3,7 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use actix_memberlist::internal::{LogLimiter, ask_until, lock, report_undecodable, report_unhandled};
+use actix_memberlist::internal::{
+    LogLimiter, ask_until, lock, report_refused, report_undecodable, report_unhandled,
+};
 use actix_memberlist::{AskError, Cause, Cluster, LogCause, NodeId, NotSent, Peer, PeerMessage, SendError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -38,7 +40,7 @@ pub(crate) struct Route {
     pub(crate) name: Arc<str>,
     destinations: Mutex<Destinations>,
     pub(crate) invalid_name: Option<&'static str>,
-    /// Limits the warnings about a missing handler, for each message `KIND`.
+    /// Limits the warnings about an overload, and about a missing handler for each message `KIND`.
     warnings: LogLimiter,
 }
 
@@ -122,6 +124,9 @@ impl Route {
             };
             let why = match attempt {
                 Ok(result) => return Ok(result),
+                Err(Failed::Permanent(KeyedError::Never(why))) => {
+                    return Err(self.give_up(M::KIND, last_host, why));
+                }
                 Err(Failed::Permanent(error)) => return Err(error),
                 // Follow only one redirect, so that two hosts with different views cannot cause a loop.
                 Err(Failed::Redirected(owner)) if !was_named && Instant::now() < last_try() => {
@@ -140,13 +145,31 @@ impl Route {
             if now + pause >= last_try()
                 || no_handler_since.is_some_and(|since| now - since >= NO_HANDLER_TIMEOUT)
             {
-                let without_handler = last_host.filter(|_| has_no_handler);
-                return Err(KeyedError::Never(
-                    without_handler.map_or(why, |host| self.no_handler(M::KIND, &host)),
-                ));
+                return Err(self.give_up(M::KIND, last_host, why));
             }
             Box::pin(sleep(pause)).await;
         }
+    }
+
+    /// Returns the error of a request that is not retried any more, and logs the limit that it has met.
+    #[cold]
+    fn give_up(&self, kind: &'static str, last_host: Option<NodeId>, why: NotHandled) -> KeyedError {
+        let Some((node, host)) = self.inner.node.upgrade().zip(last_host) else {
+            return KeyedError::Never(why);
+        };
+        match &why {
+            why if *why == NO_HANDLER => return KeyedError::Never(self.no_handler(kind, &host)),
+            NotHandled::Link(AskError::Send(error)) => report_refused(&node, &host, kind, error),
+            NotHandled::Busy if self.warnings.allow("overload", Instant::now().into_std()).is_some() => {
+                tracing::warn!(
+                    node = node.view().local().name(), name = %self.name, kind, %host,
+                    "a keyed actor is too slow for the timeout of its requests, or a limit is reached: 4096 requests \
+                        or 16 MiB per key, 65536 requests or 64 MiB per host, or max_keys"
+                );
+            }
+            _ => {}
+        }
+        KeyedError::Never(why)
     }
 
     /// Returns the error for a host that has no handler for `kind`. Also logs a warning, at most once a

@@ -5,12 +5,16 @@ use std::time::Instant;
 
 use actix::Actor;
 use actix::dev::MessageResponse;
-use actix_memberlist::{NodeId, PeerMessage, Request, SendError, WeakCluster};
-use tokio::sync::{Semaphore, oneshot};
+use actix_memberlist::internal::{begin_transfer, report_lost_response, unlogged};
+use actix_memberlist::{Cluster, NodeId, Peer, PeerMessage, Request, SendError, WeakCluster};
+use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use super::messages::{Answer, Deliver, Outcome, Reply};
 use super::queue::{Load, Outlet};
+
+/// The memory of a task that waits to send an answer, in bytes.
+const TASK_BYTES: usize = 512;
 
 /// The way in which a host responds to a request.
 pub(crate) enum Admission {
@@ -56,31 +60,44 @@ impl<A: Actor, M: PeerMessage> MessageResponse<A, Request<Deliver<M>>> for Admis
 
 /// Sends the outcome of a request to the requesting node as a separate message. If sending fails, the request
 /// times out on that node.
-pub(crate) fn answer(
-    node: &WeakCluster,
-    budget: Arc<Semaphore>,
-    to: &NodeId,
-    answer: Answer,
-    deadline: Instant,
-) {
+pub(crate) fn answer(node: &WeakCluster, load: Arc<Load>, to: &NodeId, answer: Answer, deadline: Instant) {
     let Some(node) = node.upgrade() else { return };
     let is_own = node.with_view(|view| view.local().id == *to);
     let Some(peer) = (if is_own { Some(node.loopback()) } else { node.peer(to) }) else { return };
+
+    let peer = unlogged(peer);
     match peer.send(&answer) {
-        Err(SendError::Full) => {
-            let bytes = if let Outcome::Done(result) = &answer.outcome { result.len() } else { 0 };
-            let Ok(budget) = budget.try_acquire_many_owned(u32::try_from(bytes + 512).unwrap_or(u32::MAX))
-            else {
-                return;
-            };
-            let _ = node.spawn(async move {
-                let _ = timeout_at(deadline.into(), peer.send_wait(&answer)).await;
-                drop(budget);
-            });
+        Ok(_) | Err(SendError::Gone | SendError::Stopped) => {}
+        Err(SendError::Full) => send_later(&node, load, peer, answer, deadline),
+        Err(error) => {
+            report_lost_response(&peer, &error.to_string());
+            let error = Answer { outcome: Outcome::Unsendable(error.to_string()), ..answer };
+            if matches!(peer.send(&error), Err(SendError::Full)) {
+                send_later(&node, load, peer, error, deadline);
+            }
         }
-        Err(error @ SendError::TooLarge { .. }) => {
-            let _ = peer.send(&Answer { outcome: Outcome::Unsendable(error.to_string()), ..answer });
-        }
-        _ => {}
     }
+}
+
+fn send_later(node: &Cluster, load: Arc<Load>, caller: Peer, answer: Answer, deadline: Instant) {
+    let bytes = TASK_BYTES + if let Outcome::Done(result) = &answer.outcome { result.len() } else { 0 };
+    if !load.unsent.reserve(caller.id(), bytes) {
+        return report_lost_response(
+            &caller,
+            "1 GiB of results from keyed actors already wait for this peer",
+        );
+    }
+
+    let delays_leave = begin_transfer(node);
+    let _ = node.spawn(async move {
+        match timeout_at(deadline.into(), caller.send_wait(&answer)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => report_lost_response(&caller, &error.to_string()),
+            Err(_) => {
+                report_lost_response(&caller, "it expired behind other messages, which fill the send queue")
+            }
+        }
+        load.unsent.release(caller.id(), bytes);
+        drop(delays_leave);
+    });
 }
