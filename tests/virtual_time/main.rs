@@ -53,3 +53,5 @@ mod starts;
 mod state_faults;
 #[cfg(feature = "full")]
 mod timing;
+#[cfg(feature = "full")]
+mod under_load;

@@ -1,0 +1,158 @@
+//! The handler and the loads that a seed draws.
+
+use std::time::Duration;
+
+use memberlist_tests::campaign::{Rng, Script, pick};
+use memberlist_tests::{ms, secs};
+use rand::{RngExt, SeedableRng};
+
+use super::handlers::HandlerKind;
+
+/// The number of timeouts for which an open loop has its first rate.
+pub const LOAD_TIMEOUTS: u32 = 5;
+
+/// The largest payload that leaves room for the other fields of a message.
+const MAX_SIZE: usize = (20 << 20) - 100;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    Served,
+    Loopback,
+    Named,
+    Keyed,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Plan {
+    pub handler: HandlerKind,
+    pub route: Route,
+    pub senders: usize,
+}
+
+/// One load. The next step begins when the handler is idle again.
+#[derive(Clone, Copy, Debug)]
+pub struct Step {
+    pub load: Load,
+    pub service_time: Duration,
+    pub timeout: Duration,
+    pub request_size: usize,
+    pub response_size: usize,
+    /// The number of concurrent uploads to another handler on the same node.
+    pub uploads: usize,
+    pub event: Event,
+    pub event_at: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Load {
+    /// Requests at this share of the handler's capacity, and then at no more than half of that capacity.
+    OpenLoop { percent: u32 },
+    /// Simultaneous requests. With `some_give_up`, every third caller drops its future.
+    Burst { count: usize, some_give_up: bool },
+    /// One-way messages from senders that wait for capacity.
+    Backfill { count: usize },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    None,
+    Stall(Duration),
+    DropGuard,
+    ServeAgain,
+    ReplaceHandler,
+    Shutdown(AtStop),
+}
+
+/// What the application does when a shutdown tells it to stop serving.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AtStop {
+    Nothing,
+    DropGuard,
+    DropReceiver,
+}
+
+impl Step {
+    pub fn stall(&self) -> Duration {
+        if let Event::Stall(duration) = self.event { duration } else { Duration::ZERO }
+    }
+}
+
+pub fn draw(seed: u64) -> Script<Plan, Step> {
+    let mut rng = Rng::seed_from_u64(seed);
+    let handler = pick(&mut rng, &HandlerKind::ALL);
+    let routes = [Route::Keyed, Route::Served, Route::Served, Route::Named, Route::Loopback];
+    let route = pick(&mut rng, if handler.is_actor() { &routes } else { &routes[1..] });
+    let plan = Plan { handler, route, senders: pick(&mut rng, &[1, 1, 1, 1, 2, 2, 3, 10]) };
+
+    // Keyed actors have neither one-way messages nor guards.
+    let loads = [draw_backfill, draw_open_loop, draw_burst];
+    let loads = if route == Route::Keyed { &loads[1..] } else { &loads };
+    let mut steps: Vec<_> = (0..2).map(|_| pick(&mut rng, loads)(&mut rng, plan)).collect();
+    if route != Route::Keyed && rng.random() {
+        steps.push(draw_shutdown(&mut rng, plan));
+    }
+    Script { seed, plan, steps, rng }
+}
+
+fn basic_step(load: Load, service_time: Duration) -> Step {
+    Step {
+        load,
+        service_time,
+        timeout: secs(60),
+        request_size: 0,
+        response_size: 0,
+        uploads: 0,
+        event: Event::None,
+        event_at: ms(100),
+    }
+}
+
+fn draw_open_loop(rng: &mut Rng, plan: Plan) -> Step {
+    let percent = pick(rng, &[10, 20, 50, 90, 120, 200, 300]);
+    let service_time = ms(pick(rng, &[50, 250, 2000, 20_000]));
+    let longest = if plan.handler.concurrency() == 1 { 200 } else { 10 };
+    let timeout = (service_time * pick(rng, &[2, 4, 4, longest])).clamp(ms(400), secs(80));
+
+    let stall = Event::Stall(timeout.mul_f64(pick(rng, &[0.3, 0.9, 1.1, 2.0, 3.0])));
+    let event = if percent < 100 { stall } else { Event::None };
+    Step { timeout, event, event_at: timeout, ..basic_step(Load::OpenLoop { percent }, service_time) }
+}
+
+fn draw_burst(rng: &mut Rng, plan: Plan) -> Step {
+    let (count, size) = pick(
+        rng,
+        &[(5, 0), (200, 100), (200, 20_000), (2000, 0), (300, 200_000), (50, 1 << 20), (2, MAX_SIZE)],
+    );
+    let load = Load::Burst { count, some_give_up: rng.random_bool(0.2) };
+    let service_time = ms(pick(rng, &[0, 0, 5, 50, 2000]));
+    let is_request_large = rng.random_bool(0.3);
+
+    Step {
+        request_size: if is_request_large { size } else { 0 },
+        response_size: if is_request_large { 0 } else { size },
+        uploads: pick(rng, &[0, 0, 0, 2, 40]),
+        event: if plan.route == Route::Keyed { Event::None } else { draw_event(rng) },
+        ..basic_step(load, service_time)
+    }
+}
+
+fn draw_backfill(rng: &mut Rng, plan: Plan) -> Step {
+    let (count, request_size) = pick(rng, &[(300, 0), (6000, 0), (400, 40_000), (16, 1 << 20)]);
+    let concurrency = plan.handler.concurrency_for(request_size);
+    let duration = secs(pick(rng, &[6, 60, 240]));
+    let service_time = (duration * concurrency as u32 / count as u32).min(secs(20));
+
+    Step { request_size, event: draw_event(rng), ..basic_step(Load::Backfill { count }, service_time) }
+}
+
+fn draw_event(rng: &mut Rng) -> Event {
+    let stall = Event::Stall(secs(pick(rng, &[5, 25, 70])));
+    pick(rng, &[Event::None, Event::None, stall, Event::DropGuard, Event::ServeAgain, Event::ReplaceHandler])
+}
+
+fn draw_shutdown(rng: &mut Rng, plan: Plan) -> Step {
+    let last = if plan.handler == HandlerKind::Channel { AtStop::DropReceiver } else { AtStop::DropGuard };
+    let at_stop = pick(rng, &[AtStop::Nothing, AtStop::DropGuard, last, last]);
+    let service_time = ms(pick(rng, &[20, 60, 200])) * plan.handler.concurrency() as u32;
+    Step { event: Event::Shutdown(at_stop), ..basic_step(Load::Backfill { count: 300 }, service_time) }
+}

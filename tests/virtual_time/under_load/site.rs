@@ -1,0 +1,177 @@
+//! A handler and its callers, either in one actix system or on separate nodes.
+
+use std::time::Duration;
+
+use actix::Recipient;
+use actix_memberlist::{
+    AskError, Cluster, Config, GracefulShutdown, LeaveReport, Peer, SendError, Sent, Upload, handler_fn,
+};
+use actix_memberlist_services::{Keyed, KeyedError, Service, Services};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use memberlist_tests::log::Log;
+use memberlist_tests::{World, secs};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use super::handlers::{Job, Worker};
+use super::plan::{AtStop, Event, Plan, Route};
+
+const NAME: &str = "worker";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Placement {
+    Local,
+    Remote,
+}
+
+/// The handler's address, as one sender has it.
+pub enum Target {
+    Local(Recipient<Job>),
+    Peer(Peer),
+    Named(Service<Job>),
+    Keyed(Keyed),
+}
+
+impl Target {
+    pub async fn ask(&self, job: Job, timeout: Duration) -> Result<Bytes, AskError> {
+        match self {
+            Self::Local(actor) => actor.send(job).timeout(timeout).await.map_err(|_| AskError::Timeout),
+            Self::Peer(peer) => peer.ask(&job, timeout).await,
+            Self::Named(service) => service.ask(&job, timeout).await,
+            Self::Keyed(keys) => keys.at("key").ask(&job, timeout).await.map_err(|error| match error {
+                KeyedError::Unknown(error) => error,
+                KeyedError::Never(_) => AskError::Timeout,
+            }),
+        }
+    }
+
+    pub async fn send_wait(&self, job: Job) -> Result<Option<Sent>, SendError> {
+        match self {
+            Self::Local(actor) => {
+                actor.do_send(job);
+                Ok(None)
+            }
+            Self::Peer(peer) => peer.send_wait(&job).await.map(Some),
+            Self::Named(service) => service.send_wait(&job).await.map(Some),
+            Self::Keyed(_) => unreachable!("keyed actors get only requests"),
+        }
+    }
+}
+
+pub struct Site {
+    pub plan: Plan,
+    pub worker: Worker,
+    pub log: Log,
+    /// The handler runs on node 0. A local site has no nodes.
+    pub world: World,
+    services: Vec<Services>,
+    handler: Recipient<Job>,
+    receiver: Option<JoinHandle<()>>,
+    guard: Option<Box<dyn Send>>,
+}
+
+impl Site {
+    pub async fn start(seed: u64, plan: Plan, placement: Placement, log: Log) -> Self {
+        // Compression would reduce the payloads to nothing.
+        let mut world = World::new(seed, Config { compress_streams: false, ..Config::lan() }).unrecorded();
+        if placement == Placement::Remote {
+            world.start(if plan.route == Route::Loopback { 2 } else { 1 + plan.senders }).await;
+            world.meet().await;
+            serve_uploads(&world.nodes[0]);
+        }
+
+        let mut services = Vec::new();
+        if matches!(plan.route, Route::Named | Route::Keyed) {
+            for node in &world.nodes {
+                services.push(Services::start(node).await.expect("the registry should start"));
+            }
+        }
+
+        let worker = Worker::new(plan.handler);
+        let (handler, receiver) = worker.clone().start_handler();
+        Self { plan, worker, log, world, services, handler, receiver, guard: None }
+    }
+
+    pub async fn stop(self) {
+        for node in &self.world.nodes {
+            node.shutdown().await;
+        }
+    }
+
+    /// Serves the handler if necessary, and returns the target of each sender.
+    pub async fn targets(&mut self) -> Vec<Target> {
+        if self.guard.is_none() {
+            self.serve();
+        }
+        sleep(secs(10)).await;
+
+        let target = |sender: usize| match self.plan.route {
+            _ if self.world.nodes.is_empty() => Target::Local(self.handler.clone()),
+            Route::Served => Target::Peer(self.world.peer(sender, 0)),
+            Route::Loopback => Target::Peer(self.world.nodes[0].loopback()),
+            Route::Named => {
+                Target::Named(self.services[sender].find(NAME).expect("the name should be known"))
+            }
+            Route::Keyed => Target::Keyed(self.services[sender].keys(NAME)),
+        };
+        (1..=self.plan.senders).map(target).collect()
+    }
+
+    fn serve(&mut self) {
+        let Some(node) = self.world.nodes.first() else { return };
+        let handler = self.handler.clone();
+        self.guard = Some(match self.plan.route {
+            Route::Served | Route::Loopback => Box::new(node.serve(handler).unwrap()),
+            Route::Named => Box::new(self.services[0].register(NAME, handler).unwrap()),
+            Route::Keyed => {
+                let worker = self.worker.clone();
+                let keyed = self.services[0].keyed(NAME, async move |_| Ok(worker.clone()));
+                Box::new(keyed.handles::<Job>().start().unwrap())
+            }
+        });
+    }
+
+    /// Returns the report if the event is the shutdown of a node.
+    pub async fn apply(&mut self, event: Event) -> Option<LeaveReport> {
+        match event {
+            Event::None => {}
+            Event::Stall(duration) => self.worker.work().stalled_until = Some(Instant::now() + duration),
+            Event::DropGuard => self.guard = None,
+            Event::ServeAgain => {
+                self.guard = None;
+                self.serve();
+            }
+            Event::ReplaceHandler => {
+                (self.handler, self.receiver) = self.worker.clone().start_handler();
+                self.serve();
+            }
+            Event::Shutdown(at_stop) => return self.shut_down(at_stop).await,
+        }
+        None
+    }
+
+    async fn shut_down(&mut self, at_stop: AtStop) -> Option<LeaveReport> {
+        let shutdown = GracefulShutdown::manual(self.world.nodes.first()?);
+        let application = async {
+            shutdown.begin();
+            shutdown.stop_serving().await;
+            match at_stop {
+                AtStop::Nothing => {}
+                AtStop::DropGuard => self.guard = None,
+                AtStop::DropReceiver => self.receiver.take().expect("the handler is a channel").abort(),
+            }
+            Ok(())
+        };
+        Some(shutdown.run(application).await.expect("the shutdown should succeed"))
+    }
+}
+
+/// Serves one upload at a time, so that the last of 40 uploads waits for over a minute.
+fn serve_uploads(node: &Cluster) {
+    let last_chunk = handler_fn(async |upload: Upload<Job>| {
+        sleep(secs(2)).await;
+        upload.body.fold(Bytes::new(), async |_, chunk| chunk.unwrap_or_default()).await
+    });
+    node.serve_upload(last_chunk).expect("the node should be running").detach();
+}
