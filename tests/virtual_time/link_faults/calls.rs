@@ -132,9 +132,6 @@ impl Call {
             AskError::NotSent(NotSent::Never(cause)) => self.end(Outcome::Never(cause)),
             AskError::NotSent(NotSent::Unknown(cause)) => self.end(Outcome::Unknown(cause)),
             AskError::Timeout | AskError::HandlerGone => self.end(Outcome::Unanswered),
-            AskError::Reply(why) if why.contains("too many unread answers") => {
-                self.end(Outcome::ResponseDropped)
-            }
             error => self.unexpected(&error),
         }
     }

@@ -26,8 +26,6 @@ pub enum Outcome {
     Unknown(Cause),
     /// The request timed out, or its handler is gone.
     Unanswered,
-    /// The request was handled, but the queue of responses was full.
-    ResponseDropped,
     /// The message was passed to a `Recipient`.
     Unreported,
 }

@@ -11,10 +11,10 @@
 //! - Other types may overtake a type that is paused, or that has 64 messages or 4 MiB unfinished at the actor.
 //! - Other types may also overtake a type whose named `Recipient` waits because too many requests are pending.
 //! - A call that does not wait may fail because a queue is full.
-//! - A response is replaced by an error if its queue is full.
 //! - A `Recipient` reports no delivery result.
 //! - A request that is in transit when its receiver has left may have an unknown outcome.
-//! - A leave may abandon accepted work after half of its timeout, and need not refuse local messages.
+//! - A leave may abandon accepted work after half of its timeout, does not wait for expired requests,
+//!   and need not refuse local messages.
 //! - A link that loses a connection while it is still connecting may wait for `tcp_timeout`.
 //! - Leaves and latencies are checked only while no unrelated fault can have an effect.
 

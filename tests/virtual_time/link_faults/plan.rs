@@ -75,7 +75,7 @@ pub struct Plan {
     /// The time that a worker usually takes for one message.
     pub work_time: Duration,
     link_window: Duration,
-    queue_depth: usize,
+    pub queue_depth: usize,
     queue_bytes: usize,
     total_queue_bytes: usize,
     routes: Vec<Route>,

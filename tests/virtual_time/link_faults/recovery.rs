@@ -10,6 +10,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::campaign::Campaign;
+use super::faults::Fault;
 use super::ledger::Outcome;
 use super::messages::Kind;
 use super::plan::{Load, Route};
@@ -20,8 +21,11 @@ pub const RECONNECT_TIMEOUT: Duration = secs(40);
 
 const CONVERGENCE_TIMEOUT: Duration = secs(200);
 
-/// Time for the handlers to empty their queues, and to release the slots of expired requests.
+/// Time for the handlers to empty their queues.
 const DRAIN_TIME: Duration = secs(10);
+
+/// Time for the registries to repair a lost update, such as the end of a worker.
+const REGISTRY_SYNC_TIME: Duration = secs(60);
 
 impl Campaign {
     pub async fn recover(&mut self) -> Result<(), String> {
@@ -48,7 +52,8 @@ impl Campaign {
 
         // Messages from a `Recipient` have no outcome to wait for.
         self.wait_for_empty_queues(deadline).await?;
-        sleep(DRAIN_TIME).await;
+        let may_be_stale = self.plan.uses_services() && self.plan.faults.contains(&Fault::StopWorker);
+        sleep(if may_be_stale { REGISTRY_SYNC_TIME } else { DRAIN_TIME }).await;
         self.probe_all_paths().await?;
         self.wait_for_empty_queues(Instant::now() + secs(20)).await
     }

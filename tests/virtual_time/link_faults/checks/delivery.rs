@@ -34,6 +34,13 @@ fn contradiction(ledger: &Ledger, entry: &Entry) -> Option<&'static str> {
         return Some("failed without a fault");
     }
 
+    let is_response_lost = entry.outcome == Some(Outcome::Unanswered)
+        && entry.is_finished_by(entry.ended.saturating_sub(MAX_LATENCY))
+        && ledger.is_calm(entry.called..entry.ended, &[Fault::SlowWorker]);
+    if is_response_lost {
+        return Some("handled in time, but not answered");
+    }
+
     match entry.delivery {
         Some(delivery) if delivery.process != entry.to => Some("handled by the wrong process"),
         Some(_) if entry.is_reported_unexecuted() => Some("handled, but reported as not executed"),
@@ -53,13 +60,6 @@ pub fn check_loss_counters(ledger: &Ledger, findings: &mut Findings) {
         if is_undelivered && !ledger.stopped.contains(&entry.to) && ledger.processes[entry.from].is_running()
         {
             *losses.entry((entry.from, "undelivered")).or_default() += 1;
-        }
-
-        let is_overdue = entry.outcome == Some(Outcome::Unanswered)
-            && entry.is_finished_by(entry.ended.saturating_sub(MAX_LATENCY))
-            && ledger.is_calm(entry.called..entry.ended, &[Fault::SlowWorker]);
-        if is_overdue || entry.outcome == Some(Outcome::ResponseDropped) {
-            *losses.entry((entry.to, "answer_lost")).or_default() += 1;
         }
     }
 

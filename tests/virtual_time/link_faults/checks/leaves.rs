@@ -10,6 +10,7 @@ use super::Check;
 use super::timing::TIMER_RESOLUTION;
 use crate::link_faults::faults::Fault;
 use crate::link_faults::ledger::{Entry, Leave, Ledger, Outcome};
+use crate::link_faults::messages::Kind;
 use crate::link_faults::plan::{Plan, Route};
 
 /// The time in which a healthy cluster learns that a node is leaving.
@@ -57,6 +58,7 @@ fn violated_check(leave: &Leave, entry: &Entry) -> Option<Check> {
     let had_time = leave.ended < end_of_grace || entry.is_finished_by(end_of_grace - NOTICE_TIME / 2);
     let is_response_lost = entry.kind.is_request()
         && entry.delivery.is_some()
+        && entry.deadline.is_none_or(|deadline| entry.ended + TIMER_RESOLUTION < deadline)
         && matches!(entry.outcome, Some(Outcome::Unknown(cause)) if cause != Cause::Stopped || !is_remote)
         && (leave.began..leave.ended + NOTICE_TIME).contains(&entry.ended);
     (had_time && (is_response_lost || is_left_unhandled(leave, entry))).then_some(Check::LeaveFinishesWork)
@@ -74,7 +76,10 @@ fn check_unhandled(ledger: &Ledger, leave: &Leave, findings: &mut Findings) {
     let min = incoming(ledger, leave).filter(remained).count();
 
     let may_have_remained = |entry: &&Entry| {
-        !entry.is_reported_unexecuted() && !entry.is_finished_by(leave.ended.saturating_sub(TIMER_RESOLUTION))
+        // Untyped bytes also go to a replaced worker that has not stopped yet.
+        let has_second_copy = entry.kind == Kind::Untyped && !has_same_worker;
+        let is_finished = entry.is_finished_by(leave.ended.saturating_sub(TIMER_RESOLUTION));
+        !entry.is_reported_unexecuted() && (has_second_copy || !is_finished)
     };
     // A message that the node sends to itself in the last instant of the leave can precede the report.
     let is_simultaneous = |entry: &&Entry| {

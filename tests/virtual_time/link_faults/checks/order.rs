@@ -20,9 +20,6 @@ const WINDOW: usize = 64;
 /// Number of queued messages at which a type is paused.
 const PAUSE_DEPTH: usize = 1024;
 
-/// The longest time for which an expired request keeps its slot, because one slot is freed every 100 ms.
-const RELEASE_TIME: Duration = ms(100 * WINDOW as u64);
-
 pub fn check(ledger: &Ledger, config: &Config, findings: &mut Findings) {
     let mut by_handler = BTreeMap::<HandlerKey, Vec<&Entry>>::new();
     for entry in ledger.entries.iter().filter(|entry| entry.outcome != Some(Outcome::Rejected)) {
@@ -126,5 +123,5 @@ fn released(entry: &Entry) -> Option<Duration> {
         return finished;
     }
     let expired = entry.deadline.unwrap_or(entry.ended);
-    finished.max(Some(expired.saturating_add(RELEASE_TIME)))
+    finished.max(Some(expired))
 }

@@ -32,7 +32,7 @@ pub fn check(ledger: &Ledger, plan: &Plan, findings: &mut Findings) {
             findings.fail(Check::Progress, || format!("{entry:?}"));
         }
     }
-    check_turns(ledger, findings);
+    check_turns(ledger, plan, findings);
 }
 
 fn end_of_wait(entry: &Entry) -> Duration {
@@ -53,7 +53,7 @@ fn missed_deadline(entry: &Entry) -> Option<&'static str> {
 }
 
 fn check_latency(ledger: &Ledger, entry: &Entry, findings: &mut Findings) {
-    let was_queue_full = matches!(entry.outcome, Some(Outcome::Rejected | Outcome::ResponseDropped));
+    let was_queue_full = entry.outcome == Some(Outcome::Rejected);
     if was_queue_full || !ledger.is_calm(entry.called..entry.ended, &[Fault::Forget, Fault::SlowWorker]) {
         return;
     }
@@ -74,15 +74,25 @@ fn check_latency(ledger: &Ledger, entry: &Entry, findings: &mut Findings) {
     }
 }
 
-fn check_turns(ledger: &Ledger, findings: &mut Findings) {
+fn check_turns(ledger: &Ledger, plan: &Plan, findings: &mut Findings) {
     // For each sending process and handler, the earlier call whose wait ended last.
     let mut last_served = BTreeMap::new();
-    for entry in ledger.entries.iter().filter(|entry| entry.waits) {
+    for entry in ledger.entries.iter().filter(|entry| entry.waits && entry.outcome != Some(Outcome::Rejected))
+    {
         let earlier = last_served.entry((entry.from, entry.handler(), entry.registration)).or_insert(entry);
         if end_of_wait(entry) >= end_of_wait(earlier) {
             *earlier = entry;
-        } else if !entry.is_reported_unexecuted() {
+        } else if !entry.is_reported_unexecuted() && turns_before(ledger, entry) <= plan.queue_depth {
             findings.fail(Check::Fairness, || format!("{entry:?} was queued before {earlier:?}"));
         }
     }
+}
+
+/// Counts the senders for the same handler that have ended their wait in the instant of a call. A line that has passed
+/// a whole queue of messages without a further wait no longer holds new senders back.
+fn turns_before(ledger: &Ledger, call: &Entry) -> usize {
+    let has_had_turn =
+        |other: &&Entry| other.waits && other.queued < call.queued && end_of_wait(other) == call.called;
+    let has_same_line = |other: &&Entry| other.from == call.from && other.handler() == call.handler();
+    ledger.entries.iter().filter(has_had_turn).filter(has_same_line).count()
 }
