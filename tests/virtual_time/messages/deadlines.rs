@@ -20,13 +20,6 @@ use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-/// Maximum number of concurrent requests per handler.
-const WINDOW: usize = 64;
-
-/// While expired requests are still running, one request beyond `WINDOW` may start per this interval, in
-/// milliseconds.
-const EXTRA_REQUEST_INTERVAL_MS: u64 = 100;
-
 /// A request that takes `takes` milliseconds. `HOW` selects the handler's response type.
 #[derive(Message, Serialize, Deserialize, Clone)]
 #[rtype(result = "usize")]
@@ -50,9 +43,6 @@ impl<const HOW: usize> PeerMessage for Job<HOW> {
 struct Record {
     /// The number and start time of each request.
     begun: Vec<(usize, Instant)>,
-    /// Current and peak number of running requests, per kind.
-    running: [usize; 4],
-    most: [usize; 4],
 }
 
 #[derive(Clone, Default)]
@@ -65,15 +55,10 @@ impl Actor for Worker {
 impl Worker {
     /// Records the start of a request, and returns the future that simulates its work.
     fn begin<const HOW: usize>(&self, job: &Job<HOW>) -> impl Future<Output = usize> + 'static {
-        let (record, number, takes) = (self.0.clone(), job.number, ms(job.takes));
-        let mut now = record.borrow_mut();
-        now.begun.push((number, Instant::now()));
-        now.running[HOW] += 1;
-        now.most[HOW] = now.most[HOW].max(now.running[HOW]);
-        drop(now);
+        let Job { number, takes, .. } = *job;
+        self.0.borrow_mut().begun.push((number, Instant::now()));
         async move {
-            sleep(takes).await;
-            record.borrow_mut().running[HOW] -= 1;
+            sleep(ms(takes)).await;
             number
         }
     }
@@ -234,9 +219,6 @@ async fn campaign(seed: u64) -> Result<usize, String> {
     let faults = faults(&asked, &record);
     if !faults.is_empty() {
         return Err(format!("{faults:?}"));
-    }
-    if record.most.iter().any(|most| *most > WINDOW + (longest / EXTRA_REQUEST_INTERVAL_MS) as usize) {
-        return Err(format!("too many concurrent requests: {:?}", record.most));
     }
     Ok(asked.iter().filter(|asked| asked.told.is_ok()).count())
 }

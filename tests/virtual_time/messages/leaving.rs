@@ -88,8 +88,9 @@ fn response_arrives_before_the_leave_message_although_its_connection_broke() {
 
 #[test]
 fn leave_waits_for_acknowledged_messages_and_counts_those_that_remain() {
-    // The handler finishes 100 messages in its half of the timeout.
-    for (count, is_complete) in [(95, true), (105, false)] {
+    // The handler finishes ten messages a second, and gets all but 4 s of the timeout, or half of a short timeout.
+    let cases = [(20, 16, 155, true), (20, 16, 165, false), (6, 3, 25, true), (6, 3, 35, false)];
+    for (within, for_handler, count, is_complete) in cases {
         with_cluster(2, Config::lan(), 2, async |world| {
             let (handled, handler) = record_slowly::<Work>(ms(100));
             world.nodes[1].serve::<Work>(handler.recipient()).unwrap().detach();
@@ -97,11 +98,11 @@ fn leave_waits_for_acknowledged_messages_and_counts_those_that_remain() {
             assert_eq!(join_all(sent).await, vec![Ok(()); count]);
 
             let start = Instant::now();
-            let report = world.nodes[1].leave(TIMEOUT).await.unwrap();
+            let report = world.nodes[1].leave(secs(within)).await.unwrap();
             let remaining = count - handled.borrow().len();
             assert_eq!(remaining == 0, is_complete);
             assert_eq!(report.unhandled, remaining as u64);
-            assert_eq!(start.elapsed() < TIMEOUT / 2, is_complete);
+            assert_eq!(start.elapsed() < secs(for_handler), is_complete);
             assert!(report.announced);
         });
     }

@@ -26,6 +26,10 @@ mod deadlines_after_pause;
 #[cfg(feature = "full")]
 mod delivery_results;
 #[cfg(feature = "full")]
+mod dropped_handlers;
+#[cfg(feature = "full")]
+mod endless_timeouts;
+#[cfg(feature = "full")]
 mod fairness;
 #[cfg(feature = "full")]
 mod flow_control;
@@ -34,16 +38,30 @@ mod functions_and_channels;
 #[cfg(feature = "full")]
 mod json;
 #[cfg(feature = "full")]
+mod large_responses;
+#[cfg(feature = "full")]
 mod listener;
 #[cfg(feature = "full")]
 mod message_types;
 #[cfg(feature = "full")]
 mod numbered_handlers;
 #[cfg(feature = "full")]
+mod overloaded_handlers;
+#[cfg(feature = "full")]
 mod refused_broadcasts;
 #[cfg(feature = "full")]
+mod rejoining;
+#[cfg(feature = "full")]
+mod shared_kinds;
+#[cfg(feature = "full")]
+mod slow_handlers;
+#[cfg(feature = "full")]
 mod stuck_links;
+#[cfg(feature = "full")]
+mod uploads;
 #[cfg(feature = "full")]
 mod user_bytes;
 #[cfg(feature = "full")]
 mod waiting_senders;
+#[cfg(feature = "full")]
+mod work;

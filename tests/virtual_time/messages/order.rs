@@ -261,6 +261,6 @@ fn end_of_one_subscription_leaves_the_other_handlers_of_its_actor() {
         node.serve::<Delete>(store.recipient()).unwrap().detach();
         assert_eq!(handled.take().len(), WINDOW);
         assert_order_to(&peer, &handled).await;
-        assert_eq!(node.metrics().dropped["handler_gone"], 5);
+        assert_eq!(node.metrics().dropped["handler_gone"], 0);
     });
 }

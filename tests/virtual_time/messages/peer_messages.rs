@@ -358,7 +358,7 @@ fn upload_of_any_length_arrives_and_is_answered() {
 }
 
 #[test]
-fn upload_with_a_stalled_body_is_answered_or_given_up_after_a_minute() {
+fn upload_with_a_stalled_body_is_answered_or_fails_a_minute_after_its_connection() {
     with_cluster(10, Config::lan(), 2, async |world| {
         let to = world.peer(0, 1);
         world.nodes[1]
@@ -371,20 +371,16 @@ fn upload_with_a_stalled_body_is_answered_or_given_up_after_a_minute() {
             let answer = timeout(TIMEOUT, to.upload(&Store { at_most }, still())).await;
             assert_eq!(answer.expect("the reply does not wait for the body"), Ok((at_most, true)));
         }
-        // The handler waits for more data, and both sides time out, even if the peer has become unresponsive.
-        for pauses in [false, true] {
-            let begun = Instant::now();
-            let stalled = async {
-                sleep(TIMEOUT).await;
-                if pauses {
-                    world.nodes[0].faults().pause(&to).expect("the peer is known");
-                }
-            };
-            let uploading = timeout(secs(90), to.upload(&Store { at_most: 11 }, still()));
-            let (outcome, ()) = tokio::join!(uploading, stalled);
-            let outcome = outcome.expect("no timeout");
-            assert!(matches!(outcome, Err(AskError::NotSent(NotSent::Unknown(_)))), "{outcome:?}");
-            assert!(begun.elapsed() >= secs(59), "{:?}", begun.elapsed());
-        }
+
+        // The handler waits for more data.
+        let begun = Instant::now();
+        let stalled = async {
+            sleep(secs(91)).await;
+            world.nodes[0].faults().pause(&to).expect("the peer is known");
+        };
+        let uploading = timeout(secs(152), to.upload(&Store { at_most: 11 }, still()));
+        let (outcome, ()) = tokio::join!(uploading, stalled);
+        assert_eq!(outcome, Ok(Err(AskError::NotSent(NotSent::Unknown(Cause::LinkLost)))));
+        assert!(begun.elapsed() >= secs(150), "{:?}", begun.elapsed());
     });
 }

@@ -159,9 +159,9 @@ fn message_for_an_old_instance_does_not_reach_the_new_instance() {
 }
 
 #[test]
-fn slow_bytes_handler_causes_backpressure_but_no_suspicion() {
+fn stuck_bytes_handler_causes_backpressure_but_no_suspicion() {
     with_cluster(7, Config::lan(), 3, async |world| {
-        let heard = listen_slowly(&world.nodes[1], secs(10));
+        let heard = listen_slowly(&world.nodes[1], secs(1000));
         let to = world.peer(0, 1);
         let (mut taken, mut busy, mut full) = (0, 0, 0);
         for _ in 0..3 {
@@ -185,7 +185,7 @@ fn slow_bytes_handler_causes_backpressure_but_no_suspicion() {
             sleep(secs(2)).await;
         }
         assert!(taken > 0 && busy > 1000, "{taken} accepted, {busy} busy, {full} full");
-        assert!(heard.borrow().len() < 30, "the handler is slow");
+        assert!(heard.borrow().len() == 1, "the handler is stuck");
         for node in &world.nodes {
             assert_eq!((node.view().alive_count(), node.health()), (3, 0));
             let metrics = node.metrics();

@@ -1,0 +1,110 @@
+//! Uploads that wait, that are many, or that meet a leave.
+
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix_memberlist::{AskError, Cause, NotSent, Upload, handler_fn};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use memberlist_tests::log::Log;
+use memberlist_tests::{World, addr, secs};
+use tokio::time::{sleep, timeout};
+
+use super::work::{FOREVER, Item, Work, after, with_workers};
+
+/// More than a connection buffers.
+const BODY_BYTES: usize = 300_000;
+
+/// Runs a test in which node 0 takes one upload at a time, and returns its body.
+fn with_echo(test: impl AsyncFnOnce(&World, Log)) {
+    with_workers(async |world, log| {
+        let echo = handler_fn(async |upload: Upload<Work>| {
+            sleep(upload.head.duration).await;
+            upload.body.try_collect::<Vec<_>>().await.unwrap_or_default().concat().into()
+        });
+        world.nodes[0].serve_upload(echo).unwrap().detach();
+        test(world, log).await;
+    });
+}
+
+fn body(quiet_for: Duration) -> impl Stream<Item = io::Result<Bytes>> {
+    stream::once(after(quiet_for, async { Ok(vec![1; BODY_BYTES].into()) }))
+}
+
+async fn upload(world: &World, from: usize, work: Duration, quiet_for: Duration) -> Result<usize, AskError> {
+    Ok(world.peer(from, 0).upload(&Work::taking(work), body(quiet_for)).await?.len())
+}
+
+#[test]
+fn upload_waits_for_its_turn_at_the_handler() {
+    with_echo(async |world, _| {
+        let results = join_all((0..10).map(|_| upload(world, 1, secs(20), Duration::ZERO))).await;
+        assert_eq!(results, vec![Ok(BODY_BYTES); 10]);
+    });
+}
+
+#[test]
+fn upload_waits_for_a_quiet_source_but_not_for_a_lost_host() {
+    with_echo(async |world, _| {
+        assert_eq!(upload(world, 1, Duration::ZERO, secs(200)).await, Ok(BODY_BYTES));
+
+        let next = after(secs(1), async {
+            world.network.partition(&[addr(1)], &[addr(0), addr(2)]);
+            timeout(secs(40), upload(world, 2, Duration::ZERO, Duration::ZERO)).await
+        });
+        let (lost, next) = tokio::join!(upload(world, 1, Duration::ZERO, FOREVER), next);
+        assert!(lost.is_err());
+        assert_eq!(next, Ok(Ok(BODY_BYTES)));
+    });
+}
+
+#[test]
+fn uploads_above_the_limit_are_refused_and_leave_room_for_a_new_link() {
+    with_echo(async |world, log| {
+        let peer = world.peer(1, 0);
+        let uploads = join_all((0..100).map(|_| upload(world, 1, Duration::ZERO, secs(20))));
+        let (results, asked) = tokio::join!(uploads, after(secs(1), peer.ask(&Item(0), secs(1))));
+        assert_eq!(asked, Ok(()));
+
+        let count = |expected| results.iter().filter(|result| **result == expected).count();
+        assert_eq!(
+            [Ok(BODY_BYTES), Err(AskError::NotSent(NotSent::Never(Cause::Busy)))].map(count),
+            [64, 36]
+        );
+        assert_eq!(world.nodes[0].metrics().dropped["handler_busy"], 36);
+        assert_eq!(log.with("64 pending uploads").len(), 1);
+    });
+}
+
+#[test]
+fn leave_waits_for_an_outgoing_upload_or_reports_it() {
+    for (duration, discarded) in [(secs(16), 0), (secs(21), 1)] {
+        with_echo(async |world, log| {
+            let leave = after(secs(1), async {
+                let report = world.nodes[1].leave(secs(20)).await.unwrap();
+                world.kill(1).await;
+                report
+            });
+            let (result, report) = tokio::join!(upload(world, 1, Duration::ZERO, duration), leave);
+
+            assert_eq!((result.is_ok(), report.discarded), (discarded == 0, discarded));
+            assert_eq!(log.with("before the outgoing uploads").len() as u64, discarded);
+        });
+    }
+}
+
+#[test]
+fn upload_accepts_a_body_that_is_not_send_and_is_send_if_its_body_is() {
+    with_echo(async |world, _| {
+        let peer = world.peer(1, 0);
+        let work = Work::default();
+        let local_body = stream::iter([Rc::new("text")]).map(|text| Ok(Bytes::from(*text)));
+        assert_eq!(peer.upload(&work, local_body).await.unwrap(), "text");
+
+        let sendable =
+            futures_util::FutureExt::boxed(async move { peer.upload(&work, body(secs(0)).boxed()).await });
+        assert_eq!(sendable.await.unwrap().len(), BODY_BYTES);
+    });
+}
