@@ -36,6 +36,7 @@ use crate::send_queues::answers::Answer;
 use crate::send_queues::link::ReceivedTypes;
 
 mod blocked;
+mod context;
 mod deadline;
 mod excess;
 mod feed;
@@ -112,8 +113,8 @@ pub(crate) struct IncomingMessage<'a> {
     pub(crate) answer: Option<Answer>,
     /// The request's deadline.
     pub(crate) until: Option<Instant>,
-    /// The time of arrival. It is read for the first request of a series.
-    pub(crate) at: Option<Instant>,
+    /// The node's clock at the arrival. It is read for the first request of a series.
+    pub(crate) at: Option<u64>,
     /// The message kinds that the sending peer has been asked to pause. `None` if the peer does not support
     /// flow control.
     pub(crate) paused: Option<&'a PausedKinds>,

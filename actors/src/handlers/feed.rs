@@ -3,14 +3,15 @@
 use std::mem::needs_drop;
 use std::sync::Arc;
 use std::task::{Context, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use actix::MailboxError;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 use tokio::task::JoinSet;
 
-use super::queue::{HandlerItem, HandlerQueue, MessageContext, MessageQueue, NotTaken, drop_all};
-use super::request_policy::{BatchSize, BatchTime};
+use super::context::MessageContext;
+use super::queue::{HandlerItem, HandlerQueue, MessageQueue, NotTaken, drop_all};
+use super::request_policy::BatchSize;
 use super::results::Results;
 use super::ticker::Ticker;
 use super::window::{ActorThread, RequestWindow};
@@ -24,6 +25,8 @@ use crate::supervisor::catch;
 
 /// The time after which a full window without progress is logged.
 const FULL_WINDOW_THRESHOLD: Duration = Duration::from_secs(5);
+
+const UNLIMITED: usize = usize::MAX;
 
 /// A feed with its message type erased, as its pump uses it.
 pub(super) trait Feed: Send {
@@ -78,8 +81,8 @@ pub(super) struct HandlerFeed<T: Handled> {
     /// Whether a request has failed since the last check that the actor is running.
     has_failed: bool,
     batch_size: BatchSize,
-    /// The number of further requests that this pass may forward. `None` before its first request.
-    batch_left: Option<usize>,
+    /// The number of further requests that this pass may forward. Its first request sets the limit.
+    batch_left: usize,
     full_window_check: Ticker,
     /// The handler's progress at the last check of a full window.
     checked_progress: Option<u64>,
@@ -93,7 +96,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         let Self { window, results, bytes, has_failed, .. } = self;
         let mut has_succeeded = false;
         let ended = window.poll_woken(|request, result| {
-            *bytes -= request.len;
+            *bytes -= request.size();
             *has_failed |= result.is_err();
             has_succeeded |= result.is_ok();
             result.is_err() || needs_drop::<T::Result>() || request.needs_ending()
@@ -107,7 +110,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         results.check_responses(&self.waker);
 
         self.has_forwarded = false;
-        self.batch_left = None;
+        self.batch_left = UNLIMITED;
     }
 
     fn forward(&mut self, up_to: u64) -> FeedStatus {
@@ -176,7 +179,7 @@ impl<T: Handled> HandlerFeed<T> {
             has_forwarded: false,
             has_failed: false,
             batch_size: BatchSize::default(),
-            batch_left: None,
+            batch_left: UNLIMITED,
             full_window_check: Ticker::default(),
             checked_progress: None,
             expiry: None,
@@ -189,44 +192,45 @@ impl<T: Handled> HandlerFeed<T> {
         // Release this lock before application code runs, so that the application cannot block the expiry task.
         let mut slots = None;
         // The clock is read again only after application code has run.
-        let mut clock = None;
+        let mut admits_after = None;
         let not_taken = loop {
             match self.taken.front() {
                 Some((item, _)) if item.arrival > up_to => return FeedStatus::Later(item.arrival),
-                Some(_) if self.batch_left == Some(0) => return FeedStatus::EndOfBatch,
+                Some(_) if self.batch_left == 0 => return FeedStatus::EndOfBatch,
                 _ => {}
             }
-            let Some(HandlerItem { msg, mut context, .. }) = self.taken.pop() else {
+            let Some(item) = self.taken.pop() else {
                 match self.take_from_queue() {
                     Ok(()) => continue,
                     Err(not_taken) => break not_taken,
                 }
             };
 
-            let mut announced = None;
-            if let Some(times) = context.times {
-                let time = *clock.get_or_insert_with(|| BatchTime::new(now()));
-                let Some(start_by) = self.results.shedding.admit(times, time) else {
+            let mut start_by = item.context.until;
+            if let Some(until) = start_by {
+                if admits_after.is_none_or(|after| until <= after) {
+                    (start_by, admits_after) = self.admit(&item.context);
+                }
+                if start_by.is_none() {
                     slots = None;
-                    clock = None;
-                    self.drop_expired(msg, context);
+                    admits_after = None;
+                    self.drop_expired(item);
                     continue;
-                };
-                context.must_start_early = start_by != times.until;
-                announced = Some(deadline::announce(start_by));
-                self.add_to_batch(time);
+                }
+                self.batch_left -= 1;
             }
 
+            let HandlerItem { msg, context, .. } = item;
             let locked = slots.get_or_insert_with(|| shared.lock());
             let offer = context.span.offer();
-            let until = context.times.map(|times| times.until);
-            let ended = self.window.push(locked, &self.queue.to, msg, until, context);
+            let announced = start_by.map(deadline::announce);
+            let ended = self.window.push(locked, &self.queue.to, msg, context.until, context);
             drop((offer, announced));
             self.has_forwarded = true;
 
             if let Some((request, result)) = ended {
                 slots = None;
-                clock = None;
+                admits_after = None;
                 self.end_immediately(request, result);
             }
         };
@@ -246,16 +250,27 @@ impl<T: Handled> HandlerFeed<T> {
         Ok(())
     }
 
-    #[inline]
-    fn add_to_batch(&mut self, time: BatchTime) {
-        let size = || if self.queue.thread().is_some() { self.batch_size.next(time.now) } else { usize::MAX };
-        *self.batch_left.get_or_insert_with(size) -= 1;
+    /// Returns the time by which a request must start, unless it must be dropped. Also returns the time after which the
+    /// deadlines of the following requests need no such check.
+    #[inline(never)]
+    fn admit(&mut self, request: &MessageContext) -> (Option<Instant>, Option<Instant>) {
+        let now = now();
+        if self.batch_left == UNLIMITED && self.queue.thread().is_some() {
+            self.batch_left = self.batch_size.next(now);
+        }
+
+        let shedding = &mut self.results.shedding;
+        let admits_after = shedding.admits_all_after(now);
+        if admits_after.is_some() && request.until > admits_after {
+            return (request.until, admits_after);
+        }
+        (request.times(&self.queue.core).and_then(|times| shedding.admit(times, now)), None)
     }
 
     /// Ends a message for an actor that has stopped, or that runs on another thread and has already responded.
     #[cold]
     fn end_immediately(&mut self, request: MessageContext, result: Result<T::Result, MailboxError>) {
-        self.bytes -= request.len;
+        self.bytes -= request.size();
         match result {
             Ok(_) => self.results.note_success(),
             Err(_) => self.has_failed = true,
@@ -265,8 +280,8 @@ impl<T: Handled> HandlerFeed<T> {
     }
 
     #[cold]
-    fn drop_expired(&mut self, msg: T, context: MessageContext) {
-        self.bytes -= context.len;
+    fn drop_expired(&mut self, HandlerItem { msg, context, .. }: HandlerItem<T>) {
+        self.bytes -= context.size();
         self.results.expire(context);
         // The message's `Drop` is application code, which may panic.
         let _ = catch(|| drop(msg));

@@ -12,18 +12,16 @@ use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 
-use super::IncomingMessage;
+use super::context::MessageContext;
 use super::excess::ExcessBytes;
 use super::label::HandlerLabel;
 use super::progress::HandlerProgress;
 use super::wakeups::FeedWaker;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
-use crate::public_types::handler_span::HandlerSpan;
-use crate::runtime::intake::{Accepted, NestedRequest};
-use crate::runtime::overload::RequestTimes;
-use crate::runtime::{Core, LogLine, now};
-use crate::send_queues::answers::{Answer, Handled};
+use crate::runtime::intake::Accepted;
+use crate::runtime::{Core, LogLine};
+use crate::send_queues::answers::Handled;
 use crate::supervisor::catch;
 
 /// Number of messages in a handler's queue at which peers are asked to pause sending. If a peer does not
@@ -82,44 +80,6 @@ pub(super) struct HandlerItem<T> {
     /// The arrival number, which is 0 for the handlers of the library.
     pub(super) arrival: u64,
     pub(super) context: MessageContext,
-}
-
-/// The state of a message that is kept until the handler has returned its result.
-pub(super) struct MessageContext {
-    /// The length of the encoded message.
-    pub(super) len: usize,
-    pub(super) answer: Option<Answer>,
-    pub(super) times: Option<RequestTimes>,
-    /// Whether the request was passed to an overloaded handler, which may skip it before its deadline.
-    pub(super) must_start_early: bool,
-    pub(super) span: HandlerSpan,
-    pub(super) nested: Option<NestedRequest>,
-}
-
-impl MessageContext {
-    #[inline]
-    pub(super) fn new(
-        arrived: &mut IncomingMessage<'_>,
-        span: HandlerSpan,
-        nested: Option<NestedRequest>,
-    ) -> Self {
-        let times =
-            arrived.until.map(|until| RequestTimes { since: *arrived.at.get_or_insert_with(now), until });
-        Self {
-            len: arrived.bytes.len(),
-            answer: arrived.answer.take(),
-            times,
-            must_start_early: false,
-            span,
-            nested,
-        }
-    }
-
-    /// Returns whether something must be sent or released after the message has been handled.
-    #[inline]
-    pub(super) fn needs_ending(&self) -> bool {
-        self.answer.is_some() || self.span.get().is_some() || self.nested.is_some()
-    }
 }
 
 impl<T> HandlerItem<T> {
@@ -302,7 +262,7 @@ impl<T: Handled> HandlerQueue<T> {
             return Err(item);
         }
 
-        let len = item.context.len;
+        let len = item.context.size();
         let before = waiting.items.bytes();
         waiting.items.push_over(item, len);
         self.note_size(before, &waiting.items);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::window::{WINDOW_SIZE, last_late_deadline};
+use super::window::{WINDOW_SIZE, is_late, last_late_deadline};
 use crate::runtime::overload::{Overload, RequestTimes};
 
 /// Under overload, a request may wait for half of the time that it had on arrival.
@@ -17,19 +17,6 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two batches from which the handler may be one that blocks its thread.
 const SLOW_BATCH: Duration = Duration::from_millis(5);
 
-/// A reading of the clock, which serves a whole batch.
-#[derive(Clone, Copy)]
-pub(super) struct BatchTime {
-    pub(super) now: Instant,
-    late_until: Instant,
-}
-
-impl BatchTime {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { now, late_until: last_late_deadline(now) }
-    }
-}
-
 /// Drops the requests that the handler would not answer in time.
 #[derive(Default)]
 pub(super) struct Shedding {
@@ -40,19 +27,24 @@ pub(super) struct Shedding {
 }
 
 impl Shedding {
+    /// Returns the time after which a deadline lets its request start without [`admit`](Self::admit), if any does.
+    pub(super) fn admits_all_after(&self, now: Instant) -> Option<Instant> {
+        let is_healthy = !self.overload.is_active(now) && self.abandoned_bytes < MAX_ABANDONED_BYTES;
+        is_healthy.then(|| last_late_deadline(now))
+    }
+
     /// Returns the time by which the handler must start a request, or `None` if the request must be dropped.
-    #[inline]
-    pub(super) fn admit(&mut self, request: RequestTimes, time: BatchTime) -> Option<Instant> {
-        let start_by = self.overload.start_by(request, WAIT_DIVISOR, time.now);
-        if start_by <= time.late_until {
+    pub(super) fn admit(&mut self, request: RequestTimes, now: Instant) -> Option<Instant> {
+        let start_by = self.overload.start_by(request, WAIT_DIVISOR, now);
+        if is_late(start_by, now) {
             return None;
         }
 
         if self.abandoned_bytes >= MAX_ABANDONED_BYTES {
-            if self.next_probe > Some(time.now) {
+            if self.next_probe > Some(now) {
                 return None;
             }
-            self.next_probe = Some(request.until.min(time.now + PROBE_INTERVAL));
+            self.next_probe = Some(request.until.min(now + PROBE_INTERVAL));
         }
         Some(start_by)
     }
@@ -97,14 +89,16 @@ mod tests {
         let admits = |shedding: &mut Shedding, millis| {
             let since = start + Duration::from_millis(millis);
             let request = RequestTimes { since, until: since + 10 * PROBE_INTERVAL };
-            shedding.admit(request, BatchTime::new(since)).is_some()
+            shedding.admit(request, since).is_some()
         };
         let mut shedding = Shedding::default();
 
         shedding.note_cancelled(MAX_ABANDONED_BYTES - MIN_BYTES_PER_REQUEST);
         assert_eq!([0, 0].map(|at| admits(&mut shedding, at)), [true, true]);
 
+        assert!(shedding.admits_all_after(start).is_some());
         shedding.note_cancelled(1);
+        assert!(shedding.admits_all_after(start).is_none());
         assert_eq!([0, 999, 1000, 1001].map(|at| admits(&mut shedding, at)), [true, false, true, false]);
 
         shedding.note_result();

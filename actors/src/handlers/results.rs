@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use actix::MailboxError;
 
-use super::queue::{HandlerQueue, MessageContext, MessageQueue};
+use super::context::MessageContext;
+use super::queue::{HandlerQueue, MessageQueue};
 use super::request_policy::{Shedding, WAIT_DIVISOR};
 use super::ticker::Ticker;
 use super::window::{WINDOW_SIZE, is_late};
@@ -66,7 +67,7 @@ impl<T: Handled> Results<T> {
         };
 
         let response = T::encode_result(result, self.queue.core.config.max_message_size);
-        if let Some(waiting) = answer.send_until(response, request.times.map(|times| times.until)) {
+        if let Some(waiting) = answer.send_until(response, request.until) {
             self.held_places += usize::from(waiting.state() == ResponseState::Waiting);
             self.waiting.push(waiting);
         }
@@ -75,13 +76,14 @@ impl<T: Handled> Results<T> {
     #[cold]
     fn fail(&mut self, request: MessageContext, error: MailboxError) {
         if error == MailboxError::Timeout {
-            self.shedding.note_cancelled(request.len);
+            self.shedding.note_cancelled(request.size());
             return self.expire(request);
         }
 
         // Handler functions and channels skip late requests themselves.
-        let is_skipped = request.times.is_some_and(|times| {
-            let divisor = if request.must_start_early { WAIT_DIVISOR } else { 1 };
+        let is_skipped = request.times(&self.queue.core).is_some_and(|times| {
+            let may_be_early = self.shedding.overload.is_active(times.since) && self.queue.to.connected();
+            let divisor = if may_be_early { WAIT_DIVISOR } else { 1 };
             is_late(times.since + times.timeout() / divisor, now())
         });
         if is_skipped {
@@ -93,7 +95,7 @@ impl<T: Handled> Results<T> {
 
     /// Drops a request. Its caller times out, because the wire has no refusal for an accepted request.
     pub(super) fn expire(&mut self, request: MessageContext) {
-        if let Some(times) = request.times {
+        if let Some(times) = request.times(&self.queue.core) {
             self.shedding.overload.note_expiry(times.timeout(), now());
         }
         if let Some(answer) = request.answer {

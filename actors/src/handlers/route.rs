@@ -13,8 +13,9 @@ use memberlist_protocol::wire::message::Receipt;
 
 use super::IncomingMessage;
 use super::PausedKinds;
+use super::context::MessageContext;
 use super::gate::FlowGate;
-use super::queue::{HandlerItem, HandlerQueue, MessageContext, MessageQueue};
+use super::queue::{HandlerItem, HandlerQueue, MessageQueue};
 use super::registration::Wrap;
 use super::window::is_late;
 use crate::metrics::DropReason;
@@ -114,7 +115,7 @@ where
             return refused(arrived.answer.take(), Receipt::Undecodable);
         };
 
-        let context = MessageContext::new(arrived, span, nested);
+        let context = MessageContext::new(core, arrived, span, nested);
         match queue.push(HandlerItem { msg, arrival, context }) {
             Ok(is_full) => {
                 pause_if(is_full, arrived.paused, route.name);

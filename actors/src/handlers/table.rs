@@ -11,8 +11,9 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::tagged_kind::untag;
 
+use super::context::MessageContext;
 use super::excess::ExcessBytes;
-use super::queue::{HandlerItem, HandlerOwner, HandlerQueue, MessageContext, MessageQueue};
+use super::queue::{HandlerItem, HandlerOwner, HandlerQueue, MessageQueue};
 use super::route::{Route, check_same_type, pause_if, refused, unserved};
 use super::{Backlog, IncomingMessage};
 use crate::metrics::DropReason;
@@ -92,7 +93,7 @@ impl Routes {
 
             let msg =
                 UserBytes { from: arrived.from.clone(), bytes: bytes.clone(), reliable: arrived.reliable };
-            let context = MessageContext::new(arrived, HandlerSpan::NONE, nested);
+            let context = MessageContext::new(core, arrived, HandlerSpan::NONE, nested);
             match queue.push(HandlerItem { msg, arrival, context }) {
                 Ok(is_full) => {
                     pause_if(is_full, arrived.paused, HandlerName::of(""));
