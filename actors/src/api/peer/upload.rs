@@ -14,6 +14,7 @@ use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};
 use crate::public_types::{AskError, SendError, peer_message};
 use crate::runtime::transfers::Transfer;
+use crate::send_queues::link::losses;
 use crate::user_messages::requests::lost;
 
 impl Peer {
@@ -57,7 +58,9 @@ impl Peer {
         let len = head.len();
         let max = self.node.config.max_ordered_size;
         if len > max {
-            return Err(AskError::Send(SendError::TooLarge { len, max }));
+            let error = SendError::TooLarge { len, max };
+            losses::report_refused(&self.node, &self.id, M::KIND, &error);
+            return Err(AskError::Send(error));
         }
         self.member().ok_or_else(|| AskError::Send(gone(&self.node)))?;
 

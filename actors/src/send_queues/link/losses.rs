@@ -3,9 +3,10 @@
 
 use std::fmt::Display;
 
-use memberlist_protocol::link::{Carrier, Limits};
+use memberlist_protocol::link::Carrier;
 use memberlist_protocol::membership::NodeId;
 
+use super::Link;
 use super::message::{LostMessage, MessageKind};
 use crate::metrics::DropReason;
 use crate::public_types::{Cause, NotSent, SendError};
@@ -15,39 +16,50 @@ use crate::send_queues::delivery::{DeliveryReport, is_refusal};
 /// Logs an undelivered message of `len` bytes.
 pub(super) fn log_lost(
     core: &Core,
-    to: &NodeId,
-    limits: Option<Limits>,
+    link: &Link,
     (lost, len): (&LostMessage, usize),
     report: &DeliveryReport,
 ) {
+    let to = &link.peer;
     let why = lost.why;
     match (lost.what, report) {
         (MessageKind::Tell(name), DeliveryReport::Log) => message(core, to, name.kind, &why),
-        (MessageKind::Broadcast, _) if is_refusal(why) => match limits {
+        (MessageKind::Broadcast, _) if is_refusal(why) => match link.limits() {
             Some(limits) if why == NotSent::Never(Cause::TooLarge) => {
                 let max = limits.over(Carrier::Bulk).max(limits.over(Carrier::Main));
                 broadcast(core, to, &SendError::TooLarge { len, max });
             }
             _ => broadcast(core, to, &why),
         },
-        (_, DeliveryReport::Unlogged(_)) => {}
-        (what, _) if lost.was_paused && matches!(why, NotSent::Never(Cause::Busy | Cause::Expired)) => {
-            let limit = match why {
-                NotSent::Never(Cause::Expired) => "the handler is too slow for the request's timeout",
-                _ => "the handler has finished nothing for link_window, or its node is overloaded or leaving",
-            };
-            undelivered(core, to, what.handler().kind, &limit);
-        }
+        (MessageKind::Broadcast, _) | (_, DeliveryReport::Unlogged(_)) => {}
         // A type mismatch has its own warning.
         _ if why == NotSent::Never(Cause::Undecodable) => {}
-        (what, DeliveryReport::One(sent)) if sent.is_closed() => {
-            undelivered(core, to, what.handler().kind, &why)
-        }
-        _ => {}
+        (what, _) => match (limit(link, lost), report) {
+            (Some(limit), _) => undelivered(core, to, what.handler().kind, &limit),
+            (None, DeliveryReport::One(sent)) if sent.is_closed() => {
+                undelivered(core, to, what.handler().kind, &why)
+            }
+            (None, _) => {}
+        },
     }
 }
 
-pub(crate) fn undelivered(core: &Core, to: &NodeId, kind: &'static str, why: &dyn Display) {
+/// Describes the limit that a message has met on a working link.
+fn limit(link: &Link, lost: &LostMessage) -> Option<&'static str> {
+    let NotSent::Never(cause) = lost.why else { return None };
+    match cause {
+        Cause::Busy if lost.was_paused => {
+            Some("the handler has finished nothing for link_window, or its node is overloaded or leaving")
+        }
+        Cause::Expired if link.is_up(Carrier::Main) => {
+            Some("the handler or the network is too slow for the request's timeout")
+        }
+        Cause::TooLarge => Some("it exceeds the peer's max_message_size"),
+        _ => None,
+    }
+}
+
+fn undelivered(core: &Core, to: &NodeId, kind: &'static str, why: &dyn Display) {
     let line = LogLine::MessageLost.of(Subject::Messages(kind, to.shared_name().clone()));
     log!(core, line, warn, kind, peer = %logs::node(to), why = %logs::text(why), "message was not delivered");
 }
@@ -57,7 +69,7 @@ pub(crate) fn undelivered(core: &Core, to: &NodeId, kind: &'static str, why: &dy
 pub(crate) fn report_refused(core: &Core, to: &NodeId, kind: &'static str, error: &SendError) {
     let limit = match error {
         SendError::Full => "peer_queue_depth, peer_queue_bytes or total_queue_bytes",
-        SendError::TooLarge { .. } => "max_message_size",
+        SendError::TooLarge { .. } => "max_message_size, or max_ordered_size for the head of an upload",
         _ => return,
     };
     core.counters.drop(DropReason::NotQueued);

@@ -478,7 +478,7 @@ impl Link {
                 Ok(()) => report.end(Ok(())),
                 Err(message) => {
                     let why @ (NotSent::Never(cause) | NotSent::Unknown(cause)) = message.why;
-                    losses::log_lost(core, &self.peer, self.limits(), (&message, bytes), &report);
+                    losses::log_lost(core, self, (&message, bytes), &report);
                     if why == NotSent::Never(Cause::Undecodable) {
                         self.log_undecodable(core, &message);
                     }
