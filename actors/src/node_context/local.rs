@@ -46,6 +46,9 @@ pub(crate) struct NodeLocal {
     pub(crate) gossip: RefCell<Gossip<QueuedBroadcast>>,
     /// Limits the memory used by frames that are being read from streams. Each permit represents 1 KiB.
     pub(crate) stream_memory: Semaphore,
+    /// The memory for one further body, which a stream takes as a whole. Partly read bodies could otherwise hold all
+    /// of `stream_memory`, and wait for each other.
+    pub(crate) spare_body: Semaphore,
 }
 
 deref_to!(NodeLocal.shared: NodeShared);
@@ -71,7 +74,8 @@ impl NodeLocal {
             supervisor: OnceCell::new(),
             pumps: Rc::new(Latest::new(0)),
             gossip: RefCell::new(gossip),
-            stream_memory: Semaphore::new(STREAM_BODIES * largest_body(&shared)),
+            stream_memory: Semaphore::new((STREAM_BODIES - 1) * largest_body(&shared)),
+            spare_body: Semaphore::new(1),
             shared,
         }
     }

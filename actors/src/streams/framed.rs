@@ -71,6 +71,8 @@ pub(crate) struct FramedStream<'a> {
     next: Option<Bytes>,
     /// The memory reservation for the most recently read frame.
     held: Option<SemaphorePermit<'a>>,
+    /// Replaces `held` for a large frame that has found the shared memory exhausted.
+    spare_body: Option<SemaphorePermit<'a>>,
     /// The memory reservation for the most recently read frame, taken from the budget for the peer's IP
     /// address. Used only for incoming streams.
     held_source_memory: Option<OwnedSemaphorePermit>,
@@ -94,6 +96,7 @@ impl<'a> FramedStream<'a> {
             early: Vec::new(),
             next: None,
             held: None,
+            spare_body: None,
             held_source_memory: None,
             source_memory: None,
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use actix::Message;
 use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, SendError};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use memberlist_tests::loopback::started;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::recorder::{Recorder, Records};
@@ -142,5 +143,17 @@ fn reply_too_large_for_the_caller_fails_and_delays_nothing() {
         assert_eq!(last.expect("within the size limit").len(), 20);
         let Err(AskError::Reply(why)) = long else { panic!("{long:?}") };
         assert!(why.contains("400") && why.contains("100000"), "{why}");
+    });
+}
+
+#[test]
+fn large_messages_from_many_senders_do_not_wait_for_each_others_memory() {
+    let limit = 2 << 20;
+    let config =
+        Config { max_message_size: limit, max_state_size: limit, compress_streams: false, ..Config::lan() };
+    with_cluster(5, config, 11, async |world| {
+        serve(&world.nodes[0]);
+        let ask = async |from| world.peer(from, 0).ask(&load(limit - 100), secs(5)).await.is_ok();
+        assert_eq!(join_all((1..11).map(ask)).await, [true; 10]);
     });
 }

@@ -121,7 +121,15 @@ fn draw_open_loop(rng: &mut Rng, plan: Plan) -> Step {
 fn draw_burst(rng: &mut Rng, plan: Plan) -> Step {
     let (count, size) = pick(
         rng,
-        &[(5, 0), (200, 100), (200, 20_000), (2000, 0), (300, 200_000), (50, 1 << 20), (2, MAX_SIZE)],
+        &[
+            (5, 0),
+            (200, 100),
+            (200, 20_000),
+            (2000, 0),
+            (300, 200_000),
+            (50, 1 << 20),
+            (plan.senders.max(2), MAX_SIZE),
+        ],
     );
     let load = Load::Burst { count, some_give_up: rng.random_bool(0.2) };
     let service_time = ms(pick(rng, &[0, 0, 5, 50, 2000]));

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::compression::{BLOCK, BLOCK_HEAD, BlockHead, WORTHWHILE, pack_block};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::AcquireError;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
@@ -152,12 +153,12 @@ impl FramedStream<'_> {
         let step = body.capacity().clamp(*RESERVE_STEP.start(), *RESERVE_STEP.end()).min(left);
         let kib = u32::try_from(step.div_ceil(1024)).unwrap_or(u32::MAX);
         self.reserve_source_memory(kib, deadline).await?;
-        let room = timeout_at(deadline, self.node.stream_memory.acquire_many(kib)).await;
-        let room = room.map_err(|_| StreamError::Timeout)?.map_err(|_| StreamError::Unserved)?;
-        match &mut self.held {
-            Some(held) => held.merge(room),
-            none => *none = Some(room),
+        if self.spare_body.is_none() {
+            let is_large = body.capacity() + left > BLOCK;
+            let reserved = timeout_at(deadline, self.reserve_shared_memory(kib, is_large)).await;
+            reserved.map_err(|_| StreamError::Timeout)?.map_err(|_| StreamError::Unserved)?;
         }
+
         // Add to any spare capacity, because a block may need several steps.
         body.reserve_exact(body.capacity() - body.len() + step);
         Ok(())
@@ -217,8 +218,25 @@ impl FramedStream<'_> {
 
     /// Releases the memory reservation for the most recently read frame. The frame's bytes may still be in
     /// use, but they no longer count towards the stream memory budget.
-    pub(super) fn release_memory(&mut self) {
-        (self.held, self.held_source_memory) = (None, None);
+    pub(crate) fn release_memory(&mut self) {
+        self.held = None;
+        self.spare_body = None;
+        self.held_source_memory = None;
+    }
+
+    async fn reserve_shared_memory(&mut self, kib: u32, is_large: bool) -> Result<(), AcquireError> {
+        tokio::select! {
+            biased;
+            room = self.node.stream_memory.acquire_many(kib) => match &mut self.held {
+                Some(held) => held.merge(room?),
+                none => *none = Some(room?),
+            },
+            spare = self.node.spare_body.acquire(), if is_large => {
+                self.spare_body = Some(spare?);
+                self.held = None;
+            }
+        }
+        Ok(())
     }
 
     /// Reserves `kib` KiB from the memory budget for the peer's address. The per-address budget prevents one

@@ -114,6 +114,8 @@ async fn receive_until_answered(
     let mut keepalive = std::pin::pin!(sleep_until(Instant::now() + KEEPALIVE_INTERVAL));
     let mut has_ended = false;
     loop {
+        // The wait can be long, and other streams need the memory.
+        stream.release_memory();
         tokio::select! {
             biased;
             answer = &mut upload.answered => return Ok(answer.unwrap_or(HandlerResult::HandlerGone)),
