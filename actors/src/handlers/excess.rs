@@ -5,16 +5,22 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::queue::PAUSE_BYTES;
 
+/// The limit for one queue, as a multiple of `total_queue_bytes`. Every sender can have its largest message in flight.
+const FACTOR_FOR_ONE: usize = 4;
+
+/// The limit for all queues. It is higher, so that a stuck handler leaves room for the other handlers.
+const FACTOR_FOR_ALL: usize = 6;
+
 /// Tracks the excess bytes in all of a node's handler queues, and limits their total. A queue's excess is the
 /// number of bytes that it holds beyond [`PAUSE_BYTES`].
 pub(super) struct ExcessBytes {
     used: AtomicUsize,
-    max: usize,
+    total_queue_bytes: usize,
 }
 
 impl ExcessBytes {
-    pub(super) fn new(max: usize) -> Self {
-        Self { used: AtomicUsize::new(0), max }
+    pub(super) fn new(total_queue_bytes: usize) -> Self {
+        Self { used: AtomicUsize::new(0), total_queue_bytes }
     }
 
     /// Updates the total of excess bytes after one queue's size has changed from `before` to `after` bytes.
@@ -29,7 +35,23 @@ impl ExcessBytes {
 
     /// Returns whether a queue that holds `bytes` may grow by `more` bytes.
     pub(super) fn has_room(&self, bytes: usize, more: usize) -> bool {
-        let excess = (bytes + more).saturating_sub(PAUSE_BYTES) - bytes.saturating_sub(PAUSE_BYTES);
-        self.used.load(Relaxed) + excess <= self.max
+        let of_queue = (bytes + more).saturating_sub(PAUSE_BYTES);
+        let of_all = self.used.load(Relaxed) + of_queue - bytes.saturating_sub(PAUSE_BYTES);
+        of_queue <= self.total_queue_bytes.saturating_mul(FACTOR_FOR_ONE)
+            && of_all <= self.total_queue_bytes.saturating_mul(FACTOR_FOR_ALL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_queue_cannot_use_up_the_limit_of_all_queues() {
+        let excess = ExcessBytes::new(100);
+        assert_eq!([400, 401].map(|more| excess.has_room(PAUSE_BYTES, more)), [true, false]);
+
+        excess.note(0, PAUSE_BYTES + 400);
+        assert_eq!([200, 201].map(|more| excess.has_room(PAUSE_BYTES, more)), [true, false]);
     }
 }

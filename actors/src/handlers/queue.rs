@@ -216,7 +216,7 @@ impl<T: Handled> HandlerQueue<T> {
         self.warn(
             LogLine::HandlerBusy,
             "message dropped: handler queue is full; it holds 1024 messages or 4 MiB, and up to 65536 messages or \
-                total_queue_bytes from senders that can pause",
+                4 times total_queue_bytes from senders that can pause",
         );
     }
 
