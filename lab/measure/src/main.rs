@@ -78,6 +78,12 @@
 //! `stalls` measures the longest stall of a node's thread under heavy loads, of which `--case` selects one. `bulk`
 //! counts the requests that fail during a bulk transfer.
 //!
+//! ```text
+//! cargo run --release -p memberlist-measure -- --workload overload
+//! ```
+//!
+//! `overload` compares remote handlers with plain actix, under growing load and after a stall.
+//!
 //! CPU time and memory are measured for the whole process. If the receiver is a child process, the CPU time
 //! per message includes both processes.
 
@@ -96,6 +102,7 @@ mod kept_states;
 mod large;
 mod membership;
 mod messages;
+mod overload;
 mod receiver;
 mod registry;
 mod sessions;
@@ -112,7 +119,7 @@ type Error = Box<dyn std::error::Error>;
 /// Timeout for each step.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large|redis|web|keyed|keyed_leave|sessions|stalls|bulk (default all)] \
+const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large|redis|web|keyed|keyed_leave|sessions|stalls|bulk|overload (default all)] \
                      [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
                      [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
@@ -212,7 +219,7 @@ fn options() -> Result<Options, lexopt::Error> {
         &registry::WORKLOADS,
         &shared_map::WORKLOADS,
         &kept_states::WORKLOADS,
-        &[sessions::WORKLOAD],
+        &[sessions::WORKLOAD, overload::WORKLOAD],
         &stalls::WORKLOADS,
     ]
     .concat();
@@ -295,6 +302,9 @@ async fn run(options: &Options) -> Result<bool, Error> {
     }
     if stalls::WORKLOADS.contains(&&*options.workload) {
         return stalls::run(options).await;
+    }
+    if options.workload == overload::WORKLOAD {
+        return overload::run(options).await;
     }
     if options.workload == sessions::WORKLOAD {
         return sessions::run(options).await;
