@@ -9,6 +9,8 @@
 //! | Command | Effect |
 //! |---|---|
 //! | `ask MILLISECONDS BYTES` | Sends one request of this duration and size. |
+//! | `fetch BYTES` | Sends one request for a response of this size. |
+//! | `upload MILLISECONDS` | Uploads a body that is quiet for this long in its middle. |
 //! | `hold` | Sends one request that stays pending until its worker reads `release`. |
 //! | `release` | Lets this node's worker finish a held request. |
 //! | `start_pings` | Keeps the links to all peers busy with small messages of another type. |
@@ -23,9 +25,11 @@ use std::{io, thread};
 
 use actix::Message;
 use actix_memberlist::{
-    AskError, Cause, Cluster, GracefulShutdown, NotSent, PeerMessage, concurrent_handler_fn, handler_fn,
+    AskError, Cause, Cluster, GracefulShutdown, NotSent, PeerMessage, Upload, concurrent_handler_fn,
+    handler_fn,
 };
 use actix_memberlist_services::Services;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{Notify, mpsc};
@@ -45,15 +49,16 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(10);
 /// Long enough for a slow machine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Accepted requests get half of this time.
+/// Accepted requests get at least half of this time.
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(120);
 
-/// The response is the name of the worker's node.
+/// The response is the name of the worker's node, except for `Fetch`.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 enum Work {
     Timed { duration: Duration, payload: String },
     Held,
+    Fetch(usize),
 }
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -64,6 +69,7 @@ fn register_worker(services: &Services, name: String, release: Arc<Notify>) -> R
     let worker = concurrent_handler_fn(MAX_CONCURRENT_REQUESTS, async move |work| {
         match work {
             Work::Timed { duration, .. } => sleep(duration).await,
+            Work::Fetch(bytes) => return "x".repeat(bytes),
             Work::Held => {
                 println!("{}", json!({ "event": "holding" }));
                 release.notified().await;
@@ -97,6 +103,31 @@ fn report(result: Result<String, AskError>) {
 
 async fn ask_once(services: Services, work: Work) {
     report(ask(&services, &work).await);
+}
+
+async fn fetch(services: Services, bytes: usize) {
+    report(ask(&services, &Work::Fetch(bytes)).await.map(|response| response.len().to_string()));
+}
+
+async fn upload(node: Cluster, quiet_for: Duration) {
+    let text = "a compressible text ".repeat(2000);
+    let halves = [(Duration::ZERO, text.clone()), (quiet_for, "end".to_owned())];
+    let body = stream::iter(halves).then(async |(delay, text)| {
+        sleep(delay).await;
+        Ok(text.into())
+    });
+
+    let echo = node.peers()[0].upload(&Work::Held, body).await;
+    report(
+        echo.and_then(
+            |echo| if echo == text + "end" { Ok(String::new()) } else { Err(AskError::Body(echo)) },
+        ),
+    );
+}
+
+async fn echo(upload: Upload<Work>) -> String {
+    let chunks: Vec<_> = upload.body.try_collect().await.unwrap_or_default();
+    String::from_utf8_lossy(&chunks.concat()).into_owned()
 }
 
 async fn ask_with_retries(services: Services) {
@@ -152,6 +183,14 @@ async fn run_commands(node: Cluster, services: Services, release: Arc<Notify>) {
                 let payload = "x".repeat(bytes.parse().expect("the size should be a number"));
                 actix::spawn(ask_once(services.clone(), Work::Timed { duration, payload }));
             }
+            ["fetch", bytes] => {
+                actix::spawn(fetch(services.clone(), bytes.parse().expect("the size should be a number")));
+            }
+            ["upload", millis] => {
+                let quiet_for =
+                    Duration::from_millis(millis.parse().expect("the duration should be a number"));
+                actix::spawn(upload(node.clone(), quiet_for));
+            }
             ["hold"] => drop(actix::spawn(ask_once(services.clone(), Work::Held))),
             ["release"] => release.notify_one(),
             ["start_pings"] => drop(actix::spawn(send_pings(node.clone()))),
@@ -172,6 +211,8 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
         .serve(handler_fn(async |Ping| {}))
         .start()
         .await?;
+
+    node.serve_upload(handler_fn(echo))?.detach();
 
     // Without a drain delay, the leave begins while requests are pending.
     let shutdown =

@@ -1,11 +1,13 @@
 //! Messages over real sockets, and between threads.
 
 use actix::{Arbiter, Message};
-use actix_memberlist::{Cause, Config, NotSent, PeerMessage, channel};
+use actix_memberlist::{Cause, Config, NotSent, PeerMessage, Request, channel, handler_fn};
 use bytes::Bytes;
 use memberlist_tests::loopback::{WAIT_LIMIT, local, patient, real, started};
+use memberlist_tests::ms;
+use memberlist_tests::recorder::Recorder;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 #[derive(Debug, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
@@ -54,5 +56,53 @@ fn channel_outlives_the_arbiter_that_has_answered_first() {
             arbiter.stop();
             arbiter.join().unwrap();
         }
+    });
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn keyless_nodes_on_other_loopback_addresses_know_their_senders() {
+    real(async {
+        let handler = started(local("handler").bind(([127, 0, 0, 2], 0).into())).await;
+        let caller = started(local("caller").bind(([127, 0, 0, 3], 0).into())).await;
+        handler
+            .serve_requests(handler_fn(async |request: Request<Double>| 2 * request.msg.0))
+            .unwrap()
+            .detach();
+
+        caller.join(&[&handler.view().local().addr.to_string()]).await.unwrap();
+        assert_eq!(caller.peers()[0].ask(&Double(1), WAIT_LIMIT).await, Ok(2));
+    });
+}
+
+#[test]
+fn response_of_a_slow_synchronous_handler_does_not_wait_for_the_next_request() {
+    real(async {
+        let node = started(local("a")).await;
+        let arbiter = Arbiter::new();
+        let (release, released) = std::sync::mpsc::channel();
+        let (serving, is_serving) = tokio::sync::oneshot::channel();
+        let handler = move |Double(n)| {
+            released.recv().unwrap();
+            2 * n
+        };
+        arbiter.spawn_fn(move || drop(serving.send(Recorder::spawn(handler))));
+        node.serve(is_serving.await.unwrap().recipient()).unwrap().detach();
+
+        // The first response reveals the actor's thread. The later requests arrive while that thread is blocked.
+        let peer = node.loopback();
+        for count in [1, 5] {
+            let mut responses = Vec::new();
+            for n in 0..count {
+                responses.push(peer.ask_wait(&Double(n), WAIT_LIMIT).await.unwrap());
+                sleep(ms(50)).await;
+            }
+            for (n, response) in (0..).zip(responses) {
+                sleep(ms(50)).await;
+                release.send(()).unwrap();
+                assert_eq!(response.await, Ok(2 * n));
+            }
+        }
+        arbiter.stop();
     });
 }

@@ -22,6 +22,8 @@ since_0_1_4!(
     leaving_node_answers_the_accepted_request_of_a_release_and_refuses_new_requests,
     large_requests_from_a_release_keep_working,
     large_requests_to_a_release_keep_working,
+    release_accepts_repeated_pauses_waiting_responses_and_keepalives,
+    release_reads_an_upload,
 );
 
 fn start(caller: &Executable, worker: &Executable) -> Agents {
@@ -76,6 +78,24 @@ fn large_requests_from_a_release_keep_working(release: &str) {
 
 fn large_requests_to_a_release_keep_working(release: &str) {
     send_large_requests(start(&helper("worker"), &released("worker", release)));
+}
+
+fn release_accepts_repeated_pauses_waiting_responses_and_keepalives(release: &str) {
+    let mut agents = start(&released("worker", release), &helper("worker"));
+    for (command, count) in [("ask 700 1000000", 20), ("fetch 15000000", 4), ("upload 16000", 1)] {
+        let from = agents.now();
+        for _ in 0..count {
+            agents.tell(CALLER, command);
+        }
+        assert_eq!(wait_for_outcomes(&mut agents, from, count), vec!["answered"; count], "{command}");
+    }
+}
+
+fn release_reads_an_upload(release: &str) {
+    let mut agents = start(&helper("worker"), &released("worker", release));
+    for command in ["ask 0 0", "upload 10"] {
+        assert_eq!(outcome_after(&mut agents, CALLER, command), "answered");
+    }
 }
 
 fn send_large_requests(mut agents: Agents) {
