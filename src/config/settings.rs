@@ -540,6 +540,7 @@ settings! {
     /// Range: 1 KiB to 1 MiB. Default: 64 KiB.
     max_ordered_size: usize as Size = 64 << 10 => 1 << 10..=1 << 20;
     /// How long a link (a reliable channel to a peer) keeps its pending messages after losing its connection.
+    /// Messages wait equally long for a handler that makes no progress.
     ///
     /// Range: 1 s to 10 min. Default: 30 s.
     #[serde(with = "crate::config::span")]
@@ -578,7 +579,8 @@ settings! {
     /// Range: 64 KiB to 1 GiB. Default: 20 MiB.
     max_state_size: usize as Size = 20 << 20 => 64 << 10..=1 << 30;
     /// Maximum number of open streams. At the limit, inbound streams wait to be accepted and outbound streams
-    /// are not opened. Inbound streams may use at most half of the limit.
+    /// are not opened. Inbound streams may use at most half of the limit. Uploads have a separate limit of the
+    /// same size.
     ///
     /// Range: 4 to 65,536. Default: 512.
     max_streams: usize = 512 => 4..=65_536;

@@ -20,7 +20,7 @@ impl Cluster {
     ///
     /// Each message is handled at most once. A message is lost if the handler panics, or if it is still queued when
     /// the actor stops. The sender of a lost request receives [`AskError::HandlerGone`](crate::AskError::HandlerGone).
-    /// A [leave](Cluster::leave) waits for the queued messages.
+    /// A [leave](Cluster::leave) waits for the queued messages, even if the subscription has been dropped.
     ///
     /// The node logs a warning with the `KIND` if an actor panics while it has pending messages. It also logs
     /// a warning if an actor's thread is blocked for several seconds, provided that the actor has handled at
@@ -44,15 +44,30 @@ impl Cluster {
     /// handlers.
     ///
     /// When the queue is full, the node asks its peers to pause messages of this type, which then wait at the
-    /// sender. A message that stays paused for [`Config::link_window`](crate::Config::link_window) fails with
-    /// `Never(Busy)`. Datagrams cannot be paused, so they are dropped and counted as
+    /// sender. They fail with `Never(Busy)` if the handler finishes no message for
+    /// [`Config::link_window`](crate::Config::link_window). Datagrams cannot be paused, so they are dropped and counted as
     /// `memberlist_dropped{reason="handler_busy"}`.
+    ///
+    /// # Overload
+    /// After a request has expired, requests that have waited for half of their time are skipped, until the handler is
+    /// idle or none has expired for one timeout. A request with a longer timeout than the expired request loses only
+    /// half of that shorter timeout. Skipped requests time out, and count as `memberlist_dropped{reason="expired"}`.
+    ///
+    /// A request frees its place among the 64 at its deadline, even if its handler is still running. It keeps that place
+    /// if a later message has finished first, so give the calls that a handler makes a timeout.
+    ///
+    /// Expired requests stay in the mailbox of a stuck actor. After 65,536 of them or 256 MiB without any result, the
+    /// actor gets only one request per second or per timeout, until it returns a result.
+    ///
+    /// Responses are sent from the actor's thread. A handler that blocks that thread can therefore delay the responses to
+    /// the other requests in its mailbox. Once the node has seen that, it passes one request at a time.
     ///
     /// # Replacing a handler
     /// Each message [`KIND`](PeerMessage::KIND) has one handler, whether registered by `serve`,
     /// [`serve_from`](Cluster::serve_from) or [`serve_requests`](Cluster::serve_requests). A new handler
     /// replaces the old handler, which still receives the messages already queued for it. When the new
-    /// handler's subscription ends, the old handler is not restored.
+    /// handler's subscription ends, the old handler is not restored. An actor that is served again receives its
+    /// backlog first.
     ///
     /// If the new handler's type has the same `KIND` but different fields, the old handler stays in place.
     /// The new handler receives no messages, and the node logs both types.

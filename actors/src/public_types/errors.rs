@@ -427,7 +427,7 @@ impl NotSent {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[non_exhaustive]
 pub enum Cause {
-    /// A queue was full, or the peer refused the message because it is [leaving](crate::Cluster::leave).
+    /// A queue was full, the handler is stuck, or the peer is [leaving](crate::Cluster::leave).
     #[error("a queue is full, or the peer is leaving")]
     Busy,
     /// The peer has no handler for this message type.
