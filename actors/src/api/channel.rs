@@ -164,7 +164,7 @@ fn spawn_handler(task: SendTask) {
 ///
 /// Use a channel to receive messages in your own loop, and [`handler_fn`] otherwise. Drop a [`Receiver`] that
 /// you no longer read, because a [leave](crate::Cluster::leave) waits for its messages. Those messages are then
-/// lost. To lose none, drop the subscription first, and read until the channel ends.
+/// lost. To lose none, keep reading until the channel ends, or until the node has left.
 pub fn channel<M: Message<Result: Send> + Send + 'static>() -> (Recipient<M>, Receiver<M>) {
     let (sender, receiver) = actix::dev::channel::channel(CAPACITY);
     (Addr::new(sender).recipient(), Receiver(receiver))

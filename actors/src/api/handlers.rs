@@ -53,14 +53,15 @@ impl Cluster {
     /// idle or none has expired for one timeout. A request with a longer timeout than the expired request loses only
     /// half of that shorter timeout. Skipped requests time out, and count as `memberlist_dropped{reason="expired"}`.
     ///
-    /// A request frees its place among the 64 at its deadline, even if its handler is still running. It keeps that place
-    /// if a later message has finished first, so give the calls that a handler makes a timeout.
+    /// A request frees its place among the 64 at its deadline, even if its handler is still running. To limit the
+    /// running calls, for example to the size of a connection pool, use
+    /// [`concurrent_handler_fn`](crate::concurrent_handler_fn).
     ///
     /// Expired requests stay in the mailbox of a stuck actor. After 65,536 of them or 256 MiB without any result, the
     /// actor gets only one request per second or per timeout, until it returns a result.
     ///
     /// Responses are sent from the actor's thread. A handler that blocks that thread can therefore delay the responses to
-    /// the other requests in its mailbox. Once the node has seen that, it passes one request at a time.
+    /// the other requests in its mailbox. Once the node has seen that, it passes one message at a time.
     ///
     /// # Replacing a handler
     /// Each message [`KIND`](PeerMessage::KIND) has one handler, whether registered by `serve`,

@@ -26,8 +26,6 @@ use crate::supervisor::catch;
 /// The time after which a full window without progress is logged.
 const FULL_WINDOW_THRESHOLD: Duration = Duration::from_secs(5);
 
-const UNLIMITED: usize = usize::MAX;
-
 /// A feed with its message type erased, as its pump uses it.
 pub(super) trait Feed: Send {
     /// Sends the results of completed requests to the requesters. Each pass of the pump begins with this call.
@@ -81,7 +79,7 @@ pub(super) struct HandlerFeed<T: Handled> {
     /// Whether a request has failed since the last check that the actor is running.
     has_failed: bool,
     batch_size: BatchSize,
-    /// The number of further requests that this pass may forward. Its first request sets the limit.
+    /// The number of further messages that this pass may forward.
     batch_left: usize,
     full_window_check: Ticker,
     /// The handler's progress at the last check of a full window.
@@ -110,7 +108,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         results.check_responses(&self.waker);
 
         self.has_forwarded = false;
-        self.batch_left = UNLIMITED;
+        self.batch_left = 0;
     }
 
     fn forward(&mut self, up_to: u64) -> FeedStatus {
@@ -168,18 +166,21 @@ impl<T: Handled> Feed for HandlerFeed<T> {
 impl<T: Handled> HandlerFeed<T> {
     pub(super) fn new(queue: Arc<HandlerQueue<T>>) -> Self {
         let waker = Waker::from(Arc::new(queue.feed.clone()));
+        let window = RequestWindow::new(waker.clone());
+        let _ = queue.progress.uncollected.set(window.woken());
+
         Self {
             results: Results::new(queue.clone()),
             queue,
             taken: HandlerItem::empty_list(),
-            window: RequestWindow::new(waker.clone()),
+            window,
             waker,
             bytes: 0,
             unreported: 0,
             has_forwarded: false,
             has_failed: false,
             batch_size: BatchSize::default(),
-            batch_left: UNLIMITED,
+            batch_left: 0,
             full_window_check: Ticker::default(),
             checked_progress: None,
             expiry: None,
@@ -194,9 +195,9 @@ impl<T: Handled> HandlerFeed<T> {
         // The clock is read again only after application code has run.
         let mut admits_after = None;
         let not_taken = loop {
-            match self.taken.front() {
-                Some((item, _)) if item.arrival > up_to => return FeedStatus::Later(item.arrival),
-                Some(_) if self.batch_left == 0 => return FeedStatus::EndOfBatch,
+            match self.taken.front().map(|(item, _)| item.arrival) {
+                Some(arrival) if arrival > up_to => return FeedStatus::Later(arrival),
+                Some(_) if self.batch_left == 0 && !self.begin_batch() => return FeedStatus::EndOfBatch,
                 _ => {}
             }
             let Some(item) = self.taken.pop() else {
@@ -217,7 +218,6 @@ impl<T: Handled> HandlerFeed<T> {
                     self.drop_expired(item);
                     continue;
                 }
-                self.batch_left -= 1;
             }
 
             let HandlerItem { msg, context, .. } = item;
@@ -227,6 +227,7 @@ impl<T: Handled> HandlerFeed<T> {
             let ended = self.window.push(locked, &self.queue.to, msg, context.until, context);
             drop((offer, announced));
             self.has_forwarded = true;
+            self.batch_left -= 1;
 
             if let Some((request, result)) = ended {
                 slots = None;
@@ -250,15 +251,21 @@ impl<T: Handled> HandlerFeed<T> {
         Ok(())
     }
 
+    /// Returns false if this pass has already had its batch.
+    fn begin_batch(&mut self) -> bool {
+        if self.has_forwarded {
+            return false;
+        }
+        self.batch_left =
+            if self.queue.thread().is_some() { self.batch_size.next(now()) } else { usize::MAX };
+        true
+    }
+
     /// Returns the time by which a request must start, unless it must be dropped. Also returns the time after which the
     /// deadlines of the following requests need no such check.
     #[inline(never)]
     fn admit(&mut self, request: &MessageContext) -> (Option<Instant>, Option<Instant>) {
         let now = now();
-        if self.batch_left == UNLIMITED && self.queue.thread().is_some() {
-            self.batch_left = self.batch_size.next(now);
-        }
-
         let shedding = &mut self.results.shedding;
         let admits_after = shedding.admits_all_after(now);
         if admits_after.is_some() && request.until > admits_after {

@@ -5,6 +5,9 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+
+use super::window::Woken;
 
 /// The messages of all handlers of one actor.
 #[derive(Default)]
@@ -18,6 +21,8 @@ pub(super) struct HandlerProgress {
     finished: AtomicU64,
     /// The actor's count of finished messages at which no other type is ahead any more.
     turn_at: AtomicU64,
+    /// Shows the progress of a synchronous handler, while that handler keeps the pump from running.
+    pub(super) uncollected: OnceLock<Arc<Woken>>,
 }
 
 impl HandlerProgress {
@@ -32,7 +37,9 @@ impl HandlerProgress {
 
     /// Returns a number that changes while the handler makes progress.
     pub(super) fn read(&self, actor: &ActorProgress) -> u64 {
-        self.finished.load(Relaxed) + actor.finished.load(Relaxed).min(self.turn_at.load(Relaxed))
+        let uncollected = self.uncollected.get().map_or(0, |woken| woken.count());
+        let of_other_types = actor.finished.load(Relaxed).min(self.turn_at.load(Relaxed));
+        self.finished.load(Relaxed) + u64::from(uncollected) + of_other_types
     }
 }
 

@@ -59,10 +59,10 @@ impl Shedding {
     }
 }
 
-/// Limits the requests that an actor on the pump's thread gets in one turn.
+/// Limits the messages that an actor on the pump's thread gets in one turn.
 ///
 /// An actor empties its mailbox before the pump can send any response. With a slow synchronous handler, the first
-/// caller would wait for 63 other requests. So batches start small, and grow while they are quick.
+/// caller would wait for 63 other messages. So batches start small, and grow while they are quick.
 #[derive(Default)]
 pub(super) struct BatchSize {
     size: usize,

@@ -105,8 +105,8 @@ impl<T: Handled> Results<T> {
         self.queue.core.counters.drop(DropReason::Expired);
         self.queue.warn(
             LogLine::RequestExpired,
-            "requests expire because the handler is too slow for their timeout; it gets at most 64 messages or 4 MiB \
-                at a time",
+            "requests expire because the handler or the network is too slow for their timeout; a handler gets at \
+                most 64 messages or 4 MiB at a time",
         );
     }
 

@@ -7,7 +7,7 @@
 //! cancels the request by dropping its future.
 //!
 //! If the handler has already started the request, the handler keeps running, and its completion cannot be
-//! observed. A request that is known to have started is therefore not cancelled, and keeps its place.
+//! observed. Its place is freed nevertheless, because a few calls that hang would otherwise fill the window.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -63,7 +63,7 @@ pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
 pub(super) type ActorThread = (ThreadId, Option<ArbiterHandle>);
 
 /// Records which in-flight requests have been woken, and stores the waker of the task that polls them.
-struct Woken {
+pub(super) struct Woken {
     bits: AtomicU64,
     task: Waker,
     /// Detected the first time that the actor wakes a request.
@@ -73,6 +73,11 @@ struct Woken {
 }
 
 impl Woken {
+    /// Returns the number of requests that have ended, and that the feed has not collected yet.
+    pub(super) fn count(&self) -> u32 {
+        self.bits.load(Relaxed).count_ones()
+    }
+
     #[inline]
     fn add(&self, bits: u64) {
         // If any bit was already set, the task has already been woken.
@@ -121,9 +126,6 @@ struct RequestSlot<T: Handled, C> {
     to: Recipient<T>,
     state: SlotState,
     request: Pin<Box<Option<RecipientRequest<T>>>>,
-    /// The request's sequence number. Requests are numbered in the order in which they enter the actor's
-    /// mailbox.
-    number: u64,
     /// The deadline for starting the request.
     until: Option<Instant>,
     context: Option<C>,
@@ -154,11 +156,6 @@ impl<T: Handled, C> RequestSlot<T, C> {
 /// The storage for all in-flight requests to one actor.
 pub(super) struct Slots<T: Handled, C> {
     all: Vec<RequestSlot<T, C>>,
-    /// The sequence number that the next request will get.
-    next: u64,
-    /// One more than the highest sequence number among the completed requests. The handler is known to have
-    /// started every request with a lower sequence number.
-    started_below: u64,
     /// The time of the next check for expired requests.
     next_check: Option<Instant>,
 }
@@ -186,8 +183,7 @@ impl<T: Handled, C> WindowShared<T, C> {
         let mut cancelled = 0;
         let mut next_deadline: Option<Instant> = None;
         for (index, slot) in slots.all.iter_mut().enumerate() {
-            let may_be_waiting = slot.state == SlotState::Pending && slot.number >= slots.started_below;
-            let Some(until) = slot.until.filter(|_| may_be_waiting) else { continue };
+            let Some(until) = slot.until.filter(|_| slot.state == SlotState::Pending) else { continue };
             if is_late(until, at) {
                 results.push(std::mem::replace(&mut slot.request, Box::pin(None)));
                 slot.state = SlotState::Cancelled;
@@ -235,7 +231,7 @@ pub(super) type Ended<T, C> = (C, Result<<T as Message>::Result, MailboxError>);
 impl<T: Handled, C> RequestWindow<T, C> {
     /// Creates a window that wakes `task` when a request completes.
     pub(super) fn new(task: Waker) -> Self {
-        let slots = Slots { all: Vec::new(), next: 0, started_below: 0, next_check: None };
+        let slots = Slots { all: Vec::new(), next_check: None };
         let woken =
             Arc::new(Woken { bits: 0.into(), task, actor_thread: OnceLock::new(), panicked: false.into() });
         let shared = WindowShared { slots: Mutex::new(slots), woken: woken.clone(), earlier: Notify::new() };
@@ -246,6 +242,10 @@ impl<T: Handled, C> RequestWindow<T, C> {
     /// to obtain the `slots` argument for [`push`](Self::push).
     pub(super) fn shared(&self) -> Arc<WindowShared<T, C>> {
         self.shared.clone()
+    }
+
+    pub(super) fn woken(&self) -> Arc<Woken> {
+        self.woken.clone()
     }
 
     /// Returns how many more requests can be sent before the in-flight limit is reached.
@@ -294,7 +294,6 @@ impl<T: Handled, C> RequestWindow<T, C> {
                 to: to.clone(),
                 state: SlotState::Free,
                 request: Box::pin(None),
-                number: 0,
                 until: None,
                 context: None,
                 waker: waker.into(),
@@ -302,9 +301,7 @@ impl<T: Handled, C> RequestWindow<T, C> {
         }
         let slot = slots.all.get_mut(at)?;
         slot.context = Some(context);
-        slot.number = slots.next;
         slot.until = until;
-        slots.next += 1;
         self.has_deadlines |= until.is_some();
 
         let request = slot.to.send(message);
@@ -335,23 +332,17 @@ impl<T: Handled, C> RequestWindow<T, C> {
             return self.ended.drain(..);
         }
 
-        let mut started_below = 0;
         let mut slots = self.shared.lock();
         while bits != 0 {
             let at = bits.trailing_zeros() as usize;
             bits &= bits - 1;
             let Some(slot) = slots.all.get_mut(at) else { continue };
-            let (was_awaited, number) = (slot.state == SlotState::Pending, slot.number);
             let Some(result) = slot.poll() else { continue };
-            if was_awaited {
-                started_below = started_below.max(number + 1);
-            }
             self.busy &= !(1 << at);
             if let Some(context) = slot.context.take_if(|context| select(context, &result)) {
                 self.ended.push((context, result));
             }
         }
-        slots.started_below = slots.started_below.max(started_below);
         drop(slots);
         self.ended.drain(..)
     }

@@ -47,7 +47,7 @@ fn handler_answers_every_request_as_soon_as_a_stall_has_ended() {
 
         let expired = world.nodes[0].metrics().dropped["expired"] as usize;
         assert!(expired.abs_diff(400 - answered[1]) <= 1, "{expired}, {answered:?}");
-        assert_eq!(log.with("requests expire because the handler is too slow").len(), 1);
+        assert_eq!(log.with("requests expire").len(), 1);
     });
 }
 
@@ -66,6 +66,16 @@ fn concurrent_handler_answers_most_of_its_capacity_wherever_the_backlog_waits() 
             assert!(in_overload >= 5 * capacity * 8 / 10, "{answered:?} of {capacity}, size {size}");
         });
     }
+}
+
+#[test]
+fn calls_that_hang_do_not_cost_other_calls_their_places() {
+    with_workers(async |world, _| {
+        let peer = world.peer(1, 0);
+        let hanging = answered(&peer, 10, secs(1), 20, || Work::taking(FOREVER));
+        let healthy = answered(&peer, 100, secs(1), 20, || Work::taking(ms(20)));
+        assert_eq!(tokio::join!(hanging, healthy), (vec![0; 20], vec![100; 20]));
+    });
 }
 
 #[test]

@@ -15,9 +15,10 @@ struct ThreadAnswers {
 }
 
 impl AnswerSink for ThreadAnswers {
-    fn answer(&self, question: u64, answered: HandlerResult) {
+    fn answer(&self, question: u64, answered: HandlerResult, _: Option<Instant>) -> Option<u64> {
         self.all.lock().unwrap().push((question, answered, thread::current().id()));
         self.more.notify_one();
+        None
     }
 }
 
@@ -166,25 +167,64 @@ fn request_that_expires_while_the_thread_is_blocked_is_not_handled() {
             };
             assert_eq!(node.handlers.deliver(&node, arrived), Receipt::Taken);
         };
-        // The pump moves to the thread that wakes it. Repeat, because an answer that is ready immediately
-        // wakes no task.
-        let own = thread::current().id();
-        loop {
-            ask(10, None);
-            if answers.to(1).await.iter().any(|(.., thread)| *thread != own) {
-                break;
-            }
-        }
         let until = Some(Instant::now() + Duration::from_millis(300));
-        [(1, None), (11, until), (12, None), (13, until)].into_iter().for_each(|(n, until)| ask(n, until));
-        settle().await;
-        while dropped(&node, "expired") < 2 {
-            thread::sleep(Duration::from_millis(1));
+        for (n, until) in [(1, None), (2, None), (11, until), (12, None), (13, until)] {
+            ask(n, until);
         }
+        settle().await;
+
+        // The first result moves the pump to the blocked thread. The two cancellations then show as progress.
         begin.send(()).unwrap();
-        let answered: Vec<_> = answers.to(2).await.into_iter().map(|(question, ..)| question).collect();
-        let seen: Vec<_> = seen.lock().unwrap().iter().copied().filter(|n| *n != 10).collect();
-        assert_eq!((answered, seen), (vec![1, 12], vec![1, 12]));
+        block_until(|| seen.lock().unwrap().len() == 2);
+        settle().await;
+        block_until(|| progress(&node) == 2);
+
+        begin.send(()).unwrap();
+        let answered: Vec<_> = answers.to(3).await.into_iter().map(|(question, ..)| question).collect();
+        assert_eq!((&answered, &*seen.lock().unwrap()), (&vec![1, 2, 12], &vec![1, 2, 12]));
+        block_until(|| dropped(&node, "expired") == 2);
         arbiter.stop();
     });
+}
+
+#[test]
+fn handler_shows_progress_while_it_keeps_its_pump_from_running() {
+    simulate(async {
+        let node = node().await;
+        let arbiter = Arbiter::new();
+        let seen = Arc::<Mutex<Vec<u32>>>::default();
+        let (release, resume) = mpsc::channel();
+        let blocker = Blocker { seen: seen.clone(), resume };
+        let blocker = Blocker::start_in_arbiter(&arbiter.handle(), |_| blocker);
+        open(&node, HandlerRegistration::typed::<Number>(1, 0, None, blocker.recipient()));
+        for n in 0..10 {
+            assert_eq!(tell(&node, &Number(n)), Receipt::Taken);
+        }
+        settle().await;
+
+        let mut readings = Vec::new();
+        for started in 2..10 {
+            release.send(()).unwrap();
+            block_until(|| seen.lock().unwrap().len() == started);
+            settle().await;
+            readings.push(progress(&node));
+        }
+        assert!(readings.is_sorted_by(|earlier, later| earlier < later), "{readings:?}");
+        arbiter.stop();
+    });
+}
+
+fn progress(node: &TestNode) -> u64 {
+    let route = node.handlers.table.open_route(HandlerName::of(Number::KIND)).unwrap();
+    route.queue.as_ref().unwrap().progress()
+}
+
+/// Waits for another thread, without letting the paused clock advance.
+#[track_caller]
+fn block_until(is_done: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !is_done() {
+        assert!(start.elapsed() < Duration::from_secs(60), "timed out");
+        thread::sleep(Duration::from_millis(1));
+    }
 }
