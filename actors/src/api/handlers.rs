@@ -153,8 +153,10 @@ impl Cluster {
     /// before the body) has type `M`. Prefer this to [`serve`](Self::serve) for data that should be streamed
     /// rather than held in memory.
     ///
-    /// The actor receives an [`Upload`] as soon as the transfer begins. At most 64 uploads may be pending,
-    /// and further uploads are rejected. If the handler responds before the body ends, the rest of the body
+    /// The actor receives an [`Upload`] as soon as the transfer begins. At most 64 uploads from one peer may be
+    /// pending, and 128 in total. Further uploads are rejected.
+    ///
+    /// If the handler responds before the body ends, the rest of the body
     /// is not sent. Messages of type `M` without a body go to the [`serve`](Self::serve) handler.
     ///
     /// # Errors

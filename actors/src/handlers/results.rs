@@ -7,7 +7,7 @@ use std::time::Duration;
 use actix::MailboxError;
 
 use super::context::MessageContext;
-use super::queue::{HandlerQueue, MessageQueue};
+use super::queue::{HandlerOwner, HandlerQueue, MessageQueue};
 use super::request_policy::{Shedding, WAIT_DIVISOR};
 use super::ticker::Ticker;
 use super::window::{WINDOW_SIZE, is_late};
@@ -103,6 +103,10 @@ impl<T: Handled> Results<T> {
         }
 
         self.queue.core.counters.drop(DropReason::Expired);
+        // The library repeats its own requests, or reports their failure in its own terms.
+        if self.queue.owner() == HandlerOwner::Library {
+            return;
+        }
         self.queue.warn(
             LogLine::RequestExpired,
             "requests expire because the handler or the network is too slow for their timeout; a handler gets at \

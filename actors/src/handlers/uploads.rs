@@ -1,6 +1,7 @@
 //! Routes uploads to their handlers.
 
-use std::rc::Rc;
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use actix::Recipient;
@@ -20,8 +21,8 @@ use crate::runtime::tasks::LocalTask;
 use crate::runtime::{Core, LogLine};
 use crate::send_queues::answers::HandlerResult;
 
-/// Maximum number of concurrent uploads per handler.
-const MAX_CONCURRENT_UPLOADS: usize = 64;
+/// Maximum number of concurrent uploads per handler. One peer gets half, so that it cannot lock out the others.
+const MAX_CONCURRENT_UPLOADS: usize = 128;
 
 /// The result of starting an upload. The success value is a pair: the channel for the handler's response, and
 /// a task that the caller must spawn. The error is a receipt that states why the upload was rejected.
@@ -50,19 +51,22 @@ impl UploadRoute {
         owner: HandlerOwner,
         to: Recipient<Upload<M>>,
     ) -> Self {
-        // A reference count. Each running upload holds a clone.
-        let running = Rc::new(());
+        let running = RunningUploads::default();
         let (open, head_type) = (to.clone(), of.clone());
         let begin = move |core: &Arc<Core>, from: NodeId, head: &[u8], body| {
             let label = HandlerLabel { kind: M::KIND, name: None };
             if !to.connected() {
                 return Err(Receipt::NoHandler);
             }
-            if Rc::strong_count(&running) > MAX_CONCURRENT_UPLOADS {
+            let Some(counted) = running.add(&from) else {
                 core.counters.drop(DropReason::HandlerBusy);
-                label.warn(core, LogLine::HandlerBusy, "upload refused: the handler has 64 pending uploads");
+                label.warn(
+                    core,
+                    LogLine::HandlerBusy,
+                    "upload refused: the handler has 64 pending uploads from this peer, or 128 in total",
+                );
                 return Err(Receipt::Busy);
-            }
+            };
             let accepted = match owner {
                 HandlerOwner::Application => Some(AcceptedUpload::new(core, &from).ok_or(Receipt::Busy)?),
                 HandlerOwner::Library => None,
@@ -71,7 +75,6 @@ impl UploadRoute {
             let sender = Sender::Member(from.clone());
             let upload = |head| Upload { from, head, body };
             let upload = read(core, &head_type, &sender, head, upload).ok_or(Receipt::Undecodable)?;
-            let counted = running.clone();
             let (answer, answered) = oneshot::channel();
             let asked = to.send(upload);
             let core = core.clone();
@@ -92,6 +95,26 @@ impl UploadRoute {
     }
 }
 
+/// The sender of each pending upload.
+#[derive(Default)]
+struct RunningUploads(RefCell<Vec<Weak<NodeId>>>);
+
+impl RunningUploads {
+    /// Counts an upload until the returned value is dropped. Returns `None` at a limit.
+    fn add(&self, from: &NodeId) -> Option<Rc<NodeId>> {
+        let mut senders = self.0.borrow_mut();
+        senders.retain(|sender| sender.strong_count() > 0);
+        let of_peer = senders.iter().filter_map(Weak::upgrade).filter(|sender| **sender == *from).count();
+        if senders.len() >= MAX_CONCURRENT_UPLOADS || of_peer >= MAX_CONCURRENT_UPLOADS / 2 {
+            return None;
+        }
+
+        let counted = Rc::new(from.clone());
+        senders.push(Rc::downgrade(&counted));
+        Some(counted)
+    }
+}
+
 /// A guard that makes a leave wait for an upload.
 struct AcceptedUpload(Arc<Core>);
 
@@ -104,5 +127,21 @@ impl AcceptedUpload {
 impl Drop for AcceptedUpload {
     fn drop(&mut self) {
         self.0.intake.finish(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_peer_gets_half_of_the_uploads() {
+        let running = RunningUploads::default();
+        let fill = |name| std::iter::from_fn(|| running.add(&NodeId::new(name, 1))).collect::<Vec<_>>();
+        let mut uploads = ["a", "b", "c"].map(fill);
+        assert_eq!(uploads.each_ref().map(Vec::len), [64, 64, 0]);
+
+        uploads[0].pop();
+        assert_eq!(fill("c").len(), 1);
     }
 }

@@ -37,7 +37,7 @@ impl Peer {
     /// Returns the same errors as [`ask`](Self::ask), except [`AskError::Timeout`]. In addition:
     /// - [`AskError::Body`] if the body returned an error.
     /// - `NotSent::Never(Busy)` if either node has `max_streams` uploads, or the handler has 64 pending
-    ///   uploads.
+    ///   uploads from this node or 128 in total.
     pub async fn upload<M: PeerMessage>(
         &self,
         head: &M,
