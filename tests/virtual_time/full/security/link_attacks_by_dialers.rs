@@ -391,33 +391,33 @@ fn replaced_connections_close_immediately_at_any_dial_rate() {
 
 #[test]
 fn unread_responses_use_bounded_memory() {
-    in_both_within(8 * MIB, |mut scenario| async move {
+    in_both_within(136 * MIB, |mut scenario| async move {
         let mut line = scenario.link(Carrier::Main).await;
         let before = scenario.dropped("answer_lost");
         let ask = |number| {
-            let what = MessageKind::Ask(Fetch::KIND, 10_000);
+            let what = MessageKind::Ask(Fetch::KIND, 60_000);
             let frame = Frame::Message { lane: Lane::Ordered, number, what, payload: &[] };
             said(&frame, &payload(&Fetch(100_000)))
         };
-        for number in 0..500 {
+        for number in 0..2000 {
             line.write(&ask(number)).await.unwrap();
             sleep(ms(1)).await;
         }
         scenario.serves().await;
         sleep(ms(100)).await;
-        // The node buffers 1 MiB of responses, and a few more are in flight.
+        // The node queues 1 MiB of responses, and 128 MiB wait behind them.
         let lost = scenario.dropped("answer_lost") - before;
-        assert!((480..500).contains(&lost), "{lost} of 500 responses were dropped");
+        assert!((640..650).contains(&lost), "{lost} of 2000 responses were dropped");
         scenario.assert_unharmed().await;
-        // When the peer finally reads, it gets an outcome for each request. Most outcomes report a dropped
-        // response.
+        // When the peer finally reads, it gets an outcome for each request.
         let (mut whole, mut unfit) = (0, 0);
-        while whole + unfit < 500 {
+        while whole + unfit < 2000 {
             match frames::read(&line.frame().await.unwrap()).unwrap() {
                 Frame::Answer { how: AnswerKind::Reply, .. } => whole += 1,
                 Frame::Answer { how: AnswerKind::Unfit, .. } => unfit += 1,
-                _ => {}
+                _ => continue,
             }
+            line.write(&said(&Frame::Answered(whole + unfit), &[])).await.unwrap();
         }
         assert_eq!(unfit, lost);
     });

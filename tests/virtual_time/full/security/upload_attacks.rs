@@ -8,7 +8,7 @@ use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_tests::{ms, secs};
 use tokio::time::{sleep, timeout};
 
-use super::lying_peer::{Fetch, MIB, Store, begin, config, in_both, in_both_within, upload};
+use super::lying_peer::{Fetch, MIB, Store, begin, in_both, in_both_within, upload};
 use super::streams::framed;
 
 #[test]
@@ -63,10 +63,11 @@ fn malicious_uploads_use_bounded_memory_and_time() {
             line.write(&framed(b"some")).await.unwrap();
             scenario.assert_closed(line, lie, &bytes, reason).await;
         }
-        // An upload that stops in the middle.
+        // An upload that stops within a piece. Between pieces, it cannot be told from a quiet source.
         let (line, _) = begin(&mut scenario, true).await;
-        let took =
-            scenario.assert_closed(line, "an upload that stops", &framed(b"some"), "stream_timeout").await;
+        let took = scenario
+            .assert_closed(line, "an upload that stops", &framed(b"some")[..6], "stream_timeout")
+            .await;
         assert!(took <= secs(61), "{took:?}");
         sleep(ms(10)).await;
         assert_eq!(scenario.believed(), ["cut"; 3], "each handler should see a truncated body");
@@ -89,19 +90,10 @@ fn malicious_uploads_use_bounded_memory_and_time() {
 fn one_peer_does_not_take_all_of_a_handlers_uploads() {
     in_both(|mut scenario| async move {
         let mut lines = Vec::new();
-        loop {
-            // Streams beyond the per-source limit wait.
-            let Ok((line, receipt)) = timeout(secs(5), begin(&mut scenario, true)).await else {
-                break;
-            };
-            assert_eq!(receipt, Receipt::Taken);
+        while let (line, Receipt::Taken) = begin(&mut scenario, true).await {
             lines.push(line);
         }
-        assert_eq!(
-            lines.len(),
-            config().max_streams_per_source,
-            "one peer should get half of a handler's upload capacity"
-        );
+        assert_eq!(lines.len(), 64, "one peer should get half of a handler's upload capacity");
         let peer = scenario.world.nodes[1].peer(&scenario.there()).unwrap();
         let body = futures_util::stream::iter([Ok(Bytes::from_static(b"honest"))]);
         assert_eq!(peer.upload(&Store { read: true }, body).await, Ok(6));
