@@ -40,10 +40,13 @@ enum Target {
 impl Target {
     /// Returns whether the request was answered in time.
     async fn ask(self, query: Query) -> bool {
-        match self {
+        let start = Instant::now();
+        let is_answered = match self {
             Self::Local(actor) => actor.send(query).timeout(REQUEST_TIMEOUT).await.is_ok(),
             Self::Remote(peer) => peer.ask(&query, REQUEST_TIMEOUT).await.is_ok(),
-        }
+        };
+        // A caller that is polled late still gets a late response.
+        is_answered && start.elapsed() <= REQUEST_TIMEOUT
     }
 }
 
@@ -135,11 +138,16 @@ async fn offer(
     let end = WARM_UP + Duration::from_secs(options.seconds);
     let payload = Bytes::from(vec![0; options.size]);
 
-    let mut calls = Vec::new();
+    let mut tasks = Vec::new();
     for at in (0..).map(|number| interval * number).take_while(|at| *at < end) {
         sleep_until(start + at).await;
         let call = target.clone().ask(Query(payload.clone()));
-        calls.push(actix::spawn(async move { Call { at, is_answered: call.await } }));
+        tasks.push(actix::spawn(async move { Call { at, is_answered: call.await } }));
     }
-    Ok(try_join_all(calls).await?)
+
+    let mut calls = Vec::new();
+    for task in tasks {
+        calls.push(task.await?);
+    }
+    Ok(calls)
 }
