@@ -148,7 +148,7 @@ impl<'a> IncomingMessage<'a> {
     }
 }
 
-/// What happens to the queued messages of a handler that is removed.
+/// The treatment of the queued messages of a handler that is removed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Backlog {
     Deliver,

@@ -21,7 +21,7 @@ use crate::runtime::tasks::LocalTask;
 use crate::runtime::{Core, LogLine};
 use crate::send_queues::answers::HandlerResult;
 
-/// Maximum number of concurrent uploads per handler. One peer gets half, so that it cannot lock out the others.
+/// Maximum number of concurrent uploads per handler. One peer gets half, so that it cannot lock out other peers.
 const MAX_CONCURRENT_UPLOADS: usize = 128;
 
 /// The result of starting an upload. The success value is a pair: the channel for the handler's response, and

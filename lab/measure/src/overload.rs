@@ -60,7 +60,7 @@ pub(crate) async fn run(options: &Options) -> Result<bool, Error> {
         return Err("--seconds must be at least 1".into());
     }
 
-    // The handlers only sleep, so they can all run at once.
+    // The handlers only sleep, so they can all run concurrently.
     let mut results = Vec::new();
     for load in LOADS {
         results.extend(try_join_all(HandlerKind::ALL.map(|kind| measure_load(options, kind, load))).await?);

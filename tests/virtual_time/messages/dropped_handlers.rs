@@ -14,8 +14,9 @@ use tokio::time::sleep;
 use super::work::{FOREVER, Item, TIMEOUT, Work, Worker, after, with_workers};
 
 async fn send(peer: &Peer, numbers: std::ops::Range<usize>) {
+    let count = numbers.len();
     let sent = join_all(numbers.map(|number| peer.send(&Item(number)).unwrap())).await;
-    assert!(sent.iter().all(Result::is_ok));
+    assert_eq!(sent, vec![Ok(()); count]);
 }
 
 /// Shuts a node down, and runs `at_stop` when the application must stop serving.

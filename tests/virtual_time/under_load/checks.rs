@@ -77,8 +77,8 @@ impl Comparison<'_> {
         findings: &mut Findings,
     ) {
         for (number, (local, remote)) in self.local.calls.iter().zip(&self.remote.calls).enumerate() {
-            let (Ok(()), Err(error)) = (&local.result, &remote.result) else { continue };
-            if self.is_refused_by_stop(error) {
+            let Err(error) = &remote.result else { continue };
+            if local.result.is_err() || self.is_refused_by_stop(error) {
                 continue;
             }
 
@@ -195,7 +195,7 @@ impl Comparison<'_> {
         // An expired request may still be running when the next request takes its place.
         let running = self.remote.work.max_running;
         if running > 2 * WINDOW && !is_keyed {
-            findings.fail(Check::BoundedWork, || format!("{running} requests ran at once"));
+            findings.fail(Check::BoundedWork, || format!("{running} requests ran concurrently"));
         }
     }
 

@@ -63,7 +63,7 @@ pub enum Event {
     Shutdown(AtStop),
 }
 
-/// What the application does when a shutdown tells it to stop serving.
+/// The application's action when a shutdown tells it to stop serving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtStop {
     Nothing,

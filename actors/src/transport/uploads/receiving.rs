@@ -74,7 +74,8 @@ async fn begin(
 
     let rest = &first[used..];
     let len = *rest.first().ok_or(WireError::Truncated)?;
-    let (len, has_schema) = (usize::from(len & !HAS_SCHEMA), len & HAS_SCHEMA != 0);
+    let has_schema = len & HAS_SCHEMA != 0;
+    let len = usize::from(len & !HAS_SCHEMA);
     let kind = rest.get(1..1 + len).filter(|_| len <= MAX_KIND).ok_or(WireError::Truncated)?;
     let handler = HandlerName::read(std::str::from_utf8(kind).map_err(|_| WireError::Name)?);
     let schema = if has_schema { Some(stream.frame(MAX_SCHEMA).await?) } else { None };
