@@ -3,7 +3,9 @@
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::queue::PAUSE_BYTES;
+/// Number of bytes in a handler's queue at which peers are asked to pause sending. The handler's mailbox has
+/// a separate limit of the same size. A single message may exceed either limit.
+pub(super) const PAUSE_BYTES: usize = 4 << 20;
 
 /// The limit for one queue, as a multiple of `total_queue_bytes`. Every sender can have its largest message in flight.
 const FACTOR_FOR_ONE: usize = 4;

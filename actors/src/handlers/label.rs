@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use super::queue::HandlerOwner;
+use super::owner::HandlerOwner;
 use crate::runtime::{Core, LogLine, Subject, log};
 
 /// Identifies a handler in log lines.

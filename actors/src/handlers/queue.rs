@@ -13,8 +13,9 @@ use memberlist_protocol::internal::lock;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 
 use super::context::MessageContext;
-use super::excess::ExcessBytes;
+use super::excess::{ExcessBytes, PAUSE_BYTES};
 use super::label::HandlerLabel;
+use super::owner::HandlerOwner;
 use super::progress::HandlerProgress;
 use super::wakeups::FeedWaker;
 use crate::metrics::DropReason;
@@ -27,10 +28,6 @@ use crate::supervisor::catch;
 /// Number of messages in a handler's queue at which peers are asked to pause sending. If a peer does not
 /// support flow control, its messages are rejected once the queue reaches this length.
 const PAUSE_DEPTH: usize = 1024;
-
-/// Number of bytes in a handler's queue at which peers are asked to pause sending. The handler's mailbox has
-/// a separate limit of the same size. A single message may exceed either limit.
-pub(super) const PAUSE_BYTES: usize = 4 << 20;
 
 /// Hard limit on the number of queued messages per handler. Some messages are already in flight when their
 /// senders are asked to pause. This limit is higher than [`PAUSE_DEPTH`] to leave room for those messages.
@@ -96,24 +93,6 @@ pub(super) enum NotTaken {
     Empty,
     /// The queue is empty and closed.
     Closed,
-}
-
-/// The code to which a handler belongs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HandlerOwner {
-    /// A leaving node refuses new messages for the handler, and waits for the accepted messages.
-    Application,
-    /// The handler works throughout a leave, and its messages are not ordered relative to other types.
-    Library,
-}
-
-impl HandlerOwner {
-    pub(super) fn count_lost(self, core: &Core, count: usize) {
-        core.counters.drop_many(DropReason::HandlerGone, count);
-        if self == Self::Application {
-            core.intake.note_lost(count);
-        }
-    }
 }
 
 struct HandlerQueueState<T> {

@@ -12,8 +12,9 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::feed::HandlerFeed;
 use super::label::HandlerLabel;
+use super::owner::HandlerOwner;
 use super::pumps::ActorId;
-use super::queue::{HandlerOwner, HandlerQueue, MessageQueue};
+use super::queue::{HandlerQueue, MessageQueue};
 use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue, to_responder};
 use super::{FlowGate, Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;

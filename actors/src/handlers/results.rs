@@ -7,7 +7,8 @@ use std::time::Duration;
 use actix::MailboxError;
 
 use super::context::MessageContext;
-use super::queue::{HandlerOwner, HandlerQueue, MessageQueue};
+use super::owner::HandlerOwner;
+use super::queue::{HandlerQueue, MessageQueue};
 use super::request_policy::{Shedding, WAIT_DIVISOR};
 use super::ticker::Ticker;
 use super::window::{WINDOW_SIZE, is_late};

@@ -13,7 +13,8 @@ use memberlist_protocol::wire::tagged_kind::untag;
 
 use super::context::MessageContext;
 use super::excess::ExcessBytes;
-use super::queue::{HandlerItem, HandlerOwner, HandlerQueue, MessageQueue};
+use super::owner::HandlerOwner;
+use super::queue::{HandlerItem, HandlerQueue, MessageQueue};
 use super::route::{Route, check_same_type, pause_if, refused, unserved};
 use super::{Backlog, IncomingMessage};
 use crate::metrics::DropReason;

@@ -10,7 +10,7 @@ use memberlist_protocol::wire::message::Receipt;
 use tokio::sync::oneshot;
 
 use super::label::HandlerLabel;
-use super::queue::HandlerOwner;
+use super::owner::HandlerOwner;
 use crate::handlers::read;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
