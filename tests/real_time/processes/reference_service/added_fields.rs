@@ -17,6 +17,9 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(15);
 /// Enough users that both releases host some of them.
 const USERS: usize = 32;
 
+/// One program contains both releases, so their types are in different modules.
+const MOVED_TYPE: &str = "two JSON types share a KIND";
+
 #[derive(Debug, Deserialize)]
 struct Receipt {
     caller_release: u8,
@@ -157,7 +160,7 @@ fn roll_out_and_back(mut deployment: Deployment, framework: &'static str) {
     assert!(!deployment.log_lines_with("erased fields that this release does not know: points").is_empty());
     for words in ["ERROR", "were lost", "has not stopped in time", "Visit/1"] {
         let mut lines = deployment.log_lines_with(words);
-        lines.retain(|line| !line.ends_with(CONNECTION_WHILE_STOPPING));
+        lines.retain(|line| !line.ends_with(CONNECTION_WHILE_STOPPING) && !line.contains(MOVED_TYPE));
         assert_eq!(lines, [""; 0]);
     }
 }
