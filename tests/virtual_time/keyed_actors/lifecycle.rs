@@ -190,7 +190,7 @@ fn start_that_fails_panics_or_hangs_is_reported_to_callers_and_logged_once() {
 
 #[test]
 fn slow_actors_delay_no_other_key_and_skip_expired_requests() {
-    paused(async {
+    Log::of(async |log| {
         let pair = pair(|builder| builder).await;
         let slow = |i: usize| pair.counters.at(&format!("slow-{i}")).ask(&Order::Take(secs(10)), secs(20));
         let others = async {
@@ -199,6 +199,7 @@ fn slow_actors_delay_no_other_key_and_skip_expired_requests() {
             assert_eq!(pair.counters.at("a").ask(&Order::Count, secs(5)).await, Ok(1));
             assert!(begin.elapsed() < ms(20), "{:?}", begin.elapsed());
             assert_eq!(pair.counters.at("slow-0").ask(&Order::Count, secs(1)).await, never(NotHandled::Busy));
+            assert_eq!(log.with("a keyed actor is too slow").len(), 1);
             let late = pair.counters.at("b").ask(&Order::Take(secs(2)), secs(1)).await;
             assert_eq!(late, Err(KeyedError::Unknown(AskError::Timeout)));
         };

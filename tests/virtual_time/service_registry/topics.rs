@@ -5,12 +5,13 @@ use actix_memberlist::{Cause, NotSent, PeerMessage};
 use actix_memberlist_services::TopicEvent;
 use actix_memberlist_services::{Missed, Reach, Topic};
 use bytes::Bytes;
+use memberlist_tests::log::Log;
 use memberlist_tests::recorder::Recorder;
 use memberlist_tests::{World, addr, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::actors::{Numeric, PROPAGATION_DELAY, Price, Received, Stop, subscriber, with_cluster};
+use super::actors::{Numeric, PROPAGATION_DELAY, Price, Received, Stop, cluster, subscriber, with_cluster};
 
 fn price(from: usize, n: u32) -> Received {
     Received::Price(format!("n{from:03}"), n)
@@ -283,7 +284,8 @@ impl Numeric for OtherRate {
 
 #[test]
 fn topic_counts_messages_of_another_type_as_missed() {
-    with_cluster(21, 2, async |_world, nodes| {
+    Log::of(async |log| {
+        let (_world, nodes) = cluster(21, 2).await;
         let (recorder, received) = subscriber();
         let _here = nodes[1].topic::<OtherRate>("rates").subscribe(recorder).unwrap();
         sleep(PROPAGATION_DELAY).await;
@@ -292,6 +294,7 @@ fn topic_counts_messages_of_another_type_as_missed() {
         assert_eq!(reach.missed.iter().map(|(_, why)| why).collect::<Vec<_>>(), [&why]);
         sleep(secs(5)).await;
         assert_eq!(received.take(), [Received::Missed(1)]);
+        assert_eq!(log.with("published messages did not reach this node").len(), 1);
     });
 }
 
