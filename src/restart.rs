@@ -63,6 +63,13 @@ impl Default for RestartPolicy {
 }
 
 impl RestartPolicy {
+    /// Returns a policy that restarts an actor any number of times, with the default backoff, and never restarts or
+    /// stops its siblings. Use this policy for the application's actors, because the default policy gives up during an
+    /// outage of a few seconds.
+    pub fn forever() -> Self {
+        Self { delayed_before_all: u32::MAX, ..Self::default() }
+    }
+
     /// Returns a policy that never restarts an actor.
     pub fn never() -> Self {
         Self { enabled: false, ..Self::default() }

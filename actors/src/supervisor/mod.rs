@@ -45,7 +45,7 @@
 //! }
 //!
 //! # actix::System::new().block_on(async {
-//! let supervisor = Supervisor::start(RestartPolicy::default(), |event| println!("{event:?}"));
+//! let supervisor = Supervisor::start(RestartPolicy::forever(), |event| println!("{event:?}"));
 //! let divider = supervisor.supervise("divider", 16, || Divider);
 //! assert!(divider.send(Divide(1, 0)).await.is_err());
 //! assert_eq!(divider.send(Divide(6, 3)).await.unwrap(), 2);
@@ -171,11 +171,20 @@ enum Command {
 impl Supervisor {
     /// Starts a supervisor on the current arbiter.
     ///
+    /// Use [`RestartPolicy::forever`], unless repeated panics should stop all children. The supervisor logs an error
+    /// if it gives up.
+    ///
     /// `observer` is called on that arbiter for each event. If `observer` panics, all children are stopped.
     ///
     /// Outside an actix system, this logs an error, and the supervisor ends with [`Ended::ArbiterGone`].
-    pub fn start(policy: RestartPolicy, observer: impl FnMut(Event) + 'static) -> Self {
-        let supervisor = Self::with_pulse(policy, observer, None);
+    pub fn start(policy: RestartPolicy, mut observer: impl FnMut(Event) + 'static) -> Self {
+        let logging_observer = move |event| {
+            if let Event::GaveUp { actor, panic } = &event {
+                tracing::error!(actor, panic, "supervisor has given up; stopping all of its children");
+            }
+            observer(event);
+        };
+        let supervisor = Self::with_pulse(policy, logging_observer, None);
         let _ = supervisor.commands.send(Box::new(Command::WarnOnDrop));
         supervisor
     }
@@ -209,9 +218,11 @@ impl Supervisor {
 
     /// Starts a child on the current arbiter, with a mailbox of `capacity` messages (0 means unbounded).
     ///
-    /// The child runs until it stops itself or the supervisor stops it. `factory` creates the first instance
-    /// during this call, and a new instance after each panic. Keep any state that must survive a panic
-    /// outside the actor, and capture it in `factory`.
+    /// The child runs until it stops itself or the supervisor stops it. Unlike with actix's `Supervisor`, `ctx.stop()`
+    /// causes no restart.
+    ///
+    /// `factory` creates the first instance during this call, and a new instance after each panic. Keep any state
+    /// that must survive a panic outside the actor, and capture it in `factory`.
     pub fn supervise<A: Child>(
         &self,
         name: &'static str,

@@ -63,7 +63,7 @@ impl Server {
         current: Current,
     ) -> Result<Serving, Stopped> {
         let (group, number) = (settings.group.name.clone(), settings.group.number);
-        let policy = RestartPolicy { delayed_before_all: u32::MAX, ..RestartPolicy::default() };
+        let policy = RestartPolicy::forever();
         let supervisor = Supervisor::start(policy, move |event| {
             tracing::error!(group = &*group, ?event, "the voter's message handler panicked; restarting it");
         });

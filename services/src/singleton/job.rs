@@ -36,7 +36,8 @@ impl Services {
     /// Runs a job as a cluster singleton, on one node at a time.
     ///
     /// The node that has claimed `name` runs the job, and the other nodes that call this method wait as
-    /// standbys. When the job finishes, this method releases the name and returns the job's result.
+    /// standbys. When the job returns, this method logs a warning, releases the name and returns the job's result. That
+    /// includes an `Err`, so a continuous job must retry after its own errors.
     ///
     /// - If the node loses the name, the job is dropped at its next `await`. `job` is called again when the
     ///   node regains the name.
@@ -62,11 +63,14 @@ impl Services {
     ///
     /// ```
     /// # use actix_memberlist_services::{ServicesError, Services};
-    /// # async fn forward_next_event() {}
+    /// # async fn forward_next_event() -> std::io::Result<()> { Ok(()) }
     /// # async fn example(services: Services) -> Result<(), ServicesError> {
     /// let relay_outbox = async || {
     ///     loop {
-    ///         forward_next_event().await;
+    ///         if let Err(error) = forward_next_event().await {
+    ///             eprintln!("cannot forward an event: {error}");
+    ///             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    ///         }
     ///     }
     /// };
     /// services.while_claimed("outbox", relay_outbox).await
@@ -174,11 +178,25 @@ impl JobRuns {
     /// job's name again.
     pub(crate) async fn run<T>(&mut self, job: impl Future<Output = T>) -> Result<T, Duration> {
         let began = now();
-        self.metrics.run(job).await.map_err(|error| {
-            let retry_in = self.backoff.restart_delay(now() - began);
-            tracing::error!(node = self.node.name(), name = &*self.name, error, ?retry_in, "job panicked");
-            retry_in
-        })
+        let outcome = self.metrics.run(job).await;
+
+        let node = self.node.name();
+        let name = &*self.name;
+        match outcome {
+            Ok(result) => {
+                tracing::warn!(
+                    node,
+                    name,
+                    "singleton job has returned; this replica is no longer a standby for it"
+                );
+                Ok(result)
+            }
+            Err(error) => {
+                let retry_in = self.backoff.restart_delay(now() - began);
+                tracing::error!(node, name, error, ?retry_in, "job panicked");
+                Err(retry_in)
+            }
+        }
     }
 }
 

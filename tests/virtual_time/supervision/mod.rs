@@ -2,6 +2,7 @@
 
 mod commands;
 mod node_tasks;
+mod own_actors;
 mod recipients;
 mod registry;
 mod shared_state;
