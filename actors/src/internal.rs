@@ -17,7 +17,7 @@ use crate::actor_messages::{ToDelegates, WhenAlone};
 pub use crate::api::checked_open::open_with_check;
 pub use crate::api::library_handlers::LibraryHandlers;
 pub use crate::api::probes::{Probe, ProbeResponse, liveness};
-pub use crate::api::readiness::{eligibility, is_stopping, phase_changed, readiness};
+pub use crate::api::readiness::{eligibility, is_stopping, peek_eligibility, phase_changed, readiness};
 use crate::api::registration::Registration;
 pub use crate::api::relay::{Forwarder, Relayed, Waiting};
 pub use crate::api::shared_types::LocalCopy;

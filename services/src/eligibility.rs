@@ -70,12 +70,19 @@ impl Default for NodeEligibility {
 impl NodeEligibility {
     fn current(&self, node: &Cluster) -> Eligibility {
         let eligibility = internal::eligibility(node);
-        let is_held = lock(&self.holds).iter().filter_map(Weak::upgrade).any(|holds| holds());
-        if is_held { eligibility.max(Eligibility::Starting) } else { eligibility }
+        if self.is_held() { eligibility.max(Eligibility::Starting) } else { eligibility }
+    }
+
+    fn is_held(&self) -> bool {
+        lock(&self.holds).iter().filter_map(Weak::upgrade).any(|holds| holds())
     }
 }
 
 impl Extension for NodeEligibility {
+    fn is_eligible(&self, node: &Cluster) -> bool {
+        internal::peek_eligibility(node) == Eligibility::Eligible && !self.is_held()
+    }
+
     fn on_tick(&self, node: &Cluster) {
         if !self.recheck.is_closed()
             && (lock(&self.mark).number.is_some() || self.current(node) != Eligibility::Eligible)

@@ -19,7 +19,8 @@ fn services_messages_are_compatible_with_each_release() {
         catalog.entry(kind);
     }
     let ineligible = catalog.entry(INELIGIBLE);
-    ineligible.constant("name for a stopping node", registry::stopping::MARK_NAME);
+    ineligible.constant("name for a stopping node", registry::availability::MARK_NAME);
+    ineligible.constant("label for a drained or starting worker", registry::availability::INELIGIBLE_LABEL);
     for (eligibility, label) in eligibility::LABELS {
         ineligible.constant(&format!("label {label}"), eligibility);
     }

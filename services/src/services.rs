@@ -1,13 +1,13 @@
 //! The handle with which the application registers and finds actors.
 
 use std::fmt;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix::Recipient;
 use actix_memberlist::{Cluster, PeerMessage, Stopped};
 
+use crate::registry::availability;
 use crate::registry::entry::{Entry, Pattern, Record, Role};
 use crate::registry::error::{NotFound, ServicesError};
 use crate::registry::inner::Inner;
@@ -66,7 +66,7 @@ impl Services {
         to: impl Into<Recipient<M>>,
     ) -> Result<Registration, ServicesError> {
         let (is_connected, serve) = handler(&self.inner, name, to.into())?;
-        self.inner.has_registered_actor.store(true, Relaxed);
+        availability::start_publishing(&self.inner);
         let record = Record { name: name.into(), kind: M::KIND.into(), label: None, role: Role::Actor };
         Registration::enter(&self.inner, record, is_connected, None, |node, number| serve(node, number))
     }
@@ -92,9 +92,9 @@ impl Services {
 
     /// Finds an actor that is registered under `name` and handles messages of type `M`.
     ///
-    /// If several actors match, successive calls return them in round-robin order. An actor on an
-    /// [unreachable](Entry::is_unreachable) node is returned only if there is no alternative. The same holds for a node
-    /// that has begun to shut down or to leave.
+    /// If several actors match, successive calls return them in round-robin order. Only the best replicas take
+    /// part: eligible replicas come first, then drained or starting replicas, then stopping replicas, and
+    /// [unreachable](Entry::is_unreachable) replicas last.
     ///
     /// The actors on an unreachable node keep their registered names. If the node recovers before it is
     /// declared dead, its actors receive the messages that were sent in the meantime.
@@ -118,6 +118,14 @@ impl Services {
     /// Returns all actors that are registered under `name` and handle messages of type `M`.
     pub fn all<M: PeerMessage>(&self, name: &str) -> Vec<Service<M>> {
         self.inner.read().actors(name, M::KIND).map(|entry| Service::new(&self.inner, entry)).collect()
+    }
+
+    /// Returns a handle to the actor of `entry`, which usually comes from [`watch`](Services::watch).
+    ///
+    /// # Errors
+    /// Returns [`NotFound`] if the entry handles another message type, or belongs to a topic's subscriber.
+    pub fn service<M: PeerMessage>(&self, entry: &Arc<Entry>) -> Result<Service<M>, NotFound> {
+        Service::of_entry(&self.inner, entry)
     }
 
     /// Returns an actix [`Recipient`] that forwards messages to the actors registered under `name`, in

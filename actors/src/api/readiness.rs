@@ -95,6 +95,16 @@ pub(super) fn begin_serving(node: &Cluster) {
 /// Returns whether the node should get keys and jobs. This runs no application code, so any thread may call
 /// it. If readiness checks are pending, they are polled in the background from now on.
 pub fn eligibility(node: &Cluster) -> Eligibility {
+    let eligibility = peek_eligibility(node);
+    if eligibility == Eligibility::Eligible {
+        // A `GracefulShutdown` that is created later must not move the replica's work away and back again.
+        node.node().life.advance(Phase::Started);
+    }
+    eligibility
+}
+
+/// Returns the same as [`eligibility`], but a `GracefulShutdown` can still begin a startup afterwards.
+pub fn peek_eligibility(node: &Cluster) -> Eligibility {
     let life = *node.node().life.borrow();
     // The order matters: a replica that was never ready must not rise in rank when its shutdown begins.
     if !node.join_state().is_ready() {
@@ -109,8 +119,6 @@ pub fn eligibility(node: &Cluster) -> Eligibility {
     } else if node.with_view(|view| view.local().tags().contains_key(DRAIN_TAG)) {
         Eligibility::Drained
     } else {
-        // A `GracefulShutdown` that is created later must not move the replica's work away and back again.
-        node.node().life.advance(Phase::Started);
         Eligibility::Eligible
     }
 }

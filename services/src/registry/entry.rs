@@ -116,6 +116,10 @@ impl Entry {
         (self.is_subscriber(), &self.node, self.number)
     }
 
+    pub(crate) fn is_actor(&self) -> bool {
+        matches!(self.record.role, Role::Actor | Role::Claim(_))
+    }
+
     pub(crate) fn is_subscriber(&self) -> bool {
         self.record.role == Role::Subscriber
     }

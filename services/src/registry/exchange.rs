@@ -22,10 +22,10 @@ use actix_memberlist::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::availability;
 use super::entry::Ended;
 use super::inner::Inner;
 use super::replica::{Event as Happened, NodeVersion, Registry, Transition, Update};
-use super::stopping;
 
 mod broadcast;
 mod known;
@@ -94,7 +94,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
         let _end = end;
         // Restart without limit. If the registry ended on a running node, peers would keep its entries and
         // claims.
-        let policy = RestartPolicy { delayed_before_all: u32::MAX, ..RestartPolicy::default() };
+        let policy = RestartPolicy::forever();
         let Some(node) = weak.upgrade() else { return };
         let supervisor = start_supervisor(&node, policy, |event| match event {
             Event::Restarted { panic, .. } | Event::TaskPanicked { panic, .. } => {
@@ -184,7 +184,7 @@ impl Child for Exchange {
         ctx.run_later(TICK_INTERVAL, Self::tick);
         self.settle(ctx);
         if let Some(inner) = self.inner.upgrade() {
-            ctx.spawn(stopping::watch(inner.clone()).into_actor(self));
+            ctx.spawn(availability::watch(inner.clone()).into_actor(self));
             ctx.spawn(broadcast_changes(inner).into_actor(self));
         }
     }
@@ -221,7 +221,7 @@ impl Exchange {
             self.pull_claims(&returned, Some(since), ctx);
         }
         self.catch_up(&inner, ctx);
-        stopping::update_mark(&inner);
+        availability::update_mark(&inner);
         inner.extensions.iter().for_each(|extension| extension.on_tick(&node));
         self.pull(None, ctx);
         ctx.run_later(TICK_INTERVAL, Self::tick);

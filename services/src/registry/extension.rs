@@ -31,6 +31,11 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// Called several times per second.
     fn on_tick(&self, _node: &Cluster) {}
 
+    /// Returns `false` if lookups should prefer the actors of other nodes.
+    fn is_eligible(&self, _node: &Cluster) -> bool {
+        true
+    }
+
     /// Called before the node `own` leaves. The node waits for the returned future.
     fn before_leave(&self, _own: NodeId, _leave: BeforeLeave) -> BoxFuture<'_, ()> {
         Box::pin(async {})

@@ -4,6 +4,7 @@
 //! `replica` and `claims` contain the rules, without I/O or a clock. `state` is what one lock guards, `inner`
 //! is what all handles share, and `exchange` is the actor that replicates the entries between nodes.
 
+pub(crate) mod availability;
 pub(crate) mod claims;
 pub(crate) mod entry;
 pub(crate) mod error;
@@ -16,5 +17,4 @@ pub(crate) mod replica;
 pub(crate) mod service;
 pub(crate) mod state;
 mod stopped_actors;
-pub(crate) mod stopping;
 pub(crate) mod watch;

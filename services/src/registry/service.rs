@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use actix_memberlist::{AskError, Peer, PeerMessage, SendError, Sent};
 
+use super::availability::{self, Availability};
 use super::entry::{Ended, Entry};
 use super::error::NotFound;
 use super::inner::Inner;
 use super::state::State;
-use super::stopping;
 
 /// The load-balancing strategy that [`Services::find_by`](crate::Services::find_by) uses when several actors
 /// share a name.
@@ -23,7 +23,8 @@ pub enum Choice {
     /// Selects the actors in round-robin order.
     #[default]
     Any,
-    /// Selects the actor whose node has the shortest round-trip time. A local actor is always the nearest.
+    /// Selects the actor whose node has the shortest round-trip time. A local actor is always the nearest, and is
+    /// selected even if its replica is drained or starting.
     Nearest,
     /// Selects the actor with the fewest requests in flight from this node. Ties are broken in round-robin
     /// order.
@@ -76,9 +77,17 @@ impl<M: PeerMessage> Service<M> {
     pub(crate) fn find(inner: &Arc<Inner>, name: &str, choice: Choice) -> Result<Self, NotFound> {
         let state = inner.read();
 
-        // Choose an actor on an unreachable or stopping node only if there is no better actor.
-        let stopping = stopping::nodes(&state);
-        let rank = |entry: &Arc<Entry>| (entry.is_unreachable(), stopping.contains(&&entry.node));
+        // Choose only among the actors on the best nodes.
+        let marked = availability::marked_nodes(&state);
+        let rank = |entry: &Arc<Entry>| {
+            let availability = match marked.get(&&entry.node).copied().unwrap_or_default() {
+                Availability::Ineligible if choice == Choice::Nearest && entry.node == state.id => {
+                    Availability::Eligible
+                }
+                availability => availability,
+            };
+            (entry.is_unreachable(), availability)
+        };
         let best = state.actors(name, M::KIND).map(rank).min();
         let all = || state.actors(name, M::KIND).filter(|entry| Some(rank(entry)) == best);
 
@@ -94,6 +103,17 @@ impl<M: PeerMessage> Service<M> {
             }
         };
         entry.map(|entry| Self::new(inner, entry)).ok_or_else(|| not_found::<M>(&state, name))
+    }
+
+    pub(crate) fn of_entry(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Result<Self, NotFound> {
+        if !entry.is_actor() {
+            return Err(NotFound::Name(entry.name().to_owned()));
+        }
+        if entry.kind() != M::KIND {
+            let others = format!("{:?}", entry.kind());
+            return Err(NotFound::Kind { name: entry.name().to_owned(), kind: M::KIND, others });
+        }
+        Ok(Self::new(inner, entry))
     }
 
     /// Returns the actor's registry entry.

@@ -368,7 +368,6 @@ impl State {
 
     /// Returns the actors of a name that handle messages of the given KIND.
     pub(crate) fn actors<'s>(&'s self, name: &str, kind: &'s str) -> impl Iterator<Item = &'s Arc<Entry>> {
-        let handles = |entry: &&Arc<Entry>| matches!(entry.record.role, Role::Actor | Role::Claim(_));
-        self.registry.of_name(name).filter(handles).filter(move |entry| entry.kind() == kind)
+        self.registry.of_name(name).filter(move |entry| entry.is_actor() && entry.kind() == kind)
     }
 }

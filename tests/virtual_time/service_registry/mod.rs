@@ -2,6 +2,7 @@
 
 mod actors;
 mod bursts;
+mod choices;
 mod claims;
 mod departures;
 mod faults;
