@@ -4,7 +4,7 @@
 use std::time::SystemTime;
 
 use serde::ser::{SerializeMap, SerializeStruct};
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::membership::accusation::{AccusationOutcome, MemberAccusations};
 use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId, View};
@@ -31,6 +31,26 @@ impl Serialize for NodeId {
         node.serialize_field("run", &run(self))?;
         node.end()
     }
+}
+
+impl<'de> Deserialize<'de> for NodeId {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(rename = "NodeId")]
+        struct Fields {
+            name: String,
+            #[serde(deserialize_with = "parse_run")]
+            run: u64,
+        }
+
+        Fields::deserialize(from).map(|Fields { name, run }| Self::new(name, run))
+    }
+}
+
+fn parse_run<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    let digits = String::deserialize(from)?;
+    u64::from_str_radix(&digits, 16)
+        .map_err(|_| de::Error::custom("the run of a node must be a hexadecimal number of 64 bits"))
 }
 
 /// Formats the instance ID as 16 hexadecimal digits, because many JSON parsers lack 64-bit integers.

@@ -127,6 +127,7 @@ pub mod testing;
 mod transport;
 mod user_messages;
 
+pub use self::api::address::{Exposed, Remote};
 pub use self::api::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
 pub use self::api::cluster::{Cluster, WeakCluster};
 pub use self::api::fanout::{Fanout, Select};
@@ -151,6 +152,7 @@ pub use self::joining::discover;
 pub use self::joining::discover::Discover;
 pub use self::joining::resolve::{Resolver, Resolving, SystemResolver};
 pub use self::metrics::{Histogram, InboxMetrics, LaneMetrics, Metrics};
+pub use self::public_types::address::Address;
 pub use self::public_types::errors::{
     AskError, Cause, ConfigError, JoinError, MemberError, NotSent, Refusal, SendError, ShareError,
     StartError, Stopped, UpdateError,

@@ -1,5 +1,6 @@
 //! Public data types: errors, events, join states, and requests to the application.
 
+pub(crate) mod address;
 pub(crate) mod display;
 pub(crate) mod embedded;
 pub(crate) mod errors;

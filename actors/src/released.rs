@@ -5,6 +5,7 @@ use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::shared_state;
 use serde::{Deserialize, Serialize};
 
+use crate::api::address::watch::FindEnded;
 use crate::api::shared_value::Change;
 use crate::delegates::shared_states::SCHEMAS;
 use crate::replicator::{Replicator, legacy, wire};
@@ -29,6 +30,7 @@ impl SharedValue for Votes {
 fn node_messages_are_compatible_with_each_release() {
     let mut catalog = Catalog::default();
     message!(catalog, IsEstablished);
+    message!(catalog, FindEnded);
     add_maps(&mut catalog);
     add_shared_values(&mut catalog);
 

@@ -9,6 +9,8 @@
 //! Version 0.1.0 does not support handler numbers. It rejects a message that has a handler number, and
 //! reports that no handler exists.
 
+use std::ops::Range;
+
 use super::message::MAX_KIND;
 
 /// The delimiter around a handler number. No application `KIND` starts with this character.
@@ -20,6 +22,9 @@ const MAX_DIGITS: usize = 16;
 /// Maximum length of a `KIND` that is combined with a handler number, in bytes. This leaves space in the name
 /// for the number's 16 digits and two delimiters.
 pub const MAX_NUMBERED_KIND: usize = MAX_KIND - MAX_DIGITS - 2;
+
+/// The handler numbers of exposed addresses. Their lower 56 bits are random, and must stay out of logs.
+pub const ADDRESS_NUMBERS: Range<u64> = 0xad << 56..0xae << 56;
 
 /// A buffer for an encoded handler name.
 pub type NameRoom = [u8; MAX_KIND];

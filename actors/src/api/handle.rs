@@ -10,6 +10,7 @@ use memberlist_protocol::internal::{SortedSet, lock};
 use memberlist_protocol::membership::{MemberState, Name};
 use tokio::sync::Notify;
 
+use crate::api::address_tables::{ExposedActors, WatchedAddresses};
 use crate::api::client_streams::ClientStreams;
 use crate::api::life::{Life, Phase, ShutdownStart};
 use crate::api::readiness_checks::ReadinessChecks;
@@ -60,6 +61,8 @@ pub(crate) struct HandleNode {
     /// The links from peers, whose responses a leave delivers.
     pub(crate) inbounds: Arc<Inbounds>,
     pub(crate) relays: Arc<Relays>,
+    pub(super) exposed: Arc<ExposedActors>,
+    pub(super) watched: WatchedAddresses,
     pub(crate) life: Latest<Life>,
     pub(super) checks: ReadinessChecks,
     pub(crate) states: StateSettings,
@@ -111,6 +114,8 @@ impl HandleNode {
             before_leave: Mutex::default(),
             inbounds: Arc::default(),
             relays: Arc::default(),
+            exposed: Arc::default(),
+            watched: WatchedAddresses::default(),
             life: Latest::new(Life::default()),
             checks: ReadinessChecks::default(),
             states,

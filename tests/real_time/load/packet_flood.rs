@@ -33,6 +33,8 @@ use rand::{Rng, RngExt, SeedableRng};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
+use crate::resident;
+
 const LABEL: &str = "flooded";
 
 /// Total number of packets.
@@ -119,12 +121,6 @@ impl Subscriber for DebugLog {
     fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
     fn enter(&self, _: &span::Id) {}
     fn exit(&self, _: &span::Id) {}
-}
-
-/// Returns the resident memory of this process in bytes, or `None` if the system does not report it.
-fn resident() -> Option<usize> {
-    let pages: usize = std::fs::read_to_string("/proc/self/statm").ok()?.split(' ').nth(1)?.parse().ok()?;
-    Some(pages * 4096)
 }
 
 fn packet(label: &str, messages: &[Message]) -> Vec<u8> {

@@ -6,6 +6,8 @@ mod peer_messages;
 mod typed_messages;
 
 #[cfg(feature = "full")]
+mod address_ends;
+mod addresses;
 mod backpressure;
 #[cfg(feature = "full")]
 mod blocked_udp_and_mtu;

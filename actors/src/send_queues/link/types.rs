@@ -19,6 +19,6 @@ const MAX_DESCRIBED: usize = 4096;
 const MAX_BYTES: usize = 256 << 10;
 
 /// After this many schemas, all further numbered handlers of a KIND share the entry of the handler [`OTHER_HANDLERS`].
-/// Versions up to 0.1.5 ignore that entry.
+/// Addresses always use that entry, because they are often short-lived. Versions up to 0.1.5 ignore it.
 const MAX_SEPARATE: usize = MAX_DESCRIBED * 3 / 4;
 const OTHER_HANDLERS: u64 = u64::MAX;

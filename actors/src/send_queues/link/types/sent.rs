@@ -3,7 +3,7 @@
 use std::any::TypeId;
 
 use memberlist_protocol::internal::SortedMap;
-use memberlist_protocol::wire::handler_name::HandlerName;
+use memberlist_protocol::wire::handler_name::{ADDRESS_NUMBERS, HandlerName};
 use memberlist_protocol::wire::link::TypeFrame;
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::schema::Schema;
@@ -62,7 +62,9 @@ impl SentTypes {
         describe: impl FnOnce(TypeFrame<'_>),
     ) {
         self.last = Some(sent);
-        if self.index_by_type.len() >= MAX_SEPARATE && name.number > 0 && !self.names.contains_key(&name) {
+        let is_beyond_limit =
+            self.index_by_type.len() >= MAX_SEPARATE && name.number > 0 && !self.names.contains_key(&name);
+        if is_beyond_limit || ADDRESS_NUMBERS.contains(&name.number) {
             name.number = OTHER_HANDLERS;
             sent = (sent.0, OTHER_HANDLERS);
         }
