@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use actix_memberlist::{AskError, NodeId, NotSent, Peer, PeerMessage, SendError, Sent};
+use actix_memberlist::{AskError, NodeId, NotSent, Peer, PeerMessage, Remote, SendError, Sent};
 use actix_memberlist_services::Service;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -18,6 +18,7 @@ use super::messages::{number_of, numbered};
 pub enum Target<M> {
     Peer(Peer),
     Service(Service<M>),
+    Address(NodeId, Remote<M>),
 }
 
 impl<M: PeerMessage> Target<M> {
@@ -25,6 +26,7 @@ impl<M: PeerMessage> Target<M> {
         match self {
             Self::Peer(peer) => peer.id(),
             Self::Service(service) => service.entry().node(),
+            Self::Address(node, _) => node,
         }
     }
 }
@@ -44,6 +46,7 @@ impl Call {
         self.follow(match target {
             Target::Peer(peer) => peer.send(message),
             Target::Service(service) => service.send(message),
+            Target::Address(_, remote) => remote.send(message),
         });
     }
 
@@ -51,6 +54,7 @@ impl Call {
         let sent = match target {
             Target::Peer(peer) => peer.send_wait(message).await,
             Target::Service(service) => service.send_wait(message).await,
+            Target::Address(_, remote) => remote.send_wait(message).await,
         };
         match sent {
             Err(error @ SendError::Full) => self.unexpected(&error),
@@ -64,6 +68,7 @@ impl Call {
             self.answered(match target {
                 Target::Peer(peer) => peer.ask(&message, timeout).await,
                 Target::Service(service) => service.ask(&message, timeout).await,
+                Target::Address(_, remote) => remote.ask(&message, timeout).await,
             });
         });
 
@@ -82,6 +87,7 @@ impl Call {
         let queued = match target {
             Target::Peer(peer) => peer.ask_wait(&message, timeout).await.map(FutureExt::boxed_local),
             Target::Service(service) => service.ask_wait(&message, timeout).await.map(FutureExt::boxed_local),
+            Target::Address(..) => unreachable!("an address has no `ask_wait`"),
         };
         match queued {
             Ok(response) => {

@@ -49,7 +49,7 @@ pub struct Entry {
     pub from: usize,
     pub to: usize,
     pub route: Route,
-    /// The registration that `find` has chosen. An actor that replaces a stopped actor has a new registration.
+    /// Identifies the registration or the address. An actor that replaces a stopped actor has a new one.
     pub registration: Option<u64>,
     pub kind: Kind,
     pub size: usize,

@@ -22,6 +22,7 @@ use actix_memberlist::Cause;
 use memberlist_tests::campaign::{by_tier, seeds};
 use memberlist_tests::paused;
 
+mod addresses;
 mod calls;
 mod campaign;
 mod checks;
@@ -56,4 +57,5 @@ fn messages_keep_their_guarantees_under_random_workloads_and_faults() {
         Outcome::Unanswered,
     ];
     totals.assert_covered(SEEDS, expected.map(|outcome| format!("{outcome:?}")));
+    totals.assert_covered(SEEDS, [sender::FORWARDED_ADDRESS]);
 }

@@ -23,13 +23,16 @@ pub enum Route {
     /// `Services::find` with the name that all actors share.
     Pool,
     NameRecipient,
+    /// An `Address` of the actor. It passes through a third node, if there is one.
+    Address,
 }
 
 impl Route {
-    const ALL: [Self; 5] = [Self::Peer, Self::PeerRecipient, Self::Name, Self::Pool, Self::NameRecipient];
+    const ALL: [Self; 6] =
+        [Self::Peer, Self::PeerRecipient, Self::Name, Self::Pool, Self::NameRecipient, Self::Address];
 
     pub fn is_named(self) -> bool {
-        !matches!(self, Self::Peer | Self::PeerRecipient)
+        matches!(self, Self::Name | Self::Pool | Self::NameRecipient)
     }
 
     pub fn is_recipient(self) -> bool {

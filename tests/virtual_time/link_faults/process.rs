@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix::{Actor, Addr, Recipient};
@@ -9,6 +10,7 @@ use actix_memberlist::testing::Strikes;
 use actix_memberlist::{Cluster, ClusterBuilder, Peer, PeerMessage};
 use actix_memberlist_services::Services;
 
+use super::addresses::AddressBook;
 use super::ledger::SharedLedger;
 use super::messages::{Command, Health, Query};
 use super::plan::Plan;
@@ -30,6 +32,7 @@ pub struct Process {
     pub work_time: Rc<Cell<Duration>>,
     pub ledger: SharedLedger,
     worker: Cell<Option<Addr<Worker>>>,
+    addresses: Arc<Mutex<AddressBook>>,
 }
 
 impl Process {
@@ -43,7 +46,9 @@ impl Process {
 
         let number = ledger.borrow_mut().add_process(&node);
         let work_time = Rc::new(Cell::new(plan.work_time));
-        let process = Self { number, node, services, strikes, work_time, ledger, worker: Cell::new(None) };
+        let addresses = AddressBook::serve(&node);
+        let process =
+            Self { number, node, services, strikes, work_time, ledger, worker: Cell::new(None), addresses };
         process.serve::<Health>(process.new_worker().start().recipient());
         process
     }
@@ -92,6 +97,7 @@ impl Process {
                 services.register::<M>(name, actor.clone()).expect("the actor should register").detach();
             }
         }
+        self.addresses.lock().unwrap().expose(&self.node, actor.clone());
         self.node.serve::<M>(actor).expect("the node should be running").detach();
     }
 }

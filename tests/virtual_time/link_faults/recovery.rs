@@ -110,13 +110,13 @@ impl Campaign {
         loop {
             sleep(ms(10) + start.elapsed() / 4).await;
             let ledger = self.ledger.borrow();
-            let entry = ledger.entries.get(number).ok_or_else(|| format!("no destination: {load:?}"))?;
-            if entry.delivery.is_some() && matches!(entry.outcome, Some(Outcome::Done | Outcome::Unreported))
-            {
+            let entry = ledger.entries.get(number);
+            let outcome = entry.filter(|entry| entry.delivery.is_some()).and_then(|entry| entry.outcome);
+            if matches!(outcome, Some(Outcome::Done | Outcome::Unreported)) {
                 return Ok(());
             }
             if start.elapsed() > load.timeout {
-                return Err(format!("a message fails after the faults: {entry:?}"));
+                return Err(format!("a message fails after the faults: {load:?}: {entry:?}"));
             }
         }
     }

@@ -9,15 +9,19 @@ use actix::Recipient;
 use actix_memberlist::{NodeId, Peer, PeerMessage};
 use bytes::Bytes;
 use memberlist_tests::campaign::{Rng, pick, spawn};
+use memberlist_tests::secs;
 use rand::RngExt;
 use tokio::task::coop::unconstrained;
 use tokio::time::sleep;
 
+use super::addresses::{Addresses, Locate};
 use super::calls::{Call, Target};
 use super::ledger::{Entry, Outcome};
 use super::messages::{Command, Kind, Query};
 use super::plan::{Load, Route, Size};
 use super::process::{POOL, Process, node_name};
+
+pub const FORWARDED_ADDRESS: &str = "addresses that a third node has forwarded";
 
 /// Limits that all sending tasks of a run share.
 #[derive(Default)]
@@ -35,6 +39,7 @@ pub struct Sender {
     allowance: Rc<Allowance>,
     name: String,
     peer: Option<Peer>,
+    addresses: Option<Addresses>,
     /// One `Recipient` for each type that the task has sent.
     recipients: Vec<Box<dyn Any>>,
 }
@@ -44,13 +49,18 @@ impl Sender {
         let task = process.ledger.borrow_mut().next_serial();
         let name = if load.route == Route::Pool { POOL.to_owned() } else { node_name(load.to) };
         let peer = process.peer(&name);
-        let sender = Self { task, process, load, rng, allowance, name, peer, recipients: Vec::new() };
+        let sender =
+            Self { task, process, load, rng, allowance, name, peer, addresses: None, recipients: Vec::new() };
 
         // A forced yield within a call would separate the order in the ledger from the order of sending.
         spawn(unconstrained(sender.run()));
     }
 
     async fn run(mut self) {
+        if self.load.route == Route::Address {
+            self.addresses = self.locate().await;
+        }
+
         for _ in 0..self.load.count {
             // A message is skipped if the process does not know its destination.
             match pick(&mut self.rng, &self.load.kinds) {
@@ -73,6 +83,20 @@ impl Sender {
                 return;
             }
         }
+    }
+
+    async fn locate(&self) -> Option<Addresses> {
+        let third = self.process.node.peers().into_iter().find(|peer| peer.name() != self.name);
+        let peer = third.as_ref().or(self.peer.as_ref())?;
+        let addresses = peer.ask(&Locate(self.name.clone()), secs(2)).await.ok()??;
+
+        self.process.ledger.borrow_mut().findings.count(FORWARDED_ADDRESS, usize::from(third.is_some()));
+        Some(addresses)
+    }
+
+    /// Returns whether the task waits for capacity. Some calls have no variant that waits.
+    fn waits(&self, kind: Kind) -> bool {
+        self.load.waits && kind != Kind::Untyped && !(kind.is_request() && self.load.route == Route::Address)
     }
 
     async fn command<const N: usize>(&mut self) -> Option<()> {
@@ -115,7 +139,7 @@ impl Sender {
         let target = self.target()?;
         let call = self.begin_to(kind, &target);
         let message = Query::<N>(call.payload());
-        if self.load.waits {
+        if self.waits(kind) {
             call.ask_wait(target, message, self.load.timeout).await;
         } else {
             call.ask(target, message, self.load.timeout);
@@ -145,6 +169,9 @@ impl Sender {
     fn target<M: PeerMessage>(&self) -> Option<Target<M>> {
         if self.load.route.is_named() {
             self.process.services.as_ref()?.find(&self.name).ok().map(Target::Service)
+        } else if self.load.route == Route::Address {
+            let addresses = self.addresses.as_ref()?;
+            Some(Target::Address(addresses.node.clone(), self.process.node.resolve(&addresses.of())))
         } else {
             self.peer.clone().map(Target::Peer)
         }
@@ -187,11 +214,11 @@ impl Sender {
             from: self.process.number,
             to: to.map_or_else(|| ledger.latest_process(&self.name), |id| ledger.process_of(id)),
             route: self.load.route,
-            registration: None,
+            registration: self.addresses.as_ref().map(|addresses| addresses.generation),
             kind,
             size,
             response_size,
-            waits: self.load.waits && kind != Kind::Untyped,
+            waits: self.waits(kind),
             called,
             deadline: kind.is_request().then_some(called + self.load.timeout),
             queued: None,

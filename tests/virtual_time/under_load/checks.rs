@@ -96,7 +96,9 @@ impl Comparison<'_> {
     fn is_refused_by_stop(&self, error: &AskError) -> bool {
         let has_stopped = match self.step.event {
             Event::DropGuard | Event::Shutdown(_) => true,
-            Event::ServeAgain | Event::ReplaceHandler => self.plan.route == Route::Named,
+            Event::ServeAgain | Event::ReplaceHandler => {
+                matches!(self.plan.route, Route::Named | Route::Address)
+            }
             Event::None | Event::Stall(_) => false,
         };
         has_stopped && *error == AskError::NotSent(NotSent::Never(Cause::NoHandler))

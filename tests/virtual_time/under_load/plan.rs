@@ -20,6 +20,7 @@ pub enum Route {
     Loopback,
     Named,
     Keyed,
+    Address,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +81,7 @@ impl Step {
 pub fn draw(seed: u64) -> Script<Plan, Step> {
     let mut rng = Rng::seed_from_u64(seed);
     let handler = pick(&mut rng, &HandlerKind::ALL);
-    let routes = [Route::Keyed, Route::Served, Route::Served, Route::Named, Route::Loopback];
+    let routes = [Route::Keyed, Route::Served, Route::Address, Route::Named, Route::Loopback];
     let route = pick(&mut rng, if handler.is_actor() { &routes } else { &routes[1..] });
     let plan = Plan { handler, route, senders: pick(&mut rng, &[1, 1, 1, 1, 2, 2, 3, 10]) };
 

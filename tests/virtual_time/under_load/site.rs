@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use actix::Recipient;
 use actix_memberlist::{
-    AskError, Cluster, Config, GracefulShutdown, LeaveReport, Peer, SendError, Sent, Upload, handler_fn,
+    Address, AskError, Cluster, Config, GracefulShutdown, LeaveReport, Peer, Remote, SendError, Sent, Upload,
+    handler_fn,
 };
 use actix_memberlist_services::{Keyed, KeyedError, Service, Services};
 use bytes::Bytes;
@@ -31,6 +32,7 @@ pub enum Target {
     Peer(Peer),
     Named(Service<Job>),
     Keyed(Keyed),
+    Address(Remote<Job>),
 }
 
 impl Target {
@@ -39,6 +41,7 @@ impl Target {
             Self::Local(actor) => actor.send(job).timeout(timeout).await.map_err(|_| AskError::Timeout),
             Self::Peer(peer) => peer.ask(&job, timeout).await,
             Self::Named(service) => service.ask(&job, timeout).await,
+            Self::Address(remote) => remote.ask(&job, timeout).await,
             Self::Keyed(keys) => keys.at("key").ask(&job, timeout).await.map_err(|error| match error {
                 KeyedError::Unknown(error) => error,
                 KeyedError::Never(_) => AskError::Timeout,
@@ -54,6 +57,7 @@ impl Target {
             }
             Self::Peer(peer) => peer.send_wait(&job).await.map(Some),
             Self::Named(service) => service.send_wait(&job).await.map(Some),
+            Self::Address(remote) => remote.send_wait(&job).await.map(Some),
             Self::Keyed(_) => unreachable!("keyed actors get only requests"),
         }
     }
@@ -69,6 +73,7 @@ pub struct Site {
     handler: Recipient<Job>,
     receiver: Option<JoinHandle<()>>,
     guard: Option<Box<dyn Send>>,
+    address: Option<Address<Job>>,
 }
 
 impl Site {
@@ -90,7 +95,7 @@ impl Site {
 
         let worker = Worker::new(plan.handler);
         let (handler, receiver) = worker.clone().start_handler();
-        Self { plan, worker, log, world, services, handler, receiver, guard: None }
+        Self { plan, worker, log, world, services, handler, receiver, guard: None, address: None }
     }
 
     pub async fn stop(self) {
@@ -113,6 +118,10 @@ impl Site {
             Route::Named => {
                 Target::Named(self.services[sender].find(NAME).expect("the name should be known"))
             }
+            Route::Address => {
+                let address = self.address.as_ref().expect("the handler should be exposed");
+                Target::Address(self.world.nodes[sender].resolve(address))
+            }
             Route::Keyed => Target::Keyed(self.services[sender].keys(NAME)),
         };
         (1..=self.plan.senders).map(target).collect()
@@ -124,6 +133,11 @@ impl Site {
         self.guard = Some(match self.plan.route {
             Route::Served | Route::Loopback => Box::new(node.serve(handler).unwrap()),
             Route::Named => Box::new(self.services[0].register(NAME, handler).unwrap()),
+            Route::Address => {
+                let exposed = node.expose(handler).unwrap();
+                self.address = Some(exposed.address());
+                Box::new(exposed)
+            }
             Route::Keyed => {
                 let worker = self.worker.clone();
                 let keyed = self.services[0].keyed(NAME, async move |_| Ok(worker.clone()));
