@@ -1,0 +1,98 @@
+//! Assigns the builds of this replica's clients to workers on any replica.
+
+use std::collections::HashMap;
+use std::error::Error;
+use std::time::Duration;
+
+use actix::prelude::*;
+use actix_memberlist::prelude::*;
+use actix_memberlist_services::prelude::*;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::workers::{Artifact, Build, Progress, Spec};
+
+const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Submit {
+    pub spec: Spec,
+    pub client: mpsc::Sender<String>,
+}
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(json)]
+pub struct Cancel(pub u64);
+
+pub struct Dispatcher {
+    node: Cluster,
+    services: Services,
+    /// Dropping a sender cancels its build.
+    builds: HashMap<u64, oneshot::Sender<()>>,
+}
+
+impl Dispatcher {
+    pub fn new(node: Cluster, services: Services) -> Self {
+        Self { node, services, builds: HashMap::new() }
+    }
+}
+
+impl Actor for Dispatcher {
+    type Context = Context<Self>;
+}
+
+impl Handler<Submit> for Dispatcher {
+    type Result = ResponseFuture<()>;
+
+    fn handle(&mut self, submit: Submit, _: &mut Context<Self>) -> Self::Result {
+        let (cancel, cancelled) = oneshot::channel();
+        self.builds.retain(|_, build| !build.is_closed());
+        self.builds.insert(submit.spec.id, cancel);
+
+        let client = submit.client.clone();
+        let build = dispatch(self.node.clone(), self.services.clone(), submit);
+        Box::pin(async move {
+            // Dropping `build` ends its address, which stops the worker.
+            let last_line = tokio::select! {
+                result = build => result.unwrap_or_else(|error| format!("lost {error}")),
+                _ = cancelled => "cancelled".into(),
+                () = client.closed() => return,
+            };
+            let _ = client.send(last_line).await;
+        })
+    }
+}
+
+impl Handler<Cancel> for Dispatcher {
+    type Result = ();
+
+    fn handle(&mut self, Cancel(id): Cancel, _: &mut Context<Self>) {
+        self.builds.remove(&id);
+    }
+}
+
+/// Sends a build to one worker after another, until a worker responds. Returns the last line for the client.
+async fn dispatch(node: Cluster, services: Services, submit: Submit) -> Result<String, Box<dyn Error>> {
+    let client = submit.client.clone();
+    let to_client = handler_fn(async move |Progress(line)| _ = client.send(line).await);
+
+    loop {
+        if let Ok(worker) = services.find_by::<Build>(&submit.spec.platform, Choice::LeastLoaded) {
+            // Each attempt has its own address, so a worker that was only cut off cannot add lines later.
+            let progress = node.expose(to_client.clone())?;
+            let build = Build { spec: submit.spec.clone(), progress: progress.address() };
+
+            match worker.ask(&build, BUILD_TIMEOUT).await {
+                Ok(Ok(Artifact(bytes))) => return Ok(format!("done {} bytes", bytes.len())),
+                Ok(Err(error)) => return Ok(format!("failed {error:?}")),
+                Err(error) if !error.is_outcome_unknown() => {}
+                Err(AskError::NotSent(_)) => submit.client.send("requeued".into()).await?,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        actix::clock::sleep(RETRY_INTERVAL).await;
+    }
+}
