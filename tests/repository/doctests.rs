@@ -28,6 +28,18 @@ pub struct Sessions;
 pub struct Messages;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/addresses.md")]
+pub struct Addresses;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/from-actors.md")]
+pub struct FromActors;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/supervision.md")]
+pub struct Supervision;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/topics-and-names.md")]
 pub struct TopicsAndNames;
 
