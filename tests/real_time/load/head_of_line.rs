@@ -201,7 +201,6 @@ fn dead_peers_beyond_the_limit_of_dials_do_not_block_the_others() {
 
 #[test]
 fn slow_handler_delays_only_its_own_kind_and_causes_no_suspicion() {
-    let minutes = 10;
     let memory = measure(|| {
         with_cluster(3, Config::lan(), 4, async |world| {
             let receiver = Receiver::default();
@@ -211,31 +210,29 @@ fn slow_handler_delays_only_its_own_kind_and_causes_no_suspicion() {
             world.nodes[0].serve::<Slow>(receiver.recipient()).unwrap().detach();
             let mut told: Vec<_> = world.nodes.iter().map(|node| events(node, Replay::None)).collect();
             let peers: Vec<_> = world.nodes[1..].iter().map(|node| peer(node, &world.nodes[0])).collect();
-            let (mut busy, mut full, mut sent) = (0, 0, 0);
+            let mut sent = 0;
+            let mut longest_wait = Duration::ZERO;
             let mut waiting = Vec::new();
-            for _ in 0..minutes * 60 {
+            for _ in 0..600 {
                 for peer in &peers {
                     for _ in 0..20 {
-                        match peer.send(&Slow(Bytes::from_static(&[3; 10_000]))) {
-                            Ok(outcome) => waiting.push(outcome),
-                            Err(SendError::Full) => full += 1,
-                            Err(error) => panic!("{error}"),
-                        }
+                        waiting.push(peer.send(&Slow(Bytes::from_static(&[3; 10_000]))).unwrap());
                     }
                     assert!(acknowledged(peer).await < ms(20), "other message kinds are not delayed");
                     sent += 1;
                 }
                 sleep(ms(900)).await;
+                let start = Instant::now();
                 for outcome in waiting.drain(..) {
-                    match outcome.await {
-                        Ok(()) => {}
-                        Err(NotSent::Never(Cause::Busy)) => busy += 1,
-                        Err(other) => panic!("{other}"),
-                    }
+                    assert_eq!(outcome.await, Ok(()));
                 }
+                longest_wait = longest_wait.max(start.elapsed());
             }
             assert_eq!(*small.borrow(), sent);
-            assert!(busy > sent, "{busy} refused by the peer, {full} rejected by the send queue");
+            assert!(
+                longest_wait > Config::lan().link_window,
+                "the senders should be paused: {longest_wait:?}"
+            );
             for events in &mut told {
                 let mut told = drain(events).await;
                 told.retain(|e| matches!(e, MemberEvent::Suspected { .. } | MemberEvent::Dead { .. }));
