@@ -11,6 +11,7 @@
 //! - Other types may overtake a type that is paused, or that has 64 messages or 4 MiB unfinished at the actor.
 //! - Other types may also overtake a type whose named `Recipient` waits because too many requests are pending.
 //! - A call that does not wait may fail because a queue is full.
+//! - A new sender may overtake the waiting senders of a peer that was declared dead and has returned.
 //! - A `Recipient` reports no delivery result.
 //! - A request that is in transit when its receiver has left may have an unknown outcome.
 //! - A leave may abandon accepted work after half of its timeout, does not wait for expired requests,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix_memberlist::Lane;
+use actix_memberlist::{Cause, Lane};
 use memberlist_tests::campaign::Findings;
 use memberlist_tests::{ms, secs};
 
@@ -32,7 +32,7 @@ pub fn check(ledger: &Ledger, plan: &Plan, findings: &mut Findings) {
             findings.fail(Check::Progress, || format!("{entry:?}"));
         }
     }
-    check_turns(ledger, plan, findings);
+    check_turns(ledger, findings);
 }
 
 fn end_of_wait(entry: &Entry) -> Duration {
@@ -74,7 +74,7 @@ fn check_latency(ledger: &Ledger, entry: &Entry, findings: &mut Findings) {
     }
 }
 
-fn check_turns(ledger: &Ledger, plan: &Plan, findings: &mut Findings) {
+fn check_turns(ledger: &Ledger, findings: &mut Findings) {
     // For each sending process and handler, the earlier call whose wait ended last.
     let mut last_served = BTreeMap::new();
     for entry in ledger.entries.iter().filter(|entry| entry.waits && entry.outcome != Some(Outcome::Rejected))
@@ -82,17 +82,17 @@ fn check_turns(ledger: &Ledger, plan: &Plan, findings: &mut Findings) {
         let earlier = last_served.entry((entry.from, entry.handler(), entry.registration)).or_insert(entry);
         if end_of_wait(entry) >= end_of_wait(earlier) {
             *earlier = entry;
-        } else if !entry.is_reported_unexecuted() && turns_before(ledger, entry) <= plan.queue_depth {
+        } else if !entry.is_reported_unexecuted() && !is_link_replaced(ledger, earlier, entry) {
             findings.fail(Check::Fairness, || format!("{entry:?} was queued before {earlier:?}"));
         }
     }
 }
 
-/// Counts the senders for the same handler that have ended their wait in the instant of a call. A line that has passed
-/// a whole queue of messages without a further wait no longer holds new senders back.
-fn turns_before(ledger: &Ledger, call: &Entry) -> usize {
-    let has_had_turn =
-        |other: &&Entry| other.waits && other.queued < call.queued && end_of_wait(other) == call.called;
-    let has_same_line = |other: &&Entry| other.from == call.from && other.handler() == call.handler();
-    ledger.entries.iter().filter(has_had_turn).filter(has_same_line).count()
+/// Returns whether the receiver was declared dead between two calls. Its new link then has a new line of senders.
+fn is_link_replaced(ledger: &Ledger, earlier: &Entry, later: &Entry) -> bool {
+    ledger.entries.iter().any(|entry| {
+        matches!(entry.outcome, Some(Outcome::Never(Cause::PeerDead) | Outcome::Unknown(Cause::PeerDead)))
+            && (entry.from, entry.to) == (later.from, later.to)
+            && (earlier.called..=later.called).contains(&entry.ended)
+    })
 }
