@@ -35,7 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let http_addr = std::env::var("HTTP_ADDR").unwrap_or_else(|_| "127.0.0.1:8080".into());
     let node = ClusterBuilder::from_env()?.start().await?;
     let shutdown = GracefulShutdown::on_signal(&node)?;
-    let services = shutdown.startup(Services::start(&node)).await?;
+    let services = Services::start(&node).await?;
 
     workers::start(&node, &services)?;
     let dispatcher = Dispatcher::new(node.clone(), services).start();

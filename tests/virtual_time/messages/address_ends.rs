@@ -4,6 +4,7 @@ use actix::Actor;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, Remote, channel};
 use futures_util::future::join_all;
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::recorder::record_slowly;
 use memberlist_tests::{ms, secs, seed, wakeups_during};
 use tokio::task::JoinHandle;
@@ -14,7 +15,7 @@ use super::work::{Item, TIMEOUT, Worker, with_workers};
 
 /// Watches an address, and checks that it has not ended yet.
 async fn watch(remote: &Remote<Item>) -> JoinHandle<()> {
-    let ended = actix::spawn(remote.ended());
+    let ended = spawn(remote.ended());
     sleep(secs(5)).await;
     assert!(!ended.is_finished());
     ended
@@ -125,7 +126,7 @@ fn one_poll_covers_4096_addresses_and_further_addresses_take_turns() {
                 (0..count).map(|_| world.nodes[0].expose(worker.clone()).unwrap()).collect();
             exposed.sort_by_cached_key(|exposed| exposed.address());
             let watches = exposed.iter().map(|exposed| world.nodes[1].resolve(&exposed.address()).ended());
-            let mut watches: Vec<_> = watches.map(actix::spawn).collect();
+            let mut watches: Vec<_> = watches.map(spawn).collect();
 
             drop(exposed.pop());
             timeout(TIMEOUT, watches.pop().unwrap()).await.unwrap().unwrap();

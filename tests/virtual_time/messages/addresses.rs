@@ -7,6 +7,7 @@ use actix_memberlist::{
     PeerMessage, SendError, channel, from_bytes, handler_fn, to_bytes,
 };
 use actix_memberlist_services::{Keyed, Services};
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::recorder::{record, record_slowly};
 use memberlist_tests::{World, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
@@ -45,7 +46,7 @@ fn actor_function_and_channel_are_reached_from_every_node_in_both_encodings() {
         world.nodes[1].serve(handler_fn(async |Echo(address)| address)).unwrap().detach();
         world.nodes[1].serve(handler_fn(async |Swap(address)| address)).unwrap().detach();
         let (to_channel, mut items) = channel();
-        let reader = actix::spawn(async move { while items.recv().await.is_some() {} });
+        let reader = spawn(async move { while items.recv().await.is_some() {} });
 
         for recipient in [Worker.start().recipient(), handler_fn(async |_: Item| ()), to_channel] {
             let exposed = world.nodes[0].expose(recipient).unwrap();

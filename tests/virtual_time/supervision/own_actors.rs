@@ -9,6 +9,7 @@ use actix_memberlist::supervisor::{Child, RestartPolicy, Supervisor};
 use actix_memberlist::{Cluster, Config, Subscription};
 use actix_memberlist_services::Services;
 use futures_util::future::join_all;
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, ms, paused, secs};
 use tokio::time::{sleep, timeout};
@@ -93,7 +94,8 @@ fn actor_of_the_manual_recovers_from_an_outage_of_a_minute() {
         IS_DOWN.set(true);
         drop(imports.publish(&Import(0)).unwrap());
         for _ in 0..600 {
-            actix::spawn(shop.ask_wait(&Order(0), secs(2)).await.unwrap());
+            let response = shop.ask_wait(&Order(0), secs(2)).await.unwrap();
+            spawn(async { _ = response.await });
             sleep(ms(100)).await;
         }
         IS_DOWN.set(false);
