@@ -10,7 +10,7 @@ use actix_memberlist_services::prelude::*;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::workers::{Artifact, Build, Progress, Spec};
+use crate::workers::{Artifact, Build, BuildError, Progress, Spec};
 
 const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -30,7 +30,7 @@ pub struct Cancel(pub u64);
 pub struct Dispatcher {
     node: Cluster,
     services: Services,
-    /// Dropping a sender cancels its build.
+    /// Dropping a sender cancels its build, so a new build replaces a build with the same ID.
     builds: HashMap<u64, oneshot::Sender<()>>,
 }
 
@@ -57,7 +57,7 @@ impl Handler<Submit> for Dispatcher {
         Box::pin(async move {
             // Dropping `build` ends its address, which stops the worker.
             let last_line = tokio::select! {
-                result = build => result.unwrap_or_else(|error| format!("lost {error}")),
+                result = build => result.unwrap_or_else(|error| format!("failed: {error}")),
                 _ = cancelled => "cancelled".into(),
                 () = client.closed() => return,
             };
@@ -76,22 +76,26 @@ impl Handler<Cancel> for Dispatcher {
 
 /// Sends a build to one worker after another, until a worker responds. Returns the last line for the client.
 async fn dispatch(node: Cluster, services: Services, submit: Submit) -> Result<String, Box<dyn Error>> {
-    let client = submit.client.clone();
+    let Submit { spec, client } = submit;
     let to_client = handler_fn(async move |Progress(line)| _ = client.send(line).await);
 
     loop {
-        if let Ok(worker) = services.find_by::<Build>(&submit.spec.platform, Choice::LeastLoaded) {
-            // Each attempt has its own address, so a worker that was only cut off cannot add lines later.
-            let progress = node.expose(to_client.clone())?;
-            let build = Build { spec: submit.spec.clone(), progress: progress.address() };
+        let worker = services.find_by::<Build>(&spec.platform, Choice::LeastLoaded)?;
+        // Each attempt has its own address, so a worker that was only cut off cannot add lines later.
+        let progress = node.expose(to_client.clone())?;
+        let build = Build { spec: spec.clone(), progress: progress.address() };
+        let response = worker.ask(&build, BUILD_TIMEOUT).await;
+        drop(progress);
 
-            match worker.ask(&build, BUILD_TIMEOUT).await {
-                Ok(Ok(Artifact(bytes))) => return Ok(format!("done {} bytes", bytes.len())),
-                Ok(Err(error)) => return Ok(format!("failed {error:?}")),
-                Err(error) if !error.is_outcome_unknown() => {}
-                Err(AskError::NotSent(_)) => submit.client.send("requeued".into()).await?,
-                Err(error) => return Err(error.into()),
+        match response {
+            Ok(Ok(Artifact(bytes))) => return Ok(format!("done {} bytes", bytes.len())),
+            Ok(Err(BuildError::Compile(error))) => return Ok(format!("failed: {error}")),
+            Err(error) if !error.is_outcome_unknown() => {}
+            // Nobody has cancelled this build, so the two replicas have lost contact.
+            Ok(Err(BuildError::Cancelled)) | Err(AskError::NotSent(_)) => {
+                to_client.send(Progress("requeued".into())).await?
             }
+            Err(error) => return Err(error.into()),
         }
         actix::clock::sleep(RETRY_INTERVAL).await;
     }

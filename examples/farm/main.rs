@@ -1,8 +1,8 @@
 //! A build farm. Each replica accepts builds over HTTP, and works on the builds of all replicas.
 //!
 //! ```text
-//! export MEMBERLIST_JOIN=127.0.0.1:7001
 //! MEMBERLIST_NAME=a MEMBERLIST_BIND=127.0.0.1:7001 HTTP_ADDR=127.0.0.1:8001 cargo run --example farm --features web
+//! MEMBERLIST_JOIN=127.0.0.1:7001 \
 //! MEMBERLIST_NAME=b MEMBERLIST_BIND=127.0.0.1:7002 HTTP_ADDR=127.0.0.1:8002 cargo run --example farm --features web
 //!
 //! curl -N -X POST 'localhost:8001/build?id=1&platform=linux&steps=100&size=1000'

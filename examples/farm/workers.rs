@@ -28,7 +28,7 @@ pub struct Spec {
 #[derive(Serialize, Deserialize)]
 pub struct Artifact(pub Vec<u8>);
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub enum BuildError {
     Cancelled,
     Compile(String),

@@ -70,13 +70,8 @@ impl Farm {
         });
     }
 
-    /// Submits a build, and returns its lines once a worker has begun it. Also returns that worker's replica.
-    fn build(
-        &mut self,
-        replica: usize,
-        platform: &str,
-        steps: u32,
-    ) -> (impl Iterator<Item = String> + use<>, usize) {
+    /// Submits a build, and returns the lines of the response.
+    fn submit(&mut self, replica: usize, platform: &str, steps: u32) -> impl Iterator<Item = String> + use<> {
         self.last_id += 1;
         let id = self.last_id;
         let mut client = TcpStream::connect(&self.replicas[replica].http_addr).unwrap();
@@ -90,10 +85,21 @@ impl Farm {
 
         // Only the lines of the body end without a carriage return.
         let lines = BufReader::new(client).split(b'\n').map(|line| String::from_utf8(line.unwrap()).unwrap());
+        lines.filter(|line| !line.ends_with('\r'))
+    }
+
+    /// Submits a build, and waits until a worker has begun it. Also returns that worker's replica.
+    fn build(
+        &mut self,
+        replica: usize,
+        platform: &str,
+        steps: u32,
+    ) -> (impl Iterator<Item = String> + use<>, usize) {
+        let lines = self.submit(replica, platform, steps);
         loop {
             let (worker, step) = self.steps.recv_timeout(WAIT_LIMIT).unwrap();
-            if step == format!("build {id}: step 0") {
-                return (lines.filter(|line| !line.ends_with('\r')), worker);
+            if step == format!("build {}: step 0", self.last_id) {
+                return (lines, worker);
             }
         }
     }
@@ -171,4 +177,26 @@ fn build_stops_when_it_is_cancelled_or_its_client_goes_away() {
         farm.wait_until_idle();
         assert_eq!(lines.last().unwrap(), "cancelled");
     }
+}
+
+#[test]
+fn build_survives_a_long_pause_of_its_dispatcher() {
+    let mut farm = Farm::start();
+    let (lines, _) = farm.remote_build(0, "linux", 30);
+    farm.replicas[0].process.signal(Signal::SIGSTOP);
+    std::thread::sleep(Duration::from_secs(12));
+    farm.replicas[0].process.signal(Signal::SIGCONT);
+
+    let lines: Vec<_> = lines.collect();
+    assert!(lines.ends_with(&complete_output(30)), "{lines:?}");
+}
+
+#[test]
+fn build_for_an_unknown_platform_fails() {
+    let mut farm = Farm::start();
+    let lines: Vec<_> = farm.submit(0, "amiga", 1).collect();
+    assert!(
+        matches!(&lines[..], [line] if line.starts_with("failed: ") && line.contains("amiga")),
+        "{lines:?}"
+    );
 }
