@@ -39,6 +39,9 @@ const LOSS_IN_SHUTDOWN: &str = "loss in a shutdown";
 const ROUND_TRIP: Duration = ms(20);
 const BYTES_PER_SECOND: f64 = 8e6;
 
+/// The receiver's deadline is earlier by this fraction of the timeout, because its clock may be slower.
+const CLOCK_DRIFT_DIVISOR: u32 = 1000;
+
 /// A keyed host refuses a queued request this long before its deadline, so that the refusal arrives in time.
 const KEYED_MARGIN: Duration = ms(100);
 
@@ -186,7 +189,8 @@ impl Comparison<'_> {
             WINDOW
         } else {
             // Transfer.
-            answered(self.local, if is_keyed { ROUND_TRIP + KEYED_MARGIN } else { ROUND_TRIP })
+            let spare_time = ROUND_TRIP + timeout / CLOCK_DRIFT_DIVISOR;
+            answered(self.local, if is_keyed { spare_time + KEYED_MARGIN } else { spare_time })
         };
         let remote = answered(self.remote, Duration::ZERO);
         if remote < expected {
