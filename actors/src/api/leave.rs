@@ -12,7 +12,7 @@ use crate::actor_messages::{ToQueue, ToState};
 use crate::api::handle::HandleNode;
 use crate::api::life::ShutdownStart;
 use crate::joining::push_pull_now::push_pull_before_leave;
-use crate::metrics::StateCounts;
+use crate::metrics::{DropReason, StateCounts};
 use crate::public_types::leave_report::LeaveReport;
 use crate::public_types::{BeforeLeave, Stopped};
 use crate::runtime::clock::FAR;
@@ -54,7 +54,9 @@ impl HandleNode {
 
         // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
         let _refusal = self.intake.refuse();
-        self.finish_work(end - half_of_the_rest().min(TIME_AFTER_WORK)).await;
+        let end_of_work = end - half_of_the_rest().min(TIME_AFTER_WORK);
+        self.finish_work(end_of_work).await;
+        let unforwarded = self.flush_recipients(end_of_work).await;
 
         let (_refused, lost_maps) = self.replicas.hand_over(half_of_the_rest()).await;
         let view = self.view();
@@ -67,7 +69,7 @@ impl HandleNode {
             wait_while(deadline, || self.transfers.count() > 0),
             timeout_at(deadline.into(), self.flush_gossip()),
         );
-        let discarded = discarded + self.report_unfinished_uploads();
+        let discarded = discarded + unforwarded + self.report_unfinished_uploads();
 
         let recipients = self.announce_leave(end).await;
         let states = self.counters.keyed.state_counts();
@@ -103,6 +105,17 @@ impl HandleNode {
 
         let _wait = self.waits.begin("outgoing uploads and responses".to_owned());
         wait_while(deadline, || self.transfers.has_older_than(next_transfer)).await;
+    }
+
+    /// Moves the messages of remote `Recipient`s to the send queues. Returns the number of abandoned messages.
+    async fn flush_recipients(&self, deadline: Instant) -> u64 {
+        let _wait = self.waits.begin("the messages in remote recipients".to_owned());
+        let messages = self.relays.flush(deadline).await;
+        if messages > 0 {
+            self.counters.drop_many(DropReason::Undelivered, messages);
+            tracing::warn!(node = %self.logs.node(), messages, "leaving before remote recipients have forwarded their messages");
+        }
+        messages as u64
     }
 
     async fn deliver_responses(&self, deadline: Instant) {

@@ -50,6 +50,7 @@ mod numbered_handlers;
 #[cfg(feature = "full")]
 mod overloaded_handlers;
 #[cfg(feature = "full")]
+mod recipient_backlogs;
 mod refused_broadcasts;
 #[cfg(feature = "full")]
 mod rejoining;

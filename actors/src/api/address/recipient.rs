@@ -1,21 +1,25 @@
 //! Turns an address back into an actix `Recipient`.
 
 use actix::Recipient;
+use futures_util::FutureExt;
+use tokio::time::timeout;
 
 use super::remote::Remote;
 use crate::api::relay::{Forwarder, Relayed, Waiting};
 use crate::metrics::DropReason;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{SendError, Stopped};
+use crate::runtime::now;
 use crate::send_queues::link::losses;
 use crate::supervisor::CatchPanic;
 
 impl<M: PeerMessage<Result = ()>> Remote<M> {
     /// Returns a [`Recipient`] that forwards its messages in order, for code that expects a local actor.
     ///
-    /// Messages wait in the recipient's mailbox while the send queue is full. `Recipient::send` completes when the
-    /// message is queued, and not when it is handled. An undelivered message is logged, and counted as
-    /// `memberlist_dropped{reason="undelivered"}`.
+    /// While the send queue is full, each message waits in the recipient's mailbox for up to
+    /// [`Config::link_window`](crate::Config::link_window), and is then dropped. An undelivered message is logged,
+    /// and counted as `memberlist_dropped{reason="undelivered"}`. `Recipient::send` completes when the message is
+    /// queued, and not when it is handled.
     ///
     /// `Recipient::connected` does not reveal the end of the address, so use [`ended`](Self::ended) for that.
     ///
@@ -40,11 +44,24 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToAddress<M> {
         String::new()
     }
 
-    fn forward(&mut self, Relayed { msg, reply, .. }: Relayed<M>) -> Option<Waiting> {
+    fn forward(&mut self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
         let remote = self.0.clone();
         Some(Box::pin(async move {
+            // A stuck actor must not make the mailbox grow forever.
+            let time_left = remote.peer.node.config.link_window.saturating_sub(now() - sent_at);
+            let queue = async {
+                let queued = remote.send_wait(&msg);
+                // Even an expired timer can take a millisecond, which would limit the rate of the drops.
+                let queued = if time_left.is_zero() {
+                    queued.now_or_never()
+                } else {
+                    timeout(time_left, queued).await.ok()
+                };
+                queued.unwrap_or(Err(SendError::Full))
+            };
+
             // A panic in the application's `Serialize` is reported as the loss of this message.
-            let queued = CatchPanic(std::pin::pin!(remote.send_wait(&msg))).await;
+            let queued = CatchPanic(std::pin::pin!(queue)).await;
             if let Err(why) = queued.unwrap_or_else(|panic| Err(SendError::Encode(panic))) {
                 remote.peer.node.counters.drop(DropReason::Undelivered);
                 losses::message(&remote.peer.node, remote.peer.id(), M::KIND, &why);

@@ -96,6 +96,12 @@ pub(super) trait AnyMailbox {
     /// younger than the timeout, so that the mailbox still fills up and applies backpressure.
     fn drop_expired(&mut self, cx: &mut Context<'_>);
 
+    /// Returns whether a message with at most this number is not queued yet. Call `next_number` first.
+    fn has_message_up_to(&self, number: u64) -> bool;
+
+    /// Drops the messages that are not queued yet, and returns how many there were.
+    fn discard(&mut self, cx: &mut Context<'_>) -> usize;
+
     /// Returns whether the mailbox has neither senders nor messages.
     fn is_finished(&self) -> bool;
 }
@@ -173,6 +179,19 @@ impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
                 return;
             }
         }
+    }
+
+    fn has_message_up_to(&self, number: u64) -> bool {
+        let waiting = self.waiting.as_ref().map(|(_, stamp)| stamp);
+        let oldest = waiting.or(self.taken.front().map(|message| &message.stamp));
+        oldest.is_some_and(|stamp| stamp.number <= number)
+    }
+
+    fn discard(&mut self, cx: &mut Context<'_>) -> usize {
+        // A steady sender must not keep the node's thread in this loop.
+        let latest = latest_sent();
+        while self.taken.back().is_none_or(|message| message.stamp.number < latest) && self.take(cx) {}
+        std::mem::take(&mut self.taken).len() + usize::from(self.waiting.take().is_some())
     }
 
     fn is_finished(&self) -> bool {
