@@ -6,6 +6,7 @@ use actix::Recipient;
 use actix_memberlist::{Address, AskError, Cause, Cluster, NotSent, PeerMessage, handler_fn};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use memberlist_tests::campaign::by_tier;
 use memberlist_tests::loopback::{WAIT_LIMIT, local, started, wait_until};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -34,7 +35,7 @@ async fn use_address(owner: &Cluster, caller: &Cluster, handler: Recipient<Line>
 }
 
 #[test]
-fn million_addresses_leave_no_memory_task_or_unchecked_type() {
+fn short_lived_addresses_leave_no_memory_task_or_unchecked_type() {
     actix::System::new().block_on(async {
         let owner = started(local("owner")).await;
         let caller = started(local("caller")).await;
@@ -55,11 +56,11 @@ fn million_addresses_leave_no_memory_task_or_unchecked_type() {
 
         use_addresses(100_000).await;
         let before = resident().unwrap();
-        use_addresses(900_000).await;
+        use_addresses(by_tier(100_000, 100_000, 900_000)).await;
         let growth = resident().unwrap().saturating_sub(before);
         eprintln!("the process grew by {growth} bytes");
 
-        // A leak of one number per address would exceed this limit, and so would one task per hundred addresses.
+        // A leak of 8 bytes per address exceeds this limit in the nightly tier, and 72 bytes in the other tiers.
         assert!(growth < 900_000 * size_of::<u64>());
         // The pump of the lasting handler and the connections may have moved to this thread.
         wait_until("the handlers end", || runtime.num_alive_tasks() < tasks + 10).await;

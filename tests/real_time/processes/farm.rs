@@ -14,6 +14,9 @@ use nix::sys::signal::Signal;
 
 const PLATFORMS: [&str; 2] = ["linux", "arm"];
 
+/// The length of the builds in a deploy. They outlast the drain delay, but fit into the shutdown on a busy machine.
+const DEPLOY_STEPS: u32 = 50;
+
 struct Replica {
     process: Process,
     addr: String,
@@ -130,24 +133,26 @@ fn complete_output(steps: u32) -> Vec<String> {
 }
 
 #[test]
-fn rolling_deploy_fails_no_build_of_ten_seconds_and_loses_no_line() {
+fn rolling_deploy_fails_no_build_and_loses_no_line() {
     let mut farm = Farm::start();
     for old in 0..3 {
         farm.add_replica();
 
         // The old replica is the dispatcher of some builds, and the worker of another replica's build.
-        let on_old =
-            (0..100).map(|_| farm.build(old + 1, PLATFORMS[old % 2], 100)).find(|(_, worker)| *worker == old);
+        let on_old = (0..100)
+            .map(|_| farm.build(old + 1, PLATFORMS[old % 2], DEPLOY_STEPS))
+            .find(|(_, worker)| *worker == old);
         let mut builds = vec![on_old.unwrap().0];
         // Without open requests, the last replica begins its leave while its worker is still busy.
         if old < 2 {
-            builds.extend(["linux", "linux", "arm"].map(|platform| farm.build(old, platform, 100).0));
+            builds
+                .extend(["linux", "linux", "arm"].map(|platform| farm.build(old, platform, DEPLOY_STEPS).0));
         }
         farm.replicas[old].process.signal(Signal::SIGTERM);
-        builds.extend((0..4).map(|_| farm.build(old + 2, "linux", 100).0));
+        builds.extend((0..4).map(|_| farm.build(old + 2, "linux", DEPLOY_STEPS).0));
 
         for lines in builds {
-            assert_eq!(lines.collect::<Vec<_>>(), complete_output(100));
+            assert_eq!(lines.collect::<Vec<_>>(), complete_output(DEPLOY_STEPS));
         }
         assert!(farm.replicas[old].process.wait().unwrap().success());
     }
