@@ -17,17 +17,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Submit {
-    pub spec: Spec,
-    pub client: mpsc::Sender<String>,
+pub(crate) struct Submit {
+    pub(crate) spec: Spec,
+    pub(crate) client: mpsc::Sender<String>,
 }
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(json)]
-pub struct Cancel(pub u64);
+pub(crate) struct Cancel(pub(crate) u64);
 
-pub struct Dispatcher {
+pub(crate) struct Dispatcher {
     node: Cluster,
     services: Services,
     /// Dropping a sender cancels its build, so a new build replaces a build with the same ID.
@@ -35,7 +35,7 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub fn new(node: Cluster, services: Services) -> Self {
+    pub(crate) fn new(node: Cluster, services: Services) -> Self {
         Self { node, services, builds: HashMap::new() }
     }
 }

@@ -18,18 +18,18 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ARTIFACT_SIZE: usize = 16 << 20;
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Spec {
-    pub id: u64,
-    pub platform: String,
+pub(crate) struct Spec {
+    pub(crate) id: u64,
+    pub(crate) platform: String,
     steps: u32,
     size: usize,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Artifact(pub Vec<u8>);
+pub(crate) struct Artifact(pub(crate) Vec<u8>);
 
 #[derive(Serialize, Deserialize)]
-pub enum BuildError {
+pub(crate) enum BuildError {
     Cancelled,
     Compile(String),
 }
@@ -37,18 +37,18 @@ pub enum BuildError {
 /// This message uses bincode, because its result is binary.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Result<Artifact, BuildError>")]
-pub struct Build {
-    pub spec: Spec,
-    pub progress: Address<Progress>,
+pub(crate) struct Build {
+    pub(crate) spec: Spec,
+    pub(crate) progress: Address<Progress>,
 }
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(json)]
-pub struct Progress(pub String);
+pub(crate) struct Progress(pub(crate) String);
 
 /// Starts this replica's workers, and registers each under the name of its platform.
-pub fn start(node: &Cluster, services: &Services) -> Result<(), ServicesError> {
+pub(crate) fn start(node: &Cluster, services: &Services) -> Result<(), ServicesError> {
     let worker = Worker { node: node.clone(), slots: Rc::new(Semaphore::new(4)) };
     services.register::<Build>("linux", worker.start())?.detach();
 

@@ -5,8 +5,20 @@ use std::fs::read_to_string;
 use memberlist_tests::sources::{root, rust_files};
 
 /// The documentation of the node's prelude gives the reason for each of these.
-const LEFT_OUT: [&str; 9] =
-    ["Condition", "Key", "Receiver", "Request", "Select", "SendError", "Sender", "Subscription", "channel"];
+const LEFT_OUT: [&str; 12] = [
+    "Address",
+    "Condition",
+    "Exposed",
+    "Key",
+    "Receiver",
+    "Remote",
+    "Request",
+    "Select",
+    "SendError",
+    "Sender",
+    "Subscription",
+    "channel",
+];
 
 fn is_in_path(c: char) -> bool {
     c.is_alphanumeric() || "_:".contains(c)

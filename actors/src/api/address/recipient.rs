@@ -1,10 +1,14 @@
 //! Turns an address back into an actix `Recipient`.
 
+use std::pin::pin;
+use std::time::Instant;
+
 use actix::Recipient;
 use futures_util::FutureExt;
 use tokio::time::timeout;
 
 use super::remote::Remote;
+use crate::api::peer::Sent;
 use crate::api::relay::{Forwarder, Relayed, Waiting};
 use crate::metrics::DropReason;
 use crate::public_types::peer_message::PeerMessage;
@@ -47,21 +51,8 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToAddress<M> {
     fn forward(&mut self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
         let remote = self.0.clone();
         Some(Box::pin(async move {
-            // A stuck actor must not make the mailbox grow forever.
-            let time_left = remote.peer.node.config.link_window.saturating_sub(now() - sent_at);
-            let queue = async {
-                let queued = remote.send_wait(&msg);
-                // Even an expired timer can take a millisecond, which would limit the rate of the drops.
-                let queued = if time_left.is_zero() {
-                    queued.now_or_never()
-                } else {
-                    timeout(time_left, queued).await.ok()
-                };
-                queued.unwrap_or(Err(SendError::Full))
-            };
-
             // A panic in the application's `Serialize` is reported as the loss of this message.
-            let queued = CatchPanic(std::pin::pin!(queue)).await;
+            let queued = CatchPanic(pin!(queue(&remote, &msg, sent_at))).await;
             if let Err(why) = queued.unwrap_or_else(|panic| Err(SendError::Encode(panic))) {
                 remote.peer.node.counters.drop(DropReason::Undelivered);
                 losses::message(&remote.peer.node, remote.peer.id(), M::KIND, &why);
@@ -70,4 +61,15 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToAddress<M> {
             }
         }))
     }
+}
+
+/// Waits for capacity only for a limited time, because a stuck actor must not make the mailbox grow forever.
+async fn queue<M: PeerMessage>(remote: &Remote<M>, msg: &M, sent_at: Instant) -> Result<Sent, SendError> {
+    let time_left = remote.peer.node.config.link_window.saturating_sub(now() - sent_at);
+    let queuing = remote.send_wait(msg);
+
+    // Even an expired timer can take a millisecond, which would limit the rate of the drops.
+    let queued =
+        if time_left.is_zero() { queuing.now_or_never() } else { timeout(time_left, queuing).await.ok() };
+    queued.unwrap_or(Err(SendError::Full))
 }
