@@ -23,9 +23,7 @@ use std::{
 
 use actix::{Actor, Arbiter, Context, Handler, Message, ResponseFuture};
 use actix_memberlist::network::memory::Link;
-use actix_memberlist::{
-    Cause, Cluster, Config, MemberEvent, NodeId, NotSent, Peer, PeerMessage, Replay, SendError, Until, Upload,
-};
+use actix_memberlist::{Cluster, Config, MemberEvent, NodeId, Peer, PeerMessage, Replay, Until, Upload};
 use allocation_counter::measure;
 use bytes::Bytes;
 use futures_util::StreamExt;
