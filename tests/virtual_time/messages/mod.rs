@@ -7,7 +7,9 @@ mod typed_messages;
 
 #[cfg(feature = "full")]
 mod address_ends;
+#[cfg(feature = "full")]
 mod addresses;
+#[cfg(feature = "full")]
 mod backpressure;
 #[cfg(feature = "full")]
 mod blocked_udp_and_mtu;
@@ -51,6 +53,7 @@ mod numbered_handlers;
 mod overloaded_handlers;
 #[cfg(feature = "full")]
 mod recipient_backlogs;
+#[cfg(feature = "full")]
 mod refused_broadcasts;
 #[cfg(feature = "full")]
 mod rejoining;
