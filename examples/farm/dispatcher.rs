@@ -20,6 +20,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct Submit {
     pub(crate) spec: Spec,
     pub(crate) client: mpsc::Sender<String>,
+    /// Separate from `client`, because a progress line can still be on its way when a build is cancelled.
+    pub(crate) last_line: oneshot::Sender<String>,
 }
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -47,21 +49,20 @@ impl Actor for Dispatcher {
 impl Handler<Submit> for Dispatcher {
     type Result = ResponseFuture<()>;
 
-    fn handle(&mut self, submit: Submit, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, Submit { spec, client, last_line }: Submit, _: &mut Context<Self>) -> Self::Result {
         let (cancel, cancelled) = oneshot::channel();
         self.builds.retain(|_, build| !build.is_closed());
-        self.builds.insert(submit.spec.id, cancel);
+        self.builds.insert(spec.id, cancel);
 
-        let client = submit.client.clone();
-        let build = dispatch(self.node.clone(), self.services.clone(), submit);
+        let build = dispatch(self.node.clone(), self.services.clone(), spec, client.clone());
         Box::pin(async move {
             // Dropping `build` ends its address, which stops the worker.
-            let last_line = tokio::select! {
+            let outcome = tokio::select! {
                 result = build => result.unwrap_or_else(|error| format!("failed: {error}")),
                 _ = cancelled => "cancelled".into(),
                 () = client.closed() => return,
             };
-            let _ = client.send(last_line).await;
+            let _ = last_line.send(outcome);
         })
     }
 }
@@ -75,8 +76,12 @@ impl Handler<Cancel> for Dispatcher {
 }
 
 /// Sends a build to one worker after another, until a worker responds. Returns the last line for the client.
-async fn dispatch(node: Cluster, services: Services, submit: Submit) -> Result<String, Box<dyn Error>> {
-    let Submit { spec, client } = submit;
+async fn dispatch(
+    node: Cluster,
+    services: Services,
+    spec: Spec,
+    client: mpsc::Sender<String>,
+) -> Result<String, Box<dyn Error>> {
     let to_client = handler_fn(async move |Progress(line)| _ = client.send(line).await);
 
     loop {

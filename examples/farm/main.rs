@@ -24,7 +24,7 @@ use actix_memberlist_services::prelude::*;
 use actix_web::web::{self, Bytes, Data};
 use actix_web::{App, HttpResponse};
 use futures_util::{StreamExt, stream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::dispatcher::{Cancel, Dispatcher, Submit};
 use crate::workers::Spec;
@@ -55,9 +55,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn build(spec: web::Query<Spec>, dispatcher: Data<Addr<Dispatcher>>) -> HttpResponse {
     // The channel is bounded, so a client that reads slowly slows its build down.
     let (client, mut lines) = mpsc::channel(16);
-    dispatcher.do_send(Submit { spec: spec.into_inner(), client });
+    let (last_line, outcome) = oneshot::channel();
+    dispatcher.do_send(Submit { spec: spec.into_inner(), client, last_line });
 
-    let lines = stream::poll_fn(move |cx| lines.poll_recv(cx));
+    let outcome = stream::once(async { outcome.await.unwrap_or_else(|_| "failed: no dispatcher".into()) });
+    let lines = stream::poll_fn(move |cx| lines.poll_recv(cx)).chain(outcome);
     HttpResponse::Ok().streaming(lines.map(|line| Ok::<_, Infallible>(Bytes::from(line + "\n"))))
 }
 
