@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use actix::{Message, Recipient};
 use actix_memberlist::internal::LibraryHandlers;
@@ -9,6 +10,9 @@ use actix_memberlist::{Address, Cluster, NodeId, PeerMessage, concurrent_handler
 use memberlist_tests::secs;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+/// As long as the timeout of a probe, because a link may still be reconnecting.
+pub const LOCATE_TIMEOUT: Duration = secs(20);
 
 /// Requests the addresses of the named node's worker. Any other node forwards the request.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -46,7 +50,7 @@ impl AddressBook {
             let node = weak_node.upgrade()?;
             let id = node.view().get(&request.0)?.id.clone();
             if id != node.view().local().id {
-                return node.peer(&id)?.ask(&request, secs(1)).await.ok()?;
+                return node.peer(&id)?.ask(&request, LOCATE_TIMEOUT).await.ok()?;
             }
             Some(weak_book.upgrade()?.lock().unwrap().addresses(id))
         });

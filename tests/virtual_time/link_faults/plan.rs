@@ -171,6 +171,10 @@ impl Plan {
         self.routes.iter().any(|route| route.is_named())
     }
 
+    pub fn uses_addresses(&self) -> bool {
+        self.routes.contains(&Route::Address)
+    }
+
     /// Draws two different nodes.
     pub fn draw_pair(&self, rng: &mut Rng) -> (usize, usize) {
         let first = rng.random_range(0..self.nodes);

@@ -9,12 +9,11 @@ use actix::Recipient;
 use actix_memberlist::{NodeId, Peer, PeerMessage};
 use bytes::Bytes;
 use memberlist_tests::campaign::{Rng, pick, spawn};
-use memberlist_tests::secs;
 use rand::RngExt;
 use tokio::task::coop::unconstrained;
 use tokio::time::sleep;
 
-use super::addresses::{Addresses, Locate};
+use super::addresses::{Addresses, LOCATE_TIMEOUT, Locate};
 use super::calls::{Call, Target};
 use super::ledger::{Entry, Outcome};
 use super::messages::{Command, Kind, Query};
@@ -58,7 +57,11 @@ impl Sender {
 
     async fn run(mut self) {
         if self.load.route == Route::Address {
+            let is_probe = self.allowance.has_ended.get();
             self.addresses = self.locate().await;
+            if self.allowance.has_ended.get() && !is_probe {
+                return;
+            }
         }
 
         for _ in 0..self.load.count {
@@ -88,7 +91,7 @@ impl Sender {
     async fn locate(&self) -> Option<Addresses> {
         let third = self.process.node.peers().into_iter().find(|peer| peer.name() != self.name);
         let peer = third.as_ref().or(self.peer.as_ref())?;
-        let addresses = peer.ask(&Locate(self.name.clone()), secs(2)).await.ok()??;
+        let addresses = peer.ask(&Locate(self.name.clone()), LOCATE_TIMEOUT).await.ok()??;
 
         self.process.ledger.borrow_mut().findings.count(FORWARDED_ADDRESS, usize::from(third.is_some()));
         Some(addresses)

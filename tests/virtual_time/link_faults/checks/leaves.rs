@@ -105,9 +105,9 @@ fn check_discarded(ledger: &Ledger, plan: &Plan, leave: &Leave, findings: &mut F
     };
     let min = outgoing().filter(is_abandoned).count();
 
-    // The messages of the registry are not in the ledger.
+    // The messages of the registry, and the requests for addresses, are not in the ledger.
     let unconfirmed = outgoing().filter(|entry| entry.called <= leave.ended && !entry.is_done()).count();
-    let max = if plan.uses_services() {
+    let max = if plan.uses_services() || plan.uses_addresses() {
         usize::MAX
     } else {
         unconfirmed + ledger.empty.sent - ledger.empty.acknowledged
