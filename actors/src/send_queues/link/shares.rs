@@ -47,11 +47,7 @@ impl WhenFull {
         }
         let free = common.saturating_add(limit).saturating_sub(usage.total);
         let divisor = if usage.of_handler == 0 { 2 } else { SHARE_DIVISOR };
-
-        // A few stuck handlers use up the share of their KIND. Senders to its other handlers would wait for them.
-        let of_reserve =
-            if self == Self::Wait && usage.of_handler == 0 { free.saturating_mul(2) } else { free };
-        usage.of_handler + more <= free / divisor && usage.of_kind + more <= common.saturating_add(of_reserve)
+        usage.of_handler + more <= free / divisor && usage.of_kind + more <= common + free
     }
 }
 
@@ -193,13 +189,6 @@ mod tests {
         let rooms = (1..).take_while(|room| queue.push("room", *room, WhenFull::Fail)).count();
         assert_eq!(rooms, LIMIT + LIMIT / 2);
         assert_eq!(queue.fill("pull", 0, WhenFull::Fail), 227);
-    }
-
-    #[test]
-    fn stuck_handlers_leave_a_place_for_other_handlers_of_their_kind() {
-        let mut queue = Queue::default();
-        let sessions = (1..).take_while(|session| queue.fill("line", *session, WhenFull::Wait) > 0).count();
-        assert_eq!((sessions, queue.len), (690, 4779));
     }
 
     #[test]
