@@ -96,7 +96,7 @@ async fn dispatch(
             Ok(Ok(Artifact(bytes))) => return Ok(format!("done {} bytes", bytes.len())),
             Ok(Err(BuildError::Compile(error))) => return Ok(format!("failed: {error}")),
             Err(error) if !error.is_outcome_unknown() => {}
-            // Nobody has cancelled this build, so the two replicas have lost contact.
+            // The client has not cancelled this build, so the two replicas have lost contact.
             Ok(Err(BuildError::Cancelled)) | Err(AskError::NotSent(_)) => {
                 to_client.send(Progress("requeued".into())).await?
             }

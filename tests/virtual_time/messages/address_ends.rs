@@ -105,7 +105,7 @@ fn only_a_partition_that_makes_the_node_dead_ends_the_watch() {
         let remote = cluster.node(1).resolve(&exposed.address());
         let ended = watch(&remote).await;
 
-        // As long as the third node reaches both, nobody is declared dead, although the polls time out.
+        // As long as the third node reaches both, no node is declared dead, although the polls time out.
         for (cut_off, has_ended) in [(&[1][..], false), (&[1, 2], true)] {
             cluster.partition(&[0], cut_off);
             sleep(secs(70)).await;

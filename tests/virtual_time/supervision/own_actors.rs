@@ -37,7 +37,7 @@ async fn cluster(size: usize) -> (World, Vec<Services>) {
     (world, services)
 }
 
-/// Counts its orders, and serves itself anew in each instance.
+/// Counts its orders, and registers its handler again in each instance.
 struct Counter {
     node: Cluster,
     count: usize,
