@@ -7,8 +7,8 @@ use actix_web::dev::HttpServiceFactory;
 use actix_web::{HttpResponse, web};
 
 pub(crate) fn start(services: &Services) -> Result<RateLimiter, RateLimiterError> {
-    // A stalled replica must not cause refusals below the limit. Leave this option out of a limit on logins.
-    services.rate_limiter("requests", 100, Duration::from_secs(60)).whole_burst_without_owner().start()
+    // A slow replica must not cause refusals below the limit. Leave this option out of a limit on logins.
+    services.rate_limiter("requests", 100, Duration::from_secs(60)).whole_limit_without_owner().start()
 }
 
 pub(crate) fn route(limiter: &RateLimiter) -> impl HttpServiceFactory + use<> {

@@ -113,7 +113,7 @@ impl ClientAddress {
 
     /// Returns the [key](Self::key) of a request in a handler of actix-web.
     pub fn of_actix_http_request(&self, request: &HttpRequest) -> String {
-        let headers = request.headers().get_all(&*self.header).map(HeaderValue::as_bytes);
-        self.key(request.peer_addr().map(|peer| peer.ip()), headers)
+        let peer = request.peer_addr().map(|peer| peer.ip());
+        self.key_of_request(peer, |name| request.headers().get_all(name).map(HeaderValue::as_bytes))
     }
 }

@@ -40,6 +40,6 @@ impl ClientAddress {
             Some(peer) => Some(peer.ip()),
             None => extensions.get::<MockConnectInfo<SocketAddr>>().map(|mock| mock.0.ip()),
         };
-        self.key(peer, headers.get_all(&*self.header).iter().map(HeaderValue::as_bytes))
+        self.key_of_request(peer, |name| headers.get_all(name).iter().map(HeaderValue::as_bytes))
     }
 }

@@ -123,8 +123,9 @@ impl RateLimiterBuilder {
     /// replicas comes close to that.
     ///
     /// After the timeout, this replica decides from its share of the limit, which is the rate and the burst divided by
-    /// the number of replicas. [`whole_burst_without_owner`](Self::whole_burst_without_owner) and
-    /// [`refuse_without_owner`](Self::refuse_without_owner) change that. If both are called, the later call applies.
+    /// the number of replicas. [`whole_limit_without_owner`](Self::whole_limit_without_owner),
+    /// [`whole_burst_without_owner`](Self::whole_burst_without_owner) and
+    /// [`refuse_without_owner`](Self::refuse_without_owner) change that. If several are called, the last call applies.
     ///
     /// While an owner is stalled, each of its keys can get one extra burst. A key can get more in these
     /// cases:
@@ -152,17 +153,24 @@ impl RateLimiterBuilder {
         Self { timeout, ..self }
     }
 
-    /// Allows a key its whole burst on this replica if the key's owner does not answer within the
-    /// [timeout](Self::timeout). The burst returns at this replica's share of the rate while the owner is late, and
-    /// at the whole rate afterwards.
+    /// Allows a key its whole burst and its whole rate on this replica if the key's owner does not answer within the
+    /// [timeout](Self::timeout).
     ///
-    /// Use this for pages and APIs, where a client sends many requests over one connection, and a short stall of
-    /// another replica should refuse none of them. Never use it for logins, because a client that reaches all replicas
-    /// then gets one extra burst from each.
+    /// Use this for pages and APIs, where a stalled or slow replica should cause no refusals on the others. Never use
+    /// it for logins, because a client that reaches all replicas gets the limit from each while its owner is late.
+    #[doc(alias = "fail open")]
+    pub fn whole_limit_without_owner(self) -> Self {
+        Self { fallback: Fallback::WholeLimit, ..self }
+    }
+
+    /// Works like [`whole_limit_without_owner`](Self::whole_limit_without_owner), but the burst returns only at this
+    /// replica's share of the rate while the owner is late.
+    ///
+    /// A client that reaches all replicas then gets one extra burst from each. If an owner stays slow, a client that
+    /// uses one replica is refused below its limit.
     ///
     /// A client within its limit that sends at most one burst during a fault is not refused. For the next
     /// fault, that burst returns at the whole rate, from about 0.1 s after the owner answers in time again.
-    #[doc(alias = "fail open")]
     pub fn whole_burst_without_owner(self) -> Self {
         Self { fallback: Fallback::WholeBurst, ..self }
     }

@@ -14,6 +14,10 @@ const NAT64_PREFIX: Ipv6Addr = Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0);
 /// The /48 prefix for local translators (RFC 8215), in which the position of the IPv4 address varies.
 const LOCAL_NAT64_PREFIX: [u16; 3] = [0x64, 0xff9b, 1];
 
+/// The address from which Istio's sidecar connects to its application.
+const SIDECAR: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 6));
+const SIDECAR_V6: IpAddr = IpAddr::V6(Ipv6Addr::from_bits(6));
+
 /// Finds the address of an HTTP client, as a key for a [`RateLimiter`](super::RateLimiter).
 ///
 /// Clients can forge the header `X-Forwarded-For`, so it is believed only as far as trusted proxies have written it.
@@ -28,11 +32,13 @@ const LOCAL_NAT64_PREFIX: [u16; 3] = [0x64, 0xff9b, 1];
 /// - "a request did not come from a listed proxy": Add the proxy's network to `behind`.
 /// - "a listed proxy sent no client address": Make the proxy write the header, or correct `header` or `hops`.
 /// - "a request was forwarded by an unlisted address": Set `hops` or `header`.
+/// - "a client's address is in a listed network": Raise `hops`, or name a header of the outermost proxy.
 /// - "the address of a client is unknown": List `unix` for a Unix socket. In axum, use `serve_axum`, or
 ///   provide `ConnectInfo`.
 ///
-/// A health check or a forged header can cause a warning although the settings are correct. There is no
-/// warning if `hops` is too low, or if you use `direct` behind a proxy that sends no `X-Forwarded-For`.
+/// A health check, an internal client or a forged header can cause a warning although the settings are correct.
+/// There is no warning if `hops` selects an unlisted proxy, or if you use `direct` behind a proxy that writes none of
+/// `X-Forwarded-For`, `X-Real-IP` and `Forwarded`, unless that proxy is Istio's sidecar.
 ///
 /// ```
 /// # use actix_memberlist_services::rate_limit::{ClientAddress, InvalidProxy};
@@ -47,7 +53,7 @@ pub struct ClientAddress {
     proxies: Arc<[IpNet]>,
     trusts_unix_socket: bool,
     /// In lower case.
-    pub(super) header: Cow<'static, str>,
+    header: Cow<'static, str>,
     /// The position of the client from the end of the header. Without it, listed proxies are skipped.
     hops: Option<usize>,
     nat64_prefix: Ipv6Addr,
@@ -176,6 +182,22 @@ impl ClientAddress {
         }
     }
 
+    /// Returns the key of a request whose headers can be looked up by their names.
+    #[cfg(any(feature = "rate-limit-actix-web", feature = "rate-limit-tower"))]
+    pub(super) fn key_of_request<'h, V: DoubleEndedIterator<Item = &'h [u8]>>(
+        &self,
+        peer: Option<IpAddr>,
+        values: impl Fn(&str) -> V,
+    ) -> String {
+        if !self.expects_proxy()
+            && let Some(header) =
+                ["x-real-ip", "forwarded"].into_iter().find(|name| values(name).next().is_some())
+        {
+            ProxyWarning::UnlistedProxy.log(peer, header);
+        }
+        self.key(peer, values(&self.header))
+    }
+
     /// `entries` starts at the end of the header.
     fn find_client<'h>(
         &self,
@@ -183,8 +205,8 @@ impl ClientAddress {
         mut entries: impl Iterator<Item = &'h [u8]>,
     ) -> (Option<IpAddr>, Option<ProxyWarning>) {
         if !self.is_listed(peer) {
-            let expects_proxy = self.trusts_unix_socket || !self.proxies.is_empty();
-            let may_be_proxy = expects_proxy || entries.next().is_some();
+            let is_sidecar = matches!(peer, Some(SIDECAR | SIDECAR_V6));
+            let may_be_proxy = self.expects_proxy() || is_sidecar || entries.next().is_some();
             return (peer, may_be_proxy.then_some(ProxyWarning::UnlistedProxy));
         }
 
@@ -192,6 +214,9 @@ impl ClientAddress {
             None => self.skip_proxies(peer, entries),
             Some(0) => (peer, None),
             Some(hops) => match entries.nth(hops - 1).and_then(|entry| self.parse(entry)) {
+                Some(client) if self.is_listed(Some(client)) => {
+                    (Some(client), Some(ProxyWarning::ListedClient))
+                }
                 Some(client) => (Some(client), None),
                 // No other entry is a safe substitute, because the client may have written it.
                 None => (peer, Some(ProxyWarning::NoClientAddress)),
@@ -214,6 +239,10 @@ impl ClientAddress {
 
         // A further entry is either forged, or the real client of a proxy that is not listed.
         (client, entries.next().map(|_| ProxyWarning::UnlistedHop))
+    }
+
+    fn expects_proxy(&self) -> bool {
+        self.trusts_unix_socket || !self.proxies.is_empty()
     }
 
     /// A connection over a Unix socket has no address.

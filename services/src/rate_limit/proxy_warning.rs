@@ -10,13 +10,14 @@ pub(super) enum ProxyWarning {
     UnlistedProxy,
     NoClientAddress,
     UnlistedHop,
+    ListedClient,
 }
 
 impl ProxyWarning {
     /// Logs each warning once per process, because clients can provoke it, and because an application may create a
     /// `ClientAddress` for each request.
     pub(super) fn log(self, peer: Option<IpAddr>, header: &str) {
-        static LOGGED: [Once; 4] = [const { Once::new() }; 4];
+        static LOGGED: [Once; 5] = [const { Once::new() }; 5];
 
         let peer = peer.map(tracing::field::display);
         LOGGED[self as usize].call_once(|| tracing::warn!(peer, header, "{}", self.message()));
@@ -38,6 +39,10 @@ impl ProxyWarning {
             Self::UnlistedHop => {
                 "a request was forwarded by an unlisted address; if your load balancer or CDN appends that \
                  address, its clients share one rate limit until you set `ClientAddress::hops` or `header`"
+            }
+            Self::ListedClient => {
+                "a client's address is in a listed network; if it belongs to another proxy, its clients share \
+                 one rate limit until you raise `ClientAddress::hops` or change `header`"
             }
         }
     }

@@ -20,7 +20,15 @@ pub(super) enum Fallback {
     Share,
     /// The whole burst, and the replica's share of the rate.
     WholeBurst,
+    /// The whole burst and the whole rate.
+    WholeLimit,
     Refuse,
+}
+
+impl Fallback {
+    fn has_whole_burst(self) -> bool {
+        matches!(self, Self::WholeBurst | Self::WholeLimit)
+    }
 }
 
 #[derive(Default)]
@@ -39,7 +47,7 @@ pub(super) struct Shard {
     /// The debts for the requests that were allowed without the owner, until the owner has them. They are multiplied
     /// by `charge_scale`, because time repays only this replica's share of the rate.
     pub(super) charges: Table,
-    /// The number of hosts at the time of the first charge. With [`Fallback::WholeBurst`] it is 1, so that a charge
+    /// The number of hosts at the time of the first charge. With the whole burst it is 1, so that a charge
     /// never exceeds the key's true debt.
     charge_scale: u64,
     /// The keys that have just been reset. Each "debt" is the time for which older messages can still arrive.
@@ -79,6 +87,7 @@ impl Shard {
 
         let limit = match rules.fallback {
             Fallback::WholeBurst => self.set_share_limit(rules.limit.share_of_rate(hosts), now),
+            Fallback::WholeLimit => rules.limit,
             Fallback::Share | Fallback::Refuse => rules.limit.share(hosts, cost),
         };
         let (decision, amount) = limit.decide(self.share.debt(key, now), cost);
@@ -91,6 +100,7 @@ impl Shard {
         let limit = match rules.fallback {
             Fallback::Share => rules.limit.share(hosts, cost),
             Fallback::WholeBurst => self.share_limit.unwrap_or(rules.limit),
+            Fallback::WholeLimit => rules.limit,
             Fallback::Refuse => return false,
         };
         limit.decide(self.share.debt(key, now), cost).0.is_allowed
@@ -115,7 +125,7 @@ impl Shard {
     /// Records a request that was allowed without the owner.
     pub(super) fn charge(&mut self, rules: Rules, hosts: u64, key: KeyId, cost: u32, now: Nanos) {
         if self.charges.len() == 0 {
-            self.charge_scale = if rules.fallback == Fallback::WholeBurst { 1 } else { hosts.max(1) };
+            self.charge_scale = if rules.fallback.has_whole_burst() { 1 } else { hosts.max(1) };
         }
         let price = rules.limit.interval.saturating_mul(cost.into()).saturating_mul(self.charge_scale);
         let amount = self.charges.debt(key, now).saturating_add(price).min(2 * MAX_DEBT);
@@ -126,11 +136,8 @@ impl Shard {
     fn charges_to_merge(&self, rules: Rules, now: Nanos) -> (Vec<Debt>, Vec<Debt>) {
         let unscale = |debt: Debt| Debt { amount: debt.amount / self.charge_scale, ..debt };
         let charges = self.charges.debts(now).map(unscale).collect();
-        match rules.fallback {
-            // A sum would count a request twice after a late answer or a repeated transfer. A maximum never does.
-            Fallback::WholeBurst => (charges, Vec::new()),
-            Fallback::Share | Fallback::Refuse => (Vec::new(), charges),
-        }
+        // A sum would count a request twice after a late answer or a repeated transfer. A maximum never does.
+        if rules.fallback.has_whole_burst() { (charges, Vec::new()) } else { (Vec::new(), charges) }
     }
 
     /// Returns the usage that the slot's owner does not know of.

@@ -72,7 +72,7 @@ impl<F> RateLimitLayer<F> {
 impl ClientAddress {
     /// Returns the [key](Self::key) of a request from the address `peer`. In axum, use `of_axum_request`.
     pub fn of_http_request<B>(&self, peer: Option<IpAddr>, request: &Request<B>) -> String {
-        self.key(peer, request.headers().get_all(&*self.header).iter().map(HeaderValue::as_bytes))
+        self.key_of_request(peer, |name| request.headers().get_all(name).iter().map(HeaderValue::as_bytes))
     }
 }
 

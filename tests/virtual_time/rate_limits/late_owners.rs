@@ -6,6 +6,7 @@ use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
 use actix_memberlist_services::rate_limit::{Decision, RateLimiter, RateLimiterBuilder};
 use futures_util::future::join_all;
+use memberlist_tests::faults::set_round_trip;
 use memberlist_tests::{cluster_test, ms, secs};
 use tokio::time::{Instant, sleep};
 
@@ -89,6 +90,24 @@ async fn whole_burst_returns_at_a_share_of_the_rate_while_the_owner_stays_late(c
     let remote_keys = total(&cluster, |metrics| metrics.fallbacks) / u64::from(BURST);
     assert!(remote_keys > 0);
     assert_eq!(refusals(&limiter, 3).await.len() as u64, remote_keys);
+}
+
+#[cluster_test(seeds = 3)]
+async fn slow_owner_costs_no_client_its_whole_limit(cluster: TestCluster) {
+    start(&cluster, 3, app(BURST, secs(12), RateLimiterBuilder::whole_limit_without_owner)).await;
+    let limiter = cluster.app(0);
+
+    for round_trip in [Some(ms(240)), None, Some(ms(60))] {
+        set_round_trip(cluster.network(), cluster.replica(2).addr(), round_trip);
+        for second in 0..40 {
+            let (refused, ()) = tokio::join!(refusals(&limiter, 1), sleep(secs(12) / BURST));
+            assert_eq!(refused, [], "second {second} with {round_trip:?}");
+        }
+    }
+    assert!(total(&cluster, |metrics| metrics.fallbacks) > 0);
+
+    sleep(secs(12)).await;
+    assert_eq!(refusals(&limiter, BURST + 1).await.len(), keys().len());
 }
 
 /// Delays all messages to replica 0.

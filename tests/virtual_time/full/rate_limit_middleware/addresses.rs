@@ -119,6 +119,7 @@ fn clients_behind_nat64_have_their_own_keys() {
 fn wrong_settings_cause_one_warning_and_correct_settings_cause_none() {
     let one = "X-Forwarded-For: 203.0.113.7";
     let two = "X-Forwarded-For: 203.0.113.7, 192.0.2.9";
+    let internal_hop = "X-Forwarded-For: 203.0.113.7, 10.0.9.9";
     let cases = [
         (ClientAddress::direct(), PROXY, one, Some("did not come from a listed proxy")),
         (behind(), "172.16.0.1", "", Some("did not come from a listed proxy")),
@@ -128,6 +129,15 @@ fn wrong_settings_cause_one_warning_and_correct_settings_cause_none() {
         (named("Fly-Client-IP"), PROXY, one, Some("sent no client address")),
         (behind(), PROXY, two, Some("forwarded by an unlisted address")),
         (behind(), "unix", one, Some("is unknown")),
+        (behind().hops(1), PROXY, internal_hop, Some("raise `ClientAddress::hops`")),
+        (named("X-Real-IP"), PROXY, "X-Real-IP: 10.0.9.9", Some("change `header`")),
+        (ClientAddress::direct(), PROXY, "X-Real-IP: 203.0.113.7", Some("`ClientAddress::behind`")),
+        (ClientAddress::direct(), PROXY, "Forwarded: for=203.0.113.7", Some("`ClientAddress::behind`")),
+        (ClientAddress::direct(), "127.0.0.6", "", Some("`ClientAddress::behind`")),
+        (ClientAddress::direct(), "::6", "", Some("`ClientAddress::behind`")),
+        (ClientAddress::direct(), "127.0.0.1", "", None),
+        (behind().hops(2), PROXY, internal_hop, None),
+        (named("X-Real-IP"), PROXY, "X-Real-IP: 203.0.113.7", None),
         (ClientAddress::direct(), "203.0.113.7", "", None),
         (behind(), PROXY, one, None),
         (behind().hops(1), PROXY, two, None),
