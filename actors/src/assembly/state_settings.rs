@@ -28,9 +28,9 @@ impl ClusterBuilder {
 
     /// Lets the replica become ready even if it cannot read the states of its peers' keyed actors.
     ///
-    /// Before its first readiness, a replica with `keep_state` samples those states. By default, a replica that can
-    /// read none stays unready, which stops the rollout of an incompatible release. A rollback may need this override.
-    /// A key whose state is unreadable still refuses requests until the state is deleted.
+    /// Before its first readiness, a replica with `keep_state` samples those states. By default, a replica that cannot
+    /// read most of them stays unready, which stops the rollout of an incompatible release. A rollback may need this
+    /// override. A key whose state is unreadable still refuses requests until the state is deleted.
     pub fn accept_unreadable_states(mut self) -> Self {
         self.plan.states.accepts_unreadable = true;
         self

@@ -104,7 +104,7 @@ impl Keyed {
 /// as the node could host keys. If the handle came from [`Services::keys`], the check passes as soon as any
 /// host is known.
 ///
-/// With `keep_state`, the check does not pass while a new host can read none of the states that it samples from its
+/// With `keep_state`, the check does not pass while a new host cannot read most of the states that it samples from its
 /// peers. The replica then leaves all keys and jobs to its peers.
 /// [`accept_unreadable_states`](actix_memberlist::ClusterBuilder::accept_unreadable_states) overrides that.
 impl From<&Keyed> for ReadinessCheck {

@@ -1,5 +1,5 @@
 //! Checks that a new replica can read the states of its peers, before it takes keys and becomes ready. A release that
-//! can read none of them then stalls its rollout, instead of replacing the replicas that work.
+//! cannot read most of them then stalls its rollout, instead of replacing the replicas that work.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -29,17 +29,24 @@ const ENOUGH_BYTES: usize = 512 << 10;
 /// The number of slots in the first request. The reports on all other slots fit into one more response.
 const FIRST_SLOTS: Slot = 160;
 
-/// The delay before another sample, if no store has responded or no state was readable.
+/// The delay before another sample, if no store has responded or most states were unreadable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-const ADVICE: &str = "this replica stays unready, because it can read none of the sampled states; fix the state type, \
-    or set MEMBERLIST_ACCEPT_UNREADABLE_STATES=true, as a rollback may need";
+const ADVICE: &str = "this replica stays unready, because it cannot read most of the sampled states; fix the state \
+    type, or set MEMBERLIST_ACCEPT_UNREADABLE_STATES=true, as a rollback may need";
 
 #[derive(Default)]
 pub(crate) struct Sample {
     has_response: bool,
     readable: usize,
     errors: Vec<String>,
+}
+
+impl Sample {
+    /// A few readable states prove little, because an empty collection fits every type of item.
+    fn is_readable(&self) -> bool {
+        self.readable > 0 && self.readable >= self.errors.len()
+    }
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -116,7 +123,7 @@ impl Sampling {
         self.is_in_flight = false;
         sample.errors.iter().for_each(|why| notices.add(Notice::UnreadableState, why));
 
-        if sample.readable > 0 || accepts_unreadable_states(node) {
+        if sample.is_readable() || accepts_unreadable_states(node) {
             self.finding = Finding::Passed;
         } else if let Some(why) = sample.errors.first() {
             self.finding = Finding::Unreadable;
@@ -132,11 +139,11 @@ impl Sampling {
     }
 }
 
-/// Ends with the first store that has a readable state.
+/// Ends as soon as the sample is readable, so that a silent store delays no good release.
 async fn take_sample(clients: Vec<StoreClient>, types: Rc<StateTypes>) -> Sample {
     let mut responses: FuturesUnordered<_> = clients.iter().map(fetch_states).collect();
     let mut sample = Sample::default();
-    while sample.readable == 0
+    while !sample.is_readable()
         && let Some(response) = responses.next().await
     {
         sample.has_response |= response.is_ok();

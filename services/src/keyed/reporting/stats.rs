@@ -55,7 +55,7 @@ pub struct KeyedStats {
     /// Whether this node could host keys, but leaves them to its peers because it is starting, drained or
     /// shutting down.
     pub is_standing_by: bool,
-    /// Whether this host is new, and can read none of the states that it has sampled from its peers.
+    /// Whether this host is new, and cannot read most of the states that it has sampled from its peers.
     pub cannot_read_states: bool,
     /// The number of states that this node owns with `keep_state`, and that have no backup.
     pub unprotected_states: usize,

@@ -104,6 +104,20 @@ fn release_that_can_read_no_state_stays_unready_and_takes_no_keys() {
 }
 
 #[test]
+fn release_stays_unready_if_most_states_are_unreadable() {
+    for (unreadable, becomes_ready) in [(20, true), (21, false), (39, false)] {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(2, app(&None)).await;
+            try_all(&cluster.app(0), 40, Step::Add(1)).await;
+            try_all(&cluster.app(0), unreadable, Step::Grow(3)).await;
+
+            let start = tokio::time::timeout(secs(30), cluster.start(1, app_with(&None, OLDER)));
+            assert_eq!(start.await.is_ok(), becomes_ready, "{unreadable} of 40 states are unreadable");
+        });
+    }
+}
+
+#[test]
 fn release_that_can_read_no_state_takes_no_job_until_it_is_ready() {
     fn with_job(counters: impl AsyncFn(Cluster) -> Keyed) -> impl AsyncFn(Cluster) -> Keyed {
         async move |node| {
@@ -134,7 +148,7 @@ fn unreadable_state_names_its_field_and_can_be_deleted_while_users_retry() {
     Log::during(|log| {
         TestCluster::run(1, async |cluster| {
             start_counted(&cluster, 2, app(&None)).await;
-            try_all(&cluster.app(0), KEYS / 2, Step::Grow(3)).await;
+            try_all(&cluster.app(0), KEYS / 4, Step::Grow(3)).await;
             cluster.deploy(&Deploy::default(), app_with(&None, OLDER)).await;
             assert!(!log.with("cannot read some kept states").is_empty());
 
