@@ -95,7 +95,8 @@ pub enum StateOrigin {
 /// The reason why a keyed actor is stopped.
 ///
 /// Except with [`Lost`](Self::Lost), the actor finishes the requests that it has started, and then `stopping`
-/// and `stopped` are called. An actor can also end without such a reason:
+/// and `stopped` are called. If another host may have taken over the key during a pause or a partition, those
+/// requests fail with an unknown outcome instead. An actor can also end without such a reason:
 ///
 /// - **`ctx.stop()`:** The actor stops like any other actix actor, which fails its other requests in
 ///   progress. With `keep_for`, its state stays. A stop in `started` is a failed start.
@@ -127,7 +128,7 @@ pub enum StopReason {
     ///
     /// A host with more than 2,000 actors unloads each further actor that has had no request for a second.
     /// Except in an eviction, an actor is never unloaded if it has an address, has ever started a timer or a
-    /// future, has ever waited in an async handler, or uses `resume_after_move`.
+    /// future, has a handler that is still running, or uses `resume_after_move`.
     Unloaded,
     /// [`KeyedActor::delete_state`](crate::KeyedActor::delete_state) is about to delete the actor's state.
     Deleted,

@@ -28,7 +28,9 @@ mod limits;
 mod partitions;
 mod periodic;
 mod reads;
+mod response_futures;
 mod stops;
+mod timers;
 mod types;
 
 const KEYS: usize = 100;

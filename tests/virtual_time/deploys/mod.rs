@@ -12,6 +12,7 @@ mod kept_states;
 mod ledger;
 mod load;
 mod logins;
+mod long_polls;
 mod missed_gossip;
 mod moves;
 mod outages;

@@ -16,6 +16,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::{Sleep, sleep};
 
 use super::Activation;
+use super::context::OwnStop;
 use super::panics::{Running, catch};
 use super::pump::{Handlers, Pump};
 use super::requests::{FinalSave, Requests};
@@ -112,6 +113,10 @@ struct Life<A: Actor<Context = Context<A>>> {
 
 impl<A: Actor<Context = Context<A>>> Life<A> {
     fn poll(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
+        if self.requests.activation.may_be_outdated.load() {
+            self.cut_short();
+        }
+
         let has_panicked = self.requests.poll_tasks(cx);
         if self.actor.0.is_some() {
             let polled = if has_panicked {
@@ -122,18 +127,47 @@ impl<A: Actor<Context = Context<A>>> Life<A> {
             self.handed_state.take_if(|_| self.requests.activation.has_run.load());
             if let Poll::Ready(ended) = polled {
                 let _ = catch(|| self.actor = Running(None));
+                self.requests.collect_results(cx);
                 self.record_end(ended);
             }
         }
+
+        let activation = &self.requests.activation;
         if self.actor.0.is_some() {
+            // A deletion does not wait for `stopping`, which may never agree.
+            if activation.own_stop.load() == OwnStop::Delete {
+                self.requests.record_stop();
+                self.requests.respond_after_end(true);
+            }
             return Poll::Pending;
         }
-        let activation = &self.requests.activation;
         self.requests.respond_after_end(lock(&activation.panic).is_none());
         if activation.unanswered.load() > 0 {
             return Poll::Pending;
         }
         Poll::Ready(lock(&activation.panic).take().map_or(Ok(()), Err))
+    }
+
+    /// Makes the next poll stop an actor that may be outdated, before any of its timers and handlers can continue.
+    #[cold]
+    fn cut_short(&mut self) {
+        let Requests { activation, final_save, .. } = &*self.requests;
+        // No other host can have this state, and interrupted handlers would leave it half-updated.
+        let hands_over = matches!(self.handlers.saving, Saving::AtMove(_)) && !activation.has_lost_state();
+        if !activation.is_stopping() || hands_over {
+            return;
+        }
+        self.requests.interrupt();
+
+        // If a periodic save is pending, the pump saves and stops the actor. actix polls the pump first, unless a
+        // handler has suspended the context.
+        if let Some(actor) = &mut self.actor.0
+            && self.next_save.is_none()
+            && final_save.get() == FinalSave::None
+        {
+            final_save.set(FinalSave::BeforeStop);
+            actor.ctx().stop();
+        }
     }
 
     fn poll_actor(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
@@ -159,7 +193,7 @@ impl<A: Actor<Context = Context<A>>> Life<A> {
     /// Lets timers and streams run before any request begins. If they stop the actor, its successor gets the requests.
     fn poll_own_futures(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
         let Requests { activation, own_futures, is_paused, .. } = &*self.requests;
-        if !own_futures.has_any() || activation.queue.is_empty() {
+        if !own_futures.has_any() || activation.queue.is_empty() || activation.may_be_outdated.load() {
             return Poll::Pending;
         }
 

@@ -48,6 +48,9 @@ pub trait KeyedContext {
     /// `AtomicResponse`, actix gives no further access to the actor. The last saved state then stays, and the
     /// requests in progress fail with an unknown outcome. Use this method there, and in `StreamHandler::finished`.
     ///
+    /// A `ResponseFuture` that is still waiting at a `ctx.stop()` runs to its end, but its outcome is unknown too,
+    /// because it may change data that it has shared with the actor.
+    ///
     /// actix calls `ctx.stop()` when a stream ends. The host counts a stop that it cannot save as an
     /// `unsaved_stop`.
     fn save_and_stop(&mut self);

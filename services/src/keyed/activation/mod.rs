@@ -35,8 +35,10 @@ use crate::placement::hashing::Slot;
 
 pub(super) mod actor;
 pub(super) mod context;
+mod doubt;
 mod immediate;
 pub(super) mod keys;
+mod late_requests;
 pub(super) mod nested;
 mod own_futures;
 pub(super) mod panics;
@@ -107,8 +109,10 @@ pub(crate) struct Activation {
     loss: Mutex<Option<(Loss, String)>>,
     /// Whether the actor was started because its key moved to this host, rather than by an incoming request.
     pub(crate) is_resumed: AtomicCell<bool>,
-    /// Whether the key's slot (shard) is open on this host, meaning that its actors may handle requests.
+    /// Whether the key's slot (shard) is open on this host, or was open until the key began to move.
     pub(crate) is_open: AtomicCell<bool>,
+    /// Whether another actor may have run for the key since this one has started.
+    may_be_outdated: AtomicCell<bool>,
     /// Whether the actor has been created. `has_begun` records whether the actor has also started handling a
     /// request.
     pub(crate) is_started: AtomicCell<bool>,
@@ -126,6 +130,8 @@ pub(crate) struct Activation {
     pub(crate) unanswered: AtomicCell<usize>,
     /// The number of unanswered requests that were begun after the actor was asked to stop.
     pub(crate) unanswered_late: AtomicCell<u32>,
+    /// The latest deadline of those requests.
+    late_deadline: AtomicCell<Option<Instant>>,
     nested_requests: AtomicCell<u32>,
     /// Whether the actor has been polled since it was asked to stop.
     pub(crate) has_seen_stop: AtomicCell<bool>,
@@ -169,6 +175,7 @@ impl Activation {
             host,
             late: OnceLock::new(),
             unanswered_late: AtomicCell::new(0),
+            late_deadline: AtomicCell::new(None),
             nested_requests: AtomicCell::new(0),
             has_seen_stop: AtomicCell::new(false),
             has_failed_to_save: AtomicCell::new(false),
@@ -176,6 +183,7 @@ impl Activation {
             loss: Mutex::default(),
             is_resumed: AtomicCell::new(false),
             is_open: AtomicCell::new(true),
+            may_be_outdated: AtomicCell::new(false),
             is_started: AtomicCell::new(false),
             has_begun: AtomicCell::new(false),
             has_run: AtomicCell::new(false),
@@ -341,7 +349,7 @@ impl Activation {
                     cx.waker().wake_by_ref();
                 }
             }
-            if pause.is_some() {
+            if pause.is_some() || self.awaits_ownership(now) {
                 return Poll::Pending;
             }
             if self.stop_by.load().is_some_and(|by| by <= now) {

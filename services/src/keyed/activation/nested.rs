@@ -33,14 +33,3 @@ impl Drop for NestedRequest {
         self.0.nested_requests.fetch_sub(1);
     }
 }
-
-impl Activation {
-    /// Returns whether a moving actor still begins the requests of other keyed actors. It does while it waits for another keyed actor,
-    /// because that actor may need a response from this one. Only requests from before the move count, so that
-    /// steady traffic cannot keep the actor busy.
-    pub(crate) fn serves_late(&self) -> bool {
-        self.is_moving()
-            && self.nested_requests.load() > 0
-            && self.unanswered.load() > self.unanswered_late.load() as usize
-    }
-}

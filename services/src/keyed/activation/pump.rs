@@ -244,6 +244,12 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         if !ctx.state().stopping() || self.requests.activation.has_failed_to_save.load() {
             return;
         }
+        // A `ResponseFuture` that need not wait can still be part of this save.
+        let has_panicked = self.requests.poll_tasks(cx);
+        if has_panicked {
+            return;
+        }
+
         self.save(actor, cx);
         // `stopping` may let such a response run after this save.
         if !self.requests.has_opaque_response.get() {
@@ -300,15 +306,14 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
             return;
         }
 
+        if !is_idle && self.requests.is_busy() {
+            return activation.unloading.store(Unloading::Postponed);
+        }
+
         activation.unloading.store(Unloading::Never);
         own_futures.check(ctx);
-        if own_futures.has_any() || ctx.connected() {
-            return;
-        }
-        if is_idle {
-            activation.stop(StopReason::Idle);
-        } else if !self.requests.has_had_tasks() {
-            activation.stop(StopReason::Unloaded);
+        if !own_futures.has_any() && !ctx.connected() {
+            activation.stop(if is_idle { StopReason::Idle } else { StopReason::Unloaded });
         }
     }
 
@@ -335,12 +340,12 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         }
 
         // The actor's timers and earlier handlers may have blocked since the poll began.
-        let clock::Reading { monotonic: now, lease: lease_time } = clock::read();
-        let may_begin_late = || activation.serves_late() && activation.permit.may_begin_request(lease_time);
-        if !activation.may_begin(lease_time) && !may_begin_late() {
+        let now = clock::read();
+        let is_late = !activation.may_begin(now.lease);
+        if is_late && !(activation.is_moving() && activation.permit.may_begin_request(now.lease)) {
             return false;
         }
-        if lease_time >= activation.poll_began.load() + TIME_SLICE {
+        if now.lease >= activation.poll_began.load() + TIME_SLICE {
             cx.waker().wake_by_ref();
             return false;
         }
@@ -353,14 +358,25 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
             }
         }
 
-        match activation.queue.pop() {
-            Some(envelope) if envelope.expires <= now || envelope.is_deletion() => {
-                envelope.caller.refuse(Refusal::Busy)
-            }
-            Some(envelope) => self.begin(envelope, lease_time, actor, ctx, cx),
-            None => {}
+        let next = if is_late { self.take_late(now, cx) } else { activation.queue.pop() };
+        let Some(envelope) = next else { return false };
+        if envelope.expires <= now.monotonic || envelope.is_deletion() {
+            envelope.caller.refuse(Refusal::Busy);
+        } else {
+            self.begin(envelope, now.lease, actor, ctx, cx);
         }
         true
+    }
+
+    #[cold]
+    fn take_late(&self, now: clock::Reading, cx: &mut Task<'_>) -> Option<Envelope> {
+        // The requests for which the actor has waited may have ended during this poll.
+        self.requests.collect_results(cx);
+
+        let activation = &self.requests.activation;
+        activation.queue.take_first(|envelope| {
+            !envelope.is_deletion() && activation.begins_late(envelope.deadline, envelope.is_nested, now)
+        })
     }
 
     fn begin(

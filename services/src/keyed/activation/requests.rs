@@ -48,6 +48,7 @@ struct Finished {
 struct Unanswered {
     outcomes: FuturesUnordered<LocalBoxFuture<'static, Finished>>,
     tasks: LocalSet,
+    has_tasks: bool,
 }
 
 /// Whether an actor was saved when it began to stop.
@@ -58,6 +59,8 @@ pub(super) enum FinalSave {
     AfterOwnStop,
     /// The pump has saved the actor, and has then stopped it.
     BeforeStop,
+    /// The actor was saved after its own stop, and is gone. Its `ResponseFuture`s may still change what it has shared.
+    Passed,
 }
 
 /// The requests that an actor has begun, and what the pump knows about its saves.
@@ -110,8 +113,10 @@ impl Requests {
         self.activation.host.copies.is_some() && (!self.is_periodic || self.activation.is_stopping())
     }
 
-    pub(super) fn has_had_tasks(&self) -> bool {
-        self.unanswered.borrow().is_some()
+    /// Returns whether a handler, or a task that a handler has spawned, may still be running.
+    pub(super) fn is_busy(&self) -> bool {
+        let unanswered = self.unanswered.borrow();
+        unanswered.as_ref().is_some_and(|unanswered| unanswered.has_tasks || !unanswered.outcomes.is_empty())
     }
 
     /// Runs a handler's response with a set for its tasks. The actor keeps the set if the handler has not finished.
@@ -123,6 +128,7 @@ impl Requests {
     ) -> Begun {
         let unanswered = &mut *self.unanswered.borrow_mut();
         if let Some(unanswered) = unanswered {
+            unanswered.has_tasks = true;
             return handler(&unanswered.tasks);
         }
         let mut tasks = spare_tasks.take().unwrap_or_default();
@@ -132,7 +138,8 @@ impl Requests {
         if matches!(begun, Begun::Answered(_)) && is_empty() {
             spare_tasks.set(Some(tasks));
         } else {
-            *unanswered = Some(Box::new(Unanswered { outcomes: FuturesUnordered::new(), tasks }));
+            *unanswered =
+                Some(Box::new(Unanswered { outcomes: FuturesUnordered::new(), tasks, has_tasks: true }));
             cx.waker().wake_by_ref();
         }
         begun
@@ -149,9 +156,13 @@ impl Requests {
         let activation = &self.activation;
         let was_late = activation.is_stopping();
         activation.unanswered.fetch_add(1);
-        activation.unanswered_late.fetch_add(was_late.into());
         activation.unanswered_bytes.fetch_add(bytes);
         activation.latest_deadline.store(activation.latest_deadline.load().max(Some(deadline)));
+        if was_late {
+            activation.unanswered_late.fetch_add(1);
+            activation.late_deadline.store(activation.late_deadline.load().max(Some(deadline)));
+        }
+
         let finished = async move {
             match timeout_at((deadline + DEADLINE_MARGIN).into(), &mut outcome).await {
                 Ok(outcome) => Finished { caller: Some(caller), outcome, bytes, was_late },
@@ -173,12 +184,27 @@ impl Requests {
         self.collect_results(cx);
         if let Some(unanswered) = &mut *self.unanswered.borrow_mut() {
             self.activation.is_in_tasks.store(true);
-            let _ = unanswered.tasks.poll_unpin(cx);
+            unanswered.has_tasks = unanswered.tasks.poll_unpin(cx).is_pending();
             self.activation.is_in_tasks.store(false);
         }
         // tokio catches a task's panic. The only sign of the panic is a result channel that closes while the
         // tasks run.
-        self.collect_results(cx)
+        let has_panicked = self.collect_results(cx);
+
+        if !self.is_busy() {
+            self.activation.resume_unloading();
+        }
+        has_panicked
+    }
+
+    /// Drops the handlers' tasks and the unsaved results. Their callers learn that the outcomes are unknown.
+    pub(super) fn interrupt(&self) {
+        drop(self.unanswered.take());
+        drop(self.unsaved.take());
+
+        self.activation.unanswered.store(0);
+        self.activation.unanswered_late.store(0);
+        self.activation.unanswered_bytes.store(0);
     }
 
     /// Returns whether a handler has ended without a result.
@@ -189,9 +215,12 @@ impl Requests {
         let Some(unanswered) = unanswered.as_mut().filter(|_| activation.unanswered.load() > 0) else {
             return false;
         };
-        while let Poll::Ready(Some(finished)) = unanswered.outcomes.poll_next_unpin(cx) {
+        // tokio's budget must not delay a result, which would then seem to be later than the actor's last save.
+        while let Poll::Ready(Some(finished)) = unconstrained(unanswered.outcomes.next()).poll_unpin(cx) {
             activation.unanswered.fetch_sub(1);
-            activation.unanswered_late.fetch_sub(finished.was_late.into());
+            if finished.was_late && activation.unanswered_late.fetch_sub(1) == 1 {
+                activation.late_deadline.store(None);
+            }
             activation.unanswered_bytes.fetch_sub(finished.bytes);
             activation.last_active.store(clock::now());
             is_interrupted |= matches!(finished.outcome, Outcome::Interrupted);
@@ -212,6 +241,10 @@ impl Requests {
         if matches!(outcome, Outcome::Refused(_)) {
             return caller.send(outcome);
         }
+        if self.final_save.get() == FinalSave::Passed && matches!(outcome, Outcome::Done(_)) {
+            self.activation.host.notices.add(Notice::UnsavedStop, UNSAVED_STOP);
+            return caller.send(Outcome::Unsendable(UNSAVED_STOP.to_owned()));
+        }
         if self.holds_responses() {
             return self.unsaved.borrow_mut().push((caller, outcome));
         }
@@ -230,7 +263,7 @@ impl Requests {
         match (activation.own_stop.load(), self.final_save.get()) {
             (OwnStop::Delete, _) => Some(Change::Deleted),
             (_, FinalSave::BeforeStop) if has_expired() => Some(Change::Expired),
-            (_, FinalSave::BeforeStop | FinalSave::AfterOwnStop) => Some(Change::None),
+            (_, FinalSave::BeforeStop | FinalSave::AfterOwnStop | FinalSave::Passed) => Some(Change::None),
             _ if !activation.has_run.load() => Some(Change::None),
             (OwnStop::Plain, FinalSave::None) if activation.host.limits.keep_for.is_none() => {
                 Some(Change::Deleted)
@@ -244,6 +277,11 @@ impl Requests {
         match self.final_change() {
             Some(_) => self.activation.set_has_state(false),
             None => self.activation.host.notices.add(Notice::UnsavedStop, UNSAVED_STOP),
+        }
+        if self.final_save.get() == FinalSave::AfterOwnStop
+            && self.activation.own_stop.load() != OwnStop::Delete
+        {
+            self.final_save.set(FinalSave::Passed);
         }
     }
 

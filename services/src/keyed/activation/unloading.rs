@@ -16,6 +16,8 @@ const QUIET_TIME: Duration = Duration::from_secs(1);
 #[repr(u8)]
 pub(crate) enum Unloading {
     Never,
+    /// Allowed once the handlers and their tasks have ended.
+    Postponed,
     Allowed,
     Due,
 }
@@ -23,7 +25,7 @@ pub(crate) enum Unloading {
 impl Activation {
     /// Decides whether the actor is to be unloaded. Returns when to decide again, if that is before `idle_at`.
     pub(super) fn check_unloading(&self, now: Instant, idle_at: Instant) -> Instant {
-        if self.unloading.load() == Unloading::Never {
+        if matches!(self.unloading.load(), Unloading::Never | Unloading::Postponed) {
             return idle_at;
         }
         let quiet_at = self.last_active.load() + QUIET_TIME;
@@ -33,6 +35,14 @@ impl Activation {
             idle_at.min(if now < quiet_at { quiet_at } else { now + QUIET_TIME })
         } else {
             idle_at
+        }
+    }
+
+    /// Lets the next check consider an actor again that was too busy to be unloaded.
+    pub(super) fn resume_unloading(&self) {
+        if self.unloading.load() == Unloading::Postponed {
+            self.unloading.store(Unloading::Allowed);
+            self.wake();
         }
     }
 

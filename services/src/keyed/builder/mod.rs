@@ -271,6 +271,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// extended to at most 30 s. The deadline of a leave shortens the timeout, and so does the remaining
     /// lease in fenced placement. Other keys do not wait for the actor.
     ///
+    /// While a moving actor waits for its requests, it also begins new requests whose timeouts end before this one.
+    ///
     /// A leave allows the actors at least 60 % of its timeout, and their states must be sent within the first
     /// 75 %. With fenced placement, the remaining lease is between 60 % and 95 % of the lease duration.
     #[doc(alias = "stop timeout")]
@@ -309,7 +311,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
 
     /// Keeps the replica [unready](actix_memberlist::Cluster::add_readiness_check) until the host has taken over its
     /// share of the keys. With [`keep_state`](Self::keep_state), the check also stops the rollout of a release that
-    /// can read none of its peers' states. No check is added if the host cannot start.
+    /// cannot read most of its peers' states. No check is added if the host cannot start.
     ///
     /// This is the usual way to add the check. Pass a [`Keyed`] to `add_readiness_check` yourself only if it
     /// came from [`Services::keys`].

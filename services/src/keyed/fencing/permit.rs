@@ -22,7 +22,7 @@ pub(crate) struct Permit {
 }
 
 pub(crate) enum Basis {
-    /// Best-effort placement. When the node loses contact with its peers, actors may not begin new requests.
+    /// Best-effort placement. When the node loses contact with its peers, its actors are not polled.
     /// They may continue once the peers have confirmed that the host still owns its slots.
     View {
         services: Arc<Inner>,
@@ -37,7 +37,7 @@ pub(crate) enum Basis {
 }
 
 impl Permit {
-    /// Returns whether actors may continue the work that they have begun.
+    /// Returns whether the host may keep its actors.
     pub(crate) fn may_run(&self, now: Instant) -> bool {
         !self.presence.is_revoked()
             && match &self.basis {
@@ -46,7 +46,7 @@ impl Permit {
             }
     }
 
-    /// Lets no request begin until all other hosts have confirmed that this host owns its slots. Has no effect
+    /// Lets no actor run until all other hosts have confirmed that this host owns its slots. Has no effect
     /// in fenced placement.
     pub(crate) fn doubt(&self) {
         if let Basis::View { was_out_of_touch, .. } = &self.basis {

@@ -4,10 +4,9 @@
 //! stragglers. The new owner serves the slot's other keys. It collects the stragglers' states, and serves each of
 //! the busy keys when the previous owner no longer lists it. The list moves with the slot.
 //!
-//! Further requests for a busy key wait until its actor has stopped. There is one exception. While a busy
-//! actor waits for another keyed actor, it keeps handling the requests of keyed actors, because the other
-//! actor may need its response. A host of version 0.1.3 waits for whole slots, and so does a host that takes
-//! over after a partition.
+//! The new owner redirects the requests for a busy key to its straggler, which still begins some of them
+//! (`activation::late_requests`). The callers of the others retry until the straggler has stopped. A host of version
+//! 0.1.3 waits for whole slots, and so does a host that takes over after a partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,8 +5,7 @@
 //! dead.
 //!
 //! If a host loses contact with its peers, the peers may take over its slots. The host therefore stops
-//! handling new requests. When contact resumes, the host checks with all other hosts before it handles
-//! requests again.
+//! polling its actors. When contact resumes, the host checks with all other hosts before they continue.
 
 use std::time::{Duration, Instant};
 
@@ -54,6 +53,8 @@ pub(crate) struct ByView {
     /// Whether the node has become ready without a peer, because its seeds were gone or by a bootstrap. A cluster may
     /// still be running, and its states must then win.
     pub(crate) is_presumed_alone: bool,
+    /// The incarnation of this node when it was last in contact with its peers.
+    pub(crate) incarnation: u32,
 }
 
 impl ByView {
@@ -68,6 +69,7 @@ impl ByView {
             settles: now + SETTLING_TIME,
             is_detached: false,
             is_presumed_alone: false,
+            incarnation: 0,
         }
     }
 

@@ -56,7 +56,7 @@ pub(crate) enum Phase {
 pub(crate) enum SlotAction {
     /// Allow actors to start and to begin requests.
     Open,
-    /// Keep the actors, but do not let them begin requests.
+    /// Keep the actors, but do not poll them.
     Pause,
     Stop(StopReason),
     /// Stop the actors, because the sender of a handoff has used the slot too. If a key has both an actor and

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use actix_memberlist::Cluster;
 use actix_memberlist::internal::is_barred_from_work;
+use crossbeam_utils::atomic::AtomicCell;
 
 use super::{Host, Source};
 use crate::keyed::fencing::permit::Basis;
@@ -28,18 +29,34 @@ impl Host {
         if !self.inner.is_up_to_date() || self.backups.is_some() && self.awaits_reunion(node, now) {
             return was_out_of_touch.store(true);
         }
-        if was_out_of_touch.take() {
-            self.slots.pause_all();
-            self.handoffs.start_over();
-        }
-        self.slots.ask_all(&self.hosts.all);
+
         let view = node.view();
+        self.follow_contact(was_out_of_touch, view.local().incarnation);
+        self.slots.ask_all(&self.hosts.all);
         forget_gone_owners(&mut self.slots, &view, now);
         let is_settled = *self.inner.complete.borrow() && (settles <= now || view.alive_count() == 1);
         self.slots.open_ready(is_settled, now);
         if now < settles {
             self.advance_at(settles);
         }
+    }
+
+    /// Pauses the slots of a host that is in contact again, until its peers have confirmed them.
+    fn follow_contact(&mut self, was_out_of_touch: &AtomicCell<bool>, incarnation: u32) {
+        let Source::View(by_view) = &mut self.source else { return };
+        // A node that was declared dead returns with a higher incarnation.
+        let may_have_failed_over = std::mem::replace(&mut by_view.incarnation, incarnation) != incarnation;
+        if !was_out_of_touch.load() {
+            return;
+        }
+
+        self.slots.pause_all();
+        self.handoffs.start_over();
+
+        // Actors on other threads must see their own flags before the permit lets them run.
+        self.keys.activations().for_each(|actor| actor.record_return(may_have_failed_over));
+        was_out_of_touch.store(false);
+        self.keys.activations().filter(|actor| actor.is_stopping()).for_each(|actor| actor.wake());
     }
 
     fn awaits_reunion(&mut self, node: &Cluster, now: Instant) -> bool {

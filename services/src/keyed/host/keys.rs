@@ -70,17 +70,13 @@ impl Host {
                 };
                 match step {
                     SlotAction::Stop(reason) => {
-                        activation.is_open.store(false);
                         activation.stop(reason);
                         has_stopped_actors = true;
                     }
-                    SlotAction::Open if !activation.is_stopping() && !self.has_latest_state(slot, key) => {
-                        activation.stop(StopReason::Replaced);
-                    }
-                    SlotAction::Open | SlotAction::Pause => {
-                        activation.is_open.store(step == SlotAction::Open);
-                        activation.wake();
-                    }
+                    SlotAction::Open if activation.is_stopping() => {}
+                    SlotAction::Open if self.has_latest_state(slot, key) => activation.confirm_ownership(),
+                    SlotAction::Open => activation.stop(StopReason::Replaced),
+                    SlotAction::Pause => activation.is_open.store(false),
                     SlotAction::ResolveConflict { sender_wins } => {
                         if !sender_wins {
                             self.slots.at(slot).drop_loser(key);

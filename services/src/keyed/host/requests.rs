@@ -1,6 +1,5 @@
 //! Admission of requests on a host.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
@@ -10,9 +9,8 @@ use ecow::EcoString;
 use tracing::Span;
 
 use super::{Host, Source};
-use crate::keyed::activation::Activation;
 use crate::keyed::activation::runner::Runner;
-use crate::keyed::clock;
+use crate::keyed::clock::{self, Reading};
 use crate::keyed::handoff::slot::Phase;
 use crate::keyed::routing::messages::{Answer, DeleteState, Deliver, IS_NESTED, Outcome, Refusal};
 use crate::keyed::routing::payload::Payload;
@@ -64,6 +62,12 @@ struct Incoming {
     span: Option<Box<Span>>,
 }
 
+impl Incoming {
+    fn is_nested(&self) -> bool {
+        self.ticket & IS_NESTED != 0
+    }
+}
+
 impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
     type Result = Admission;
 
@@ -83,19 +87,20 @@ impl Host {
         let slot = slot_of(&request.key);
         let now = clock::read();
         let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
-        let admitted = self.admit(slot, &request, now.lease);
+        let admitted = self.admit(slot, &request, now);
         let handler = match admitted.and(handler.ok_or(Refusal::Undecodable)) {
             Ok(_) if request.kind == DeleteState::KIND => Envelope::DELETION,
             Ok(handler) => handler,
             Err(why) => return Admission::Done(Outcome::Refused(why)),
         };
 
+        let is_nested = request.is_nested();
         let Incoming { from, deadline, key, ticket, body, span, .. } = request;
         let outlet = self.keys.spare_outlet.take().unwrap_or_else(|| Outlet::new(&self.keys.load));
         let caller = Caller::new(key.len() + body.len(), outlet.clone());
         let expires = deadline - margin(deadline.saturating_duration_since(now.monotonic));
-        let is_handled =
-            self.queue(slot, &key, Envelope { handler, body, expires, deadline, caller, span }, now, ctx);
+        let envelope = Envelope { handler, body, expires, deadline, is_nested, caller, span };
+        let is_handled = self.queue(slot, &key, envelope, now, ctx);
 
         let max_held = if is_handled { MAX_HELD_FOR_BACKUP } else { MAX_HELD };
         let load = &self.keys.load;
@@ -135,31 +140,39 @@ impl Host {
             || lacks_entries()
     }
 
+    /// Returns whether the key's actor is moving, but still begins this request.
+    fn begins_late(&self, slot: Slot, request: &Incoming, now: Reading) -> bool {
+        let Some(actor) = self.keys.activation(slot, &request.key) else { return false };
+        request.kind != DeleteState::KIND && actor.begins_late(request.deadline, request.is_nested(), now)
+    }
+
     /// Checks that this host can queue a request.
-    fn admit(&mut self, slot: Slot, request: &Incoming, now: Instant) -> Result<(), Refusal> {
+    fn admit(&mut self, slot: Slot, request: &Incoming, now: Reading) -> Result<(), Refusal> {
         if self.permit.presence.is_revoked() {
             return Err(Refusal::Elsewhere(None));
         }
         if let Source::Lease(by_lease) = &self.source
-            && !self.permit.may_run(now)
+            && !self.permit.may_run(now.lease)
         {
             return Err(Refusal::NoLease(by_lease.problem.clone()));
         }
-        let serves_late = |actor: &Arc<Activation>| request.ticket & IS_NESTED != 0 && actor.serves_late();
+
         let busy_on = self.busy_keys.host_of(slot, &request.key, &self.slots.me);
         if (busy_on.is_some() || self.slots.phase(slot) == Phase::Elsewhere)
-            && !self.keys.activation(slot, &request.key).is_some_and(serves_late)
+            && !self.begins_late(slot, request, now)
         {
             let owner =
                 busy_on.filter(|_| self.slots.phase(slot) != Phase::Elsewhere).or(self.slots.owner(slot));
             return Err(Refusal::Elsewhere(owner.cloned()));
         }
-        if !self.permit.may_begin_request(now) {
+        if !self.permit.may_begin_request(now.lease) {
             return Err(Refusal::OutOfTouch);
         }
-        if self.is_suspended() || !self.slots.is_used(slot) && self.may_miss_hosts() {
+        let is_closed = self.is_suspended() || !self.slots.is_used(slot) && self.may_miss_hosts();
+        if is_closed && !self.begins_late(slot, request, now) {
             return Err(Refusal::Moving);
         }
+
         let may_be_outdated = || {
             let node = &self.inner.node;
             matches!(self.source, Source::View(_))

@@ -59,6 +59,8 @@ pub(crate) struct Envelope {
     /// The time after which the request is rejected instead of being passed to the actor.
     pub(crate) expires: Instant,
     pub(crate) deadline: Instant,
+    /// Whether a keyed actor has sent the request.
+    pub(crate) is_nested: bool,
     pub(crate) caller: Caller,
     /// The request's tracing span. It is boxed so that queues stay small when tracing is off.
     pub(crate) span: Option<Box<Span>>,
@@ -106,8 +108,16 @@ impl Queue {
     }
 
     pub(crate) fn pop(&self) -> Option<Envelope> {
+        self.take_one(VecDeque::pop_front)
+    }
+
+    pub(crate) fn take_first(&self, is_taken: impl Fn(&Envelope) -> bool) -> Option<Envelope> {
+        self.take_one(|envelopes| envelopes.remove(envelopes.iter().position(is_taken)?))
+    }
+
+    fn take_one(&self, take: impl FnOnce(&mut VecDeque<Envelope>) -> Option<Envelope>) -> Option<Envelope> {
         let mut envelopes = lock(&self.envelopes);
-        let envelope = envelopes.pop_front()?;
+        let envelope = take(&mut envelopes)?;
         self.bytes.store(self.bytes() - envelope.body.len());
         self.len.store(envelopes.len());
         Some(envelope)

@@ -10,6 +10,7 @@ thread_local! {
     static DATABASE_IS_DOWN: Cell<bool> = const { Cell::new(false) };
     static TEST_START: Cell<Option<Instant>> = const { Cell::new(None) };
     static FLUSHES_ONCE: Cell<bool> = const { Cell::new(false) };
+    static NEVER_STOPS: Cell<bool> = const { Cell::new(false) };
     static CLOSINGS: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -24,6 +25,7 @@ pub(super) enum Bid {
     ListenFor(Duration),
     CloseAt(Duration),
     Delete,
+    DeleteInTimer,
 }
 
 /// Adds a bid after a delay.
@@ -58,6 +60,9 @@ impl Actor for Auction {
     type Context = Context<Self>;
 
     fn stopping(&mut self, ctx: &mut Context<Self>) -> Running {
+        if NEVER_STOPS.get() {
+            return Running::Continue;
+        }
         if !FLUSHES_ONCE.take() {
             return Running::Stop;
         }
@@ -94,6 +99,7 @@ impl Handler<Bid> for Auction {
                 self.set_timer(ctx);
             }
             Bid::Delete => ctx.delete_and_stop(),
+            Bid::DeleteInTimer => _ = ctx.run_later(ms(10), |_, ctx| ctx.delete_and_stop()),
         }
         self.bids
     }
@@ -287,6 +293,21 @@ fn deletion_stands_if_the_actor_delays_its_stop() {
         assert_eq!(bid(&cluster, Bid::Delete).await, Ok(2));
         assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
     });
+}
+
+#[test]
+fn deletion_stands_if_the_actor_never_stops() {
+    for deletion in [Bid::Delete, Bid::DeleteInTimer] {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(2, auctions(KEPT)).await;
+            NEVER_STOPS.set(true);
+            assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+
+            assert_eq!(bid(&cluster, deletion).await, Ok(2));
+            sleep(secs(1)).await;
+            assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+        });
+    }
 }
 
 #[test]

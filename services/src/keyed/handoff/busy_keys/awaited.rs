@@ -21,8 +21,9 @@ struct Awaited {
     /// In fenced placement, the actor has certainly stopped when this lease store version is in full effect.
     until: u64,
     receipt: Receipt,
-    /// The number of a collected change that is waiting for its backup, and its version in the store.
-    unacknowledged: Option<(u64, Version)>,
+    /// The first and the last collected change that wait for their backup, each with its number and its version in
+    /// the store. The last alone would never be acknowledged while changes arrive faster than backups.
+    unacknowledged: Vec<(u64, Version)>,
     /// The version of the first collected change, which stands in for the base of a key that had no state yet.
     first: Option<Version>,
 }
@@ -62,7 +63,7 @@ impl AwaitedKeys {
     }
 
     pub(crate) fn awaits_backup(&self) -> bool {
-        self.all.values().any(|awaited| awaited.unacknowledged.is_some())
+        self.all.values().any(|awaited| !awaited.unacknowledged.is_empty())
     }
 
     pub(crate) fn wait_for(&mut self, key: SlotKey, host: HostId, until: u64) {
@@ -70,7 +71,7 @@ impl AwaitedKeys {
             self.ask_again(&host);
             self.all.insert(
                 key,
-                Awaited { host, until, receipt: Receipt::Nothing, unacknowledged: None, first: None },
+                Awaited { host, until, receipt: Receipt::Nothing, unacknowledged: Vec::new(), first: None },
             );
         }
     }
@@ -90,7 +91,9 @@ impl AwaitedKeys {
             let is_safe =
                 |version| copies.is_some_and(|copies| copies.lock().is_acknowledged(*slot, version));
             let collection = self.collections.entry(awaited.host.clone()).or_default();
-            if let Some((number, _)) = awaited.unacknowledged.take_if(|(_, version)| is_safe(*version)) {
+            if let Some(latest) = awaited.unacknowledged.iter().rposition(|(_, version)| is_safe(*version)) {
+                let (number, _) = awaited.unacknowledged[latest];
+                awaited.unacknowledged.drain(..=latest);
                 awaited.receipt = Receipt::Stored(number);
                 collection.next = None;
             }
@@ -171,7 +174,8 @@ impl AwaitedKeys {
         match store.write_late((key.0, &key.1), base, change.into_state(now), now) {
             Ok(version) => {
                 awaited.first.get_or_insert(version);
-                awaited.unacknowledged = Some((number, version));
+                awaited.unacknowledged.truncate(1);
+                awaited.unacknowledged.push((number, version));
             }
             Err(_) => self.set_receipt(key, Receipt::Rejected),
         }
