@@ -1,11 +1,11 @@
 //! The keyed actor: a cart whose items are the numbers of the requests that have added them.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, DefaultHasher, Hasher};
 use std::panic::resume_unwind;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use actix::prelude::*;
 use actix_memberlist::{NodeId, PeerMessage};
@@ -13,12 +13,16 @@ use actix_memberlist_services::KeyedContext;
 use memberlist_tests::campaign::narrate;
 use memberlist_tests::ms;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::campaign::Campaign;
 
 /// More bytes than fit into a slot.
 const OVERSIZE: usize = 4_200_000;
+
+/// How long the effect of a reminder takes.
+const MAIL_TIME: Duration = ms(400);
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Action {
@@ -26,6 +30,16 @@ pub enum Action {
     Add,
     /// Adds in an async handler.
     AddAfter(Duration),
+    /// Adds in a `ResponseFuture`, which shares the state with the actor.
+    AddShared(Duration),
+    /// Adds with a short timeout.
+    Post,
+    /// Reads after the next addition, or after this time.
+    Poll(Duration),
+    /// Adds, and sends a mail after this time.
+    Remind(Duration),
+    /// Adds, and cancels all reminders.
+    Cancel,
     /// Adds and calls `ctx.stop()`, which keeps the state with `keep_for`.
     AddAndStop,
     StopFromTimer,
@@ -40,7 +54,7 @@ pub enum Action {
 
 impl Action {
     pub fn adds(self) -> bool {
-        matches!(self, Self::Add | Self::AddAfter(_) | Self::AddAndStop)
+        self == Self::AddAndStop || !(self.ends_actor() || matches!(self, Self::Read | Self::Poll(_)))
     }
 
     pub fn deletes(self) -> bool {
@@ -48,7 +62,8 @@ impl Action {
     }
 
     pub fn ends_actor(self) -> bool {
-        !matches!(self, Self::Read | Self::Add | Self::AddAfter(_))
+        self.deletes()
+            || matches!(self, Self::AddAndStop | Self::StopFromTimer | Self::Panic | Self::Overgrow)
     }
 }
 
@@ -72,36 +87,86 @@ pub struct Perform(pub usize, pub Action);
 #[rtype(result = "Vec<usize>")]
 pub struct AddAfter(pub usize, pub Duration);
 
+/// A request with its number, for the handler with a `ResponseFuture`. Returns the items.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Vec<usize>")]
+pub struct Share(pub usize, pub Action);
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Contents {
     pub items: Vec<usize>,
     prices: HashMap<char, u8, SeededState>,
     padding: String,
+    /// The due time of each reminder, with the number of its request.
+    reminders: Vec<(usize, SystemTime)>,
 }
 
+/// Clones share the contents.
+#[derive(Clone)]
 pub struct Cart {
-    pub campaign: Rc<Campaign>,
-    pub host: NodeId,
-    pub key: usize,
-    pub contents: Contents,
+    campaign: Rc<Campaign>,
+    host: NodeId,
+    key: usize,
+    contents: Rc<RefCell<Contents>>,
+    added: Rc<Notify>,
 }
 
 impl Cart {
+    pub fn new(campaign: Rc<Campaign>, host: NodeId, key: usize) -> Self {
+        Self { campaign, host, key, contents: Rc::default(), added: Rc::default() }
+    }
+
+    pub fn save(&self) -> Contents {
+        self.contents.borrow().clone()
+    }
+
+    pub fn restore(&mut self, contents: Contents) {
+        self.contents.replace(contents);
+    }
+
+    pub fn restore_items(&mut self, items: Vec<usize>) {
+        self.contents.borrow_mut().items = items;
+    }
+
+    fn items(&self) -> Vec<usize> {
+        self.contents.borrow().items.clone()
+    }
+
     fn record(&self, number: usize) {
         narrate(|| format!("key {}: #{number} runs on {}", self.key, self.host));
         let mut ledger = self.campaign.ledger.borrow_mut();
         ledger.requests[number].executions.push((self.host.clone(), Instant::now()));
     }
 
-    fn add(&mut self, item: usize) {
+    fn add(&self, item: usize) {
         let plan = &self.campaign.plan;
-        self.contents.items.push(item);
+        let mut contents = self.contents.borrow_mut();
+        contents.items.push(item);
         if plan.has_hash_maps {
-            self.contents.prices.extend(('a'..='f').map(|article| (article, 1)));
+            contents.prices.extend(('a'..='f').map(|article| (article, 1)));
         }
-        if self.key % 64 == 7 && self.contents.padding.is_empty() {
-            self.contents.padding = "x".repeat(plan.padding);
+        if self.key % 64 == 7 && contents.padding.is_empty() {
+            contents.padding = "x".repeat(plan.padding);
         }
+        self.added.notify_waiters();
+    }
+
+    fn set_timer(&self, (number, due): (usize, SystemTime), ctx: &mut Context<Self>) {
+        let delay = due.duration_since(self.campaign.cluster.now()).unwrap_or_default();
+        ctx.run_later(delay, move |cart, ctx| {
+            if cart.contents.borrow().reminders.contains(&(number, due)) {
+                ctx.spawn(fut::wrap_future(cart.clone().send_mail(number)));
+            }
+        });
+    }
+
+    async fn send_mail(self, number: usize) {
+        narrate(|| format!("key {}: the timer of #{number} fires on {}", self.key, self.host));
+        self.campaign.ledger.borrow_mut().episode.firings.push((number, Instant::now()));
+        sleep(MAIL_TIME).await;
+
+        self.campaign.ledger.borrow_mut().requests[number].has_sent_mail = true;
+        self.contents.borrow_mut().reminders.retain(|(reminder, _)| *reminder != number);
     }
 }
 
@@ -114,6 +179,9 @@ impl Actor for Cart {
             Some(StartFailure::Panic) => panic_quietly(),
             Some(StartFailure::Error) | None => {}
         }
+        for reminder in &self.contents.borrow().reminders {
+            self.set_timer(*reminder, ctx);
+        }
     }
 }
 
@@ -124,7 +192,17 @@ impl Handler<Perform> for Cart {
         self.record(number);
         match action {
             Action::Read => {}
-            Action::Add => self.add(number),
+            Action::Add | Action::Post => self.add(number),
+            Action::Remind(delay) => {
+                self.add(number);
+                let reminder = (number, self.campaign.cluster.now() + delay);
+                self.contents.borrow_mut().reminders.push(reminder);
+                self.set_timer(reminder, ctx);
+            }
+            Action::Cancel => {
+                self.add(number);
+                self.contents.borrow_mut().reminders.clear();
+            }
             Action::AddAndStop => {
                 self.add(number);
                 ctx.stop();
@@ -134,13 +212,15 @@ impl Handler<Perform> for Cart {
             Action::Close => ctx.stop(),
             Action::Panic => {
                 // This half-done change must not be saved.
-                self.contents.items.clear();
+                self.contents.borrow_mut().items.clear();
                 panic_quietly();
             }
-            Action::Overgrow => self.contents.padding = "x".repeat(OVERSIZE),
-            Action::AddAfter(_) | Action::Delete => unreachable!("{action:?} has its own call"),
+            Action::Overgrow => self.contents.borrow_mut().padding = "x".repeat(OVERSIZE),
+            Action::AddAfter(_) | Action::AddShared(_) | Action::Poll(_) | Action::Delete => {
+                unreachable!("{action:?} has its own call")
+            }
         }
-        self.contents.items.clone()
+        self.items()
     }
 }
 
@@ -152,8 +232,29 @@ impl Handler<AddAfter> for Cart {
         Box::pin(sleep(delay).into_actor(self).map(move |(), cart, _| {
             cart.record(number);
             cart.add(number);
-            cart.contents.items.clone()
+            cart.items()
         }))
+    }
+}
+
+impl Handler<Share> for Cart {
+    type Result = ResponseFuture<Vec<usize>>;
+
+    fn handle(&mut self, Share(number, action): Share, _: &mut Context<Self>) -> Self::Result {
+        self.campaign.ledger.borrow_mut().requests[number].hosts.push(self.host.clone());
+        let cart = self.clone();
+        Box::pin(async move {
+            match action {
+                Action::Poll(time) => _ = timeout(time, cart.added.notified()).await,
+                Action::AddShared(delay) => {
+                    sleep(delay).await;
+                    cart.add(number);
+                }
+                _ => unreachable!("{action:?} has another call"),
+            }
+            cart.record(number);
+            cart.items()
+        })
     }
 }
 

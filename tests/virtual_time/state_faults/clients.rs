@@ -15,12 +15,15 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::campaign::{Campaign, id};
-use super::cart::{Action, AddAfter, Perform};
+use super::cart::{Action, AddAfter, Perform, Share};
 use super::ledger::Request;
 use super::plan::Fault;
 use super::release::{Release, StateType};
 
 pub const REQUEST_TIMEOUT: Duration = secs(30);
+
+/// Too short to wait for a long poll.
+const POST_TIMEOUT: Duration = secs(5);
 
 /// A fifth of the requests go to this many keys, so that one key's requests overlap.
 const HOT_KEYS: usize = 2;
@@ -96,6 +99,7 @@ impl Campaign {
             began: Instant::now(),
             hosts: Vec::new(),
             executions: Vec::new(),
+            has_sent_mail: false,
             ended: Instant::now() + REQUEST_TIMEOUT,
             result: None,
         };
@@ -117,6 +121,10 @@ impl Campaign {
             match action {
                 Action::Delete => cart.delete_state(REQUEST_TIMEOUT).await.map(|_| Vec::new()),
                 Action::AddAfter(delay) => cart.ask(&AddAfter(number, delay), REQUEST_TIMEOUT).await,
+                Action::AddShared(_) | Action::Poll(_) => {
+                    cart.ask(&Share(number, action), REQUEST_TIMEOUT).await
+                }
+                Action::Post => cart.ask(&Perform(number, action), POST_TIMEOUT).await,
                 _ => cart.ask(&Perform(number, action), REQUEST_TIMEOUT).await,
             }
         });

@@ -38,6 +38,8 @@ pub struct Episode {
     /// The losses that the replicas have counted, except for replicas that have crashed.
     pub counted: Losses,
     pub lost_slots: u64,
+    /// When timers have fired, with the numbers of the requests that have set them.
+    pub firings: Vec<(usize, Instant)>,
 }
 
 pub struct Leave {
@@ -57,6 +59,7 @@ pub struct Request {
     /// The replicas to which the request may have been sent.
     pub hosts: Vec<NodeId>,
     pub executions: Vec<(NodeId, Instant)>,
+    pub has_sent_mail: bool,
     /// The time of the result. Until then, the deadline.
     pub ended: Instant,
     /// `None` if the caller has stopped first.

@@ -24,6 +24,7 @@
 //! - It was in flight while the sides of a partition merged conflicting changes.
 //! - The lease of a faulty replica outlasts the request.
 //! - A round trip is too long for the `lan` preset, so that replicas are declared dead.
+//! - It is a post, whose short timeout covers neither a failover, nor slow links, nor a stop during a long poll.
 //! - Its actor cannot start, stops, panics, grows too large, or outlasts a short grace period.
 
 use memberlist_tests::campaign::{by_tier, seeds};
@@ -48,6 +49,8 @@ fn kept_states_keep_their_guarantees_under_random_workloads_and_faults() {
     let totals = seeds(0..by_tier(6, SEEDS, 2000)).run_scripts(plan::draw, Campaign::run);
 
     // Runs in which the faults have no effect would prove little.
-    totals
-        .assert_covered(SEEDS, ["responses", "refusals", "unknown outcomes", "lost carts", "counted losses"]);
+    totals.assert_covered(
+        SEEDS,
+        ["responses", "refusals", "unknown outcomes", "lost carts", "counted losses", "timers"],
+    );
 }

@@ -157,6 +157,15 @@ impl Plan {
             actions.push((Action::AddAndStop, pick(rng, &[0, 30])));
             actions.push((Action::StopFromTimer, pick(rng, &[0, 0, 15])));
         }
+        actions.push((Action::AddShared(ms(pick(rng, &[20, 400, 2500]))), pick(rng, &[0, 50])));
+        if rng.random() {
+            // A moving actor must stop within its lease.
+            let time = if self.lease == Some(secs(5)) { secs(2) } else { secs(8) };
+            actions.extend([(Action::Poll(time), 100), (Action::Post, 60)]);
+        }
+        if rng.random() {
+            actions.extend([(Action::Remind(secs(pick(rng, &[2, 12]))), 60), (Action::Cancel, 40)]);
+        }
         actions.retain(|(_, weight)| *weight > 0);
         actions
     }

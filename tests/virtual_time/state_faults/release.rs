@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::campaign::{Campaign, id};
-use super::cart::{AddAfter, Cart, Contents, Perform, StartFailure};
+use super::cart::{AddAfter, Cart, Contents, Perform, Share, StartFailure};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Release {
@@ -71,7 +71,7 @@ impl Release {
         if plan.resumes_after_move {
             carts = carts.resume_after_move();
         }
-        let carts = carts.handles::<Perform>().handles::<AddAfter>().start().unwrap();
+        let carts = carts.handles::<Perform>().handles::<AddAfter>().handles::<Share>().start().unwrap();
         node.add_readiness_check(&carts);
 
         if let Some(shutdown) = shutdown {
@@ -82,20 +82,18 @@ impl Release {
 
     fn keep_state(self, carts: KeyedBuilder<Cart>) -> KeyedBuilder<Cart> {
         match self.state_type {
-            StateType::Original => {
-                carts.keep_state_with(|cart| cart.contents.clone(), |cart, saved| cart.contents = saved)
-            }
+            StateType::Original => carts.keep_state_with(Cart::save, Cart::restore),
             StateType::Extended => carts.keep_state_with(
-                |cart| Extended { coupon: 0, contents: cart.contents.clone() },
-                |cart, saved| cart.contents = saved.contents,
+                |cart| Extended { coupon: 0, contents: cart.save() },
+                |cart, saved| cart.restore(saved.contents),
             ),
             StateType::Renamed => carts.keep_state_with(
-                |cart| Renamed { lines: cart.contents.items.clone(), unused: Contents::default() },
-                |cart, saved| cart.contents.items = saved.lines,
+                |cart| Renamed { lines: cart.save().items, unused: Contents::default() },
+                |cart, saved| cart.restore_items(saved.lines),
             ),
             StateType::Unreadable => carts.keep_state_with(
-                |cart| Unreadable { currency: 0, contents: cart.contents.clone() },
-                |cart, saved| cart.contents = saved.contents,
+                |cart| Unreadable { currency: 0, contents: cart.save() },
+                |cart, saved| cart.restore(saved.contents),
             ),
         }
     }
@@ -115,7 +113,7 @@ async fn builder(campaign: &Rc<Campaign>, node: &Cluster) -> KeyedBuilder<Cart> 
         if origin == StateOrigin::MaybeLost {
             shared.ledger.borrow_mut().episode.maybe_lost.insert(key);
         }
-        Ok(Cart { campaign: shared.clone(), host: host.clone(), key, contents: Contents::default() })
+        Ok(Cart::new(shared.clone(), host.clone(), key))
     };
 
     let services = Services::start(node).await.unwrap();

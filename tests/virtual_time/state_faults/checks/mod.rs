@@ -8,6 +8,7 @@ use super::plan::{FULL_GRACE, Fault, Plan};
 mod reports;
 mod requests;
 mod states;
+mod timers;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Check {
@@ -18,6 +19,10 @@ pub enum Check {
     StaysDeleted,
     /// A cart without requests is gone soon after its lifetime.
     Expires,
+    /// No timer fires after its cancellation was acknowledged.
+    StaysCancelled,
+    /// With `resume_after_move`, each reminder that is due has had its effect.
+    TimersFire,
     RequestsSucceed,
     /// After the fault, all slots are served, all states have backups, and all keys respond.
     Recovers,
@@ -52,6 +57,7 @@ impl<'a> Evidence<'a> {
     pub fn check(&self, findings: &mut Findings) {
         self.check_requests(findings);
         let losses = self.check_states(findings);
+        self.check_timers(&losses, findings);
         self.check_reports(&losses, findings);
     }
 

@@ -88,7 +88,9 @@ impl Evidence<'_> {
             let is_unconfirmed = request.action.adds() && !request.is_acknowledged();
             request.may_have_run() && (is_unconfirmed || request.action.deletes())
         };
-        history.iter().any(hides) || self.may_have_expired(history[0], history[history.len() - 1])
+        history.iter().any(hides)
+            || self.has_fired(key)
+            || self.may_have_expired(history[0], history[history.len() - 1])
     }
 }
 

@@ -60,6 +60,12 @@ impl Evidence<'_> {
             return true;
         }
 
+        // The timeout of a post is shorter than a failover, and than the wait for an actor that has stopped itself.
+        let is_delayed = !faulty.is_empty() || self.has_hurried_leave() || self.has_slow_links();
+        if request.action == Action::Post && (is_delayed || self.may_wait_for_stop(request)) {
+            return true;
+        }
+
         // A replica that runs out of time for its leave is killed.
         let was_at_failed_host =
             request.may_have_reached(faulty) || self.has_hurried_leave() && request.may_have_reached(&left);
@@ -83,6 +89,18 @@ impl Evidence<'_> {
             KeyedError::Unknown(AskError::HandlerGone) if self.overlaps_conflicting_merge(request) => true,
             KeyedError::Unknown(_) => was_at_failed_host || self.may_be_interrupted(request),
         }
+    }
+
+    fn has_slow_links(&self) -> bool {
+        matches!(self.fault, Fault::Slow(round_trip) | Fault::ScaleDown { round_trip } if round_trip >= ms(200))
+    }
+
+    /// Returns whether the request may have waited for a long poll whose actor was already stopping by itself.
+    fn may_wait_for_stop(&self, request: &Request) -> bool {
+        self.histories[request.key].iter().any(|poll| {
+            let overlaps = poll.began <= request.ended && request.began <= poll.ended;
+            matches!(poll.action, Action::Poll(_)) && overlaps && self.may_be_interrupted(poll)
+        })
     }
 
     /// Returns whether the request was in flight while the sides of a partition merged conflicting changes.

@@ -151,7 +151,10 @@ impl Evidence<'_> {
             (self.may_end_unsaved(change.key), Excuse::ActorFailed),
             (has_double_crash, Excuse::BothCopiesCrashed),
             (self.fault == Fault::StopAll || self.has_hurried_leave(), Excuse::Leave),
-            (self.may_diverge() && self.is_contested(change), Excuse::Conflict),
+            (
+                self.may_diverge() && (self.is_contested(change) || self.has_fired(change.key)),
+                Excuse::Conflict,
+            ),
         ];
         excuses.into_iter().find_map(|(applies, excuse)| applies.then_some(excuse))
     }
