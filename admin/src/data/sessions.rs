@@ -63,9 +63,7 @@ impl ClusterData {
         let stores = self.session_stores()?;
         check_field(&stores, field).await?;
 
-        // The store itself matches the text of an integer with that integer.
         let parsed = serde_json::from_str::<Value>(value).ok();
-        let parsed = parsed.filter(|parsed| parsed.as_u64().is_none_or(|number| number.to_string() != value));
         let mut ended = 0;
         let mut result = Ok(());
         for store in &stores {
@@ -73,21 +71,6 @@ impl ClusterData {
                 // One failure must not spare the remaining sessions.
                 result = result.and(store.end_where(field, value).await.map(|count| ended += count));
             }
-        }
-        result?;
-        Ok(ended)
-    }
-
-    /// Ends every session of each exposed store, as [`ClusterSessionStore::end_all`] does, and returns their number.
-    ///
-    /// # Errors
-    /// Returns a [`DataError`] if no store is exposed, or if some sessions may remain valid.
-    pub async fn end_all_sessions(&self) -> Result<usize, DataError> {
-        let mut ended = 0;
-        let mut result = Ok(());
-        for store in self.session_stores()? {
-            // One failure must not spare the remaining stores.
-            result = result.and(store.end_all().await.map(|count| ended += count));
         }
         result?;
         Ok(ended)

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::catch_up::run_to_completion;
 use super::ending::Ending;
 use super::error::SessionError;
 use super::id::{Hash, Session};
@@ -97,15 +96,10 @@ impl<'s> Calls<'s> {
         key: &impl Key,
         session: Session,
     ) -> Result<(Status, Option<Stored>), SessionError> {
-        let sessions = self.store.sessions.clone();
-        let attempt = async move {
-            let has_arrived = || sessions.has_entries(session.key);
-            sessions.catch_up.fetch(&sessions.copy, session.id.created, has_arrived).await;
-        };
-
-        // The next request for the session depends on this attempt, because attempts are rate-limited.
-        run_to_completion(attempt).await;
-        self.sessions.look_up(key).await
+        let sessions = self.sessions;
+        let has_arrived = || sessions.has_entries(session.key);
+        sessions.catch_up.fetch(&sessions.copy, session.id.created, has_arrived).await;
+        sessions.look_up(key).await
     }
 
     /// Returns whether the request has loaded this key, and this replica lacked its session. The application then has
@@ -120,27 +114,14 @@ impl<'s> Calls<'s> {
         self.request(|request| request.session().filter(|own| own.key == key).and_then(|_| request.base()))?
     }
 
-    /// Keeps the response from setting the request's key again, because its session has expired or ended since.
-    pub(super) fn record_loss(&self, key: &impl Key) {
-        self.request(|request| {
-            if request.session().is_some_and(|own| own.key == key.hash()) {
-                request.has_new_key = Some(false);
-            }
-        });
-    }
-
     pub(super) fn plan(&self) -> Plan {
         self.request(|request| request.plan()).unwrap_or(Plan::Create(Origin::FirstVisit))
     }
 
-    /// Like [`plan`](Self::plan), but an empty state is not worth the cookie of a missing or replaced session.
+    /// Like [`plan`](Self::plan), but an empty state is not worth the cookie of a missing session.
     pub(super) fn plan_for(&self, state: &State) -> Plan {
         let own = self.request(|request| request.own).flatten();
-        if state.is_empty() && matches!(own, Some(Status::Missing(_) | Status::Replaced)) {
-            Plan::Discard
-        } else {
-            self.plan()
-        }
+        if state.is_empty() && matches!(own, Some(Status::Missing(_))) { Plan::Discard } else { self.plan() }
     }
 
     /// Stores a state under a new key. `issue` creates that key, in the lineage of the session that it gets.
@@ -238,34 +219,10 @@ impl<'s> Calls<'s> {
             return self.sessions.end(&session, Ending::Renewal).await;
         }
 
-        other_tasks.record_logout(key.hash());
+        if other_tasks.was_ended_by_this_task(key.hash()) {
+            other_tasks.record_deletion(key.hash(), Deletion::AfterEnding);
+        }
         self.log_out(key).await
-    }
-
-    /// Ends a key for `cycle_id`. Its concurrent renewals stay valid even if no new key follows.
-    pub(super) async fn cycle(&self, key: &impl Key) -> Result<(), SessionError> {
-        if self.request(|request| request.progress.is_cycled = true).is_some() {
-            return self.delete(key).await;
-        }
-
-        self.synced().await?;
-        let sessions = self.sessions;
-        let hash = key.hash();
-
-        // The request would take the pending logout of another task for its own deletion.
-        if sessions.other_tasks.take_deletion(hash, |deletion| deletion == Deletion::Pending).is_some()
-            && let Some(id) = sessions.record(hash).and_then(|record| record.id)
-        {
-            return sessions.tolerate(sessions.end(&Session { key: hash, id }, Ending::Logout).await);
-        }
-
-        sessions.other_tasks.record_cycle(hash);
-        match sessions.look_up(key).await?.0 {
-            Status::Valid(session) | Status::Missing(session) | Status::Expired(session) => {
-                sessions.tolerate(sessions.end(&session, Ending::Renewal).await)
-            }
-            Status::Replaced | Status::Invalid(_) => Ok(()),
-        }
     }
 
     async fn log_out(&self, key: &impl Key) -> Result<(), SessionError> {

@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use actix_memberlist::internal::LocalCopy;
-use futures_util::future::BoxFuture;
-use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,7 +36,7 @@ impl CatchUp {
             return;
         }
 
-        // A refresh waits for all peers, although one is enough.
+        // The request may be cancelled. A refresh waits for all peers, although one is enough.
         *last_failure = Some(Instant::now());
         let arrival = async {
             while !has_arrived() {
@@ -51,24 +49,5 @@ impl CatchUp {
             () = arrival => {}
         }
         last_failure.take_if(|_| has_arrived());
-    }
-}
-
-/// Awaits an attempt, which continues in a task of its own if the caller is cancelled.
-pub(super) async fn run_to_completion(attempt: impl Future<Output = ()> + Send + 'static) {
-    let mut unfinished = Unfinished(None);
-    unfinished.0.insert(Box::pin(attempt)).await;
-    unfinished.0 = None;
-}
-
-struct Unfinished(Option<BoxFuture<'static, ()>>);
-
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        if let Some(attempt) = self.0.take()
-            && let Ok(runtime) = Handle::try_current()
-        {
-            runtime.spawn(attempt);
-        }
     }
 }

@@ -22,7 +22,7 @@ const SHARDS: usize = 32;
 pub(super) enum Deletion {
     /// This is a logout, unless a request continues it as a renewal.
     Pending,
-    /// The task has also ended the session with `end_where` or `end_matching`, so a renewal is a new login.
+    /// The task has first ended the session with `end_where` or `end_matching`, so a renewal is a new login.
     AfterEnding,
 }
 
@@ -39,20 +39,11 @@ pub(super) struct OtherTasks {
     loaded: Box<[Shard; SHARDS]>,
     /// The sessions that each task has ended with `end_where` or `end_matching`.
     ended: Recent<(task::Id, Hash)>,
-    /// The sessions for which each task has called `cycle_id`.
-    cycled: Recent<(task::Id, Hash)>,
-    /// The keys that were deleted while no request had their valid session.
-    deleted: Recent<Hash>,
 }
 
 impl OtherTasks {
     pub(super) fn new() -> Self {
-        Self {
-            loaded: Box::default(),
-            ended: Recent::new(LOGIN_TIME),
-            cycled: Recent::new(LOGIN_TIME),
-            deleted: Recent::new(LOGIN_TIME),
-        }
+        Self { loaded: Box::default(), ended: Recent::new(LOGIN_TIME) }
     }
 
     fn shard(&self, key: Hash) -> MutexGuard<'_, BTreeMap<Hash, Loaded>> {
@@ -76,41 +67,14 @@ impl OtherTasks {
         self.shard(key).get_mut(&key).map(|loaded| loaded.deletion = Some(deletion)).is_some()
     }
 
-    pub(super) fn take_deletion(
-        &self,
-        key: Hash,
-        is_wanted: impl FnOnce(Deletion) -> bool,
-    ) -> Option<Deletion> {
-        self.shard(key).get_mut(&key)?.deletion.take_if(|deletion| is_wanted(*deletion))
+    pub(super) fn take_deletion(&self, key: Hash) -> Option<Deletion> {
+        self.shard(key).get_mut(&key)?.deletion.take()
     }
 
     pub(super) fn record_ending(&self, key: Hash) {
         if let Some(task) = task::try_id() {
             self.ended.insert((task, key));
-            if self.cycled.contains((task, key)) {
-                self.record_deletion(key, Deletion::AfterEnding);
-            }
         }
-    }
-
-    pub(super) fn record_cycle(&self, key: Hash) {
-        if let Some(task) = task::try_id() {
-            self.cycled.insert((task, key));
-            if self.ended.contains((task, key)) {
-                self.record_deletion(key, Deletion::AfterEnding);
-            }
-        }
-    }
-
-    pub(super) fn record_logout(&self, key: Hash) {
-        self.deleted.insert(key);
-        if self.was_ended_by_this_task(key) {
-            self.record_deletion(key, Deletion::AfterEnding);
-        }
-    }
-
-    pub(super) fn was_deleted(&self, key: Hash) -> bool {
-        self.deleted.contains(key)
     }
 
     pub(super) fn was_ended_by_this_task(&self, key: Hash) -> bool {

@@ -9,15 +9,14 @@ use tokio::time::Instant;
 
 use super::cookie_key::Secret;
 use super::error::SessionError;
-use super::id::{Hash, Session, hash};
+use super::id::{Hash, Session};
 use super::key::KeyPrefix;
 use super::lookup::Status;
 use super::other_tasks::Deletion;
-use super::progress::Progress;
 use super::record::Record;
 use super::renewal::Renewal;
-use super::rules::KnownRules;
 use super::sessions::{Origin, Sessions};
+use super::stamp::RuleVersion;
 use super::stored::Stored;
 
 tokio::task_local! {
@@ -57,7 +56,7 @@ pub(super) struct Cookie {
 
 pub(super) struct Request {
     sessions: Arc<Sessions>,
-    /// The session of the request's cookie. If the cookie is unknown, this is the first session that was loaded.
+    /// The first session that the request has loaded, which is its own.
     pub(super) own: Option<Status>,
     /// The entry whose state the application has received.
     loaded: Option<Write>,
@@ -66,18 +65,16 @@ pub(super) struct Request {
     pub(super) intent: Intent,
     /// The key that the request has deleted for a renewal or a logout, and when.
     pub(super) deleted: Option<(Hash, Instant)>,
-    pub(super) began: Instant,
-    pub(super) rules: KnownRules,
+    /// The rules that the request has added while its session was valid.
+    pub(super) rules: Vec<RuleVersion>,
     /// Whether the request has ended its own session with `end_where` or `end_matching`.
     pub(super) has_ended_itself: bool,
     has_saved: bool,
-    is_complete: bool,
     /// Whether the key that the framework has saved last is valid. That key goes into the cookie.
     pub(super) has_new_key: Option<bool>,
     /// An error that fails the request after its handler has run.
     pub(super) failure: Option<SessionError>,
     pub(super) cookie: Cookie,
-    pub(super) progress: Progress,
 }
 
 impl Request {
@@ -103,15 +100,12 @@ impl Request {
             followed: None,
             intent: Intent::Keep,
             deleted: None,
-            began: Instant::now(),
-            rules: sessions.rules.known(),
+            rules: Vec::new(),
             has_ended_itself: false,
             has_saved: false,
-            is_complete: false,
             has_new_key: None,
             failure: None,
             cookie: Cookie::default(),
-            progress: Progress::default(),
         }
     }
 
@@ -154,7 +148,6 @@ impl Request {
         self.intent = Intent::Keep;
         self.deleted = None;
         self.has_ended_itself = false;
-        self.progress.is_cycled = false;
     }
 
     /// Returns whether this is the first write to the session that the request has loaded.
@@ -186,16 +179,8 @@ impl Request {
         }
     }
 
-    pub(super) fn plan(&mut self) -> Plan {
-        let is_after_ending = self.take_deletion_of_other_task() == Some(Deletion::AfterEnding);
-        if is_after_ending {
-            self.rules = KnownRules::ALL;
-        }
-
+    pub(super) fn plan(&self) -> Plan {
         match (self.own, self.intent) {
-            (Some(Status::Valid(own)), Intent::Renew) if is_after_ending => {
-                Plan::Renew(Box::new(Renewal::after_ending(own)))
-            }
             (Some(Status::Valid(own)), Intent::Renew) => Plan::Renew(Box::new(self.renewal(own))),
 
             (Some(Status::Missing(own)), Intent::Renew) => Plan::Replace(own),
@@ -206,19 +191,18 @@ impl Request {
         }
     }
 
-    fn take_deletion_of_other_task(&self) -> Option<Deletion> {
-        let own = self.session().filter(|_| self.deleted.is_none() && self.intent != Intent::Keep)?;
-        // A logout stays pending until it is completed.
-        let is_continued = |deletion| self.intent == Intent::Renew || deletion == Deletion::AfterEnding;
-        self.sessions.other_tasks.take_deletion(own.key, is_continued)
-    }
-
     fn renewal(&self, old: Session) -> Renewal {
+        let by_other_task =
+            if self.deleted.is_none() { self.sessions.other_tasks.take_deletion(old.key) } else { None };
+        if by_other_task == Some(Deletion::AfterEnding) {
+            return Renewal::after_ending(old);
+        }
+
         Renewal {
             old,
             base: self.base(),
             is_new_lineage: self.has_ended_itself,
-            exemptions: self.rules.own.clone(),
+            exemptions: self.rules.clone(),
             began: self.deleted.map(|(_, time)| time),
         }
     }
@@ -226,47 +210,14 @@ impl Request {
     /// Completes a deletion that no renewal has followed, so that it also ends the session's concurrent renewals.
     /// Returns whether there is a new revocation to confirm.
     fn complete_logout(&mut self) -> bool {
-        if std::mem::replace(&mut self.is_complete, true) {
-            return false;
-        }
-
         let other_tasks = &self.sessions.other_tasks;
         let by_other_task =
             self.followed.take().filter(|own| other_tasks.remove_request(own.key) == Some(Deletion::Pending));
-        if self.has_flushed() {
-            self.intent = Intent::LogOut;
-        }
+        let is_pending = self.deleted.is_some() && self.intent != Intent::Renew;
+        let Some(session) = self.session().filter(|_| is_pending).or(by_other_task) else { return false };
 
-        let is_cycled = self.progress.is_cycled && self.progress.is_emptied() == Some(false);
-        let is_logout = match self.intent {
-            Intent::LogOut => true,
-            Intent::Renew => false,
-            Intent::Keep => self.deleted.is_some() && !is_cycled,
-        };
-
-        let result = match (self.own, by_other_task) {
-            (Some(Status::Valid(own)), _) if is_logout => self.sessions.complete_logout(&own),
-            (Some(Status::Missing(own)), _) if self.intent == Intent::LogOut => {
-                self.sessions.revoke_lineage(&own)
-            }
-            (_, Some(own)) => self.sessions.complete_logout(&own),
-            _ => return false,
-        };
-        result.map_err(|error| self.fail(error)).is_ok()
-    }
-
-    /// Returns whether the handler is known to have called `flush` of `tower-sessions`, in any task.
-    fn has_flushed(&self) -> bool {
-        if self.progress.is_emptied() != Some(true) {
-            return false;
-        }
-        if let Some(own) = self.session() {
-            return self.sessions.has_ended(&own);
-        }
-
-        // `cycle_id` also leaves an empty session without an ID, but does not delete the cookie's ID.
-        let Some(key) = self.progress.cookie.map(|id| hash(id.to_le_bytes())) else { return false };
-        self.deleted.is_some_and(|(deleted, _)| deleted == key) || self.sessions.other_tasks.was_deleted(key)
+        self.deleted = None;
+        self.sessions.complete_logout(&session).map_err(|error| self.fail(error)).is_ok()
     }
 
     /// Returns whether the response may set the session's cookie. It must not overwrite a better cookie.
@@ -274,7 +225,6 @@ impl Request {
         match self.own {
             Some(Status::Valid(own)) => self.has_new_key.unwrap_or_else(|| !self.sessions.has_ended(&own)),
             Some(Status::Missing(_)) => self.has_new_key == Some(true),
-            Some(Status::Replaced) => self.has_new_key.unwrap_or(self.intent == Intent::LogOut),
             _ => self.has_new_key != Some(false) && self.may_remove_cookie(),
         }
     }

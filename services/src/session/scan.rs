@@ -12,10 +12,9 @@ use super::id::{Hash, Id, Session};
 use super::record::Record;
 use super::request::Request;
 use super::revocations::Revocation;
-use super::rules::{ANY_FIELD, ANY_VALUE, hash_of};
 use super::sessions::Sessions;
 use super::stamp::RuleVersion;
-use super::state::{State, field_of, other_form, unpack};
+use super::state::{State, field_of};
 
 /// How often a search starts over because it has missed changes.
 const MAX_ATTEMPTS: usize = 3;
@@ -76,42 +75,23 @@ impl Sessions {
 
     /// Ends the sessions that have `value` under `field`, including those that this replica cannot see.
     pub(super) async fn end_where(&self, field: &str, value: &Value) -> Result<usize, SessionError> {
-        // Each form gets a rule of its own, because version 0.1.5 matches only the exact value.
-        let other = other_form(value);
-        let values = Vec::from_iter([value].into_iter().chain(&other));
-        let hashes = Vec::from_iter(values.iter().copied().map(hash_of));
-        let matches = |state: &State| field_of(state, field).is_some_and(|found| values.contains(&found));
-        self.end_by_rules(field, &hashes, matches).await
-    }
-
-    pub(super) async fn end_all(&self) -> Result<usize, SessionError> {
-        self.end_by_rules(ANY_FIELD, &[ANY_VALUE], |_| true).await
-    }
-
-    fn add_rule(&self, field: &str, value: Hash) -> Result<RuleVersion, ShareError> {
-        let added = Request::with(self, |request| {
-            // A request whose session another rule has ended must not exempt itself.
-            let has_ended =
-                request.base().is_some_and(|base| self.rules.have_ended_except(&base, &request.rules.own));
-            self.rules.add(field, value, (!has_ended).then_some(&mut request.rules))
+        // A request whose session another rule has ended must not exempt itself.
+        let has_ended = Request::with(self, |request| {
+            Some(self.rules.have_ended_except(&request.base()?, &request.rules))
         });
-        added.unwrap_or_else(|| self.rules.add(field, value, None))
-    }
-
-    /// Adds a rule for each value, and ends the matching sessions that this replica has.
-    async fn end_by_rules(
-        &self,
-        field: &str,
-        values: &[Hash],
-        matches: impl FnMut(&State) -> bool,
-    ) -> Result<usize, SessionError> {
-        let mut rules = Vec::new();
-        let added =
-            values.iter().try_for_each(|value| self.add_rule(field, *value).map(|rule| rules.push(rule)));
+        let added = self.rules.add(field, value);
+        if has_ended.flatten() == Some(false)
+            && let Ok(rule) = added
+        {
+            Request::with(self, |request| request.rules.push(rule));
+        }
 
         let timeout = self.options.timeout;
-        let (confirmed, count) =
-            tokio::join!(confirm(timeout, self.rules.map.flush(timeout)), self.end_matching(&rules, matches));
+        let rule = added.clone().ok();
+        let (confirmed, count) = tokio::join!(
+            confirm(timeout, self.rules.map.flush(timeout)),
+            self.end_matching(rule, |state| field_of(state, field) == Some(value)),
+        );
 
         added.map_err(|error| match error {
             ShareError::Full { .. } => SessionError::Rule(error),
@@ -120,10 +100,10 @@ impl Sessions {
         confirmed?.map_or(count, |error| Err(SessionError::Unsaved(error)))
     }
 
-    /// Ends the valid sessions whose state matches, and returns their number. `rules` belong to the same call.
+    /// Ends the valid sessions whose state matches, and returns their number. `rule` belongs to the same call.
     pub(super) async fn end_matching(
         &self,
-        rules: &[RuleVersion],
+        rule: Option<RuleVersion>,
         mut matches: impl FnMut(&State) -> bool,
     ) -> Result<usize, SessionError> {
         let (mut count, mut revoked, mut is_complete) = (0, Ok(()), false);
@@ -131,13 +111,14 @@ impl Sessions {
             let Some(record) = self.record(key) else { return };
             // During a renewal, the old entries are the only trace of the session.
             let is_renewing = || record.id.is_some_and(|id| self.revocations.may_be_renewing(&id));
-            let is_match =
-                matches(&record.state) || unpack(&record.state).is_some_and(|state| matches(&state));
-            if !is_match || self.revocations.has_ended(key, record.id.as_ref()) && !is_renewing() {
+            if !matches(&record.state)
+                || self.revocations.has_ended(key, record.id.as_ref()) && !is_renewing()
+            {
                 return;
             }
             // An expired session is ended too, because the other side of a partition may have extended it.
-            let was_valid = self.now() < record.expires && !self.rules.have_ended_except(&record, rules);
+            let was_valid =
+                self.now() < record.expires && !self.rules.have_ended_except(&record, rule.as_slice());
             count += usize::from(was_valid);
             revoked = revoked.clone().and(self.end_found(key, record.id));
         };

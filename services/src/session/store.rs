@@ -114,17 +114,14 @@ impl ClusterSessionStore {
     /// Returns the number of ended sessions, which includes the session of the current request.
     ///
     /// The call is final, like a logout. It stores a rule, which also ends the matching sessions that this replica
-    /// cannot see. To keep the current client logged in, call this method in the handler's own task, and call `renew`
-    /// or `cycle_id`.
+    /// cannot see. To keep the current client logged in, call `renew` or `cycle_id` in the same task.
     ///
     /// A `field` that starts with `/` is a [JSON pointer](Value::pointer), such as `/axum-login.data/user_id`.
-    /// An integer also matches its decimal text, and the reverse, which takes a second rule.
     ///
     /// The call reads all sessions on the caller's task. It affects logins as follows:
     ///
     /// - A renewal in the same request counts as a new login, which a concurrent logout does not end.
-    /// - A login in any other request that is in progress ends, because it may have checked the old password.
-    /// - Two overlapping requests that call this for one user can therefore end each other's login.
+    /// - Two overlapping calls for one user can end each other's login.
     /// - If a replica has not received the rule yet, as in a partition, the rule also ends a login there in
     ///   the hour after the call. That user must log in again.
     /// - A login that changes no value of an existing session does not count as new, so a rule that arrives
@@ -156,28 +153,12 @@ impl ClusterSessionStore {
         self.sessions.end_where(field, &value).await.map_err(|error| self.explain(error))
     }
 
-    /// Ends every session, for example after a leak. Returns the number of ended sessions that this replica had.
-    ///
-    /// The call is final, and affects logins as [`end_where`](Self::end_where) does. It also ends the sessions of a
-    /// replica that returns later. Users can log in again as soon as the call has returned.
-    ///
-    /// A replica of version 0.1.5 or earlier keeps accepting the sessions that the call has not found.
-    ///
-    /// # Errors
-    /// - [`SessionError::Rule`] if the budget for rules is full.
-    /// - The errors of [`end_matching`](Self::end_matching).
-    #[doc(alias = "clear", alias = "FLUSHDB")]
-    pub async fn end_all(&self) -> Result<usize, SessionError> {
-        self.wait_until_synced().await?;
-        self.sessions.end_all().await.map_err(|error| self.explain(error))
-    }
-
     /// Ends all sessions whose state matches, as if each had been logged out. Returns their number.
     ///
     /// This reads every session on the caller's task, and yields regularly. Unlike [`end_where`](Self::end_where), it
     /// misses the sessions that were evicted, or are only on an unreachable replica.
     ///
-    /// Use this only for a condition that `end_where` and [`end_all`](Self::end_all) cannot express.
+    /// Use this only for a condition that `end_where` cannot express.
     ///
     /// # Errors
     /// Some matching sessions may remain valid after an error, so call this method again.
@@ -189,12 +170,12 @@ impl ClusterSessionStore {
         matches: impl FnMut(&Map<String, Value>) -> bool,
     ) -> Result<usize, SessionError> {
         self.wait_until_synced().await?;
-        self.sessions.end_matching(&[], matches).await.map_err(|error| self.explain(error))
+        self.sessions.end_matching(None, matches).await.map_err(|error| self.explain(error))
     }
 
     /// Replaces the key that encrypts the cookies of `actix-session` with a random key, on all replicas. Existing
     /// cookies stop working, so **every user must log in again**. Use this after the cluster key has leaked. With
-    /// `tower-sessions`, it ends no session; call [`end_all`](Self::end_all) instead.
+    /// `tower-sessions`, it ends no session; call [`end_matching`](Self::end_matching) instead.
     ///
     /// A replica that does not use `ClusterSessionMiddleware` cannot adopt the new key, and is unready until it
     /// restarts.

@@ -6,7 +6,6 @@ use tower_layer::Layer;
 use tower_sessions::cookie::SameSite;
 use tower_sessions::{Expiry, SessionManagerLayer};
 
-use super::early_load::EarlyLoad;
 use super::layer::{ClusterSessionLayer, ClusterSessionService};
 use crate::session::store::ClusterSessionStore;
 
@@ -24,9 +23,6 @@ impl ClusterSessionStore {
     /// The cookie is `Secure`, `HttpOnly` and `SameSite=Strict`. Both the cookie and the session expire when the
     /// store's [TTL](crate::session::SessionOptions::ttl) has passed since the last change.
     ///
-    /// The layer loads the session before the handler runs. A handler that ignores the session neither waits for that
-    /// load nor fails with it.
-    ///
     /// ```
     /// # use {actix_memberlist_services::prelude::*, axum::Router};
     /// fn with_sessions(routes: Router, sessions: &ClusterSessionStore) -> Router {
@@ -36,7 +32,7 @@ impl ClusterSessionStore {
     pub fn layer(&self) -> CompleteSessionLayer {
         let ttl = self.sessions.options.ttl.try_into().unwrap_or(time::Duration::MAX);
         let manager = SessionManagerLayer::new(self.clone()).with_expiry(Expiry::OnInactivity(ttl));
-        CompleteSessionLayer { outer: ClusterSessionLayer::new(self).with_early_load(), manager }
+        CompleteSessionLayer { outer: ClusterSessionLayer::new(self), manager }
     }
 }
 
@@ -96,10 +92,10 @@ impl<L> CompleteSessionLayer<L> {
     }
 }
 
-impl<S, L: Layer<EarlyLoad<S>>> Layer<S> for CompleteSessionLayer<L> {
+impl<S, L: Layer<S>> Layer<S> for CompleteSessionLayer<L> {
     type Service = ClusterSessionService<L::Service>;
 
     fn layer(&self, inner: S) -> Self::Service {
-        self.outer.layer(self.manager.layer(EarlyLoad(inner)))
+        self.outer.layer(self.manager.layer(inner))
     }
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::header::{RETRY_AFTER, SET_COOKIE};
@@ -13,12 +12,8 @@ use tower_sessions_core::session::Id as SessionId;
 
 use crate::session::error::SessionError;
 use crate::session::lookup::{Key, Status};
-use crate::session::progress::Stage;
-use crate::session::request::{Intent, Request};
+use crate::session::request::Request;
 use crate::session::store::ClusterSessionStore;
-
-/// The duration of a request from which its browser may have logged in again in the meantime.
-const SLOW_REQUEST: Duration = Duration::from_secs(1);
 
 /// A layer to put around the `SessionManagerLayer` of `tower-sessions`, or around the `AuthManagerLayer` of
 /// `axum-login`. In an axum router, add it after that layer. It adds the following:
@@ -31,29 +26,18 @@ const SLOW_REQUEST: Duration = Duration::from_secs(1);
 /// - A logout also ends the session if a concurrent request gives it a new ID.
 ///
 /// Use this layer with a tower server other than axum. With axum, use `ClusterSessionStore::layer`, which
-/// includes it, and also loads the session before the handler. This layer alone has these limits:
-///
-/// - It takes the first load in the request's task as the request's session. Read the session before you spawn a task,
-///   wait for long, or load another session.
-/// - A request that is aborted or fails after `cycle_id` counts as a logout, which also ends concurrent renewals.
-/// - A logout with an ID that has just been replaced leaves the browser's new cookie in place.
+/// includes it.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct ClusterSessionLayer {
     store: ClusterSessionStore,
     cookie_name: Arc<str>,
-    first_stage: Stage,
 }
 
 impl ClusterSessionLayer {
     /// Creates the layer for the store that the `SessionManagerLayer` has.
     pub fn new(store: &ClusterSessionStore) -> Self {
-        Self { store: store.clone(), cookie_name: "id".into(), first_stage: Stage::Unknown }
-    }
-
-    #[cfg(feature = "axum")]
-    pub(super) fn with_early_load(self) -> Self {
-        Self { first_stage: Stage::BeforeHandler, ..self }
+        Self { store: store.clone(), cookie_name: "id".into() }
     }
 
     /// Sets the name of the session cookie, if you have passed one to `SessionManagerLayer::with_name`. Default: `id`.
@@ -100,7 +84,7 @@ impl ClusterSessionLayer {
     fn withhold_cookie(&self, headers: &mut HeaderMap, request: &Request) {
         let is_allowed =
             |cookie: &HeaderValue| match cookie.as_bytes().strip_prefix(self.cookie_name.as_bytes()) {
-                Some([b'=', b';', ..]) => request.may_remove_cookie() && !is_late_cleanup(request),
+                Some([b'=', b';', ..]) => request.may_remove_cookie(),
                 Some([b'=', ..]) => request.may_set_cookie(),
                 _ => true,
             };
@@ -114,13 +98,6 @@ impl ClusterSessionLayer {
             headers.append(SET_COOKIE, cookie);
         }
     }
-}
-
-/// Returns whether a slow request removes a cookie only because that cookie had no session.
-fn is_late_cleanup(request: &Request) -> bool {
-    request.intent != Intent::LogOut
-        && request.progress.is_emptied() == Some(false)
-        && request.began.elapsed() > SLOW_REQUEST
 }
 
 /// Replaces the ID in the session's cookie. Returns false if no cookie has the `old` ID as its value.
@@ -183,10 +160,6 @@ where
         let layer = self.layer.clone();
         let inner = self.inner.call(request);
         Box::pin(async move {
-            let inner = async {
-                Request::with_any(|request| request.progress.stage = layer.first_stage);
-                inner.await
-            };
             let (result, mut request) = Request::serve(&layer.store.sessions, inner).await;
             Ok(layer.correct(result?, &mut request).await)
         })
