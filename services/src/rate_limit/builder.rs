@@ -156,7 +156,7 @@ impl RateLimiterBuilder {
     /// Allows a key its whole burst and its whole rate on this replica if the key's owner does not answer within the
     /// [timeout](Self::timeout).
     ///
-    /// Use this for pages and APIs, where a stalled or slow replica should cause no refusals on the others. Never use
+    /// Use this for pages and APIs, where a stalled or slow replica should cause no refusals on its peers. Never use
     /// it for logins, because a client that reaches all replicas gets the limit from each while its owner is late.
     #[doc(alias = "fail open")]
     pub fn whole_limit_without_owner(self) -> Self {

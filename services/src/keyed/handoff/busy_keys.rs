@@ -5,7 +5,7 @@
 //! the busy keys when the previous owner no longer lists it. The list moves with the slot.
 //!
 //! The new owner redirects the requests for a busy key to its straggler, which still begins some of them
-//! (`activation::late_requests`). The callers of the others retry until the straggler has stopped. A host of version
+//! (`activation::late_requests`). All other requests are retried until the straggler has stopped. A host of version
 //! 0.1.3 waits for whole slots, and so does a host that takes over after a partition.
 
 use std::collections::BTreeMap;

@@ -121,7 +121,7 @@ async fn remind_all(cluster: &TestCluster, delay: Option<Duration>) {
     assert_eq!(ask_all(cluster, &Remind(delay)).await, vec![Ok(()); KEYS]);
 }
 
-/// Pauses replica 2 for 20 s. Meanwhile, all reminders are cancelled, and `new` replicas start.
+/// Pauses replica 2 for 20 s. During the pause, all reminders are cancelled, and `new` replicas start.
 fn assert_no_timer_fires(interval: Option<Duration>, new: usize, before: impl AsyncFnOnce(&TestCluster)) {
     TestCluster::run(1, async |cluster| {
         cluster.start(3, reminders(interval)).await;
