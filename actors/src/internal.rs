@@ -19,6 +19,7 @@ pub use crate::api::join_hooks::{
     absent_seeds, is_barred_from_work, is_new, is_only_seed, is_presumed_alone, is_probed, join_decision,
     join_health, lacks_seeds,
 };
+use crate::api::leave::time_before_leave;
 pub use crate::api::library_handlers::LibraryHandlers;
 pub use crate::api::probes::{Probe, ProbeResponse, liveness};
 pub use crate::api::readiness::{eligibility, is_stopping, peek_eligibility, phase_changed, readiness};
@@ -218,6 +219,14 @@ pub fn is_clock_paused(node: &Cluster) -> bool {
 /// Returns whether a graceful shutdown has begun. A plain [`Cluster::leave`] does not count.
 pub fn is_shutting_down(node: &Cluster) -> bool {
     node.node().life.borrow().shutdown.is_some()
+}
+
+/// During a graceful shutdown, returns the time that [`BeforeLeave`](crate::BeforeLeave) would allow if the node began
+/// its leave now.
+pub fn expected_handoff_time(node: &Cluster) -> Option<Duration> {
+    let life = *node.node().life.borrow();
+    let end = life.shutdown?.at + life.shutdown_deadline?;
+    Some(time_before_leave(end.saturating_duration_since(now())))
 }
 
 /// Returns whether Ctrl-C has stopped a node without seeds and peers. The node then waits for no successor, and logs

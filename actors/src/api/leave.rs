@@ -28,6 +28,11 @@ const TIME_AFTER_WORK: Duration = Duration::from_secs(4);
 /// Maximum number of times that a command is sent to an actor that panics.
 const MAX_ATTEMPTS: usize = 3;
 
+/// Returns the share of a leave's timeout that the handlers of `BeforeLeave` get.
+pub(crate) fn time_before_leave(within: Duration) -> Duration {
+    within / 4 * 3
+}
+
 impl HandleNode {
     pub(crate) async fn leave(self: &Arc<Self>, within: Duration) -> Result<LeaveReport, Stopped> {
         let _not_ready = self.life.begin_leave();
@@ -50,7 +55,7 @@ impl HandleNode {
         let ShutdownStart { lost_before, lost_messages, .. } =
             shutdown.unwrap_or_else(|| self.losses_until_now());
 
-        self.notify_before_leave(within / 4 * 3).await;
+        self.notify_before_leave(time_before_leave(within)).await;
 
         // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
         let _refusal = self.intake.refuse();

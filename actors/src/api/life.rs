@@ -8,7 +8,7 @@
 //!
 //! A replica may skip any phase. An operator's drain is not a phase, but a tag that peers can see.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::metrics::StateCounts;
 use crate::runtime::Latest;
@@ -46,6 +46,8 @@ pub(crate) struct Life {
     /// The furthest phase up to `Serving`, to which a leave returns. The startup may continue during a shutdown.
     pub(crate) startup: Phase,
     pub(crate) shutdown: Option<ShutdownStart>,
+    /// The time that a shutdown may take, once a `GracefulShutdown` is running.
+    pub(crate) shutdown_deadline: Option<Duration>,
     /// The number of calls of `leave` so far.
     leaves: u64,
 }

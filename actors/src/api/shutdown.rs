@@ -286,6 +286,7 @@ impl GracefulShutdown {
         readiness::begin_serving(&self.node);
         self.finish_startup();
         let _running = self.enter(Run::InProgress);
+        self.publish_deadline();
         self.serve_and_leave(server.into_future()).await
     }
 

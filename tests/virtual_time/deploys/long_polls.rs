@@ -77,8 +77,16 @@ const PERIODIC: Options = |rooms| KEPT(rooms).back_up_every(secs(60));
 const HANDED_OVER: Options = |rooms| rooms.hand_over(std::mem::take, |room, saved| *room = saved);
 
 fn host(lease_store: Option<MemoryLeaseStore>, options: Options) -> impl AsyncFn(Cluster) -> Keyed {
+    host_with_deadline(lease_store, options, secs(25))
+}
+
+fn host_with_deadline(
+    lease_store: Option<MemoryLeaseStore>,
+    options: Options,
+    deadline: Duration,
+) -> impl AsyncFn(Cluster) -> Keyed {
     async move |node| {
-        let shutdown = GracefulShutdown::on_signal(&node).unwrap();
+        let shutdown = GracefulShutdown::on_signal(&node).unwrap().deadline(deadline);
         let services = Services::start(&node).await.unwrap();
         let rooms = match lease_store.clone() {
             None => services.keyed("room", async |_| Ok(Room::default())),
@@ -180,6 +188,28 @@ fn moving_actor_begins_only_requests_that_end_before_its_time_limit() {
             assert_eq!(began.elapsed().as_secs(), waits);
         });
     }
+}
+
+#[test]
+fn moving_actor_begins_no_request_that_its_shutdown_would_interrupt() {
+    TestCluster::run(1, async |cluster| {
+        let room = start_client(&cluster).await.at("lobby");
+        cluster.start(3, host_with_deadline(None, HANDED_OVER, secs(8))).await;
+        sleep(secs(3)).await;
+
+        // The first timeout extends the time limit, until the leave shortens it after the drain delay.
+        let first = spawn(room.ask(&Wait::Work(secs(4)), secs(30)));
+        sleep(ms(100)).await;
+        let requests = async {
+            sleep(ms(2800)).await;
+            assert_eq!(room.ask(&Post, secs(1)).await, Ok(1));
+            assert_eq!(room.ask(&Wait::Work(secs(4)), secs(10)).await, Ok(()));
+        };
+        tokio::join!(cluster.terminate(owner(&cluster, &room), secs(10)), requests);
+
+        assert_eq!(first.await.unwrap(), Ok(()));
+        assert_eq!(room.ask(&Post, secs(1)).await, Ok(2));
+    });
 }
 
 #[test]

@@ -44,6 +44,11 @@ impl GracefulShutdown {
         report
     }
 
+    /// Lets the services plan their handoff, which begins before the leave.
+    pub(super) fn publish_deadline(&self) {
+        self.node.node().life.modify(|life| life.shutdown_deadline = Some(self.deadline));
+    }
+
     pub(super) async fn leave_and_stop(
         &self,
         requests_abandoned: bool,

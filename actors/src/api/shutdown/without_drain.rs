@@ -56,6 +56,7 @@ impl Cluster {
         // The time counts from the signal, even if another shutdown began earlier.
         let began = begin(self);
         let shutdown = shutdown.deadline(within.saturating_add(now() - began));
+        shutdown.publish_deadline();
         self.node().client_streams.close_all();
 
         // The caller may not have a runtime with timers, and the node's runtime ends with the node.

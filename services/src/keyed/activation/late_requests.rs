@@ -25,7 +25,8 @@ impl Activation {
         // A late request keeps the key open only until its own deadline, so steady traffic cannot prolong the move.
         let is_busy = has_earlier_requests || Some(deadline) <= self.late_deadline.load();
         let end = now.lease + deadline.saturating_duration_since(now.monotonic);
-        let ends_in_time = Some(end) <= self.stop_by.load();
+        let ends_before_leave = self.permit.expected_leave_deadline.load().is_none_or(|leave| end <= leave);
+        let ends_in_time = Some(end) <= self.stop_by.load() && ends_before_leave;
         let is_current = self.is_open.load() && !self.may_be_outdated.load();
         is_busy && ends_in_time && is_current && self.own_stop.load() == OwnStop::Plain
     }

@@ -19,6 +19,8 @@ pub(crate) struct Permit {
     pub(crate) presence: Arc<Presence>,
     /// The time by which all actors must have stopped, or `None` if the node is not leaving.
     pub(crate) leave_deadline: AtomicCell<Option<Instant>>,
+    /// During a shutdown, the earliest time that the coming leave can set as the `leave_deadline`.
+    pub(crate) expected_leave_deadline: AtomicCell<Option<Instant>>,
 }
 
 pub(crate) enum Basis {

@@ -96,6 +96,11 @@ impl Leaving {
         }
     }
 
+    /// Returns the time by which the actors must have stopped if a leave begins now.
+    pub(crate) fn stop_deadline(within: Duration, now: Instant) -> Instant {
+        LeaveDeadlines::new(now, within.min(MAX_DURATION)).stop_actors
+    }
+
     /// Adds a request to leave. Returns the time by which the actors must have stopped, if it sets one.
     pub(crate) fn request(
         &mut self,

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{BeforeLeave, internal};
+use actix_memberlist::{BeforeLeave, Cluster, internal};
 use tokio::sync::oneshot;
 
 use super::{Host, Source};
@@ -170,6 +170,13 @@ impl Host {
     fn suspend(&mut self) {
         if self.leaving.as_mut().is_some_and(|leaving| !std::mem::replace(&mut leaving.is_suspended, true)) {
             self.keys.stop_all(StopReason::Moved);
+        }
+    }
+
+    /// Estimates the deadline of a shutdown's leave, because the keys begin to move before that leave.
+    pub(super) fn anticipate_leave(&self, node: &Cluster, now: Instant) {
+        if let Some(within) = internal::expected_handoff_time(node) {
+            self.permit.expected_leave_deadline.store(Some(Leaving::stop_deadline(within, now)));
         }
     }
 

@@ -200,7 +200,12 @@ impl Host {
             standing: Standing::Eligible,
             partitions: Partitions::default(),
             source,
-            permit: Arc::new(Permit { basis, presence, leave_deadline: AtomicCell::new(None) }),
+            permit: Arc::new(Permit {
+                basis,
+                presence,
+                leave_deadline: AtomicCell::new(None),
+                expected_leave_deadline: AtomicCell::new(None),
+            }),
             slots: Slots::new(me, mode, rule).with_recovery(store.is_some()),
             keys: Keys::new(rule, shared),
             busy_keys: BusyKeys::default(),
@@ -238,6 +243,7 @@ impl Host {
             }
         }
         let now = clock::now();
+        self.anticipate_leave(&node, now);
         let is_member = self.follow_instance(&node, now, ctx);
         if is_member {
             self.update_standing();
