@@ -85,6 +85,11 @@ impl Request {
         !self.executions.is_empty() || self.action == Action::Delete && !self.is_refused()
     }
 
+    /// Returns when both the caller and the handler were done. A handler can outlast a caller that has failed.
+    pub fn finished(&self) -> Instant {
+        self.executions.iter().map(|(_, time)| *time).fold(self.ended, Instant::max)
+    }
+
     pub fn ran_on(&self, nodes: &[NodeId]) -> bool {
         self.executions.iter().any(|(host, _)| nodes.contains(host))
     }

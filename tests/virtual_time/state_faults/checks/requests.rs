@@ -98,7 +98,7 @@ impl Evidence<'_> {
     /// Returns whether the request may have waited for a long poll whose actor was already stopping by itself.
     fn may_wait_for_stop(&self, request: &Request) -> bool {
         self.histories[request.key].iter().any(|poll| {
-            let overlaps = poll.began <= request.ended && request.began <= poll.ended;
+            let overlaps = poll.began <= request.ended && request.began <= poll.finished();
             matches!(poll.action, Action::Poll(_)) && overlaps && self.may_be_interrupted(poll)
         })
     }

@@ -36,7 +36,7 @@ impl Evidence<'_> {
         let history = &self.histories[reminder.key];
         let audit = history[history.len() - 1];
 
-        let is_due = reminder.ended + delay + secs(1) < audit.began;
+        let is_due = reminder.finished() + delay + secs(1) < audit.began;
         let ends_timers =
             |request: &&Request| request.action == Action::Cancel || request.action.ends_actor();
         let is_running = self.plan.resumes_after_move && !matches!(self.fault, Fault::FailingStarts(_));
