@@ -158,6 +158,30 @@ fn deploy_with_long_polls_and_slow_requests_fails_no_request() {
     });
 }
 
+#[test]
+fn moving_rooms_stay_open_a_minute_after_a_partition_has_healed() {
+    for lease_store in both_modes() {
+        TestCluster::run(1, async |cluster| {
+            let rooms = start_client(&cluster).await;
+            cluster.start(3, host(lease_store.clone(), KEPT)).await;
+            sleep(secs(3)).await;
+            cluster.partition(&[0, 1, 2], &[3]);
+            sleep(secs(90)).await;
+            cluster.heal();
+            sleep(secs(60)).await;
+
+            let is_over = Cell::new(false);
+            let chats = (0..18).map(|number| chat(rooms.at(&number.to_string()), number, &is_over));
+            let leave = async {
+                sleep(secs(5)).await;
+                cluster.terminate(1, secs(30)).await;
+                is_over.set(true);
+            };
+            tokio::join!(join_all(chats), leave);
+        });
+    }
+}
+
 /// Runs `test` on a room that began to move a second ago. The room works for 8 s more, and may take 18 s more.
 fn with_moving_room(test: impl AsyncFnOnce(&TestCluster, KeyedActor)) {
     TestCluster::run(1, async |cluster| {

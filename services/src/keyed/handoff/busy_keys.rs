@@ -6,7 +6,7 @@
 //!
 //! The new owner redirects the requests for a busy key to its straggler, which still begins some of them
 //! (`activation::late_requests`). All other requests are retried until the straggler has stopped. A host of version
-//! 0.1.3 waits for whole slots, and so does a host that takes over after a partition.
+//! 0.1.3 waits for whole slots, and so does a host that takes over after a partition without fencing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

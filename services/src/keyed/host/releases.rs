@@ -56,8 +56,10 @@ impl Host {
         let exports = self.backups.is_some() && !requester.has_store;
         let takes_busy_keys =
             requester.waits_for_busy_keys && !exports && self.settings.hosting != Hosting::Job;
-        // After a partition, the new owner needs all states of a slot to resolve the conflicts.
-        let is_planned = self.permit.may_begin() && self.partitions.winner(&from.node()) == Winner::Unpaused;
+        // After a partition without fencing, the new owner needs all states of a slot to resolve the conflicts.
+        let may_conflict = matches!(self.source, Source::View(_))
+            && self.partitions.winner(&from.node()) != Winner::Unpaused;
+        let is_planned = self.permit.may_begin() && !may_conflict;
         slots.retain(|slot| {
             if takes_busy_keys && is_planned && self.slots.is_assigned_to(*slot, &from) {
                 self.leave_busy_keys_behind(*slot, now);
