@@ -90,6 +90,7 @@ pub(crate) fn guarded(routes: &mut ServiceConfig) {
         .service(path("/v1/jobs/{name}/resume", "POST", to(data::resume_job)))
         .service(path("/v1/sessions", "GET", to(data::sessions)))
         .service(path("/v1/sessions/end", "POST", to(data::end_sessions)))
+        .service(path("/v1/sessions/end-all", "POST", to(data::end_all_sessions)))
         .service(path("/v1/rate-limits", "GET", to(data::rate_limiters)))
         .service(path("/v1/rate-limits/{name}", "GET", to(data::rate_limit)))
         .service(path("/v1/rate-limits/{name}/reset", "POST", to(data::reset_rate_limit)))

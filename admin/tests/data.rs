@@ -177,6 +177,7 @@ fn data_needs_the_token_and_contents_need_exposure() {
             "maps/plans/delete",
             "maps/plans/import",
             "sessions/end",
+            "sessions/end-all",
             "rate-limits/a/reset",
         ];
         let changes =
@@ -200,6 +201,7 @@ fn data_needs_the_token_and_contents_need_exposure() {
             private.data().set_entry("plans", "[1,true]", "{}").await,
             Err(DataError::NotExposed(_))
         ));
+        assert!(matches!(private.data().end_all_sessions().await, Err(DataError::NotExposed(_))));
         assert!(matches!(private.data().end_sessions("user", "ann").await, Err(DataError::NotExposed(_))));
         assert!(matches!(private.data().export("plan").await, Err(DataError::NotFound(_))));
     });

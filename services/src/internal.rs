@@ -18,3 +18,13 @@ pub fn session_field<'s>(
 ) -> Option<&'s serde_json::Value> {
     crate::session::field_of(state, field)
 }
+
+/// Like `ClusterSessionStore::end_where`, for a caller that works for no login.
+#[cfg(feature = "session-store")]
+pub async fn end_sessions_where(
+    store: &crate::session::ClusterSessionStore,
+    field: &str,
+    value: &serde_json::Value,
+) -> Result<usize, crate::session::SessionError> {
+    store.end_where_for_operator(field, value).await
+}

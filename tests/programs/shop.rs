@@ -68,6 +68,8 @@ async fn call_store(
         "shorten" => store.update_ttl(&parsed, &Ttl::MINUTE).await?,
         #[cfg(not(feature = "before_0_1_4"))]
         "end" => return Ok(store.end_where("user", &key).await?.to_string()),
+        #[cfg(not(feature = "before_0_1_6"))]
+        "end-all" => return Ok(store.end_all().await?.to_string()),
         "delete" => store.delete(&parsed).await?,
         other => return Err(format!("the store has no method {other}").into()),
     }

@@ -46,6 +46,7 @@ use super::exposed_map::ExposedMap;
 /// | `jobs run NAME`, `jobs pause NAME --for 2h`, `jobs resume NAME` | `POST /v1/jobs/NAME/run`, `../resume`; `../pause`, with `{"seconds":7200}` or `{}` | `run_job`, `pause_job`, `resume_job` |
 /// | `sessions` | `GET /v1/sessions` | `sessions` |
 /// | `sessions end user=ann` | `POST /v1/sessions/end`, with `{"field":"user","value":"ann"}` | `end_sessions` |
+/// | `sessions end --all` | `POST /v1/sessions/end-all` | `end_all_sessions` |
 /// | `rate-limits` | `GET /v1/rate-limits` | `rate_limiters` |
 /// | `rate-limits logins ann` | `GET /v1/rate-limits/logins?key=ann` | `rate_limit` |
 /// | `rate-limits logins ann --reset` | `POST /v1/rate-limits/logins/reset`, with `{"key":"ann"}` | `reset_rate_limit` |

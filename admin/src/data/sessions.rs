@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use actix_memberlist::internal::lock;
-use actix_memberlist_services::internal::session_field;
+use actix_memberlist_services::internal::{end_sessions_where, session_field};
 use actix_memberlist_services::session::ClusterSessionStore;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -63,14 +63,32 @@ impl ClusterData {
         let stores = self.session_stores()?;
         check_field(&stores, field).await?;
 
+        // The store itself matches the text of an integer with that integer.
         let parsed = serde_json::from_str::<Value>(value).ok();
+        let parsed = parsed.filter(|parsed| parsed.as_u64().is_none_or(|number| number.to_string() != value));
         let mut ended = 0;
         let mut result = Ok(());
         for store in &stores {
             for value in parsed.iter().chain([&Value::from(value)]) {
                 // One failure must not spare the remaining sessions.
-                result = result.and(store.end_where(field, value).await.map(|count| ended += count));
+                result =
+                    result.and(end_sessions_where(store, field, value).await.map(|count| ended += count));
             }
+        }
+        result?;
+        Ok(ended)
+    }
+
+    /// Ends every session of each exposed store, as [`ClusterSessionStore::end_all`] does, and returns their number.
+    ///
+    /// # Errors
+    /// Returns a [`DataError`] if no store is exposed, or if some sessions may remain valid.
+    pub async fn end_all_sessions(&self) -> Result<usize, DataError> {
+        let mut ended = 0;
+        let mut result = Ok(());
+        for store in self.session_stores()? {
+            // One failure must not spare the remaining stores.
+            result = result.and(store.end_all().await.map(|count| ended += count));
         }
         result?;
         Ok(ended)

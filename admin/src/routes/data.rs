@@ -191,6 +191,11 @@ pub(super) async fn end_sessions(admin: Admin, filter: Json<SessionFilter>) -> A
     answer(&admin, json!({ "ended": changed(format_args!("sessions end by {}", filter.field), ended)? }))
 }
 
+pub(super) async fn end_all_sessions(admin: Admin) -> Answer {
+    let ended = admin.data.end_all_sessions().await;
+    answer(&admin, json!({ "ended": changed(format_args!("sessions end --all"), ended)? }))
+}
+
 pub(super) async fn rate_limiters(admin: Admin) -> Answer {
     let describe = |(name, is_exposed)| json!({ "name": name, "exposed": is_exposed });
     let limiters: Value = admin.data.rate_limiters().into_iter().map(describe).collect();

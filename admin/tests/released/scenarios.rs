@@ -227,6 +227,8 @@ fn data(run: &mut Transcript) {
         run.request(node, 200, &format!("GET {path}"));
     }
     run.request(node, 200, r#"POST /v1/sessions/end {"field":"user","value":"ann"}"#);
+    run.command(node, 0, "sessions end --all");
+    run.request(node, 200, "POST /v1/sessions/end-all");
     run.command(node, 0, "actors cart ann --delete");
     run.request(node, 200, r#"POST /v1/actors/cart/delete {"key":"ann"}"#);
 

@@ -60,7 +60,8 @@ impl<'s> Adapter<'s> {
             (Status::Missing(session), Caller::Builder(..)) => {
                 sessions.now().saturating_sub(session.id.created) < microseconds(sessions.options.ttl)
             }
-            (Status::Missing(_), Caller::Middleware) => true,
+            // Without a key, version 0.11 would not remove the cookie at a logout.
+            (Status::Missing(_) | Status::Replaced, Caller::Middleware) => true,
             _ => false,
         };
         Ok(stored.map(|stored| stored.record.state).or_else(|| keeps_key.then(State::new)))
@@ -133,7 +134,10 @@ impl<'s> Adapter<'s> {
     }
 
     pub(super) async fn update_ttl(&self, key: &str, ttl: &Ttl) -> Result<(), SessionError> {
-        let Some((session, old)) = self.0.find(&key).await? else { return Ok(()) };
+        let Some((session, old)) = self.0.find(&key).await? else {
+            self.0.record_loss(&key);
+            return Ok(());
+        };
         self.0.sessions.extend(&session, old, duration(ttl)).await
     }
 

@@ -11,7 +11,7 @@ use actix_session_0_11 as upstream;
 use serde_json::{Value, json};
 
 pub use self::adapter::ClusterSessionMiddleware;
-use super::state::State;
+use super::state::{RAW, State, raw_text};
 
 #[path = "actix/adapter.rs"]
 #[allow(clippy::duplicate_mod, reason = "the file is compiled for each version of actix-session")]
@@ -19,9 +19,6 @@ mod adapter;
 
 /// Version 0.11 keeps each value as JSON text.
 type SessionState = HashMap<String, String>;
-
-/// The only key of an object that holds such a text unchanged, because a `Value` cannot represent the text.
-const RAW: &str = "$raw";
 
 fn into_state(state: SessionState) -> State {
     let parse = |text: String| match serde_json::from_str(&text) {
@@ -36,20 +33,16 @@ fn from_state(state: State) -> SessionState {
     state.into_iter().map(|(field, value)| (field, print(value))).collect()
 }
 
-fn raw_text(value: &Value) -> Option<&str> {
-    value.as_object().filter(|object| object.len() == 1)?.get(RAW)?.as_str()
-}
-
 /// Returns whether parsing `text` has lost nothing. A 128-bit integer becomes a rounded float.
 fn is_exact(value: &Value, text: &str) -> bool {
-    fn has_float(value: &Value) -> bool {
+    fn may_be_rounded(value: &Value) -> bool {
         match value {
-            Value::Array(items) => items.iter().any(has_float),
-            Value::Object(fields) => fields.values().any(has_float),
-            value => value.is_f64(),
+            Value::Array(items) => items.iter().any(may_be_rounded),
+            Value::Object(fields) => fields.values().any(may_be_rounded),
+            value => value.is_f64() && value.as_f64().is_some_and(|float| float.abs() >= i64::MAX as f64),
         }
     }
-    !has_float(value) || serde_json::to_string(value).is_ok_and(|printed| printed == text)
+    !may_be_rounded(value) || serde_json::to_string(value).is_ok_and(|printed| printed == text)
 }
 
 #[cfg(test)]
@@ -65,5 +58,16 @@ mod tests {
         }
         let state = SessionState::from([("user".to_owned(), r#""ann""#.to_owned())]);
         assert_eq!(into_state(state)["user"], "ann");
+    }
+
+    #[test]
+    fn only_an_integer_beyond_64_bits_keeps_a_struct_as_text() {
+        for (number, is_raw) in
+            [("1.50", false), ("-9223372036854775808", false), ("-9223372036854775809", true)]
+        {
+            let state =
+                SessionState::from([("user".to_owned(), format!(r#"{{"id":7,"balance":{number}}}"#))]);
+            assert_eq!(raw_text(&into_state(state)["user"]).is_some(), is_raw, "{number}");
+        }
     }
 }

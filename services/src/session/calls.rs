@@ -36,6 +36,10 @@ impl<'s> Calls<'s> {
         if self.follows_request { Request::with(self.sessions, change) } else { None }
     }
 
+    pub(super) fn is_in_request(&self) -> bool {
+        self.request(|_| ()).is_some()
+    }
+
     /// Logs an error. If another replica could serve the request, the middleware responds with status 503.
     pub(super) fn report(&self, error: SessionError) -> SessionError {
         let error = self.store.report(error);
@@ -47,10 +51,7 @@ impl<'s> Calls<'s> {
 
     /// This library's middlewares respond immediately, because another replica can serve the request.
     pub(super) async fn synced(&self) -> Result<(), SessionError> {
-        match self.request(|_| ()) {
-            Some(()) => self.store.check_synced(),
-            None => self.store.wait_until_synced().await,
-        }
+        if self.is_in_request() { self.store.check_synced() } else { self.store.wait_until_synced().await }
     }
 
     /// Returns a session unless it is invalid or missing.
@@ -62,32 +63,48 @@ impl<'s> Calls<'s> {
         }
     }
 
-    /// Reads a session for the application.
+    /// Reads a session for the application. The first session that a request loads counts as its own.
     pub(super) async fn load(&self, key: &impl Key) -> Result<(Status, Option<Stored>), SessionError> {
-        self.synced().await?;
-        let sessions = self.sessions;
-        let is_own = self.request(|request| request.own.is_none()) == Some(true);
+        if self.request(|request| request.own.is_none()) == Some(true) {
+            self.load_own(key).await
+        } else {
+            self.load_other(key).await
+        }
+    }
 
-        let mut found = sessions.look_up(key).await?;
-        if is_own && let (Status::Missing(session), _) = found {
+    pub(super) async fn load_other(&self, key: &impl Key) -> Result<(Status, Option<Stored>), SessionError> {
+        self.synced().await?;
+        let found = self.sessions.look_up(key).await?;
+        if let (Status::Valid(session), Some(stored)) = &found {
+            self.sessions.mark(session, stored);
+        }
+        Ok(found)
+    }
+
+    /// Reads the session of a request's cookie, which must not be replaced or removed while it may be valid.
+    pub(super) async fn load_own(&self, key: &impl Key) -> Result<(Status, Option<Stored>), SessionError> {
+        let mut found = self.load_other(key).await?;
+        if let (Status::Missing(session), _) = found {
             found = Box::pin(self.fetch(key, session)).await?;
         }
 
-        // The other side of a partition may have extended the session.
-        if is_own
-            && let (Status::Expired(session), _) = found
-            && self.store.has_unreachable_peers()
-        {
-            found.0 = Status::Missing(session);
-        }
+        let (status, stored) = found;
+        let is_late = || self.request(|request| request.is_slow()) == Some(true);
+        let status = match status {
+            // The other side of a partition may have extended the session.
+            Status::Expired(session) if self.store.has_unreachable_peers() => Status::Missing(session),
+            // The key may have been valid when the request began.
+            Status::Invalid(id) if is_late() && self.sessions.revocations.was_renewed(&id) => {
+                Status::Replaced
+            }
+            status => status,
+        };
 
-        if let (Status::Valid(session), Some(stored)) = &found {
-            sessions.mark(session, stored);
+        let recorded = self.request(|request| request.record_load(status, stored.as_ref()));
+        if let (None, Status::Valid(session)) = (recorded, status) {
+            self.sessions.other_tasks.record_load(session);
         }
-        if is_own {
-            self.request(|request| request.record_load(found.0, found.1.as_ref()));
-        }
-        Ok(found)
+        Ok((status, stored))
     }
 
     /// Looks a missing session up again after asking the peers for it.
@@ -99,7 +116,7 @@ impl<'s> Calls<'s> {
         let sessions = self.sessions;
         let has_arrived = || sessions.has_entries(session.key);
         sessions.catch_up.fetch(&sessions.copy, session.id.created, has_arrived).await;
-        sessions.look_up(key).await
+        self.load_other(key).await
     }
 
     /// Returns whether the request has loaded this key, and this replica lacked its session. The application then has
@@ -114,14 +131,27 @@ impl<'s> Calls<'s> {
         self.request(|request| request.session().filter(|own| own.key == key).and_then(|_| request.base()))?
     }
 
+    /// Keeps the response from setting the request's key again, because its session has expired or ended since.
+    pub(super) fn record_loss(&self, key: &impl Key) {
+        self.request(|request| {
+            if request.session().is_some_and(|own| own.key == key.hash()) {
+                request.has_new_key = Some(false);
+            }
+        });
+    }
+
     pub(super) fn plan(&self) -> Plan {
         self.request(|request| request.plan()).unwrap_or(Plan::Create(Origin::FirstVisit))
     }
 
-    /// Like [`plan`](Self::plan), but an empty state is not worth the cookie of a missing session.
+    /// Like [`plan`](Self::plan), but an empty state is not worth the cookie of a missing or replaced session.
     pub(super) fn plan_for(&self, state: &State) -> Plan {
         let own = self.request(|request| request.own).flatten();
-        if state.is_empty() && matches!(own, Some(Status::Missing(_))) { Plan::Discard } else { self.plan() }
+        if state.is_empty() && matches!(own, Some(Status::Missing(_) | Status::Replaced)) {
+            Plan::Discard
+        } else {
+            self.plan()
+        }
     }
 
     /// Stores a state under a new key. `issue` creates that key, in the lineage of the session that it gets.
@@ -219,17 +249,47 @@ impl<'s> Calls<'s> {
             return self.sessions.end(&session, Ending::Renewal).await;
         }
 
-        if other_tasks.was_ended_by_this_task(key.hash()) {
-            other_tasks.record_deletion(key.hash(), Deletion::AfterEnding);
-        }
+        other_tasks.record_cycle(key.hash());
         self.log_out(key).await
+    }
+
+    /// Ends a key for `cycle_id`. Its concurrent renewals stay valid even if no new key follows.
+    pub(super) async fn cycle(&self, key: &impl Key) -> Result<(), SessionError> {
+        if self.request(|request| request.own.is_some()) == Some(true) {
+            self.request(|request| request.is_cycled = true);
+            return self.delete(key).await;
+        }
+
+        self.synced().await?;
+        let sessions = self.sessions;
+        sessions.other_tasks.record_cycle(key.hash());
+        match sessions.look_up(key).await?.0 {
+            Status::Valid(session) | Status::Missing(session) | Status::Expired(session) => {
+                sessions.tolerate(sessions.end(&session, Ending::Renewal).await)
+            }
+            Status::Replaced | Status::Invalid(_) => Ok(()),
+        }
+    }
+
+    /// Ends a session for `flush` outside its request's task, including the renewals since the session was loaded.
+    pub(super) async fn flush_detached(&self, key: &impl Key) -> Result<(), SessionError> {
+        let other_tasks = &self.sessions.other_tasks;
+        let Some(session) = other_tasks.loaded_session(key.hash()) else { return self.log_out(key).await };
+
+        self.synced().await?;
+        other_tasks.record_logout();
+        self.sessions.end(&session, Ending::Logout).await
     }
 
     async fn log_out(&self, key: &impl Key) -> Result<(), SessionError> {
         self.synced().await?;
         let sessions = self.sessions;
+        let (status, _) = sessions.look_up(key).await?;
+        if !self.is_in_request() && !matches!(status, Status::Invalid(_)) {
+            sessions.other_tasks.record_logout();
+        }
 
-        match sessions.look_up(key).await?.0 {
+        match status {
             Status::Valid(session) | Status::Missing(session) => sessions.end(&session, Ending::Logout).await,
             Status::Expired(session) if sessions.has_entries(session.key) => {
                 sessions.end(&session, Ending::Logout).await

@@ -74,9 +74,11 @@ pub enum SessionError {
         "the session middleware cannot follow a change of the cookie key; retry, or use ClusterSessionMiddleware"
     )]
     CookieKey,
-    /// `end_where` has ended the sessions that this replica has, but the budget for rules is full. A session that was
+    /// `end_where` or `end_all` has ended the sessions that this replica has, but the budget for rules is full. A session that was
     /// evicted, or is only on an unreachable replica, may therefore come back.
-    #[error("cannot record the rule of end_where (raise SessionOptions::max_revocation_bytes): {0}")]
+    #[error(
+        "cannot record the rule of end_where or end_all (raise SessionOptions::max_revocation_bytes): {0}"
+    )]
     Rule(ShareError),
 }
 

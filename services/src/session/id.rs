@@ -77,7 +77,7 @@ impl Visitor<'_> for IdVisitor {
 }
 
 /// One key of a session.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Session {
     /// The hash of the secret that the client holds.
     pub(super) key: Hash,

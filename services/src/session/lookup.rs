@@ -1,5 +1,7 @@
 //! Finds out what a client's key stands for. A session that is not on this replica has not necessarily ended.
 
+use serde::{Deserialize, Serialize};
+
 use super::error::SessionError;
 use super::id::{Hash, Id, Session};
 use super::sessions::Sessions;
@@ -18,7 +20,7 @@ pub(super) trait Key {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Status {
     Valid(Session),
     /// The session may be valid on another replica.

@@ -24,7 +24,7 @@
 //! - A logout also ends concurrent renewals.
 //! - A renewal ends the old key. For ten seconds, a request that still has the old key does not overwrite the
 //!   new cookie, unless it renews or ends the session itself. That request never gets a key for the renewed
-//!   state, and a logout with the old key after the renewal has no effect.
+//!   state, and a logout with the old key after the renewal only removes the browser's cookie.
 //!
 //! # A replica that lacks a session
 //!
@@ -39,8 +39,6 @@
 //! - A request that stores something, such as the token of a login form, gets a new session and cookie. The
 //!   user must then log in again.
 //! - `clear` and `remove` have no effect.
-//! - A direct call of the store's `load` for `tower-sessions` can return that empty session instead of `None`, so
-//!   check the data of the record.
 //!
 //! While a member is suspect or dead, the same applies to a session that appears to have expired, because
 //! that member may have extended it. Otherwise, axum removes such a cookie. It also assumes that a missing
@@ -54,8 +52,8 @@
 //! first until its cookie comes back. A logout that is not final is only logged.
 //!
 //! If you pass the store to `SessionMiddleware::builder` yourself, or omit the `ClusterSessionLayer`, neither
-//! a logout nor `end_where` ends a concurrent renewal, as with Redis. The same applies if a spawned task
-//! makes the first access to a session of `tower-sessions`, or calls `save` after `cycle_id`.
+//! a logout nor `end_where` ends a concurrent renewal, as with Redis. In these cases, and with
+//! `ClusterSessionStore::middleware`, `end_where` also misses a login that is in progress.
 
 // Each framework uses only a part of the core.
 #![cfg_attr(not(all(feature = "actix-session-0_12", feature = "tower-sessions-0_15")), allow(dead_code))]

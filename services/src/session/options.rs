@@ -117,7 +117,7 @@ impl SessionOptions {
     /// none that is younger than an hour. The default is therefore enough for 270,000 logouts and renewals an hour.
     ///
     /// The rules of `end_where` have an additional quarter of this budget, and at least 1 MiB. The default
-    /// is enough for about 80,000 calls a month.
+    /// is enough for about 80,000 calls a month, or half as many with numeric IDs.
     ///
     /// A logout with `tower-sessions` leaves up to two revocations, and a made-up cookie leaves none. When
     /// the budget for revocations is full, logins still work. A logout still removes the session from all
@@ -165,7 +165,7 @@ impl SessionOptions {
     /// - A logout is on the disk of every replica that has confirmed it. A replica that was down during the
     ///   logout, and then starts alone, accepts the session until it meets a peer.
     /// - **Restoring all disks from a backup revives the sessions that have ended since.** Afterwards, call
-    ///   `end_matching(|_| true)`.
+    ///   [`end_all`](super::ClusterSessionStore::end_all).
     /// - If a disk fails, logins continue from memory, and `memberlist doctor` reports the failure. If the
     ///   disk hangs, each login on that replica waits for ten seconds. On that replica, a logout takes effect
     ///   but responds with status 500. On the other replicas, one logout or renewal waits for five seconds.

@@ -1,33 +1,47 @@
 //! Connects a request to the calls that another task makes for it. Such a task does not have the request's state.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use actix_memberlist::internal::lock;
 use crossbeam_utils::CachePadded;
+use serde::{Deserialize, Serialize};
 use tokio::task;
+use tokio::time::Instant;
 
-use super::id::Hash;
+use super::id::{Hash, Id, Session};
 use super::recent::Recent;
 
-/// For how long after `end_where` its task can log the client in again.
-const LOGIN_TIME: Duration = Duration::from_secs(600);
+/// For how long the calls of a task count as parts of one request.
+const REQUEST_TIME: Duration = Duration::from_secs(600);
 
 /// Each request takes a lock twice, so the workers should rarely need the same one.
 const SHARDS: usize = 32;
+
+/// Identifies a task within this process. Tokio's own ID cannot be serialized.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct TaskId(u64);
+
+impl TaskId {
+    pub(super) fn current() -> Option<Self> {
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        Some(Self(hasher.hash_one(task::try_id()?)))
+    }
+}
 
 /// How another task has deleted a session that a request has loaded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Deletion {
     /// This is a logout, unless a request continues it as a renewal.
     Pending,
-    /// The task has first ended the session with `end_where` or `end_matching`, so a renewal is a new login.
+    /// The task has also ended the session with `end_where` or `end_matching`, so a renewal is a new login.
     AfterEnding,
 }
 
-#[derive(Default)]
 struct Loaded {
+    id: Id,
     requests: usize,
     deletion: Option<Deletion>,
 }
@@ -37,21 +51,47 @@ type Shard = CachePadded<Mutex<BTreeMap<Hash, Loaded>>>;
 pub(super) struct OtherTasks {
     /// The sessions of the requests in flight, by their key.
     loaded: Box<[Shard; SHARDS]>,
+    /// The sessions that each task has loaded outside a request.
+    loaded_by_task: Recent<(TaskId, Hash), Id>,
     /// The sessions that each task has ended with `end_where` or `end_matching`.
-    ended: Recent<(task::Id, Hash)>,
+    ended: Recent<(TaskId, Hash)>,
+    /// The sessions for which each task is known to have called `cycle_id`.
+    cycled: Recent<(TaskId, Hash)>,
+    last_logout: Mutex<Option<Instant>>,
 }
 
 impl OtherTasks {
     pub(super) fn new() -> Self {
-        Self { loaded: Box::default(), ended: Recent::new(LOGIN_TIME) }
+        Self {
+            loaded: Box::default(),
+            loaded_by_task: Recent::new(REQUEST_TIME),
+            ended: Recent::new(REQUEST_TIME),
+            cycled: Recent::new(REQUEST_TIME),
+            last_logout: Mutex::default(),
+        }
     }
 
     fn shard(&self, key: Hash) -> MutexGuard<'_, BTreeMap<Hash, Loaded>> {
         lock(&self.loaded[usize::from(key[0]) % SHARDS])
     }
 
-    pub(super) fn add_request(&self, key: Hash) {
-        self.shard(key).entry(key).or_default().requests += 1;
+    pub(super) fn add_request(&self, Session { key, id }: Session) {
+        let mut shard = self.shard(key);
+        let loaded = shard.entry(key).or_insert(Loaded { id, requests: 0, deletion: None });
+        loaded.requests += 1;
+    }
+
+    pub(super) fn record_load(&self, Session { key, id }: Session) {
+        if let Some(task) = TaskId::current() {
+            self.loaded_by_task.insert_with((task, key), id);
+        }
+    }
+
+    /// Returns the session that this task or a request in flight has loaded. Its key may have been replaced since.
+    pub(super) fn loaded_session(&self, key: Hash) -> Option<Session> {
+        let by_request = self.shard(key).get(&key).map(|loaded| loaded.id);
+        let id = by_request.or_else(|| self.loaded_by_task.get((TaskId::current()?, key)))?;
+        Some(Session { key, id })
     }
 
     /// Returns the deletion that no request has taken, if this was the last request of the session.
@@ -67,17 +107,46 @@ impl OtherTasks {
         self.shard(key).get_mut(&key).map(|loaded| loaded.deletion = Some(deletion)).is_some()
     }
 
-    pub(super) fn take_deletion(&self, key: Hash) -> Option<Deletion> {
-        self.shard(key).get_mut(&key)?.deletion.take()
+    pub(super) fn take_deletion(
+        &self,
+        key: Hash,
+        is_wanted: impl FnOnce(Deletion) -> bool,
+    ) -> Option<Deletion> {
+        self.shard(key).get_mut(&key)?.deletion.take_if(|deletion| is_wanted(*deletion))
     }
 
+    /// Records that this task has ended a session with `end_where` or `end_matching`.
     pub(super) fn record_ending(&self, key: Hash) {
-        if let Some(task) = task::try_id() {
-            self.ended.insert((task, key));
+        let Some(task) = TaskId::current() else { return };
+        self.ended.insert((task, key));
+        if self.cycled.contains((task, key)) {
+            self.record_deletion(key, Deletion::AfterEnding);
         }
     }
 
+    /// Records that this task has called `cycle_id`, or may have called it.
+    pub(super) fn record_cycle(&self, key: Hash) {
+        let Some(task) = TaskId::current() else { return };
+        self.cycled.insert((task, key));
+        if self.was_ended_by(task, key) {
+            self.record_deletion(key, Deletion::AfterEnding);
+        }
+    }
+
+    pub(super) fn was_ended_by(&self, task: TaskId, key: Hash) -> bool {
+        self.ended.contains((task, key))
+    }
+
     pub(super) fn was_ended_by_this_task(&self, key: Hash) -> bool {
-        task::try_id().is_some_and(|task| self.ended.contains((task, key)))
+        TaskId::current().is_some_and(|task| self.was_ended_by(task, key))
+    }
+
+    pub(super) fn record_logout(&self) {
+        *lock(&self.last_logout) = Some(Instant::now());
+    }
+
+    /// Returns whether any session has been logged out outside a request since `time`.
+    pub(super) fn has_logout_since(&self, time: Instant) -> bool {
+        lock(&self.last_logout).is_some_and(|logout| logout >= time)
     }
 }

@@ -1,6 +1,6 @@
 //! Remembers what has just happened on this replica. It uses the monotonic clock, so clock skew has no effect.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -12,38 +12,49 @@ use tokio::time::Instant;
 /// events a second.
 const MAX_EVENTS: usize = 1 << 14;
 
-pub(super) struct Recent<T> {
+/// The events of type `T`, each with details of type `D`.
+pub(super) struct Recent<T, D = ()> {
     period: Duration,
-    events: Mutex<Events<T>>,
+    events: Mutex<Events<T, D>>,
 }
 
-struct Events<T> {
-    all: HashSet<T>,
+struct Events<T, D> {
+    all: HashMap<T, D>,
     by_age: VecDeque<(Instant, T)>,
 }
 
-impl<T: Copy + Eq + Hash> Recent<T> {
+impl<T: Copy + Eq + Hash, D: Copy> Recent<T, D> {
     pub(super) fn new(period: Duration) -> Self {
-        let events = Events { all: HashSet::new(), by_age: VecDeque::new() };
+        let events = Events { all: HashMap::new(), by_age: VecDeque::new() };
         Self { period, events: Mutex::new(events) }
     }
 
-    pub(super) fn insert(&self, event: T) {
+    pub(super) fn insert_with(&self, event: T, details: D) {
         let mut events = lock(&self.events);
         events.forget_old(self.period);
-        if events.all.insert(event) {
+        if events.all.insert(event, details).is_none() {
             events.by_age.push_back((Instant::now(), event));
         }
     }
 
-    pub(super) fn contains(&self, event: T) -> bool {
+    pub(super) fn get(&self, event: T) -> Option<D> {
         let mut events = lock(&self.events);
         events.forget_old(self.period);
-        events.all.contains(&event)
+        events.all.get(&event).copied()
     }
 }
 
-impl<T: Copy + Eq + Hash> Events<T> {
+impl<T: Copy + Eq + Hash> Recent<T> {
+    pub(super) fn insert(&self, event: T) {
+        self.insert_with(event, ());
+    }
+
+    pub(super) fn contains(&self, event: T) -> bool {
+        self.get(event).is_some()
+    }
+}
+
+impl<T: Copy + Eq + Hash, D> Events<T, D> {
     fn forget_old(&mut self, period: Duration) {
         while let Some(&(time, event)) = self.by_age.front()
             && (time.elapsed() >= period || self.by_age.len() > MAX_EVENTS)

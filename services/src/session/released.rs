@@ -7,8 +7,8 @@ use super::allow_lists::{Part, token};
 use super::id::{Hash, hash};
 use super::record::{Record, Slot};
 use super::revocations::Revocation;
-use super::rules::{Rule, hash_of};
-use super::stamp::Stamp;
+use super::rules::{ANY_FIELD, ANY_VALUE, Rule, hash_of};
+use super::stamp::{AFTER_0_1_5, Stamp};
 
 const RECORD: &str = r#"{"state":{"user":"ann"},"changed":1,"written":2,"expires":3,"keep_until":4,
     "id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","stamp":"AQAA","unused":true}"#;
@@ -26,6 +26,11 @@ fn session_entries_are_compatible_with_each_release() {
         .constant("hash of 7", hashes[1])
         .value::<Rule>("key");
     catalog.entry("stamp").value::<Stamp>("value");
+    catalog
+        .entry("rule for all sessions")
+        .constant("length of the field", ANY_FIELD.len())
+        .constant("value", u128::from_le_bytes(ANY_VALUE));
+    catalog.entry("mark of a stamp").constant("id", AFTER_0_1_5.id).constant("time", AFTER_0_1_5.time);
 
     catalog.assert_compatible("sessions");
 }

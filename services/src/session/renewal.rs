@@ -44,7 +44,7 @@ impl Renewal {
         state: State,
         ttl: Duration,
     ) -> Result<bool, SessionError> {
-        let mut stamp = sessions.rules.stamp(self.base.as_ref(), &state, sessions.now());
+        let mut stamp = sessions.stamp(self.base.as_ref(), &state);
         for rule in &self.exemptions {
             stamp.exempt(*rule);
         }
@@ -63,7 +63,12 @@ impl Renewal {
 
     /// Tells the replicas that the client is getting a new key, unless the old key's revocation shows that.
     async fn announce(&self, sessions: &Sessions) -> Result<(), SessionError> {
-        if self.is_new_lineage || self.began.is_some_and(|time| time.elapsed() > SLOW_RENEWAL) {
+        // If another task has revoked the key, only the revocation shows when.
+        let age = self.began.map(|time| time.elapsed()).or_else(|| {
+            let revocation = sessions.revocations.of_session(self.old.id.session)?;
+            Some(Duration::from_micros(sessions.now().abs_diff(revocation.time())))
+        });
+        if self.is_new_lineage || age > Some(SLOW_RENEWAL) {
             sessions.announce_new_key(&self.old).await?;
         }
         Ok(())

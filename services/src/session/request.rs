@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use actix_memberlist::internal::Write;
 use tokio::time::Instant;
@@ -15,9 +16,12 @@ use super::lookup::Status;
 use super::other_tasks::Deletion;
 use super::record::Record;
 use super::renewal::Renewal;
+use super::rules::KnownRules;
 use super::sessions::{Origin, Sessions};
-use super::stamp::RuleVersion;
 use super::stored::Stored;
+
+/// The duration of a request from which its browser may have logged in again in the meantime.
+const SLOW_REQUEST: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     static CURRENT: RefCell<Option<Request>>;
@@ -54,22 +58,33 @@ pub(super) struct Cookie {
     pub(super) substitution: Option<(i128, i128)>,
 }
 
+/// The source of the state that the application has received.
+enum Base {
+    /// Most requests never decode this entry a second time.
+    Entry(Write),
+    Record(Box<Record>),
+}
+
 pub(super) struct Request {
     sessions: Arc<Sessions>,
-    /// The first session that the request has loaded, which is its own.
+    /// Whether `ClusterSessionStore::layer` serves the request, so that the store recognizes the framework's calls.
+    pub(super) has_complete_layer: bool,
+    /// The session of the request's cookie. If the cookie is unknown, this is the first session that was loaded.
     pub(super) own: Option<Status>,
-    /// The entry whose state the application has received.
-    loaded: Option<Write>,
+    base: Option<Base>,
     /// The session for which the request follows the deletions of other tasks.
     pub(super) followed: Option<Session>,
     pub(super) intent: Intent,
     /// The key that the request has deleted for a renewal or a logout, and when.
     pub(super) deleted: Option<(Hash, Instant)>,
-    /// The rules that the request has added while its session was valid.
-    pub(super) rules: Vec<RuleVersion>,
+    /// Whether that deletion is known to come from `cycle_id`.
+    pub(super) is_cycled: bool,
+    pub(super) began: Instant,
+    pub(super) rules: KnownRules,
     /// Whether the request has ended its own session with `end_where` or `end_matching`.
     pub(super) has_ended_itself: bool,
     has_saved: bool,
+    is_complete: bool,
     /// Whether the key that the framework has saved last is valid. That key goes into the cookie.
     pub(super) has_new_key: Option<bool>,
     /// An error that fails the request after its handler has run.
@@ -95,14 +110,18 @@ impl Request {
     fn new(sessions: &Arc<Sessions>) -> Self {
         Self {
             sessions: sessions.clone(),
+            has_complete_layer: false,
             own: None,
-            loaded: None,
+            base: None,
             followed: None,
             intent: Intent::Keep,
             deleted: None,
-            rules: Vec::new(),
+            is_cycled: false,
+            began: Instant::now(),
+            rules: sessions.rules.known(),
             has_ended_itself: false,
             has_saved: false,
+            is_complete: false,
             has_new_key: None,
             failure: None,
             cookie: Cookie::default(),
@@ -126,17 +145,35 @@ impl Request {
 
     /// Returns the record that the application has received. Other requests may have changed the session since.
     pub(super) fn base(&self) -> Option<Record> {
-        Stored::merge(&self.sessions.copy, self.loaded.clone()).map(|stored| stored.record)
+        match self.base.as_ref()? {
+            Base::Entry(write) => {
+                Stored::merge(&self.sessions.copy, [write.clone()]).map(|stored| stored.record)
+            }
+            Base::Record(record) => Some(Record::clone(record)),
+        }
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        self.began.elapsed() > SLOW_REQUEST
+    }
+
+    /// Takes over a load that the complete layer has made for this request in another task.
+    pub(super) fn adopt(&mut self, status: Status, base: Option<Record>) {
+        self.has_complete_layer = true;
+        if self.own.is_none() {
+            self.own = Some(status);
+            self.base = base.map(|record| Base::Record(Box::new(record)));
+        }
     }
 
     pub(super) fn record_load(&mut self, status: Status, stored: Option<&Stored>) {
         self.own = Some(status);
-        self.loaded = stored.map(|stored| stored.source.clone());
+        self.base = stored.map(|stored| Base::Entry(stored.source.clone()));
 
         if self.followed.is_none()
             && let Status::Valid(session) = status
         {
-            self.sessions.other_tasks.add_request(session.key);
+            self.sessions.other_tasks.add_request(session);
             self.followed = Some(session);
         }
     }
@@ -148,20 +185,28 @@ impl Request {
         self.intent = Intent::Keep;
         self.deleted = None;
         self.has_ended_itself = false;
+        self.is_cycled = false;
     }
 
     /// Returns whether this is the first write to the session that the request has loaded.
-    pub(super) fn record_save(&mut self, session: Session) -> bool {
-        let Some(own) = self.session() else { return false };
-        if own == session {
+    pub(super) fn record_save(&mut self, session: Session, is_for_cookie: bool) -> bool {
+        let own = self.session();
+        if own == Some(session) {
             return !std::mem::replace(&mut self.has_saved, true);
         }
 
         // Another task has renewed and saved the session for this request.
-        if self.sessions.has_ended(&own) {
+        if is_for_cookie || own.is_some_and(|own| self.sessions.has_ended(&own)) {
             self.has_new_key = Some(true);
         }
         false
+    }
+
+    /// Records that the complete layer removes the cookie. If the framework had a record, only a logout leads to that.
+    pub(super) fn record_removal(&mut self) {
+        if matches!(self.own, Some(Status::Valid(_) | Status::Missing(_) | Status::Replaced)) {
+            self.intent = Intent::LogOut;
+        }
     }
 
     pub(super) fn fail(&mut self, error: SessionError) {
@@ -192,9 +237,11 @@ impl Request {
     }
 
     fn renewal(&self, old: Session) -> Renewal {
-        let by_other_task =
-            if self.deleted.is_none() { self.sessions.other_tasks.take_deletion(old.key) } else { None };
-        if by_other_task == Some(Deletion::AfterEnding) {
+        // With the complete layer, `cycle_id` leaves no pending deletion, so that would be a logout.
+        let is_own = |deletion| deletion == Deletion::AfterEnding || !self.has_complete_layer;
+        if self.deleted.is_none()
+            && self.sessions.other_tasks.take_deletion(old.key, is_own) == Some(Deletion::AfterEnding)
+        {
             return Renewal::after_ending(old);
         }
 
@@ -202,7 +249,7 @@ impl Request {
             old,
             base: self.base(),
             is_new_lineage: self.has_ended_itself,
-            exemptions: self.rules.clone(),
+            exemptions: self.rules.own.clone(),
             began: self.deleted.map(|(_, time)| time),
         }
     }
@@ -210,14 +257,42 @@ impl Request {
     /// Completes a deletion that no renewal has followed, so that it also ends the session's concurrent renewals.
     /// Returns whether there is a new revocation to confirm.
     fn complete_logout(&mut self) -> bool {
+        if std::mem::replace(&mut self.is_complete, true) {
+            return false;
+        }
+
         let other_tasks = &self.sessions.other_tasks;
         let by_other_task =
             self.followed.take().filter(|own| other_tasks.remove_request(own.key) == Some(Deletion::Pending));
-        let is_pending = self.deleted.is_some() && self.intent != Intent::Renew;
-        let Some(session) = self.session().filter(|_| is_pending).or(by_other_task) else { return false };
+        let is_logout = match self.intent {
+            Intent::LogOut => true,
+            Intent::Renew => false,
+            Intent::Keep => self.deleted.is_some() && !self.is_cycled,
+        };
 
-        self.deleted = None;
-        self.sessions.complete_logout(&session).map_err(|error| self.fail(error)).is_ok()
+        let result = match (self.own, by_other_task) {
+            (Some(Status::Valid(own)), _) if is_logout => self.sessions.complete_logout(&own),
+            (Some(Status::Missing(own)), _) if self.intent == Intent::LogOut => {
+                self.sessions.revoke_lineage(&own)
+            }
+            (_, Some(own)) => self.sessions.complete_logout(&own),
+            _ => return false,
+        };
+        result.map_err(|error| self.fail(error)).is_ok()
+    }
+
+    /// Returns whether the request had an invalid cookie, and has taken so long that the browser may have a new one.
+    pub(super) fn may_have_missed_login(&self) -> bool {
+        if !self.is_slow() || self.deleted.is_some() {
+            return false;
+        }
+
+        match self.own {
+            Some(Status::Invalid(_) | Status::Expired(_)) => true,
+            // Another task has made all calls, and may have logged the browser out.
+            None => !self.sessions.other_tasks.has_logout_since(self.began),
+            _ => false,
+        }
     }
 
     /// Returns whether the response may set the session's cookie. It must not overwrite a better cookie.
@@ -225,6 +300,7 @@ impl Request {
         match self.own {
             Some(Status::Valid(own)) => self.has_new_key.unwrap_or_else(|| !self.sessions.has_ended(&own)),
             Some(Status::Missing(_)) => self.has_new_key == Some(true),
+            Some(Status::Replaced) => self.has_new_key.unwrap_or(self.intent == Intent::LogOut),
             _ => self.has_new_key != Some(false) && self.may_remove_cookie(),
         }
     }

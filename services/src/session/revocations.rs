@@ -82,6 +82,11 @@ impl Revocations {
         self.is_new(id.session) && !self.has_lineage(id) || self.is_new(hash(id.session))
     }
 
+    /// Like [`was_just_renewed`](Self::was_just_renewed), but for the last hour.
+    pub(super) fn was_renewed(&self, id: &Id) -> bool {
+        self.may_be_renewing(id) || self.recent_time(hash(id.session)).is_some()
+    }
+
     fn is_new(&self, session: Hash) -> bool {
         let Some(time) = self.recent_time(session) else { return false };
         // The timestamp covers a revocation whose arrival is not recorded, as on a replica that has just started.

@@ -12,12 +12,20 @@ use super::id::{Hash, Id, Session};
 use super::record::Record;
 use super::request::Request;
 use super::revocations::Revocation;
+use super::rules::{ANY_FIELD, ANY_VALUE, Spared, hash_of};
 use super::sessions::Sessions;
 use super::stamp::RuleVersion;
-use super::state::{State, field_of};
+use super::state::{State, field_of, other_form, unpack};
 
 /// How often a search starts over because it has missed changes.
 const MAX_ATTEMPTS: usize = 3;
+
+/// Whether a call that is made outside a request's task may work for a request that then logs its user in.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum OtherTask {
+    MayLogIn,
+    Unrelated,
+}
 
 impl Sessions {
     /// Calls `visit` with the key and one entry of each session. The entry is not a tombstone.
@@ -74,24 +82,59 @@ impl Sessions {
     }
 
     /// Ends the sessions that have `value` under `field`, including those that this replica cannot see.
-    pub(super) async fn end_where(&self, field: &str, value: &Value) -> Result<usize, SessionError> {
-        // A request whose session another rule has ended must not exempt itself.
-        let has_ended = Request::with(self, |request| {
-            Some(self.rules.have_ended_except(&request.base()?, &request.rules))
+    pub(super) async fn end_where(
+        &self,
+        field: &str,
+        value: &Value,
+        task: OtherTask,
+    ) -> Result<usize, SessionError> {
+        // Each form gets a rule of its own, because version 0.1.5 matches only the exact value.
+        let other = other_form(value);
+        let values = Vec::from_iter([value].into_iter().chain(&other));
+        let hashes = Vec::from_iter(values.iter().copied().map(hash_of));
+        let matches = |state: &State| field_of(state, field).is_some_and(|found| values.contains(&found));
+        self.end_by_rules(field, &hashes, task, matches).await
+    }
+
+    pub(super) async fn end_all(&self) -> Result<usize, SessionError> {
+        self.end_by_rules(ANY_FIELD, &[ANY_VALUE], OtherTask::Unrelated, |_| true).await
+    }
+
+    fn add_rule(&self, field: &str, value: Hash, task: OtherTask) -> Result<RuleVersion, ShareError> {
+        let added = Request::with(self, |request| {
+            // A request whose session another rule has ended must not exempt itself.
+            let has_ended =
+                request.base().is_some_and(|base| self.rules.have_ended_except(&base, &request.rules.own));
+            let spared = if has_ended { Spared::None } else { Spared::OwnLogin(&mut request.rules) };
+            self.rules.add(field, value, spared)
         });
-        let added = self.rules.add(field, value);
-        if has_ended.flatten() == Some(false)
-            && let Ok(rule) = added
-        {
-            Request::with(self, |request| request.rules.push(rule));
+
+        added.unwrap_or_else(|| {
+            let spared = if task == OtherTask::MayLogIn { Spared::FirstLogin } else { Spared::None };
+            self.rules.add(field, value, spared)
+        })
+    }
+
+    /// Adds a rule for each value, and ends the matching sessions that this replica has.
+    async fn end_by_rules(
+        &self,
+        field: &str,
+        values: &[Hash],
+        task: OtherTask,
+        matches: impl FnMut(&State) -> bool,
+    ) -> Result<usize, SessionError> {
+        let mut rules = Vec::new();
+        let mut added = Ok(());
+        for value in values {
+            match self.add_rule(field, *value, task) {
+                Ok(rule) => rules.push(rule),
+                Err(error) => added = Err(error),
+            }
         }
 
         let timeout = self.options.timeout;
-        let rule = added.clone().ok();
-        let (confirmed, count) = tokio::join!(
-            confirm(timeout, self.rules.map.flush(timeout)),
-            self.end_matching(rule, |state| field_of(state, field) == Some(value)),
-        );
+        let (confirmed, count) =
+            tokio::join!(confirm(timeout, self.rules.map.flush(timeout)), self.end_matching(&rules, matches));
 
         added.map_err(|error| match error {
             ShareError::Full { .. } => SessionError::Rule(error),
@@ -100,10 +143,10 @@ impl Sessions {
         confirmed?.map_or(count, |error| Err(SessionError::Unsaved(error)))
     }
 
-    /// Ends the valid sessions whose state matches, and returns their number. `rule` belongs to the same call.
+    /// Ends the valid sessions whose state matches, and returns their number. `rules` belong to the same call.
     pub(super) async fn end_matching(
         &self,
-        rule: Option<RuleVersion>,
+        rules: &[RuleVersion],
         mut matches: impl FnMut(&State) -> bool,
     ) -> Result<usize, SessionError> {
         let (mut count, mut revoked, mut is_complete) = (0, Ok(()), false);
@@ -111,14 +154,13 @@ impl Sessions {
             let Some(record) = self.record(key) else { return };
             // During a renewal, the old entries are the only trace of the session.
             let is_renewing = || record.id.is_some_and(|id| self.revocations.may_be_renewing(&id));
-            if !matches(&record.state)
-                || self.revocations.has_ended(key, record.id.as_ref()) && !is_renewing()
-            {
+            let is_match =
+                matches(&record.state) || unpack(&record.state).is_some_and(|state| matches(&state));
+            if !is_match || self.revocations.has_ended(key, record.id.as_ref()) && !is_renewing() {
                 return;
             }
             // An expired session is ended too, because the other side of a partition may have extended it.
-            let was_valid =
-                self.now() < record.expires && !self.rules.have_ended_except(&record, rule.as_slice());
+            let was_valid = self.now() < record.expires && !self.rules.have_ended_except(&record, rules);
             count += usize::from(was_valid);
             revoked = revoked.clone().and(self.end_found(key, record.id));
         };

@@ -18,8 +18,9 @@ use super::other_tasks::OtherTasks;
 use super::random::Random;
 use super::recent::Recent;
 use super::record::{Record, Records, SLOTS, Slot, entry_key};
+use super::request::Request;
 use super::revocations::Revocations;
-use super::rules::Rules;
+use super::rules::{KnownRules, Rules};
 use super::stamp::Stamp;
 use super::state::State;
 use super::stored::Stored;
@@ -231,6 +232,15 @@ impl Sessions {
         confirm(self.options.timeout, flush).await.map(drop)
     }
 
+    /// Returns the stamp for a state that comes from the record `base`. A login dates from the beginning of its request.
+    pub(super) fn stamp(&self, base: Option<&Record>, state: &State) -> Stamp {
+        let stamp = Request::with(self, |request| {
+            let began = self.now().saturating_sub(microseconds(request.began.elapsed()));
+            self.rules.stamp(base, state, began, &request.rules)
+        });
+        stamp.unwrap_or_else(|| self.rules.stamp(base, state, self.now(), &KnownRules::ALL))
+    }
+
     pub(super) fn new_record(&self, session: &Session, state: State, ttl: Duration, stamp: &Stamp) -> Record {
         let record = Record::new(session.id, state, self.now(), self.expiry(&session.id, ttl));
         Record { stamp: stamp.encode(), ..record }
@@ -250,7 +260,7 @@ impl Sessions {
         ttl: Duration,
         origin: Origin,
     ) -> Result<bool, SessionError> {
-        let stamp = self.rules.stamp(base, &state, self.now());
+        let stamp = self.stamp(base, &state);
         let record = self.new_record(session, state, ttl, &stamp);
         if self.rules.have_ended(&record) {
             return Ok(false);
@@ -270,7 +280,7 @@ impl Sessions {
         ttl: Duration,
     ) -> Result<(), SessionError> {
         let now = self.now();
-        let stamp = self.rules.stamp(base.as_ref().or(Some(&old)), &state, now).encode();
+        let stamp = self.stamp(base.as_ref().or(Some(&old)), &state).encode();
         let record = old.used(session.id).expiring(self.expiry(&session.id, ttl), now);
 
         self.insert(session, Record { state, stamp, changed: record.written, ..record })?;

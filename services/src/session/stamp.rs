@@ -27,6 +27,9 @@ pub(super) struct RuleVersion {
     pub(super) time: u64,
 }
 
+/// An exemption from no rule, which marks the stamps that a version after 0.1.5 has begun. Version 0.1.5 preserves it.
+pub(super) const AFTER_0_1_5: RuleVersion = RuleVersion { id: 0, time: 0 };
+
 /// Each change and each renewal of a session inherits its stamp.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Stamp {
@@ -34,7 +37,7 @@ pub(super) struct Stamp {
     began: u64,
     /// The fields that got their value later, by JSON pointer, with the seconds since `began`.
     fields: BTreeMap<String, u64>,
-    /// The rules that a replica knew when it gave their field the matching value, oldest first.
+    /// The rules that a replica knew when the request began that gave their field the matching value, oldest first.
     exemptions: Vec<RuleVersion>,
 }
 
@@ -58,6 +61,11 @@ impl Stamp {
     pub(super) fn is_exempt(&self, pointer: &str, rule: RuleVersion) -> bool {
         self.time_of(pointer) > rule.time.saturating_add(MAX_CLOCK_SKEW)
             || self.exemptions.iter().any(|known| known.id == rule.id && known.time >= rule.time)
+    }
+
+    /// Returns whether version 0.1.5 has begun the stamp, and the clocks put the field at `pointer` after a rule.
+    pub(super) fn is_later_login_on_0_1_5(&self, pointer: &str, rule: RuleVersion) -> bool {
+        !self.exemptions.contains(&AFTER_0_1_5) && self.time_of(pointer) / SECOND >= rule.time / SECOND
     }
 
     /// Returns the earliest time at which the field at `pointer` can have got its value.

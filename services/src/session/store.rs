@@ -14,6 +14,8 @@ use super::cookie_key::Secret;
 use super::deletion::PendingDeletion;
 use super::error::SessionError;
 use super::options::SessionOptions;
+use super::other_tasks::TaskId;
+use super::scan::OtherTask;
 use super::sessions::Sessions;
 use super::upkeep;
 
@@ -45,7 +47,7 @@ pub(super) enum Caller {
     Unknown,
     /// A middleware from `ClusterSessionStore::middleware`, with its secret unless it has the application's key.
     Builder(Arc<PendingDeletion>, Option<Arc<Secret>>),
-    /// A `ClusterSessionMiddleware`, which describes the request.
+    /// A `ClusterSessionMiddleware` or a `CompleteSessionLayer`, which describes the request.
     Middleware,
 }
 
@@ -114,14 +116,19 @@ impl ClusterSessionStore {
     /// Returns the number of ended sessions, which includes the session of the current request.
     ///
     /// The call is final, like a logout. It stores a rule, which also ends the matching sessions that this replica
-    /// cannot see. To keep the current client logged in, call `renew` or `cycle_id` in the same task.
+    /// cannot see. To keep the current client logged in, call `renew` or `cycle_id` in the same task. With actix-web,
+    /// that must be the handler's own task.
     ///
     /// A `field` that starts with `/` is a [JSON pointer](Value::pointer), such as `/axum-login.data/user_id`.
+    /// An integer also matches its decimal text, and the reverse, which takes a second rule.
     ///
     /// The call reads all sessions on the caller's task. It affects logins as follows:
     ///
     /// - A renewal in the same request counts as a new login, which a concurrent logout does not end.
-    /// - Two overlapping calls for one user can end each other's login.
+    /// - A login in any other request that is in progress ends, because it may have checked the old password.
+    /// - A call in a spawned task or an actor cannot tell which request it works for. It spares the first of those logins
+    ///   that completes on this replica.
+    /// - Two overlapping requests that call this for one user can therefore end each other's login.
     /// - If a replica has not received the rule yet, as in a partition, the rule also ends a login there in
     ///   the hour after the call. That user must log in again.
     /// - A login that changes no value of an existing session does not count as new, so a rule that arrives
@@ -149,8 +156,39 @@ impl ClusterSessionStore {
         let value =
             value.map_err(|error| SessionError::Write(SendError::Encode(error.to_string()).into()))?;
 
+        let task = if TaskId::current().is_some() { OtherTask::MayLogIn } else { OtherTask::Unrelated };
+        self.end_where_as(task, field, &value).await
+    }
+
+    /// Like [`end_where`](Self::end_where), but spares no login of another task.
+    pub(crate) async fn end_where_for_operator(
+        &self,
+        field: &str,
+        value: &Value,
+    ) -> Result<usize, SessionError> {
+        self.end_where_as(OtherTask::Unrelated, field, value).await
+    }
+
+    async fn end_where_as(&self, task: OtherTask, field: &str, value: &Value) -> Result<usize, SessionError> {
         self.wait_until_synced().await?;
-        self.sessions.end_where(field, &value).await.map_err(|error| self.explain(error))
+        self.sessions.end_where(field, value, task).await.map_err(|error| self.explain(error))
+    }
+
+    /// Ends every session, for example after a leak. Returns the number of ended sessions that this replica had.
+    ///
+    /// The call is final, so it also ends the sessions of a replica that returns later. It affects logins as
+    /// [`end_where`](Self::end_where) does, but spares only that of the request in whose task it runs. Users can log in
+    /// again as soon as the call has returned.
+    ///
+    /// A replica of version 0.1.5 or earlier keeps accepting the sessions that the call has not found.
+    ///
+    /// # Errors
+    /// - [`SessionError::Rule`] if the budget for rules is full.
+    /// - The errors of [`end_matching`](Self::end_matching).
+    #[doc(alias = "clear", alias = "FLUSHDB")]
+    pub async fn end_all(&self) -> Result<usize, SessionError> {
+        self.wait_until_synced().await?;
+        self.sessions.end_all().await.map_err(|error| self.explain(error))
     }
 
     /// Ends all sessions whose state matches, as if each had been logged out. Returns their number.
@@ -158,7 +196,7 @@ impl ClusterSessionStore {
     /// This reads every session on the caller's task, and yields regularly. Unlike [`end_where`](Self::end_where), it
     /// misses the sessions that were evicted, or are only on an unreachable replica.
     ///
-    /// Use this only for a condition that `end_where` cannot express.
+    /// Use this only for a condition that `end_where` and [`end_all`](Self::end_all) cannot express.
     ///
     /// # Errors
     /// Some matching sessions may remain valid after an error, so call this method again.
@@ -170,12 +208,12 @@ impl ClusterSessionStore {
         matches: impl FnMut(&Map<String, Value>) -> bool,
     ) -> Result<usize, SessionError> {
         self.wait_until_synced().await?;
-        self.sessions.end_matching(None, matches).await.map_err(|error| self.explain(error))
+        self.sessions.end_matching(&[], matches).await.map_err(|error| self.explain(error))
     }
 
     /// Replaces the key that encrypts the cookies of `actix-session` with a random key, on all replicas. Existing
     /// cookies stop working, so **every user must log in again**. Use this after the cluster key has leaked. With
-    /// `tower-sessions`, it ends no session; call [`end_matching`](Self::end_matching) instead.
+    /// `tower-sessions`, it ends no session; call [`end_all`](Self::end_all) instead.
     ///
     /// A replica that does not use `ClusterSessionMiddleware` cannot adopt the new key, and is unready until it
     /// restarts.

@@ -143,7 +143,7 @@ pub(crate) enum NodeCommand {
     Maps(maps::Maps),
     /// List the scheduled jobs with their last ten runs, or run, pause and resume a job
     Jobs(jobs::Jobs),
-    /// Count the sessions, or end the sessions of a user
+    /// Count the sessions, or end those of one user or of all users
     Sessions {
         #[command(subcommand)]
         action: Option<data::Sessions>,

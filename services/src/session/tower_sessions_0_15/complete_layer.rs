@@ -7,7 +7,7 @@ use tower_sessions::cookie::SameSite;
 use tower_sessions::{Expiry, SessionManagerLayer};
 
 use super::layer::{ClusterSessionLayer, ClusterSessionService};
-use crate::session::store::ClusterSessionStore;
+use crate::session::store::{Caller, ClusterSessionStore};
 
 /// A `SessionManagerLayer` inside a [`ClusterSessionLayer`]. Create it with [`ClusterSessionStore::layer`].
 #[derive(Clone, Debug)]
@@ -23,6 +23,17 @@ impl ClusterSessionStore {
     /// The cookie is `Secure`, `HttpOnly` and `SameSite=Strict`. Both the cookie and the session expire when the
     /// store's [TTL](crate::session::SessionOptions::ttl) has passed since the last change.
     ///
+    /// A handler may use its session in a spawned task. Such a task has these limits:
+    ///
+    /// - On an unsynced replica, its first access waits for the sync, and fails after ten seconds.
+    /// - If its first access comes over ten seconds after another request has replaced the ID, a write begins a new
+    ///   session, whose cookie replaces the browser's.
+    /// - If it calls `save` after `cycle_id`, the new session can escape a concurrent logout, `end_where` or `end_all`.
+    ///   Leave the saving to the layer.
+    ///
+    /// `tower-sessions` does not pass a `flush` on to its store after `cycle_id`. Such a logout ends the concurrent renewals
+    /// only if the request completes, and has first read the session in its own task.
+    ///
     /// ```
     /// # use {actix_memberlist_services::prelude::*, axum::Router};
     /// fn with_sessions(routes: Router, sessions: &ClusterSessionStore) -> Router {
@@ -31,8 +42,9 @@ impl ClusterSessionStore {
     /// ```
     pub fn layer(&self) -> CompleteSessionLayer {
         let ttl = self.sessions.options.ttl.try_into().unwrap_or(time::Duration::MAX);
-        let manager = SessionManagerLayer::new(self.clone()).with_expiry(Expiry::OnInactivity(ttl));
-        CompleteSessionLayer { outer: ClusterSessionLayer::new(self), manager }
+        let store = self.with_caller(Caller::Middleware);
+        let manager = SessionManagerLayer::new(store).with_expiry(Expiry::OnInactivity(ttl));
+        CompleteSessionLayer { outer: ClusterSessionLayer::new(self).complete(), manager }
     }
 }
 

@@ -26,23 +26,60 @@ use crate::session::store::ClusterSessionStore;
 /// - A logout also ends the session if a concurrent request gives it a new ID.
 ///
 /// Use this layer with a tower server other than axum. With axum, use `ClusterSessionStore::layer`, which
-/// includes it.
+/// includes it, and avoids these limits:
+///
+/// - The first load in the request's task counts as the load of the request's cookie. Read the session before you spawn a
+///   task or load another session.
+/// - That load returns an empty record, and not `None`, if the session may be valid on another replica.
+/// - A request that is aborted or fails after `cycle_id` counts as a logout, which also ends concurrent renewals.
+/// - A logout with an ID that has just been replaced leaves the browser's new cookie in place.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct ClusterSessionLayer {
     store: ClusterSessionStore,
     cookie_name: Arc<str>,
+    /// Whether this is a part of a `CompleteSessionLayer`.
+    is_complete: bool,
 }
 
 impl ClusterSessionLayer {
     /// Creates the layer for the store that the `SessionManagerLayer` has.
     pub fn new(store: &ClusterSessionStore) -> Self {
-        Self { store: store.clone(), cookie_name: "id".into() }
+        Self { store: store.clone(), cookie_name: "id".into(), is_complete: false }
+    }
+
+    #[cfg(feature = "axum")]
+    pub(super) fn complete(self) -> Self {
+        Self { is_complete: true, ..self }
     }
 
     /// Sets the name of the session cookie, if you have passed one to `SessionManagerLayer::with_name`. Default: `id`.
     pub fn cookie_name(self, name: &str) -> Self {
         Self { cookie_name: name.into(), ..self }
+    }
+
+    /// Runs the framework's layer within a request.
+    async fn observe<B, E>(
+        &self,
+        inner: impl Future<Output = Result<Response<B>, E>>,
+    ) -> Result<Response<B>, E> {
+        Request::with_any(|request| request.has_complete_layer = self.is_complete);
+        let response = inner.await?;
+
+        let mut cookies = response.headers().get_all(SET_COOKIE).iter();
+        if self.is_complete && cookies.any(|cookie| self.change_of(cookie) == Some(CookieChange::Remove)) {
+            Request::with_any(Request::record_removal);
+        }
+        Ok(response)
+    }
+
+    /// Returns what a `Set-Cookie` header does to the session's cookie.
+    fn change_of(&self, header: &HeaderValue) -> Option<CookieChange> {
+        match header.as_bytes().strip_prefix(self.cookie_name.as_bytes())? {
+            [b'=', b';', ..] => Some(CookieChange::Remove),
+            [b'=', ..] => Some(CookieChange::Set),
+            _ => None,
+        }
     }
 
     async fn correct<B: Default>(&self, mut response: Response<B>, request: &mut Request) -> Response<B> {
@@ -82,12 +119,11 @@ impl ClusterSessionLayer {
 
     /// Drops a header that would overwrite or remove a cookie which may be valid.
     fn withhold_cookie(&self, headers: &mut HeaderMap, request: &Request) {
-        let is_allowed =
-            |cookie: &HeaderValue| match cookie.as_bytes().strip_prefix(self.cookie_name.as_bytes()) {
-                Some([b'=', b';', ..]) => request.may_remove_cookie(),
-                Some([b'=', ..]) => request.may_set_cookie(),
-                _ => true,
-            };
+        let is_allowed = |cookie: &HeaderValue| match self.change_of(cookie) {
+            Some(CookieChange::Remove) => request.may_remove_cookie() && !request.may_have_missed_login(),
+            Some(CookieChange::Set) => request.may_set_cookie(),
+            None => true,
+        };
         if !headers.get_all(SET_COOKIE).iter().any(|cookie| !is_allowed(cookie)) {
             return;
         }
@@ -98,6 +134,12 @@ impl ClusterSessionLayer {
             headers.append(SET_COOKIE, cookie);
         }
     }
+}
+
+#[derive(PartialEq)]
+enum CookieChange {
+    Set,
+    Remove,
 }
 
 /// Replaces the ID in the session's cookie. Returns false if no cookie has the `old` ID as its value.
@@ -160,7 +202,7 @@ where
         let layer = self.layer.clone();
         let inner = self.inner.call(request);
         Box::pin(async move {
-            let (result, mut request) = Request::serve(&layer.store.sessions, inner).await;
+            let (result, mut request) = Request::serve(&layer.store.sessions, layer.observe(inner)).await;
             Ok(layer.correct(result?, &mut request).await)
         })
     }

@@ -88,6 +88,15 @@ fn end_sessions(deployment: &Deployment, replicas: &[Replica]) {
         [(1, 401), (1, 401), (1, 200)]
     );
     assert_eq!(ask(deployment, &replicas[1], "sessions")["stores"][0]["sessions"], 1);
+
+    let cookie = log_in(&replicas[0], "eve");
+    for mistake in ["sessions end", "sessions end user=eve --all"] {
+        assert_eq!(failure(deployment, &replicas[0], mistake).0, Some(2), "{mistake}");
+    }
+    assert_eq!(deployment.command(&replicas[1], "sessions end --all"), "ended 2 sessions\n");
+    for (cookie, status) in [(cookie, 401), (log_in(&replicas[2], "eve"), 200)] {
+        assert!(on_all(replicas, "/me", &cookie).iter().all(|response| response.0 == status));
+    }
 }
 
 fn reset_rate_limit(deployment: &Deployment, replicas: &[Replica]) {

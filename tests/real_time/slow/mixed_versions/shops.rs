@@ -1,6 +1,7 @@
 //! Sessions, a scheduled job and persisted files in a cluster of `shop` processes, with and without UDP.
 
 mod password_changes;
+mod rules;
 mod services;
 
 use std::collections::BTreeMap;

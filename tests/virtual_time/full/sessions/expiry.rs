@@ -149,8 +149,7 @@ async fn remember_me_lasts_two_weeks_or_slides_up_to_the_maximum_lifetime(cluste
 #[cluster_test(seeds = 4)]
 async fn the_middleware_has_a_default_ttl_and_can_extend_it_on_each_request(cluster: TestCluster) {
     let sites: [_; 2] = also_plain(&cluster, start_with(&cluster, SessionOptions::new().ttl(HOUR)).await);
-    // `tower-sessions` always sets its own expiry.
-    let ttl = if sites[0].adapter == Adapter::Tower { Ttl::weeks(2) } else { Ttl::HOUR };
+    let ttl = Ttl::HOUR;
     let idle = login(&sites[0], "ann").await;
     let active = login(&sites[0], "bob").await;
 

@@ -1,5 +1,6 @@
 //! Months of traffic through all adapters on three replicas, whose clocks differ by up to ten minutes. Each day has a
 //! deploy, a crash, a partition, a pause and several password changes. On some days, a bot with cookies fills the store.
+//! Some handlers are spawned or aborted, and some requests are long polls.
 //!
 //! The budgets and the traffic are scaled down by the same factor. Only the tier `nightly` runs all 183 days.
 //!
@@ -199,6 +200,7 @@ impl Simulation {
                     4 if has_flood => self.flood().await,
                     _ => self.change_password().await,
                 }
+                self.abort_renewal().await;
                 self.check_ended().await;
             }
 

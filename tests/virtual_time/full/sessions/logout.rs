@@ -189,7 +189,14 @@ async fn a_logout_without_a_load_ends_a_key_of_the_other_side_but_not_a_renewed_
 #[cluster_test(seeds = 3)]
 async fn a_logout_ends_a_concurrent_renewal_in_a_spawned_task(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
-    for script in ["spawn wait=50 renew", "spawn renew wait=50", "spawn renew"] {
+    for script in [
+        "spawn wait=50 renew",
+        "spawn renew wait=50",
+        "spawn renew",
+        "read spawn wait=50 renew",
+        "read spawn renew wait=50",
+        "spawn wait=50 renew save cart=tea",
+    ] {
         let cookie = login(&a, "ann").await;
         let (_, renewal) = tokio::join!(a.send("wait=25 logout", &cookie), b.send(script, &cookie));
         assert_eq!(renewal.status, 200);

@@ -193,20 +193,21 @@ fn an_unsynced_or_stopped_replica_responds_with_503_immediately() {
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 6)]
 async fn a_login_a_renewal_and_a_logout_work_in_a_spawned_task(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
+    let task = case(&cluster, &["spawn", "read spawn"]);
     for old in [String::new(), open_form(&a).await] {
-        let first = new_cookie(&a, "spawn renew user=ann", &old).await;
+        let first = new_cookie(&a, &format!("{task} renew user=ann"), &old).await;
         assert_everywhere(&cluster, &first, Some("ann"));
         assert_everywhere(&cluster, &old, None);
 
-        let second = new_cookie(&b, "spawn renew", &first).await;
+        let second = new_cookie(&b, &format!("{task} renew"), &first).await;
         assert_everywhere(&cluster, &second, Some("ann"));
         assert_everywhere(&cluster, &first, None);
 
         let renewal = b.begin("renew", &second);
-        assert_eq!(a.send("spawn logout", &second).await.cookie.as_deref(), Some(REMOVAL));
+        assert_eq!(a.send(&format!("{task} logout"), &second).await.cookie.as_deref(), Some(REMOVAL));
         assert_everywhere(&cluster, &second, None);
         assert_everywhere(&cluster, &renewal.await.cookie_or(&second), None);
     }

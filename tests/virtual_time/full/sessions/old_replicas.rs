@@ -1,4 +1,5 @@
-//! A replica of version 0.1.4 drops the stamp that exempts a session from the rules of `end_where`.
+//! A replica of version 0.1.4 drops the stamp that exempts a session from the rules of `end_where`. Version
+//! 0.1.5 records no exemption from the rule of `end_all`.
 
 use actix_memberlist::{Json, MapOptions, SharedMap};
 use memberlist_tests::{cluster_test, secs};
@@ -17,6 +18,17 @@ type Records = SharedMap<([u8; 16], Slot), Json<calls::State>>;
 
 /// Runs a replica that rewrites every session without its stamp.
 async fn erase_stamps(cluster: &TestCluster) {
+    rewrite(cluster, |record| drop(record.remove("stamp").expect("a stamp"))).await;
+}
+
+/// Gives a new session the stamp of version 0.1.5.
+fn erase_exemptions(record: &mut calls::State) {
+    // Eight digits of Base64 hold the time and the empty list of fields. A zero byte is an empty list of exemptions.
+    let stamp = record["stamp"].as_str().expect("a stamp");
+    record["stamp"] = format!("{}AA", &stamp[..8]).into();
+}
+
+async fn rewrite(cluster: &TestCluster, change: impl Fn(&mut calls::State)) {
     let open = async |node: Cluster| -> Records {
         node.shared_map_with("actix-session", MapOptions::new().ttl(31 * DAY)).await.unwrap()
     };
@@ -26,7 +38,7 @@ async fn erase_stamps(cluster: &TestCluster) {
     let records: Records = cluster.app(number);
     assert!(!records.is_empty());
     for (key, Json(mut record)) in records.to_vec() {
-        record.remove("stamp").expect("a stamp");
+        change(&mut record);
         records.insert(key, Json(record)).unwrap();
     }
     assert_eq!(records.flush(secs(5)).await.confirmed.len(), number);
@@ -70,4 +82,21 @@ async fn a_rule_ends_a_session_without_a_stamp_that_is_over_an_hour_older(cluste
     cluster.run_for(SETTLE).await;
     assert_everywhere(&cluster, &older, None);
     assert_everywhere(&cluster, &younger, Some("ann"));
+}
+
+#[cluster_test(seeds = 3)]
+async fn end_all_ends_only_the_earlier_logins_of_version_0_1_5(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    cluster.partition(&[0], &[1]);
+    cluster.run_for(SETTLE).await;
+    let earlier = login(&b, "ann").await;
+    cluster.run_for(secs(1)).await;
+    assert_eq!(a.store.end_all().await, Ok(0));
+    let later = login(&a, "bob").await;
+
+    cluster.heal();
+    cluster.run_for(SETTLE).await;
+    rewrite(&cluster, erase_exemptions).await;
+    assert_everywhere(&cluster, &earlier, None);
+    assert_everywhere(&cluster, &renew(&b, &later).await, Some("bob"));
 }

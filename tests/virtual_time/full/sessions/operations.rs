@@ -158,13 +158,14 @@ async fn a_field_can_be_a_json_pointer(cluster: TestCluster) {
     for state in [
         json!({ "a/b": { "id": 7 } }),
         json!({ "a/b": { "id": "7" } }),
+        json!({ "a/b": { "id": 70 } }),
         json!({ "/a": 7 }),
         json!({ "a": 8 }),
     ] {
         a.save(state.as_object().unwrap().clone(), &TTL).await.unwrap();
     }
     for (field, value, count) in
-        [("id", 7, 0), ("", 7, 0), ("/", 7, 0), ("/a~1b/id", 7, 1), ("/a", 7, 1), ("/a", 8, 1)]
+        [("id", 7, 0), ("", 7, 0), ("/", 7, 0), ("/a~1b/id", 7, 2), ("/a", 7, 1), ("/a", 8, 1)]
     {
         assert_eq!(a.store.end_where(field, &value).await, Ok(count), "{field}");
     }

@@ -1,6 +1,8 @@
 //! A request calls `end_where`, and logs its own browser in again.
 
-use memberlist_tests::cluster_test;
+use actix_memberlist_services::internal::end_sessions_where;
+use memberlist_tests::campaign::spawn;
+use memberlist_tests::{cluster_test, ms};
 
 use super::browser::*;
 use super::*;
@@ -69,7 +71,18 @@ async fn a_logout_and_a_login_in_the_same_request_work_with_tower_sessions(clust
 #[cluster_test]
 async fn a_login_in_the_same_request_works_in_a_spawned_task_with_tower_sessions(cluster: TestCluster) {
     let sites = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store));
-    assert_only_the_new_cookie_works(&sites, "spawn end=ann renew user=ann").await;
+    for script in ["spawn end=ann renew user=ann", "spawn renew end=ann", "spawn end=ann logout user=ann"] {
+        assert_only_the_new_cookie_works(&sites, script).await;
+        assert_only_the_new_cookie_works(&sites, &format!("read {script}")).await;
+    }
+}
+
+#[cluster_test]
+async fn a_login_in_the_same_request_works_in_a_stack_that_is_built_by_hand(cluster: TestCluster) {
+    let sites = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store).by_hand());
+    for script in SCRIPTS.into_iter().chain(["read spawn end=ann renew user=ann"]) {
+        assert_only_the_new_cookie_works(&sites, script).await;
+    }
 }
 
 /// An application repeats the call after an error.
@@ -161,4 +174,86 @@ async fn a_request_that_begins_before_the_login_and_ends_after_it_keeps_the_new_
             assert_eq!(user(&b, &new).await, "ann");
         }
     }
+}
+
+#[cluster_test(seeds = 6)]
+async fn a_login_that_began_before_the_call_ends(cluster: TestCluster) {
+    let sites = start::<2>(&cluster).await;
+    let site = &sites[case(&cluster, &[0, 1])];
+    for script in [
+        "wait=200 renew user=ann",
+        "wait=200 user=ann",
+        "spawn wait=200 renew user=ann",
+        "wait=200 end=ann renew user=ann",
+    ] {
+        for old in [String::new(), open_form(site).await] {
+            let thief = site.spawn(script, &old);
+            cluster.run_for(ms(100)).await;
+            let own = new_cookie(&sites[0], SCRIPTS[0], "").await;
+            assert_eq!(users(&sites, &own).await, "ann ann");
+            assert_eq!(users(&sites, &thief.await.cookie_or(&old)).await, "- -", "{script}");
+        }
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_slow_login_ends_only_if_it_began_before_the_call(cluster: TestCluster) {
+    let [site] = start(&cluster).await;
+    site.store.end_where("user", "bob").await.unwrap();
+    let [ann, bob] = ["ann", "bob"].map(|user| site.spawn(&format!("wait=3700000 renew user={user}"), ""));
+    cluster.run_for(ms(100)).await;
+    site.store.end_where("user", "ann").await.unwrap();
+
+    assert_everywhere(&cluster, &ann.await.cookie_or(""), None);
+    assert_everywhere(&cluster, &bob.await.cookie_or(""), Some("bob"));
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_call_in_a_spawned_task_keeps_the_login_of_a_browser_that_had_no_user(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    for script in ["end=ann renew user=ann", "renew end=ann end=ann user=ann", "end=ann user=ann"] {
+        for old in [String::new(), open_form(&a).await] {
+            let stolen = login(&a, "ann").await;
+            let thieves = [&a, &b].map(|site| site.spawn("wait=200 renew user=ann", ""));
+
+            let own = new_cookie(&b, &format!("spawn wait=100 {script}"), &old).await;
+            assert_everywhere(&cluster, &own, Some("ann"));
+            assert_everywhere(&cluster, &stolen, None);
+            for thief in thieves {
+                assert_everywhere(&cluster, &thief.await.cookie_or(""), None);
+            }
+        }
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_call_in_a_spawned_task_spares_no_login_that_an_earlier_call_has_ended(cluster: TestCluster) {
+    let [site] = start(&cluster).await;
+    let thief = site.spawn("spawn wait=200 end=ann renew user=ann", "");
+    new_cookie(&site, "wait=100 end=ann renew user=ann", "").await;
+    assert_everywhere(&cluster, &thief.await.cookie_or(""), None);
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_call_of_an_operator_spares_no_login(cluster: TestCluster) {
+    let [site] = start(&cluster).await;
+    let thief = site.spawn("wait=200 renew user=ann", "");
+    cluster.run_for(ms(100)).await;
+
+    let call = spawn(async move { end_sessions_where(&site.store, "user", &"ann".into()).await });
+    assert_eq!(call.await.unwrap(), Ok(0));
+    assert_everywhere(&cluster, &thief.await.cookie_or(""), None);
+}
+
+/// The store cannot tell the second request from that of a thief.
+#[cluster_test(seeds = 6)]
+async fn a_change_that_is_submitted_twice_requires_a_new_login(cluster: TestCluster) {
+    let sites = start::<2>(&cluster).await;
+    let old = login(&sites[0], "ann").await;
+    let second = sites[case(&cluster, &[0, 1])].begin(SCRIPTS[0], &old);
+    let first = new_cookie(&sites[0], SCRIPTS[0], &old).await;
+
+    let cookie = second.await.cookie_or(&first);
+    assert_everywhere(&cluster, &cookie, None);
+    assert_everywhere(&cluster, &new_cookie(&sites[1], "renew user=ann", &cookie).await, Some("ann"));
 }

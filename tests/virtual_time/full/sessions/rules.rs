@@ -31,6 +31,9 @@ async fn a_session_ends_during_a_slow_request_that_renews_it(cluster: TestCluste
         "renew wait=30000",
         "spawn renew wait=30000",
         "spawn wait=30000 renew",
+        "spawn wait=30000 renew save",
+        "read spawn renew wait=30000",
+        "read spawn wait=30000 renew",
         "wait=30000 renew",
         "renew wait=30000 renew cart=tea",
     ] {
@@ -196,7 +199,8 @@ async fn a_rule_matches_only_its_field_and_its_value(cluster: TestCluster) {
     let mut sessions = Vec::new();
     for (state, survives) in [
         (r#"{"a/b":{"id":7}}"#, false),
-        (r#"{"a/b":{"id":"7"}}"#, true),
+        (r#"{"a/b":{"id":"7"}}"#, false),
+        (r#"{"a/b":{"id":"07"}}"#, true),
         (r#"{"a/b":{"other":7},"id":7}"#, true),
         (r#"{"user":{"shop":1,"name":"ann"}}"#, false),
         (r#"{"user":{"shop":2,"name":"ann"}}"#, true),
@@ -319,4 +323,36 @@ async fn a_call_does_not_count_a_session_that_an_earlier_rule_has_ended(cluster:
     end(&a, "ann").await;
     heal(&cluster).await;
     assert_eq!(end(&b, "ann").await, 0);
+}
+
+/// `actix-session` 0.11 has each value as JSON text, which the store keeps if it has a 128-bit number.
+#[cluster_test]
+async fn an_id_matches_as_a_number_and_as_text_beside_any_other_number(cluster: TestCluster) {
+    use actix_session_0_11::storage::SessionStore;
+
+    let sites = start_partitioned(&cluster, SessionOptions::new()).await;
+    let save = async |site: &Site, id: &str, balance: &str| {
+        let state = [("user".to_owned(), format!(r#"{{"id":{id},"balance":{balance}}}"#))];
+        site.store.save(state.into(), &Ttl::DAY).await.unwrap()
+    };
+    let large = u128::MAX.to_string();
+    let mut sessions = Vec::new();
+    for site in &sites {
+        for balance in ["1", "1.50", &large] {
+            for (id, survives) in [("42", false), (r#""42""#, false), ("-7", false), ("8", true)] {
+                sessions.push((save(site, id, balance).await, survives));
+            }
+        }
+    }
+
+    let store = &sites[0].store;
+    assert_eq!(store.end_where("/user/id", &42).await, Ok(6));
+    assert_eq!(store.end_where("/user/id", "-7").await, Ok(3));
+    assert_eq!(store.end_where("/user/id", "08").await, Ok(0));
+    sessions.push((save(&sites[0], r#""42""#, &large).await, true));
+
+    heal(&cluster).await;
+    for (number, (key, survives)) in sessions.iter().enumerate() {
+        assert_eq!(store.load(key).await.unwrap().is_some(), *survives, "session {number}");
+    }
 }

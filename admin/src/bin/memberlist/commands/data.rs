@@ -63,8 +63,11 @@ pub(crate) enum Sessions {
     /// End all sessions that have this value, on all replicas
     End {
         /// A field of the session and its value, such as user=ann. A field that starts with / is a JSON pointer
-        #[arg(value_name = "FIELD=VALUE", value_parser = filter)]
-        filter: (String, String),
+        #[arg(value_name = "FIELD=VALUE", value_parser = filter, required_unless_present = "all")]
+        filter: Option<(String, String)>,
+        /// End every session instead, so that all users must log in again
+        #[arg(long, conflicts_with = "filter")]
+        all: bool,
     },
 }
 
@@ -76,7 +79,7 @@ fn filter(text: &str) -> Result<(String, String), &'static str> {
 }
 
 pub(super) async fn sessions(node: &Client, action: Option<Sessions>, json: bool) -> Result<(), Failure> {
-    let Some(Sessions::End { filter: (field, value) }) = action else {
+    let Some(Sessions::End { filter, .. }) = action else {
         return print_object(&node.get("/v1/sessions").await?, json, |answer| {
             rows((answer, "stores"), ["STORE", "SESSIONS", "FULL", "EVICTED"], "no session store", |store| {
                 let [sessions, full, evicted] =
@@ -85,11 +88,17 @@ pub(super) async fn sessions(node: &Client, action: Option<Sessions>, json: bool
             })
         });
     };
-    let answer = node.post("/v1/sessions/end", &json!({ "field": field, "value": value })).await?;
-    print_object(&answer, json, |answer| match answer["ended"].as_u64().unwrap_or_default() {
-        0 => format!("no session has this value in the field {field:?}"),
-        1 => "ended 1 session".to_owned(),
-        count => format!("ended {count} sessions"),
+
+    let answer = match &filter {
+        Some((field, value)) => {
+            node.post("/v1/sessions/end", &json!({ "field": field, "value": value })).await?
+        }
+        None => node.post("/v1/sessions/end-all", &json!({})).await?,
+    };
+    print_object(&answer, json, |answer| match (answer["ended"].as_u64().unwrap_or_default(), &filter) {
+        (0, Some((field, _))) => format!("no session has this value in the field {field:?}"),
+        (1, _) => "ended 1 session".to_owned(),
+        (count, _) => format!("ended {count} sessions"),
     })
 }
 

@@ -4,7 +4,7 @@ use super::Shops;
 use crate::mixed_versions::replicas::{REPLICAS, Version};
 
 /// Renews the latest session on each replica in turn.
-fn renew_everywhere(shops: &mut Shops, user: &str) {
+pub(super) fn renew_everywhere(shops: &mut Shops, user: &str) {
     for number in REPLICAS {
         let (cookie, old_user) = shops.sessions.last_mut().unwrap();
         let cookie = cookie.clone();

@@ -5,11 +5,11 @@ use std::cell::Cell;
 use memberlist_tests::{ms, secs};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Simulation;
 use crate::sessions::browser::{self, Site};
-use crate::sessions::harness::site::Response;
+use crate::sessions::harness::site::{PendingResponse, Response};
 use crate::sessions::*;
 
 const LOGINS_A_DAY: f64 = 50_000.0;
@@ -65,6 +65,33 @@ impl Simulation {
         Browser { adapter: *Adapter::ALL.choose(&mut self.rng).unwrap(), cookie: String::new() }
     }
 
+    /// Lets a third of the handlers run in a task of their own, some of them after a layer has read the session.
+    fn in_any_task(&mut self, script: &str) -> String {
+        let is_spawned = self.rng.random_ratio(1, 3);
+        self.cover("spawned handlers", u64::from(is_spawned));
+        if !is_spawned {
+            return script.to_owned();
+        }
+
+        let task = ["spawn", "read spawn"].choose(&mut self.rng).unwrap();
+        format!("{task} {script}")
+    }
+
+    /// Sometimes begins a request that outlasts the protection of a replaced key, and ignores its session until then.
+    async fn draw_long_poll(&mut self, browser: &Browser) -> Option<PendingResponse> {
+        let is_drawn = self.rng.random_ratio(1, 10);
+        self.cover("long polls", u64::from(is_drawn));
+        if !is_drawn {
+            return None;
+        }
+
+        let script =
+            *["lazy wait=20000 done", "lazy wait=20000", "wait=20000"].choose(&mut self.rng).unwrap();
+        let poll = self.any_site(browser).spawn(&self.in_any_task(script), &browser.cookie);
+        sleep(ms(1)).await;
+        Some(poll)
+    }
+
     /// Returns how many events happen in this hour.
     fn count(&mut self, a_day: f64) -> usize {
         (a_day / 24.0 / self.scale as f64 + self.rng.random::<f64>()) as usize
@@ -75,7 +102,9 @@ impl Simulation {
         let mut browser = self.new_browser();
         assert_eq!(browser.send(&self.any_site(&browser), "user=guest").await.status, 200);
         let form = browser.clone();
-        let login = browser.send(&self.any_site(&browser), &format!("auth renew user={name}")).await;
+        let poll = self.draw_long_poll(&form).await;
+        let script = self.in_any_task(&format!("auth renew user={name}"));
+        let login = browser.send(&self.any_site(&browser), &script).await;
         if login.body != name {
             return self.report(format!("{:?}: a login form has lost its session", browser.adapter));
         }
@@ -84,8 +113,14 @@ impl Simulation {
         let mut last_event = "a login";
         if self.rng.random_ratio(1, 5) {
             let script = *["me", "cart=tea"].choose(&mut self.rng).unwrap();
-            browser.cookie = self.any_site(&form).send(script, &form.cookie).await.cookie_or(&browser.cookie);
+            let script = self.in_any_task(script);
+            browser.cookie =
+                self.any_site(&form).send(&script, &form.cookie).await.cookie_or(&browser.cookie);
             last_event = "a request beside the login";
+        }
+        if let Some(poll) = poll {
+            browser.cookie = poll.await.cookie_or(&browser.cookie);
+            last_event = "a long poll beside the login";
         }
         self.ended.push((form, "a renewal"));
 
@@ -113,14 +148,14 @@ impl Simulation {
     /// Sends the newest user to a replica that may lack the session. The user's next visit checks the cookie.
     pub(super) async fn visit_lagging(&mut self, number: usize) {
         let Some(mut user) = self.users.pop() else { return };
-        let response = user.browser.send(&self.site(number, &user.browser), "me").await;
+        let response = user.browser.send(&self.site(number, &user.browser), &self.in_any_task("me")).await;
         self.cover("requests that a replica could not identify", u64::from(response.status == 401));
         self.users.push(User { last_event: "a request to a lagging replica", ..user });
     }
 
     /// Shows a page, and returns whether the user is still logged in.
     async fn check_user(&mut self, user: &mut User, site: &Site) -> bool {
-        let is_known = user.browser.send(site, "me").await.body == user.name;
+        let is_known = user.browser.send(site, &self.in_any_task("me")).await.body == user.name;
         if !is_known {
             self.report(format!("{:?}: a user was logged out after {}", site.adapter, user.last_event));
         }
@@ -142,10 +177,31 @@ impl Simulation {
             if self.hour < user.last_visit {
                 self.users.push(user);
             } else if user.logs_out {
-                browser::logout(&self.any_site(&user.browser), &user.browser.cookie).await;
+                let logout =
+                    self.any_site(&user.browser).send(&self.in_any_task("logout"), &user.browser.cookie);
+                assert_eq!(logout.await.status, 401);
                 self.ended.push((user.browser, "a logout"));
             }
         }
+    }
+
+    /// Two requests renew a user's session, and the browser aborts one of them.
+    pub(super) async fn abort_renewal(&mut self) {
+        let Some(mut user) = self.users.pop() else { return };
+        let old = user.browser.clone();
+        let script = self.in_any_task("auth wait=5 renew wait=100");
+        let delay = ms(self.rng.random_range(0..30));
+        let aborted = timeout(delay, self.any_site(&old).send(&script, &old.cookie));
+
+        let script = self.in_any_task("auth wait=10 renew");
+        let site = self.any_site(&old);
+        let (aborted, _) = tokio::join!(biased; aborted, user.browser.send(&site, &script));
+        self.cover("aborted handlers", u64::from(aborted.is_err()));
+
+        // A spawned handler outlives its request.
+        sleep(ms(200)).await;
+        self.ended.push((old, "a renewal"));
+        self.users.push(User { last_event: "an aborted renewal", ..user });
     }
 
     /// A thief logs in with a user's password, and renews that session while the user changes the password.
@@ -167,20 +223,26 @@ impl Simulation {
         let duration = *[20, 500, 25_000].choose(&mut self.rng).unwrap();
         let delay = ms(self.rng.random_range(0..2 * duration));
         let is_done = Cell::new(false);
+        let renewal = self.in_any_task(&format!("auth renew wait={duration}"));
         let renewing = async {
             for _ in (0..5).take_while(|_| !is_done.get()) {
-                thief.send(&thief_site, &format!("auth renew wait={duration}")).await;
+                thief.send(&thief_site, &renewal).await;
             }
         };
         let script = ["end=NAME renew user=NAME", "renew end=NAME user=NAME"].choose(&mut self.rng).unwrap();
+        let mut late_thief = self.new_browser();
+        let late_site = self.any_site(&late_thief);
+        let late_login = self.in_any_task(&format!("wait=200 renew user={}", user.name));
         let changing = async {
             sleep(delay).await;
-            user.browser.send(&site, &script.replace("NAME", &user.name)).await;
+            let script = script.replace("NAME", &user.name);
+            tokio::join!(biased; late_thief.send(&late_site, &late_login), user.browser.send(&site, &script));
             is_done.set(true);
         };
         tokio::join!(biased; renewing, changing);
 
         self.cover("password changes", 1);
+        self.ended.push((late_thief, "a password change during its login"));
         self.ended.push((thief, "a password change during its renewal"));
         self.users.push(User { last_event: "a password change", ..user });
     }
@@ -193,7 +255,8 @@ impl Simulation {
             let renews = reason != "a renewal" && self.rng.random();
             let script = if renews { "auth renew" } else { "auth cart=gold" };
 
-            let is_accepted = thief.send(&self.any_site(&thief), script).await.status == 200;
+            let is_accepted =
+                thief.send(&self.any_site(&thief), &self.in_any_task(script)).await.status == 200;
             self.cover("writes to ended sessions", u64::from(is_accepted));
             if is_accepted {
                 self.ended.push((thief, reason));

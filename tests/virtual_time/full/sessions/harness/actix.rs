@@ -49,7 +49,10 @@ macro_rules! application {
             let mut shown = "user";
             for step in script.steps() {
                 match step {
-                    ("me" | "spawn" | "lazy", _) => {}
+                    ("me" | "spawn" | "read" | "lazy" | "save" | "reload", _) => {}
+                    ("done" | "fail", _) => return Some(String::new()),
+                    ("remove", field) => _ = session.remove(field),
+                    ("end-all", _) => _ = script.store.end_all().await.unwrap(),
                     (field @ ("user" | "cart"), value) => session.insert(field, value).unwrap(),
                     ("show", field) => shown = field,
                     ("renew", _) => session.renew(),
@@ -66,9 +69,13 @@ macro_rules! application {
         }
 
         async fn handle(session: Session, script: web::ReqData<Script>) -> HttpResponse {
-            let is_spawned = script.text.starts_with("spawn");
+            let is_spawned = script.has("spawn");
+            let fails = script.has("fail");
             let work = apply(session, script.into_inner());
             let body = if is_spawned { spawn(work).await.unwrap() } else { work.await };
+            if fails {
+                return HttpResponse::InternalServerError().finish();
+            }
 
             let mut response = if body.is_some() { HttpResponse::Ok() } else { HttpResponse::Unauthorized() };
             response.insert_header(("set-cookie", OTHER_COOKIE)).body(body.unwrap_or_default())

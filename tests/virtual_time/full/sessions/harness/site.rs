@@ -13,10 +13,16 @@
 //! | `logout` | `purge`, or `flush` |
 //! | `end=ann` | `end_where("user", "ann")` |
 //! | `end-matching=ann` | `end_matching` with the same condition |
+//! | `end-all` | `end_all` |
+//! | `remove=cart` | removes that field |
+//! | `save`, `reload` | `save` or `load` of `tower-sessions` |
+//! | `peek=ID` | responds with whether the store's `load` for `tower-sessions` finds that ID |
+//! | `done`, `fail` | responds with status 200 or 500, without reading the session |
 //! | `wait=12` | sleeps for 12 ms |
 //! | `auth` | skips the other steps unless the session has a user |
-//! | `spawn` | as the first step, applies the other steps in a task of their own |
-//! | `lazy` | as the first step, omits the load if the framework allows that |
+//! | `spawn` | runs the handler in a task of its own |
+//! | `read` | reads the session in the request's task, before any such task begins |
+//! | `lazy` | omits the handler's first read, so that `tower-sessions` loads the session late or never |
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -52,6 +58,10 @@ pub(super) struct Script {
 impl Script {
     pub async fn end_matching(&self, user: &str) {
         self.store.end_matching(|state| state.get("user").is_some_and(|name| name == user)).await.unwrap();
+    }
+
+    pub fn has(&self, step: &str) -> bool {
+        self.text.split(' ').any(|own| own == step)
     }
 
     /// Returns each step with its argument.
@@ -101,6 +111,7 @@ pub(super) struct Settings {
     pub ttl: Option<Ttl>,
     pub is_sliding: bool,
     pub is_plain: bool,
+    pub is_by_hand: bool,
     pub key: Option<Key>,
 }
 
@@ -136,6 +147,11 @@ impl Site {
     /// Uses the framework's middleware alone. For `actix-session` 0.12, that is `store.middleware()`.
     pub fn plain(&self) -> Self {
         self.with(Settings { is_plain: true, ..self.settings.clone() })
+    }
+
+    /// Puts a `ClusterSessionLayer` around the layer of `tower-sessions`, instead of using `store.layer()`.
+    pub fn by_hand(&self) -> Self {
+        self.with(Settings { is_by_hand: true, ..self.settings.clone() })
     }
 
     /// Uses the application's own cookie key with `actix-session`.

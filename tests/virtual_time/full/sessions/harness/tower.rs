@@ -12,7 +12,7 @@ use memberlist_tests::ms;
 use tokio::time::sleep;
 use tower::ServiceExt;
 use tower_sessions::session::Error;
-use tower_sessions::{Expiry, Session, SessionManagerLayer};
+use tower_sessions::{Expiry, Session, SessionManagerLayer, SessionStore, session_store};
 
 use super::site::{OTHER_COOKIE, Response, Script, Settings, Worker};
 
@@ -21,8 +21,17 @@ async fn apply(session: Session, script: Script) -> Result<Option<String>, Error
     for step in script.steps() {
         match step {
             ("auth", _) if session.get_value("user").await?.is_none() => return Ok(None),
-            ("me" | "spawn" | "lazy" | "auth", _) => {}
+            ("me" | "spawn" | "read" | "lazy" | "auth", _) => {}
             (field @ ("user" | "cart"), value) => session.insert(field, value).await?,
+            ("done", _) => return Ok(Some(String::new())),
+            ("fail", _) => return Err(session_store::Error::Backend("the handler has failed".into()).into()),
+            ("remove", field) => _ = session.remove_value(field).await?,
+            ("save", _) => session.save().await?,
+            ("reload", _) => session.load().await?,
+            ("peek", id) => {
+                return Ok(Some(script.store.load(&id.parse().unwrap()).await?.is_some().to_string()));
+            }
+            ("end-all", _) => _ = script.store.end_all().await.unwrap(),
             ("show", field) => shown = field,
             ("renew", _) => session.cycle_id().await?,
             ("clear", _) => session.clear().await,
@@ -36,19 +45,26 @@ async fn apply(session: Session, script: Script) -> Result<Option<String>, Error
     session.get(shown).await
 }
 
-async fn load_and_apply(session: Session, script: Script) -> Result<Option<String>, Error> {
+async fn read_and_apply(session: Session, script: Script) -> Result<Option<String>, Error> {
+    if !script.has("lazy") {
+        session.get_value("user").await?;
+    }
+    apply(session, script).await
+}
+
+async fn run(session: Session, script: Script) -> Result<Option<String>, Error> {
     // A layer for authentication reads the session before the handler runs.
-    if !script.text.starts_with("lazy") {
+    if script.has("read") {
         session.get_value("user").await?;
     }
 
-    let is_spawned = script.text.starts_with("spawn");
-    let work = apply(session, script);
+    let is_spawned = script.has("spawn");
+    let work = read_and_apply(session, script);
     if is_spawned { spawn(work).await.unwrap() } else { work.await }
 }
 
 async fn handle(session: Session, Extension(script): Extension<Script>) -> impl IntoResponse {
-    let (status, body) = match load_and_apply(session, script).await {
+    let (status, body) = match run(session, script).await {
         Ok(Some(body)) => (StatusCode::OK, body),
         Ok(None) => (StatusCode::UNAUTHORIZED, String::new()),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
@@ -63,17 +79,22 @@ async fn serve(router: Router, request: Request<Body>) -> Response {
     Response::new(head.status.as_u16(), headers, &to_bytes(body, usize::MAX).await.expect("a body"))
 }
 
+fn router(store: &ClusterSessionStore, settings: &Settings) -> Router {
+    let configure = |sessions: SessionManagerLayer<ClusterSessionStore>| match settings.ttl {
+        Some(ttl) => sessions.with_expiry(Expiry::OnInactivity(ttl)).with_always_save(settings.is_sliding),
+        None => sessions,
+    };
+    let routes = Router::new().fallback(handle);
+    if !settings.is_plain && !settings.is_by_hand {
+        return routes.layer(store.layer().map(configure));
+    }
+
+    let plain = routes.layer(configure(SessionManagerLayer::new(store.clone())));
+    if settings.is_plain { plain } else { plain.layer(ClusterSessionLayer::new(store)) }
+}
+
 pub(super) fn worker(store: &ClusterSessionStore, settings: &Settings) -> Worker {
-    let mut sessions = SessionManagerLayer::new(store.clone()).with_always_save(settings.is_sliding);
-    if let Some(ttl) = settings.ttl {
-        sessions = sessions.with_expiry(Expiry::OnInactivity(ttl));
-    }
-
-    let mut router = Router::new().fallback(handle).layer(sessions);
-    if !settings.is_plain {
-        router = router.layer(ClusterSessionLayer::new(store));
-    }
-
+    let router = router(store, settings);
     Box::new(move |script, cookie| {
         let mut request = Request::post("/").extension(script);
         if !cookie.is_empty() {
