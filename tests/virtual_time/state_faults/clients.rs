@@ -7,10 +7,10 @@ use std::time::Duration;
 use actix_memberlist::testing::Replica;
 use actix_memberlist_services::Keyed;
 use futures_util::future::join_all;
-use memberlist_tests::campaign::narrate;
+use memberlist_tests::campaign::{Rng, narrate};
 use memberlist_tests::{ms, secs};
 use rand::RngExt;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -68,7 +68,17 @@ impl Campaign {
         };
         let (action, _) = *self.plan.actions.choose_weighted(rng, |(_, weight)| *weight).unwrap();
         let action = if is_read_only || key >= self.plan.carts { Action::Read } else { action };
-        self.send(replica, key, action, false);
+        let reminded = if action == Action::Cancel { self.choose_reminded_key(keys, rng) } else { None };
+        self.send(replica, reminded.unwrap_or(key), action, false);
+    }
+
+    /// Returns a key below `limit` whose reminder has sent no mail, because a random key rarely has one.
+    fn choose_reminded_key(&self, limit: usize, rng: &mut Rng) -> Option<usize> {
+        let ledger = self.ledger.borrow();
+        let is_pending =
+            |request: &&Request| matches!(request.action, Action::Remind(_)) && !request.has_sent_mail;
+        let keys = ledger.requests.iter().filter(is_pending).map(|request| request.key);
+        keys.filter(|key| *key < limit).choose(rng)
     }
 
     /// Adds to every cart, and reads every other key. Returns the number of the first request.

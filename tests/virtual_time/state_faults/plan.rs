@@ -177,6 +177,13 @@ impl Plan {
         let time = ms(rng.random_range(longest / 3..longest));
         let victims = pick(rng, &[Victims::One, Victims::Half]);
         let is_silent = rng.random();
+
+        // A timer becomes outdated only if its key fails over while the actor survives.
+        let has_timers = self.actions.iter().any(|(action, _)| *action == Action::Cancel);
+        if has_timers && rng.random_ratio(1, 5) {
+            return Fault::Pause(Victims::One, secs(pick(rng, &[15, 25])));
+        }
+
         match rng.random_range(0..20) {
             0 => Fault::Quiet,
             1..4 => {
