@@ -40,7 +40,9 @@ impl<'s> Adapter<'s> {
     pub(super) fn of(store: &'s ClusterSessionStore) -> Self {
         match store.caller {
             Caller::Middleware => Self(Calls::new(store)),
-            Caller::Builder(..) | Caller::Unknown => Self(Calls::without_request(store)),
+            Caller::Builder(..) | Caller::Layer { .. } | Caller::Unknown => {
+                Self(Calls::without_request(store))
+            }
         }
     }
 
@@ -151,7 +153,9 @@ impl<'s> Adapter<'s> {
                 self.0.delete(&key).await
             }
             Caller::Builder(deletion, _) => deletion.delete(prefix.session(key), prefix).await,
-            Caller::Unknown => sessions.tolerate(sessions.end(&prefix.session(key), Ending::Logout).await),
+            Caller::Layer { .. } | Caller::Unknown => {
+                sessions.tolerate(sessions.end(&prefix.session(key), Ending::Logout).await)
+            }
         }
     }
 }

@@ -271,14 +271,32 @@ impl<'s> Calls<'s> {
         }
     }
 
-    /// Ends a session for `flush` outside its request's task, including the renewals since the session was loaded.
-    pub(super) async fn flush_detached(&self, key: &impl Key) -> Result<(), SessionError> {
-        let other_tasks = &self.sessions.other_tasks;
-        let Some(session) = other_tasks.loaded_session(key.hash()) else { return self.log_out(key).await };
+    /// Ends a session for `flush`, including the renewals that are in progress or have followed its load.
+    pub(super) async fn flush(&self, key: &impl Key) -> Result<(), SessionError> {
+        if self.request(|request| request.session()).flatten().is_some() {
+            return self.delete(key).await;
+        }
 
         self.synced().await?;
-        other_tasks.record_logout();
-        self.sessions.end(&session, Ending::Logout).await
+        let sessions = self.sessions;
+        let hash = key.hash();
+        let loaded = || sessions.other_tasks.loaded_session(hash);
+        // The entries of a replaced key remain until the new key exists.
+        let renewing = || {
+            let id = sessions.record(hash)?.id?;
+            sessions.revocations.may_be_renewing(&id).then_some(Session { key: hash, id })
+        };
+
+        if self.is_in_request() {
+            if let Some(session) = renewing() {
+                sessions.end(&session, Ending::Logout).await?;
+            }
+            return self.delete(key).await;
+        }
+
+        let Some(session) = loaded().or_else(renewing) else { return self.log_out(key).await };
+        sessions.other_tasks.record_logout();
+        sessions.end(&session, Ending::Logout).await
     }
 
     async fn log_out(&self, key: &impl Key) -> Result<(), SessionError> {

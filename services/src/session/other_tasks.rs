@@ -57,6 +57,8 @@ pub(super) struct OtherTasks {
     ended: Recent<(TaskId, Hash)>,
     /// The sessions for which each task is known to have called `cycle_id`.
     cycled: Recent<(TaskId, Hash)>,
+    /// The sessions that were saved outside a request, each with the task that has loaded it.
+    pub(super) saved: Recent<(Option<TaskId>, Hash)>,
     last_logout: Mutex<Option<Instant>>,
 }
 
@@ -67,6 +69,7 @@ impl OtherTasks {
             loaded_by_task: Recent::new(REQUEST_TIME),
             ended: Recent::new(REQUEST_TIME),
             cycled: Recent::new(REQUEST_TIME),
+            saved: Recent::new(REQUEST_TIME),
             last_logout: Mutex::default(),
         }
     }

@@ -83,7 +83,7 @@ pub(super) struct Request {
     pub(super) rules: KnownRules,
     /// Whether the request has ended its own session with `end_where` or `end_matching`.
     pub(super) has_ended_itself: bool,
-    has_saved: bool,
+    pub(super) has_saved: bool,
     is_complete: bool,
     /// Whether the key that the framework has saved last is valid. That key goes into the cookie.
     pub(super) has_new_key: Option<bool>,
@@ -166,7 +166,19 @@ impl Request {
         }
     }
 
+    /// Returns whether only the request's own rules have ended the session that it has loaded.
+    pub(super) fn has_ended_base(&self) -> bool {
+        let rules = &self.sessions.rules;
+        self.base()
+            .is_some_and(|base| rules.have_ended(&base) && !rules.have_ended_except(&base, &self.rules.own))
+    }
+
     pub(super) fn record_load(&mut self, status: Status, stored: Option<&Stored>) {
+        // After a reload, the request must still know the lineage of a session that has ended meanwhile.
+        if self.session().is_some() && stored.is_none() {
+            return;
+        }
+
         self.own = Some(status);
         self.base = stored.map(|stored| Base::Entry(stored.source.clone()));
 

@@ -56,7 +56,9 @@ pub(super) struct KnownRules {
 
 impl KnownRules {
     /// Applies if the beginning of the request, or its own rules, are unknown.
-    pub(super) const ALL: Self = Self { arrivals: u64::MAX, own: Vec::new() };
+    pub(super) fn all() -> Self {
+        Self { arrivals: u64::MAX, own: Vec::new() }
+    }
 
     fn contains(&self, entry: Entry) -> bool {
         entry.arrival <= self.arrivals || self.own.contains(&entry.rule)
@@ -160,7 +162,13 @@ impl Rules {
     }
 
     /// Returns the stamp for a state that the application has derived from the record `base`, or from nothing.
-    pub(super) fn stamp(&self, base: Option<&Record>, state: &State, time: u64, known: &KnownRules) -> Stamp {
+    pub(super) fn stamp(
+        &self,
+        base: Option<&Record>,
+        state: &State,
+        time: u64,
+        known: &mut KnownRules,
+    ) -> Stamp {
         // In this order, a rule that arrives in between cannot make an unchanged value look like a login.
         let matches = self.matches(state);
         let inherited = base.map(|base| self.matches(&base.state)).unwrap_or_default();
@@ -179,7 +187,10 @@ impl Rules {
                 continue;
             }
 
-            if known.contains(entry) || self.spare_first_login(value, entry, known) {
+            if !known.contains(entry) && self.spare_first_login(value, entry, known) {
+                known.own.push(entry.rule);
+            }
+            if known.contains(entry) {
                 stamp.exempt(entry.rule);
             } else if let Some(left_out) = self.warnings.allow("login", now()) {
                 tracing::warn!(logins = left_out + 1, "end_where or end_all has ended a login in progress");

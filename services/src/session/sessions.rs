@@ -236,9 +236,9 @@ impl Sessions {
     pub(super) fn stamp(&self, base: Option<&Record>, state: &State) -> Stamp {
         let stamp = Request::with(self, |request| {
             let began = self.now().saturating_sub(microseconds(request.began.elapsed()));
-            self.rules.stamp(base, state, began, &request.rules)
+            self.rules.stamp(base, state, began, &mut request.rules)
         });
-        stamp.unwrap_or_else(|| self.rules.stamp(base, state, self.now(), &KnownRules::ALL))
+        stamp.unwrap_or_else(|| self.rules.stamp(base, state, self.now(), &mut KnownRules::all()))
     }
 
     pub(super) fn new_record(&self, session: &Session, state: State, ttl: Duration, stamp: &Stamp) -> Record {

@@ -47,8 +47,10 @@ pub(super) enum Caller {
     Unknown,
     /// A middleware from `ClusterSessionStore::middleware`, with its secret unless it has the application's key.
     Builder(Arc<PendingDeletion>, Option<Arc<Secret>>),
-    /// A `ClusterSessionMiddleware` or a `CompleteSessionLayer`, which describes the request.
+    /// A `ClusterSessionMiddleware`, which describes the request.
     Middleware,
+    /// The framework within a `CompleteSessionLayer`, which watches whether this clone still exists.
+    Layer { _presence: Arc<()> },
 }
 
 impl ClusterSessionStore {

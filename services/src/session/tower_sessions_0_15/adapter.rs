@@ -63,7 +63,7 @@ impl<'s> Adapter<'s> {
 
     /// Returns whether the caller is the framework within `ClusterSessionStore::layer`.
     fn is_layer(&self) -> bool {
-        matches!(self.0.store.caller, Caller::Middleware)
+        matches!(self.0.store.caller, Caller::Layer { .. })
     }
 
     /// `tower-sessions` reads the system clock, whereas the node may have a simulated clock.
@@ -92,23 +92,28 @@ impl<'s> Adapter<'s> {
         }
     }
 
+    /// Returns whether `id` is the [`alias`] of a session that this replica or the request has.
+    fn is_known_alias(&self, id: SessionId) -> bool {
+        let key = alias(id).hash();
+        let own = self.0.request(|request| request.session()).flatten();
+        self.is_layer() && (own.is_some_and(|own| own.key == key) || self.0.sessions.has_entries(key))
+    }
+
     /// Returns the ID whose [`alias`] is `id`, if there is one. The request may have ended already.
     async fn original(&self, id: SessionId) -> Result<Option<SessionId>, SessionError> {
-        if !self.is_layer() {
-            return Ok(None);
+        if self.is_known_alias(id) {
+            return Ok(Some(alias(id)));
         }
 
         let sessions = self.0.sessions;
-        let original = alias(id);
-        let key = original.hash();
-        let own = self.0.request(|request| request.session()).flatten();
-        if own.is_some_and(|own| own.key == key) || sessions.has_entries(key) {
-            return Ok(Some(original));
+        if !self.is_layer() || sessions.has_entries(id.hash()) {
+            return Ok(None);
         }
 
+        // This replica may have evicted the session.
         self.0.synced().await?;
-        let is_on_peer = !sessions.has_entries(id.hash()) && sessions.find(key).await?.is_some();
-        Ok(is_on_peer.then_some(original))
+        let stored = sessions.find(alias(id).hash()).await?;
+        Ok(stored.map(|_| alias(id)))
     }
 
     pub(super) async fn load(&self, id: SessionId) -> Result<Option<Record>, SessionError> {
@@ -151,7 +156,7 @@ impl<'s> Adapter<'s> {
     pub(super) async fn create(&self, record: &mut Record) -> Result<(), SessionError> {
         let state = state_of(record);
         let Some(note) = Note::of(record) else {
-            let plan = self.plan(record.id, &state).await?;
+            let plan = self.plan(record.id, &state);
             record.id = self.store_new(plan, state, self.ttl_of(record)).await?;
             return Ok(());
         };
@@ -175,6 +180,8 @@ impl<'s> Adapter<'s> {
             request.adopt(note.status, note.base);
             request.intent = Intent::Renew;
             request.cookie.substitution = None;
+            // `end_where` may have run before the request knew its session.
+            request.has_ended_itself |= request.has_ended_base();
         });
 
         match (note.status, note.task) {
@@ -196,8 +203,8 @@ impl<'s> Adapter<'s> {
     }
 
     /// Finds out why the framework needs a new ID for the record `id`.
-    async fn plan(&self, id: SessionId, state: &State) -> Result<Plan, SessionError> {
-        let id = self.original(id).await?.unwrap_or(id);
+    fn plan(&self, id: SessionId, state: &State) -> Plan {
+        let id = if self.is_known_alias(id) { alias(id) } else { id };
         let key = self.resolve(id).hash();
         let is_late_cleanup = self.0.request(|request| {
             request.infer_intent(key);
@@ -207,11 +214,11 @@ impl<'s> Adapter<'s> {
 
         // `with_always_save` replaces an invalid cookie with an empty session.
         if state.is_empty() && is_late_cleanup == Some(true) {
-            return Ok(Plan::Discard);
+            return Plan::Discard;
         }
 
         self.detect_password_change(state);
-        Ok(self.0.plan())
+        self.0.plan()
     }
 
     async fn store_new(&self, plan: Plan, state: State, ttl: Duration) -> Result<SessionId, SessionError> {
@@ -229,7 +236,7 @@ impl<'s> Adapter<'s> {
 
     pub(super) async fn save(&self, record: &Record) -> Result<(), SessionError> {
         if let Some(note) = Note::of(record) {
-            self.0.request(|request| request.adopt(note.status, note.base));
+            self.adopt_for_save(note);
         }
 
         let state = state_of(record);
@@ -258,6 +265,21 @@ impl<'s> Adapter<'s> {
         }
     }
 
+    fn adopt_for_save(&self, note: Note) {
+        let other_tasks = &self.0.sessions.other_tasks;
+        let load = if let Status::Valid(own) = note.status { Some((note.task, own.key)) } else { None };
+        let adopted = self.0.request(|request| {
+            request.adopt(note.status, note.base);
+            request.has_saved |= load.is_some_and(|load| other_tasks.saved.contains(load));
+        });
+
+        if adopted.is_none()
+            && let Some(load) = load
+        {
+            other_tasks.saved.insert(load);
+        }
+    }
+
     /// Returns whether the request has changed the password with `axum-login`, and has ended the user's sessions.
     fn detect_password_change(&self, state: &State) -> bool {
         let detected = self.0.request(|request| {
@@ -271,10 +293,13 @@ impl<'s> Adapter<'s> {
         detected == Some(true)
     }
 
-    async fn save_invalid(&self, id: SessionId, state: State, ttl: Duration) -> Result<(), SessionError> {
-        // After `clear`, the framework saves a session without loading it.
+    async fn save_invalid(&self, mut id: SessionId, state: State, ttl: Duration) -> Result<(), SessionError> {
+        // After `clear`, the framework saves a session without loading it, or without its note.
         let may_be_own = |request: &mut Request| self.is_layer() || !request.has_complete_layer;
         if self.0.request(|request| request.own.is_none() && may_be_own(request)) == Some(true) {
+            let is_stand_in =
+                self.is_layer() && !matches!(self.0.load_other(&stand_in(id)).await?.0, Status::Invalid(_));
+            id = if is_stand_in { stand_in(id) } else { id };
             self.0.load_own(&id).await?;
         }
 
@@ -298,7 +323,7 @@ impl<'s> Adapter<'s> {
     pub(super) async fn delete(&self, id: SessionId) -> Result<(), SessionError> {
         match self.original(id).await? {
             Some(cookie) => self.0.cycle(&self.resolve(cookie)).await,
-            None if self.is_layer() && !self.0.is_in_request() => self.0.flush_detached(&id).await,
+            None if self.is_layer() => self.0.flush(&self.resolve(id)).await,
             None => self.0.delete(&self.resolve(id)).await,
         }
     }

@@ -1,6 +1,7 @@
 //! The layer of `tower-sessions` and the layer of this library, in the right order and with the same settings.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use tower_layer::Layer;
 use tower_sessions::cookie::SameSite;
@@ -23,16 +24,26 @@ impl ClusterSessionStore {
     /// The cookie is `Secure`, `HttpOnly` and `SameSite=Strict`. Both the cookie and the session expire when the
     /// store's [TTL](crate::session::SessionOptions::ttl) has passed since the last change.
     ///
-    /// A handler may use its session in a spawned task. Such a task has these limits:
+    /// # Spawned tasks
     ///
-    /// - On an unsynced replica, its first access waits for the sync, and fails after ten seconds.
-    /// - If its first access comes over ten seconds after another request has replaced the ID, a write begins a new
-    ///   session, whose cookie replaces the browser's.
-    /// - If it calls `save` after `cycle_id`, the new session can escape a concurrent logout, `end_where` or `end_all`.
-    ///   Leave the saving to the layer.
+    /// If a spawned task calls `save`, a login or a renewal can escape a concurrent logout, `end_where` or `end_all`. Leave
+    /// the saving to the layer. On an unsynced replica, such a task waits for the sync, and fails after ten seconds.
     ///
-    /// `tower-sessions` does not pass a `flush` on to its store after `cycle_id`. Such a logout ends the concurrent renewals
-    /// only if the request completes, and has first read the session in its own task.
+    /// These further limits apply if a spawned task makes the first access. To avoid them, read the session before you
+    /// spawn the task, as `axum-login` does.
+    ///
+    /// - After `clear`, `cycle_id` counts as a new login, which a concurrent logout does not end.
+    /// - A logout misses a completed concurrent renewal if it follows `cycle_id`, or runs in yet another task.
+    /// - `end_where` in yet another spawned task logs this browser out too.
+    /// - A slow request can undo a login that its browser has made meanwhile, if it finds its cookie invalid.
+    ///
+    /// # Rare orders of calls
+    ///
+    /// - `tower-sessions` does not pass on a `flush` after `cycle_id`. If that request is aborted, the concurrent renewals
+    ///   stay valid.
+    /// - `clear` before the first read makes `cycle_id` look like a logout, so a parallel request can remove the new cookie.
+    ///
+    /// # Example
     ///
     /// ```
     /// # use {actix_memberlist_services::prelude::*, axum::Router};
@@ -42,9 +53,11 @@ impl ClusterSessionStore {
     /// ```
     pub fn layer(&self) -> CompleteSessionLayer {
         let ttl = self.sessions.options.ttl.try_into().unwrap_or(time::Duration::MAX);
-        let store = self.with_caller(Caller::Middleware);
+        let presence = Arc::new(());
+        let outer = ClusterSessionLayer::new(self).watching(&presence);
+        let store = self.with_caller(Caller::Layer { _presence: presence });
         let manager = SessionManagerLayer::new(store).with_expiry(Expiry::OnInactivity(ttl));
-        CompleteSessionLayer { outer: ClusterSessionLayer::new(self).complete(), manager }
+        CompleteSessionLayer { outer, manager }
     }
 }
 

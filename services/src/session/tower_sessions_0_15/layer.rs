@@ -1,6 +1,6 @@
 //! The layer around the layer of `tower-sessions`.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
@@ -38,19 +38,19 @@ use crate::session::store::ClusterSessionStore;
 pub struct ClusterSessionLayer {
     store: ClusterSessionStore,
     cookie_name: Arc<str>,
-    /// Whether this is a part of a `CompleteSessionLayer`.
-    is_complete: bool,
+    /// Exists while the framework has the store from `ClusterSessionStore::layer`, which `map` can discard.
+    presence: Weak<()>,
 }
 
 impl ClusterSessionLayer {
     /// Creates the layer for the store that the `SessionManagerLayer` has.
     pub fn new(store: &ClusterSessionStore) -> Self {
-        Self { store: store.clone(), cookie_name: "id".into(), is_complete: false }
+        Self { store: store.clone(), cookie_name: "id".into(), presence: Weak::new() }
     }
 
     #[cfg(feature = "axum")]
-    pub(super) fn complete(self) -> Self {
-        Self { is_complete: true, ..self }
+    pub(super) fn watching(self, presence: &Arc<()>) -> Self {
+        Self { presence: Arc::downgrade(presence), ..self }
     }
 
     /// Sets the name of the session cookie, if you have passed one to `SessionManagerLayer::with_name`. Default: `id`.
@@ -63,11 +63,12 @@ impl ClusterSessionLayer {
         &self,
         inner: impl Future<Output = Result<Response<B>, E>>,
     ) -> Result<Response<B>, E> {
-        Request::with_any(|request| request.has_complete_layer = self.is_complete);
+        let is_complete = self.presence.strong_count() > 0;
+        Request::with_any(|request| request.has_complete_layer = is_complete);
         let response = inner.await?;
 
         let mut cookies = response.headers().get_all(SET_COOKIE).iter();
-        if self.is_complete && cookies.any(|cookie| self.change_of(cookie) == Some(CookieChange::Remove)) {
+        if is_complete && cookies.any(|cookie| self.change_of(cookie) == Some(CookieChange::Remove)) {
             Request::with_any(Request::record_removal);
         }
         Ok(response)

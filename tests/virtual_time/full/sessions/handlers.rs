@@ -39,6 +39,7 @@ async fn a_handler_keeps_ends_or_replaces_a_session_that_its_replica_lacks(clust
         ("me", Some("ann"), Some("ann")),
         ("renew", Some("ann"), Some("ann")),
         ("user=guest", Some("ann"), Some("guest")),
+        ("clear user=guest", Some("ann"), Some("guest")),
         ("renew user=bob", None, Some("bob")),
         ("logout", None, None),
     ] {
@@ -122,6 +123,14 @@ async fn a_slow_read_with_a_sliding_expiry_does_not_undo_a_change(cluster: TestC
     a.send("wait=100 cart=tea", &cookie).await;
     read.await;
     assert_eq!(a.send("show=cart", &cookie).await.body, "tea");
+}
+
+#[cluster_test(seeds = 6)]
+async fn a_handler_can_undo_a_change_that_it_has_saved(cluster: TestCluster) {
+    let [site] = start(&cluster).await;
+    let cookie = login(&site, "ann").await;
+    site.send(&format!("{} cart=tea save remove=cart", task(&cluster)), &cookie).await;
+    assert_eq!(site.send("show=cart", &cookie).await.status, 401);
 }
 
 #[cluster_test(seeds = 3)]
@@ -244,6 +253,18 @@ async fn a_route_that_ignores_the_session_neither_waits_nor_fails_nor_sets_a_coo
 }
 
 #[cluster_test]
+async fn a_direct_deletion_ends_a_renewal_in_a_spawned_task_with_axum(cluster: TestCluster) {
+    let [site] = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store));
+    let cookie = login(&site, "ann").await;
+    let renewal = site.spawn("read spawn wait=200 renew", &cookie);
+    sleep(ms(100)).await;
+
+    let id = cookie.trim_start_matches("id=").parse().unwrap();
+    SessionStore::delete(&site.store, &id).await.unwrap();
+    assert_eq!(user(&site, &renewal.await.cookie_or(&cookie)).await, "-");
+}
+
+#[cluster_test]
 async fn a_direct_load_finds_no_expired_session_after_a_crash_with_axum(cluster: TestCluster) {
     let [site, _] = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store));
     let script = login(&site.with_ttl(Ttl::MINUTE), "bob").await.replace("id=", "peek=");
@@ -258,9 +279,10 @@ async fn a_direct_load_finds_no_expired_session_after_a_crash_with_axum(cluster:
     }
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 2)]
 async fn a_stack_that_is_built_by_hand_takes_the_first_load_as_its_own(cluster: TestCluster) {
-    let [a, b] = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store).by_hand());
+    let build = [Site::by_hand, Site::with_own_manager][cluster.seed() as usize % 2];
+    let [a, b] = start(&cluster).await.map(|site| build(&Site::new(Adapter::Tower, site.store)));
     for task in ["lazy", "read spawn"] {
         let old = login(&a, "ann").await;
         let new = new_cookie(&a, &format!("{task} renew"), &old).await;
@@ -268,7 +290,7 @@ async fn a_stack_that_is_built_by_hand_takes_the_first_load_as_its_own(cluster: 
 
         let renewal = b.begin("renew", &new);
         a.send(&format!("{task} logout"), &new).await;
-        assert_everywhere(&cluster, &renewal.await.cookie_or(&new), None);
+        assert_eq!(user(&b, &renewal.await.cookie_or(&new)).await, "-");
     }
 
     cluster.partition(&[0], &[1]);

@@ -187,6 +187,21 @@ async fn a_logout_without_a_load_ends_a_key_of_the_other_side_but_not_a_renewed_
 }
 
 #[cluster_test(seeds = 3)]
+async fn a_logout_ends_a_concurrent_renewal_despite_a_reload_or_an_early_renewal(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    for (logout, renewal) in [
+        ("wait=20 logout", "wait=100 reload renew user=ann"),
+        ("wait=100 reload logout", "wait=20 renew"),
+        ("lazy wait=20 reload logout", "renew wait=100"),
+        ("lazy spawn wait=20 reload logout", "renew wait=100"),
+    ] {
+        let cookie = login(&a, "ann").await;
+        let (_, response) = tokio::join!(a.send(logout, &cookie), b.send(renewal, &cookie));
+        assert_eq!(user(&a, &response.cookie_or(&cookie)).await, "-", "{logout} beside {renewal}");
+    }
+}
+
+#[cluster_test(seeds = 3)]
 async fn a_logout_ends_a_concurrent_renewal_in_a_spawned_task(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     for script in [

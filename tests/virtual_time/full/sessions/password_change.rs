@@ -85,6 +85,14 @@ async fn a_login_in_the_same_request_works_in_a_stack_that_is_built_by_hand(clus
     }
 }
 
+#[cluster_test(seeds = 3)]
+async fn a_login_in_the_same_request_works_after_a_read_in_another_task(cluster: TestCluster) {
+    let sites = start(&cluster).await;
+    for script in ["spawned-read end=ann renew", "spawned-read renew end=ann"] {
+        assert_only_the_new_cookie_works(&sites, script).await;
+    }
+}
+
 /// An application repeats the call after an error.
 #[cluster_test(seeds = 3)]
 async fn a_login_in_the_same_request_works_after_two_calls(cluster: TestCluster) {

@@ -49,7 +49,7 @@ macro_rules! application {
             let mut shown = "user";
             for step in script.steps() {
                 match step {
-                    ("me" | "spawn" | "read" | "lazy" | "save" | "reload", _) => {}
+                    ("me" | "spawn" | "spawned-read" | "read" | "lazy" | "save" | "reload", _) => {}
                     ("done" | "fail", _) => return Some(String::new()),
                     ("remove", field) => _ = session.remove(field),
                     ("end-all", _) => _ = script.store.end_all().await.unwrap(),

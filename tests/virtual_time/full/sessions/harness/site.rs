@@ -21,6 +21,7 @@
 //! | `wait=12` | sleeps for 12 ms |
 //! | `auth` | skips the other steps unless the session has a user |
 //! | `spawn` | runs the handler in a task of its own |
+//! | `spawned-read` | reads the session in a task of its own, before the handler runs |
 //! | `read` | reads the session in the request's task, before any such task begins |
 //! | `lazy` | omits the handler's first read, so that `tower-sessions` loads the session late or never |
 
@@ -112,6 +113,7 @@ pub(super) struct Settings {
     pub is_sliding: bool,
     pub is_plain: bool,
     pub is_by_hand: bool,
+    pub has_own_manager: bool,
     pub key: Option<Key>,
 }
 
@@ -152,6 +154,11 @@ impl Site {
     /// Puts a `ClusterSessionLayer` around the layer of `tower-sessions`, instead of using `store.layer()`.
     pub fn by_hand(&self) -> Self {
         self.with(Settings { is_by_hand: true, ..self.settings.clone() })
+    }
+
+    /// Replaces the layer of `tower-sessions` within `store.layer()`.
+    pub fn with_own_manager(&self) -> Self {
+        self.with(Settings { has_own_manager: true, ..self.settings.clone() })
     }
 
     /// Uses the application's own cookie key with `actix-session`.

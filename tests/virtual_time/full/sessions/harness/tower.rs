@@ -21,7 +21,7 @@ async fn apply(session: Session, script: Script) -> Result<Option<String>, Error
     for step in script.steps() {
         match step {
             ("auth", _) if session.get_value("user").await?.is_none() => return Ok(None),
-            ("me" | "spawn" | "read" | "lazy" | "auth", _) => {}
+            ("me" | "spawn" | "spawned-read" | "read" | "lazy" | "auth", _) => {}
             (field @ ("user" | "cart"), value) => session.insert(field, value).await?,
             ("done", _) => return Ok(Some(String::new())),
             ("fail", _) => return Err(session_store::Error::Backend("the handler has failed".into()).into()),
@@ -58,6 +58,11 @@ async fn run(session: Session, script: Script) -> Result<Option<String>, Error> 
         session.get_value("user").await?;
     }
 
+    if script.has("spawned-read") {
+        let session = session.clone();
+        spawn(async move { session.get_value("user").await }).await.unwrap()?;
+    }
+
     let is_spawned = script.has("spawn");
     let work = read_and_apply(session, script);
     if is_spawned { spawn(work).await.unwrap() } else { work.await }
@@ -85,6 +90,9 @@ fn router(store: &ClusterSessionStore, settings: &Settings) -> Router {
         None => sessions,
     };
     let routes = Router::new().fallback(handle);
+    if settings.has_own_manager {
+        return routes.layer(store.layer().map(|_| configure(SessionManagerLayer::new(store.clone()))));
+    }
     if !settings.is_plain && !settings.is_by_hand {
         return routes.layer(store.layer().map(configure));
     }
