@@ -53,7 +53,7 @@ pub(super) struct OtherTasks {
     loaded: Box<[Shard; SHARDS]>,
     /// The sessions that each task has loaded outside a request.
     loaded_by_task: Recent<(TaskId, Hash), Id>,
-    /// The sessions that each task has ended with `end_where` or `end_matching`.
+    /// The keys and the lineages that each task has ended with `end_where` or `end_matching`.
     ended: Recent<(TaskId, Hash)>,
     /// The sessions for which each task is known to have called `cycle_id`.
     cycled: Recent<(TaskId, Hash)>,
@@ -119,9 +119,13 @@ impl OtherTasks {
     }
 
     /// Records that this task has ended a session with `end_where` or `end_matching`.
-    pub(super) fn record_ending(&self, key: Hash) {
+    pub(super) fn record_ending(&self, key: Hash, id: Option<Id>) {
         let Some(task) = TaskId::current() else { return };
         self.ended.insert((task, key));
+        if let Some(id) = id {
+            self.ended.insert((task, id.lineage));
+        }
+
         if self.cycled.contains((task, key)) {
             self.record_deletion(key, Deletion::AfterEnding);
         }
@@ -131,17 +135,18 @@ impl OtherTasks {
     pub(super) fn record_cycle(&self, key: Hash) {
         let Some(task) = TaskId::current() else { return };
         self.cycled.insert((task, key));
-        if self.was_ended_by(task, key) {
+        if self.loaded_session(key).is_some_and(|session| self.was_ended_by(task, session)) {
             self.record_deletion(key, Deletion::AfterEnding);
         }
     }
 
-    pub(super) fn was_ended_by(&self, task: TaskId, key: Hash) -> bool {
-        self.ended.contains((task, key))
+    /// The task may have found the session under a newer key, which a concurrent renewal has issued.
+    pub(super) fn was_ended_by(&self, task: TaskId, session: Session) -> bool {
+        self.ended.contains((task, session.key)) || self.ended.contains((task, session.id.lineage))
     }
 
     pub(super) fn was_ended_by_this_task(&self, key: Hash) -> bool {
-        TaskId::current().is_some_and(|task| self.was_ended_by(task, key))
+        TaskId::current().is_some_and(|task| self.ended.contains((task, key)))
     }
 
     pub(super) fn record_logout(&self) {

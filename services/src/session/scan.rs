@@ -182,7 +182,7 @@ impl Sessions {
         let recorded =
             Request::with(self, |request| request.has_ended_itself |= request.session().is_some_and(is_own));
         if recorded.is_none() {
-            self.other_tasks.record_ending(key);
+            self.other_tasks.record_ending(key, id);
         }
 
         let revoked = match id {

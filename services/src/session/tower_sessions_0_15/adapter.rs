@@ -185,7 +185,7 @@ impl<'s> Adapter<'s> {
         });
 
         match (note.status, note.task) {
-            (Status::Valid(own), Some(task)) if self.0.sessions.other_tasks.was_ended_by(task, own.key) => {
+            (Status::Valid(own), Some(task)) if self.0.sessions.other_tasks.was_ended_by(task, own) => {
                 Plan::Renew(Box::new(Renewal::after_ending(own)))
             }
             _ => usual_plan(),

@@ -141,6 +141,10 @@ async fn a_replica_with_a_small_budget_asks_its_peers_and_evicts_nothing_for_the
     }
     assert_eq!(metrics(&cluster.node(3), "").entries, metrics(&cluster.node(0), "").entries);
     assert_within_budget(&cluster);
+
+    // A first visit has no session to ask for.
+    cluster.partition(&[0, 1, 3], &[2]);
+    assert_eq!(small.send("user=guest", "").await.status, 200);
 }
 
 #[cluster_test(seeds = 6)]

@@ -78,6 +78,19 @@ async fn a_login_in_the_same_request_works_in_a_spawned_task_with_tower_sessions
 }
 
 #[cluster_test]
+async fn a_login_in_a_spawned_task_works_after_a_concurrent_renewal_with_tower_sessions(
+    cluster: TestCluster,
+) {
+    let [site] = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store));
+    for change in ["spawn wait=100 end=ann renew", "read spawn wait=100 end=ann renew"] {
+        let old = login(&site, "ann").await;
+        let (own, stolen) =
+            tokio::join!(new_cookie(&site, change, &old), new_cookie(&site, "wait=40 renew", &old));
+        assert_eq!([user(&site, &own).await, user(&site, &stolen).await], ["ann", "-"], "{change}");
+    }
+}
+
+#[cluster_test]
 async fn a_login_in_the_same_request_works_in_a_stack_that_is_built_by_hand(cluster: TestCluster) {
     let sites = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store).by_hand());
     for script in SCRIPTS.into_iter().chain(["read spawn end=ann renew user=ann"]) {
@@ -219,12 +232,17 @@ async fn a_slow_login_ends_only_if_it_began_before_the_call(cluster: TestCluster
 #[cluster_test(seeds = 3)]
 async fn a_call_in_a_spawned_task_keeps_the_login_of_a_browser_that_had_no_user(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
-    for script in ["end=ann renew user=ann", "renew end=ann end=ann user=ann", "end=ann user=ann"] {
+    for script in [
+        "spawn end=ann renew user=ann",
+        "spawn renew end=ann end=ann user=ann",
+        "spawn end=ann user=ann",
+        "spawned-end=ann user=ann save cart=tea",
+    ] {
         for old in [String::new(), open_form(&a).await] {
             let stolen = login(&a, "ann").await;
             let thieves = [&a, &b].map(|site| site.spawn("wait=200 renew user=ann", ""));
 
-            let own = new_cookie(&b, &format!("spawn wait=100 {script}"), &old).await;
+            let own = new_cookie(&b, &format!("wait=100 {script}"), &old).await;
             assert_everywhere(&cluster, &own, Some("ann"));
             assert_everywhere(&cluster, &stolen, None);
             for thief in thieves {

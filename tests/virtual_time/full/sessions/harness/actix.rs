@@ -59,6 +59,7 @@ macro_rules! application {
                     ("clear", _) => session.clear(),
                     ("logout", _) => session.purge(),
                     ("end", user) => _ = script.store.end_where("user", user).await.unwrap(),
+                    ("spawned-end", user) => script.end_in_other_task(user).await,
                     ("end-matching", user) => script.end_matching(user).await,
                     ("wait", time) => sleep(ms(time.parse().unwrap())).await,
                     ("auth", _) => _ = session.get::<String>("user").unwrap()?,

@@ -12,6 +12,7 @@
 //! | `clear` | `clear` |
 //! | `logout` | `purge`, or `flush` |
 //! | `end=ann` | `end_where("user", "ann")` |
+//! | `spawned-end=ann` | `end_where` in a task of its own |
 //! | `end-matching=ann` | `end_matching` with the same condition |
 //! | `end-all` | `end_all` |
 //! | `remove=cart` | removes that field |
@@ -59,6 +60,12 @@ pub(super) struct Script {
 impl Script {
     pub async fn end_matching(&self, user: &str) {
         self.store.end_matching(|state| state.get("user").is_some_and(|name| name == user)).await.unwrap();
+    }
+
+    pub async fn end_in_other_task(&self, user: &str) {
+        let store = self.store.clone();
+        let user = user.to_owned();
+        spawn(async move { store.end_where("user", &user).await }).await.unwrap().unwrap();
     }
 
     pub fn has(&self, step: &str) -> bool {

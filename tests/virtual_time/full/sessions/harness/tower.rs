@@ -37,6 +37,7 @@ async fn apply(session: Session, script: Script) -> Result<Option<String>, Error
             ("clear", _) => session.clear().await,
             ("logout", _) => session.flush().await?,
             ("end", user) => _ = script.store.end_where("user", user).await.unwrap(),
+            ("spawned-end", user) => script.end_in_other_task(user).await,
             ("end-matching", user) => script.end_matching(user).await,
             ("wait", time) => sleep(ms(time.parse().unwrap())).await,
             _ => panic!("unknown step {step:?}"),
