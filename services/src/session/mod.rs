@@ -39,6 +39,7 @@
 //! - A request that stores something, such as the token of a login form, gets a new session and cookie. The
 //!   user must then log in again.
 //! - `clear` and `remove` have no effect.
+//! - With axum, `Session::id` still returns the cookie's ID, so check the session's fields instead.
 //!
 //! While a member is suspect or dead, the same applies to a session that appears to have expired, because
 //! that member may have extended it. Otherwise, axum removes such a cookie. It also assumes that a missing
