@@ -44,7 +44,7 @@ impl Renewal {
         state: State,
         ttl: Duration,
     ) -> Result<bool, SessionError> {
-        let mut stamp = sessions.stamp(self.base.as_ref(), &state);
+        let mut stamp = sessions.stamp(self.base.as_ref(), &state, sessions.now());
         for rule in &self.exemptions {
             stamp.exempt(*rule);
         }

@@ -233,12 +233,12 @@ impl Sessions {
     }
 
     /// Returns the stamp for a state that comes from the record `base`. A login dates from the beginning of its request.
-    pub(super) fn stamp(&self, base: Option<&Record>, state: &State) -> Stamp {
+    pub(super) fn stamp(&self, base: Option<&Record>, state: &State, now: u64) -> Stamp {
         let stamp = Request::with(self, |request| {
-            let began = self.now().saturating_sub(microseconds(request.began.elapsed()));
+            let began = now.saturating_sub(microseconds(request.began.elapsed()));
             self.rules.stamp(base, state, began, &mut request.rules)
         });
-        stamp.unwrap_or_else(|| self.rules.stamp(base, state, self.now(), &mut KnownRules::all()))
+        stamp.unwrap_or_else(|| self.rules.stamp(base, state, now, &mut KnownRules::all()))
     }
 
     pub(super) fn new_record(&self, session: &Session, state: State, ttl: Duration, stamp: &Stamp) -> Record {
@@ -260,7 +260,7 @@ impl Sessions {
         ttl: Duration,
         origin: Origin,
     ) -> Result<bool, SessionError> {
-        let stamp = self.stamp(base, &state);
+        let stamp = self.stamp(base, &state, self.now());
         let record = self.new_record(session, state, ttl, &stamp);
         if self.rules.have_ended(&record) {
             return Ok(false);
@@ -280,7 +280,7 @@ impl Sessions {
         ttl: Duration,
     ) -> Result<(), SessionError> {
         let now = self.now();
-        let stamp = self.stamp(base.as_ref().or(Some(&old)), &state).encode();
+        let stamp = self.stamp(base.as_ref().or(Some(&old)), &state, now).encode();
         let record = old.used(session.id).expiring(self.expiry(&session.id, ttl), now);
 
         self.insert(session, Record { state, stamp, changed: record.written, ..record })?;

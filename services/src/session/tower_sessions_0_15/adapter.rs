@@ -94,9 +94,13 @@ impl<'s> Adapter<'s> {
 
     /// Returns whether `id` is the [`alias`] of a session that this replica or the request has.
     fn is_known_alias(&self, id: SessionId) -> bool {
+        if !self.is_layer() {
+            return false;
+        }
+
         let key = alias(id).hash();
         let own = self.0.request(|request| request.session()).flatten();
-        self.is_layer() && (own.is_some_and(|own| own.key == key) || self.0.sessions.has_entries(key))
+        own.is_some_and(|own| own.key == key) || self.0.sessions.has_entries(key)
     }
 
     /// Returns the ID whose [`alias`] is `id`, if there is one. The request may have ended already.
