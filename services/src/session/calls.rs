@@ -101,7 +101,9 @@ impl<'s> Calls<'s> {
         };
 
         let recorded = self.request(|request| request.record_load(status, stored.as_ref()));
-        if let (None, Status::Valid(session)) = (recorded, status) {
+        if recorded.is_none()
+            && let Status::Valid(session) = status
+        {
             self.sessions.other_tasks.record_load(session);
         }
         Ok((status, stored))

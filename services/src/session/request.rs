@@ -60,7 +60,7 @@ pub(super) struct Cookie {
 
 /// The source of the state that the application has received.
 enum Base {
-    /// Most requests never decode this entry a second time.
+    /// The entry stays encoded, because only a write needs its record.
     Entry(Write),
     Record(Box<Record>),
 }
@@ -174,7 +174,7 @@ impl Request {
     }
 
     pub(super) fn record_load(&mut self, status: Status, stored: Option<&Stored>) {
-        // After a reload, the request must still know the lineage of a session that has ended meanwhile.
+        // After a reload, the request must still know the lineage of a session that has ended since the first load.
         if self.session().is_some() && stored.is_none() {
             return;
         }

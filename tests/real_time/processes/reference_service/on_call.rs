@@ -95,7 +95,8 @@ fn end_sessions(deployment: &Deployment, replicas: &[Replica]) {
     }
     assert_eq!(deployment.command(&replicas[1], "sessions end --all"), "ended 2 sessions\n");
     for (cookie, status) in [(cookie, 401), (log_in(&replicas[2], "eve"), 200)] {
-        assert!(on_all(replicas, "/me", &cookie).iter().all(|response| response.0 == status));
+        let statuses = Vec::from_iter(on_all(replicas, "/me", &cookie).iter().map(|response| response.0));
+        assert_eq!(statuses, [status]);
     }
 }
 
