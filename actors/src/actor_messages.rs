@@ -27,12 +27,11 @@ mod replicator;
 mod transport;
 
 pub(crate) use self::broadcast_queue::{BroadcastRequest, RelayHeader, ToQueue, WhenAlone};
-pub(crate) use self::delegates::{AdmissionOrigin, SharedStateRegistration, ToDelegates};
+pub(crate) use self::delegates::{AdmissionOrigin, Backlog, SharedStateRegistration, ToDelegates};
 pub(crate) use self::failure_detector::{AfterPing, ClosedStream, ToDetector};
 pub(crate) use self::node_state::{FailedProbe, OwnUpdate, ToState};
 pub(crate) use self::replicator::ToReplicator;
 pub(crate) use self::transport::{Answer, JoinFailure, MemberCommand, OutboundUpload, PushPull, ToTransport};
-pub(crate) use crate::send_queues::link::ToLink;
 
 /// Asserts that the message enums stay small. Each inbox holds hundreds of messages while many nodes join, so
 /// large payloads are boxed. The assertion is compiled only for tests, so that a compiler that lays out the
@@ -85,33 +84,5 @@ impl Mailboxes {
             (DELEGATES, self.delegates.metrics()),
             (REPLICATOR, self.replicator.metrics()),
         ])
-    }
-}
-
-#[cfg(feature = "testing")]
-impl crate::test_hooks::fail_points::testing::Strikes {
-    /// Returns an `(actor, kind)` pair for each kind of message that each internal actor handles.
-    ///
-    /// The message kinds cover inbox messages and timer ticks. They also cover the input that the `Transport`
-    /// actor receives from sockets and from the application.
-    pub fn pairs() -> Vec<crate::test_hooks::fail_points::testing::Pair> {
-        use crate::runtime::inbox::Named;
-
-        let of = |actor: &'static str, kinds: &'static [&'static str]| {
-            kinds.iter().copied().chain(["tick"]).map(move |kind| (actor, kind))
-        };
-        of(STATE, ToState::KINDS)
-            .chain(of(QUEUE, ToQueue::KINDS))
-            .chain(of(DETECTOR, ToDetector::KINDS))
-            .chain(
-                ToTransport::KINDS
-                    .iter()
-                    .chain(&["datagram", "stream", "outbox"])
-                    .map(|kind| (TRANSPORT, *kind)),
-            )
-            .chain(ToDelegates::KINDS.iter().map(|kind| (DELEGATES, *kind)))
-            .chain(of(REPLICATOR, ToReplicator::KINDS))
-            .chain(ToLink::KINDS.iter().map(|kind| (crate::metrics::actor_names::LINK, *kind)))
-            .collect()
     }
 }

@@ -1,7 +1,7 @@
 //! The public API of a running node: the handle, peers, subscriptions and shared values.
 
 pub(crate) mod address;
-mod address_tables;
+pub(crate) mod address_tables;
 pub(crate) mod channel;
 pub(crate) mod checked_open;
 pub(crate) mod client_streams;

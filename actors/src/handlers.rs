@@ -26,6 +26,7 @@ use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::{MAX_KIND, Receipt};
 
+use crate::actor_messages::Backlog;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
@@ -147,13 +148,6 @@ impl<'a> IncomingMessage<'a> {
         let extract = |context| core.extract_trace(context, label, self.from, self.answer.is_some());
         self.trace.map_or(HandlerSpan::NONE, extract)
     }
-}
-
-/// The treatment of the queued messages of a handler that is removed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Backlog {
-    Deliver,
-    Discard,
 }
 
 /// All handlers of a node, for use on the node's thread.

@@ -13,6 +13,7 @@ pub use memberlist_protocol::internal::{
 pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
+use crate::actor_messages::Backlog;
 use crate::actor_messages::{ToDelegates, WhenAlone};
 pub use crate::api::checked_open::open_with_check;
 pub use crate::api::join_hooks::{
@@ -31,7 +32,6 @@ pub use crate::assembly::agent::{for_agent, keyring_error, start_errors};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::assembly::environment::{builder_from_variables, parse_dead_retention};
-use crate::handlers::Backlog;
 pub use crate::handlers::FlowGate;
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{JoinHealth, OddSide, START_PERIOD};

@@ -15,7 +15,6 @@
 //! in [`memberlist_protocol::link`].
 
 use std::cell::RefCell;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -24,16 +23,13 @@ use actix::{Actor, Context, StreamHandler};
 use memberlist_protocol::link::{Carrier, RedialBackoff};
 use tokio::sync::Semaphore;
 
-use crate::actor_messages::ToLink;
 use crate::handlers::Handlers;
 use crate::metrics::actor_names::LINK;
 use crate::node_context::{NodeLocal, deref_to};
 use crate::public_types::{Cause, LinkEvent};
 use crate::runtime::{Timer, Wakeup, Wakeups, now};
 use crate::send_queues::link::Link;
-use crate::streams::FramedStream;
-use crate::streams::limits::StreamPermit;
-use crate::streams::{LinkService, Serving};
+use crate::send_queues::link::ToLink;
 use crate::supervisor::Child;
 use crate::user_messages::senders::Senders;
 
@@ -54,6 +50,7 @@ mod serving;
 mod stall_watch;
 
 pub(crate) use inbound::Inbounds;
+pub(crate) use serving::serve;
 
 /// Maximum number of concurrent dials.
 const MAX_CONCURRENT_DIALS: usize = 32;
@@ -101,10 +98,9 @@ impl LinkNode {
         let capacity = Arc::new(LinkCapacity { last_refused: Mutex::default(), room });
         Self { node, handlers, senders, inbounds, dials, capacity }
     }
-}
 
-impl LinkService for LinkNode {
-    fn start(self: Rc<Self>, link: Arc<Link>) {
+    /// Starts a link's actor, unless it is already running.
+    pub(crate) fn start(self: &Rc<Self>, link: Arc<Link>) {
         let Some(supervisor) = self.supervisor.get().filter(|_| link.start()) else { return };
         let state = Rc::<RefCell<[ConnectionState; 2]>>::default();
         let links = self.clone();
@@ -114,15 +110,6 @@ impl LinkService for LinkNode {
             state: state.clone(),
             timer: Timer::default(),
         });
-    }
-
-    fn serve<'a>(
-        &'a self,
-        permit: &'a StreamPermit,
-        stream: &'a mut FramedStream<'_>,
-        from: SocketAddr,
-    ) -> Serving<'a> {
-        Box::pin(serving::serve(self, permit, stream, from))
     }
 }
 

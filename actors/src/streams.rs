@@ -21,12 +21,10 @@ use tokio::time::{Instant, timeout_at};
 mod error;
 mod framed;
 pub(crate) mod limits;
-mod link_service;
 pub(crate) mod sources;
 
 pub(crate) use error::StreamError;
 pub(crate) use framed::{FramedStream, StreamCredentials};
-pub(crate) use link_service::{LinkService, Serving};
 
 use crate::actor_messages::ToDetector;
 use crate::metrics::{DropReason, up};

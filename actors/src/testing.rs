@@ -5,6 +5,7 @@
 //! - network faults, injected panics and event traces.
 
 mod cluster;
+mod strikes;
 
 pub use self::cluster::{
     Deploy, DeployOrder, FailedDeploy, ReleaseFault, Replica, StartupFault, TaskSet, TestCluster,

@@ -27,12 +27,12 @@ use crate::joining::JoiningNode;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::TRANSPORT;
 use crate::node_context::{NodeLocal, deref_to};
+use crate::peer_link::LinkNode;
 use crate::public_types::{AskError, Cause, JoinError, NotSent};
 use crate::runtime::inbox::{ReadyCheck, keep_waker};
 use crate::runtime::{LogLine, Reply, Subject, Timer, Wakeup, Wakeups, log, logs, now};
 use crate::send_queues::delivery::QueuedBroadcast;
 use crate::streams;
-use crate::streams::LinkService;
 use crate::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::streams::sources::Accepted;
 use crate::supervisor::Child;
@@ -93,7 +93,7 @@ impl TransportState {
 /// The parts of the node that Transport and its streams use. They survive a restart of the actor.
 pub(crate) struct TransportNode {
     pub(crate) node: Rc<NodeLocal>,
-    pub(crate) link_service: Rc<dyn LinkService>,
+    pub(crate) peer_links: Rc<LinkNode>,
     pub(crate) joining: Arc<JoiningNode>,
     /// The number of shared states that the application has registered. If the number is zero, a push/pull
     /// does not ask the Delegates actor for shared states.
@@ -135,7 +135,7 @@ impl Transport {
             }
             ToTransport::Link { peer } => {
                 if let Some(link) = self.node.links.get(&peer) {
-                    self.node.link_service.clone().start(link);
+                    self.node.peer_links.start(link);
                 }
             }
             ToTransport::Upload(upload) => match self.state.borrow().open.permit(StreamUse::Upload, None) {
@@ -305,7 +305,7 @@ impl Child for Transport {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         // Before a restart, this actor may have panicked without starting the actor for a new link.
         for link in self.node.links.all() {
-            self.node.link_service.clone().start(link);
+            self.node.peer_links.start(link);
         }
         self.dial_packet_streams();
         self.set_timer();

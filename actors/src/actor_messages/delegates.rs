@@ -8,7 +8,7 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{Name, NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
-use crate::handlers::{Backlog, HandlerRegistration};
+use crate::handlers::HandlerRegistration;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{Admit, Export, MemberEvent, Merge};
 use crate::runtime::inbox::{Item, Named, messages};
@@ -24,6 +24,13 @@ pub(crate) enum AdmissionOrigin {
     /// The request came from a task that handles a push/pull stream. The decision is sent through the reply
     /// channel.
     Stream(Reply<Result<(), String>>),
+}
+
+/// The treatment of the queued messages of a handler that is removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Backlog {
+    Deliver,
+    Discard,
 }
 
 /// The registration of an application actor whose state is exchanged with peers during push/pull.

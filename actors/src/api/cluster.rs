@@ -21,6 +21,7 @@ use crate::metrics::Metrics;
 use crate::public_types::leave_report::LeaveReport;
 use crate::public_types::{AskError, Condition, MemberEvent, Stopped, UpdateError};
 
+mod addresses;
 mod joining;
 mod security;
 mod sending;

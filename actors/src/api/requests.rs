@@ -149,7 +149,7 @@ impl HandleNode {
     }
 
     /// Registers an actor until the returned subscription is dropped.
-    pub(crate) fn register(self: &Arc<Self>, registration: Registration) -> Result<Subscription, Stopped> {
+    pub(crate) fn register(&self, registration: Registration) -> Result<Subscription, Stopped> {
         let number = self.number();
         let message = registration.into_message(self, number);
         self.mailboxes.delegates.push_unbounded(message).map_err(|_| Stopped)?;

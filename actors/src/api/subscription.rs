@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
+use crate::actor_messages::Backlog;
 use crate::actor_messages::ToDelegates;
-use crate::handlers::Backlog;
 use crate::runtime::Inbox;
 
 /// Keeps a subscriber or a handler registered. Dropping this value cancels the registration, unless it was

@@ -105,7 +105,7 @@ pub(super) fn start_actors(
     last_run.into_iter().for_each(|run| former_instances.note(run, start));
     let n = Rc::new(TransportNode {
         node: node.clone(),
-        link_service: Rc::new(LinkNode::new(
+        peer_links: Rc::new(LinkNode::new(
             node.clone(),
             handlers.clone(),
             senders.clone(),

@@ -7,8 +7,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::Delegates;
+use crate::actor_messages::Backlog;
 use crate::actor_messages::ToDelegates;
-use crate::handlers::Backlog;
 use crate::metrics::actor_names::DELEGATES;
 use crate::public_types::{MemberEvent, Replay};
 use crate::runtime::inbox::{BATCH, Named};

@@ -11,12 +11,13 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::tagged_kind::untag;
 
+use super::IncomingMessage;
 use super::context::MessageContext;
 use super::excess::ExcessBytes;
 use super::owner::HandlerOwner;
 use super::queue::{HandlerItem, HandlerQueue, MessageQueue};
 use super::route::{Route, check_same_type, pause_if, refused, unserved};
-use super::{Backlog, IncomingMessage};
+use crate::actor_messages::Backlog;
 use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;

@@ -16,11 +16,11 @@ use memberlist_protocol::wire::{WireError, link as frames, native as codec};
 use tokio::time::timeout;
 
 use super::sending::{MAX_WELCOME, SendingEnd};
-use crate::actor_messages::ToLink;
 use crate::metrics::up;
 use crate::peer_link::{LinkNode, hashicorp, large_messages, lending, loopback};
 use crate::public_types::LinkEvent;
 use crate::runtime::{LogLine, log, logs, now};
+use crate::send_queues::link::ToLink;
 use crate::send_queues::link::peer_queue::Link;
 use crate::send_queues::link::types::SentTypes;
 use crate::streams::{FramedStream, StreamError, count, dial};

@@ -13,6 +13,7 @@ use memberlist_protocol::wire::{WireError, hashicorp};
 use crate::actor_messages::ToDetector;
 use crate::handlers::{IncomingMessage, Payload};
 use crate::network::Connection;
+use crate::peer_link;
 use crate::public_types::Sender;
 use crate::runtime::{LogLine, Subject, log};
 use crate::security::mismatch::{compared, explained};
@@ -98,7 +99,8 @@ async fn serve_kind(
     let wire = node.config.wire;
     match stream.kind(permit).await? {
         StreamKind::PushPull => serve_push_pull(node, permit, stream, from).await,
-        StreamKind::Link => node.link_service.serve(permit, stream, from).await,
+        // Boxing keeps the future small for the other kinds of stream.
+        StreamKind::Link => Box::pin(peer_link::serve(&node.peer_links, permit, stream, from)).await,
         StreamKind::Upload => uploads::serve(node, permit, stream, from).await,
         StreamKind::Order => key_commands::serve(node, stream, from).await,
         StreamKind::Ping => {

@@ -2,12 +2,13 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::membership::{NodeId, View};
 
 use super::watch;
-use crate::api::cluster::Cluster;
+use crate::api::handle::HandleNode;
 use crate::api::peer::{Peer, Sent};
 use crate::public_types::address::Address;
 use crate::public_types::peer_message::PeerMessage;
@@ -17,29 +18,12 @@ use crate::runtime::{after, now};
 /// The time for which calls wait for an unknown node. An address can arrive before the gossip about its node.
 const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Cluster {
-    /// Returns a handle to the actor at `address`, which may be on this node. This causes no network traffic.
-    ///
-    /// If the address has ended or is malformed, the handle's calls fail.
-    pub fn resolve<M: PeerMessage>(&self, address: &Address<M>) -> Remote<M> {
-        // The wildcard is never a member.
-        let (id, number) = address.parse().unwrap_or_else(|| (NodeId::anybody(), 0));
-        let may_appear = !id.is_anybody() && !self.with_view(|view| is_known(view, &id));
-
-        Remote {
-            peer: Peer::new(id, self.node().clone()).into_numbered(number),
-            waits_until: may_appear.then(|| after(UNKNOWN_NODE_TIMEOUT)),
-            message: PhantomData,
-        }
-    }
-}
-
 /// Another instance with the same name proves nothing about a peer, because either instance may be the newer one.
 fn is_known(view: &View, id: &NodeId) -> bool {
     id.name() == view.local().name() || view.get(id.name()).is_some_and(|member| member.id == *id)
 }
 
-/// A handle for sending messages to the actor at an [`Address`]. Get it from [`Cluster::resolve`].
+/// A handle for sending messages to the actor at an [`Address`]. Get it from [`Cluster::resolve`](crate::Cluster::resolve).
 ///
 /// The calls work like those of a [`Peer`]. Once the address has ended, they fail with
 /// [`Cause::NoHandler`](crate::Cause::NoHandler), or with [`SendError::Gone`] if the actor's node is not a member.
@@ -54,6 +38,18 @@ pub struct Remote<M> {
 }
 
 impl<M: PeerMessage> Remote<M> {
+    pub(crate) fn new(node: Arc<HandleNode>, address: &Address<M>) -> Self {
+        // The wildcard is never a member.
+        let (id, number) = address.parse().unwrap_or_else(|| (NodeId::anybody(), 0));
+        let may_appear = !id.is_anybody() && !is_known(&node.view.borrow(), &id);
+
+        Self {
+            peer: Peer::new(id, node).into_numbered(number),
+            waits_until: may_appear.then(|| after(UNKNOWN_NODE_TIMEOUT)),
+            message: PhantomData,
+        }
+    }
+
     /// Sends a request, and waits for the response until the timeout `within` expires.
     ///
     /// # Errors

@@ -3,7 +3,6 @@
 //! The polled node keeps no state for its watchers. Notifications would not be quicker, because actix reveals
 //! that an actor has stopped only through `Recipient::connected`, which also needs polling.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use actix::Message;
@@ -13,12 +12,10 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::actor_messages::ToDelegates;
-use crate::api::handle::HandleNode;
+use crate::api::address_tables::ExposedActors;
 use crate::api::peer::Peer;
-use crate::api::registration::Registration;
-use crate::api::subscription::Subscription;
 use crate::public_types::peer_message::{Lane, PeerMessage};
-use crate::public_types::{AskError, Cause, NotSent, SendError, Stopped};
+use crate::public_types::{AskError, Cause, NotSent, SendError};
 use crate::runtime::{Restarts, after};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,11 +37,10 @@ impl PeerMessage for FindEnded {
     const LANE: Lane = Lane::Urgent;
 }
 
-pub(super) fn answer_polls(node: &Arc<HandleNode>) -> Result<Subscription, Stopped> {
-    let exposed = node.exposed.clone();
-    node.register(Registration::responder(0, move |FindEnded(numbers)| {
-        numbers.into_iter().take(MAX_POLLED).filter(|number| exposed.has_ended(*number)).collect()
-    }))
+impl FindEnded {
+    pub(crate) fn answer(self, exposed: &ExposedActors) -> Vec<u64> {
+        self.0.into_iter().take(MAX_POLLED).filter(|number| exposed.has_ended(*number)).collect()
+    }
 }
 
 /// Waits until the address of the numbered handler `target` has ended.
