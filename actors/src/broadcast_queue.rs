@@ -11,10 +11,8 @@ use std::time::{Duration, Instant};
 
 use actix::{Actor, Context, StreamHandler};
 use bytes::Bytes;
-use memberlist_protocol::detector::probe::Detector;
 use memberlist_protocol::gossip;
 use memberlist_protocol::gossip::queue::{BroadcastOutcome, TooLarge};
-use memberlist_protocol::gossip::relay::Relays;
 use memberlist_protocol::gossip::stream_fallback::StreamFallback;
 use memberlist_protocol::gossip::{Gossip, MembershipUpdate, Ticket};
 use memberlist_protocol::membership::{Member, NodeId};
@@ -24,13 +22,13 @@ use rand::RngExt;
 use tokio::time::timeout_at;
 
 use crate::actor_messages::{BroadcastRequest, ToQueue};
+use crate::membership_node::MembershipNode;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::QUEUE;
-use crate::node_context::{NodeLocal, deref_to};
+use crate::node_context::NodeLocal;
 use crate::runtime::{LogLine, Reply, Timer, Wakeup, Wakeups, log, now};
 use crate::send_queues::delivery::{BroadcastFanout, QueuedBroadcast};
 use crate::supervisor::Child;
-use crate::user_messages::broadcasts::SeenBroadcasts;
 
 mod held;
 mod large;
@@ -54,6 +52,8 @@ pub(crate) struct QueueState {
     /// name.
     large: Vec<(Option<Arc<str>>, Weak<BroadcastFanout>)>,
     held: HeldBroadcasts,
+    /// The members that gossip does not reach, and the recent broadcasts, which they receive over streams.
+    stream_fallback: StreamFallback<UserBroadcast>,
     /// The time of the first gossip round. Later rounds follow at multiples of the gossip interval.
     first_tick: Instant,
     next_tick: Option<Instant>,
@@ -67,10 +67,11 @@ pub(crate) struct QueueState {
 
 impl QueueState {
     pub(crate) fn new(node: &Rc<NodeLocal>, now: Instant) -> Self {
-        let phase = node.config.gossip_interval.mul_f64(node.rng.borrow_mut().random::<f64>());
+        let phase = node.core.config.gossip_interval.mul_f64(node.rng.borrow_mut().random::<f64>());
         Self {
             large: Vec::new(),
             held: HeldBroadcasts::default(),
+            stream_fallback: StreamFallback::new(&node.core.config),
             first_tick: now + phase,
             next_tick: None,
             last_round: now,
@@ -87,33 +88,15 @@ impl QueueState {
     }
 }
 
-/// The parts of the node that BroadcastQueue uses. They survive a restart of the actor.
-pub(crate) struct QueueNode {
-    pub(crate) node: Rc<NodeLocal>,
-    pub(crate) detector: Rc<RefCell<Detector>>,
-    pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
-    /// Tracks relayed broadcasts and the broadcasts that this node has missed. Transport also reads this
-    /// state to check whether an incoming ack is expected.
-    pub(crate) relays: Rc<RefCell<Relays<QueuedBroadcast>>>,
-    /// Counts this node's own broadcasts that are queued for gossip. Each queued broadcast holds one
-    /// reference. The reference count is shared with the node's handle.
-    pub(crate) own_broadcasts: Weak<()>,
-    /// The members that gossip does not reach. Also stores the recent broadcasts, which must be sent to those
-    /// members over streams.
-    pub(crate) stream_fallback: RefCell<StreamFallback<UserBroadcast>>,
-}
-
-deref_to!(QueueNode.node: Rc<NodeLocal>);
-
 /// The actor that sends gossip packets and relays broadcasts.
 pub(crate) struct BroadcastQueue {
-    node: Rc<QueueNode>,
+    node: Rc<MembershipNode>,
     state: Rc<RefCell<QueueState>>,
     timer: Timer,
 }
 
 impl BroadcastQueue {
-    pub(crate) fn new(node: Rc<QueueNode>, state: Rc<RefCell<QueueState>>) -> Self {
+    pub(crate) fn new(node: Rc<MembershipNode>, state: Rc<RefCell<QueueState>>) -> Self {
         Self { node, state, timer: Timer::default() }
     }
 
@@ -133,9 +116,9 @@ impl BroadcastQueue {
             ToQueue::Adopt(message) => self.adopt(*message),
             ToQueue::Relayed(waiting) => {
                 let ticket = Ticket::User(Some(*waiting));
-                QueuedBroadcast::sent(&node.counters, ticket, BroadcastOutcome::Sent);
+                QueuedBroadcast::sent(&node.core.counters, ticket, BroadcastOutcome::Sent);
             }
-            ToQueue::StreamOnly(member) => stream_fallback::add_member(&self.node, *member),
+            ToQueue::StreamOnly(member) => self.add_stream_only(*member),
             ToQueue::Missing(missing) => {
                 let (announcer, ids) = *missing;
                 let mut relays = node.relays.borrow_mut();
@@ -154,14 +137,14 @@ impl BroadcastQueue {
     fn broadcast(&self, request: BroadcastRequest) {
         let node = &self.node;
         let BroadcastRequest { name, replaces, message, gossiped, spread, own, .. } = request;
-        let old = node.stream_fallback.borrow_mut().invalidate(name.as_deref(), &replaces);
+        let old = self.state.borrow_mut().stream_fallback.invalidate(name.as_deref(), &replaces);
         node.relays.borrow_mut().replace(&old, |old, end| QueuedBroadcast::ended(Some(old), end));
 
         if gossiped {
             self.invalidate_large(name.as_deref(), &replaces);
             let waiting = QueuedBroadcast { at: now(), spread, _own: own };
             if self.relays(&message) {
-                let mut gossip = node.gossip.borrow_mut();
+                let mut gossip = node.local.gossip.borrow_mut();
                 gossip.invalidate(name.as_deref(), &replaces, QueuedBroadcast::ended);
                 drop(gossip);
                 return self.relay_own(name, message, waiting);
@@ -177,11 +160,11 @@ impl BroadcastQueue {
     /// Queues a membership update about the node `about` for gossip.
     fn membership_update(&self, about: &NodeId, update: MembershipUpdate) {
         let node = &self.node;
-        match node.gossip.borrow_mut().news(about, update, now()) {
+        match node.local.gossip.borrow_mut().news(about, update, now()) {
             Ok(pruned) => self.count_pruned(pruned),
-            Err(_) => node.no_room(),
+            Err(_) => node.local.no_room(),
         }
-        self.state.borrow_mut().fresh = node.config.gossip_at_once;
+        self.state.borrow_mut().fresh = node.core.config.gossip_at_once;
     }
 
     /// Encodes a user broadcast and calls `put` to add it to the gossip queue. Broadcasts that are evicted
@@ -198,17 +181,17 @@ impl BroadcastQueue {
         ) -> Result<(), TooLarge>,
     ) {
         let message = Message::User(message);
-        let encoded = self.node.config.wire.encoded(&message, usize::MAX);
+        let encoded = self.node.core.config.wire.encoded(&message, usize::MAX);
         let (Ok(bytes), Message::User(message)) = (encoded, message) else { return };
         let mut pruned = 0;
-        let queued = put(&mut self.node.gossip.borrow_mut(), bytes, &mut |ticket, end| {
+        let queued = put(&mut self.node.local.gossip.borrow_mut(), bytes, &mut |ticket, end| {
             pruned += usize::from(end == BroadcastOutcome::Pruned);
             QueuedBroadcast::ended(ticket, end);
         });
         self.count_pruned(pruned);
         match queued {
-            Ok(()) => stream_fallback::keep(&self.node, name, message),
-            Err(_) => self.node.no_room(),
+            Ok(()) => self.keep_for_streams(name, message),
+            Err(_) => self.node.local.no_room(),
         }
     }
 
@@ -226,14 +209,16 @@ impl BroadcastQueue {
     /// larger packet size than this node. In that case, the broadcast may not fit into this node's regular
     /// packets.
     fn forward_in_own_packets(&self, bytes: &[u8]) -> Result<(), TooLarge> {
-        let (node, max) = (&self.node, self.node.longest_datagram());
+        let (node, max) = (&self.node, self.node.shared.longest_datagram());
         if bytes.len() > max {
             return Err(TooLarge { len: bytes.len(), max });
         }
         let mut body = vec![0; 1 + PART_OVERHEAD + bytes.len()];
         Packer::body(&mut body).push_encoded(bytes);
-        for member in node.random_peers(node.retransmit_limit() as usize, &mut node.rng.borrow_mut()) {
-            node.send(member.addr, member.id.run(), &body, None);
+        for member in
+            node.core.random_peers(node.core.retransmit_limit() as usize, &mut node.local.rng.borrow_mut())
+        {
+            node.local.send(member.addr, member.id.run(), &body, None);
         }
         Ok(())
     }
@@ -241,9 +226,9 @@ impl BroadcastQueue {
     fn count_pruned(&self, pruned: usize) {
         let node = &self.node;
         if pruned > 0 {
-            node.counters.drop_many(DropReason::Pruned, pruned);
+            node.core.counters.drop_many(DropReason::Pruned, pruned);
             log!(
-                node,
+                node.core,
                 LogLine::Pruned,
                 warn,
                 "gossip queue is full; dropped the most often transmitted messages"
@@ -254,27 +239,30 @@ impl BroadcastQueue {
     /// Sends the leave message to random members, and replies with the number of recipients. The message is
     /// sent immediately, because the node may stop before the next gossip round.
     fn send_leave(&self, bytes: &[u8], reply: Reply<usize>) {
-        let (node, limit) = (&self.node, self.node.retransmit_limit());
-        let members = node.random_peers((limit as usize).max(LEAVE_RECIPIENTS), &mut node.rng.borrow_mut());
-        let mut gossip = node.gossip.borrow_mut();
-        let ended = |ticket, end| QueuedBroadcast::sent(&node.counters, ticket, end);
+        let (node, limit) = (&self.node, self.node.core.retransmit_limit());
+        let members =
+            node.core.random_peers((limit as usize).max(LEAVE_RECIPIENTS), &mut node.local.rng.borrow_mut());
+        let mut gossip = node.local.gossip.borrow_mut();
+        let ended = |ticket, end| QueuedBroadcast::sent(&node.core.counters, ticket, end);
         let mut send = |member: &Arc<Member>| {
             let packet = gossip.packet_of(bytes, limit, ended);
-            packet.is_some_and(|body| node.send_now(member.addr, member.id.run(), body))
+            packet.is_some_and(|body| node.local.send_now(member.addr, member.id.run(), body))
         };
-        let (streamed, direct): (Vec<_>, Vec<_>) =
-            members.iter().filter(|member| send(member)).partition(|member| node.uses_stream(member.addr));
+        let (streamed, direct): (Vec<_>, Vec<_>) = members
+            .iter()
+            .filter(|member| send(member))
+            .partition(|member| node.local.uses_stream(member.addr));
         let mut recipients = direct.len();
         if streamed.is_empty() {
             let _ = reply.send(recipients);
             return;
         }
         // A packet stream may still have to be dialled, and its queue is lost when the node stops.
-        let streams = node.packet_streams.borrow();
+        let streams = node.local.packet_streams.borrow();
         let writes: Vec<_> =
             streamed.iter().filter_map(|m| Some(streams.get(m.addr)?.when_written())).collect();
-        let deadline = (now() + node.config.probe_timeout).into();
-        node.spawn("leave", async move {
+        let deadline = (now() + node.core.config.probe_timeout).into();
+        node.local.spawn("leave", async move {
             for written in writes {
                 recipients += usize::from(matches!(timeout_at(deadline, written).await, Ok(Ok(()))));
             }
@@ -286,7 +274,7 @@ impl BroadcastQueue {
     /// the node is leaving.
     fn on_timer(&self) {
         let (node, now) = (&self.node, now());
-        node.stream_fallback.borrow_mut().expire(now);
+        self.state.borrow_mut().stream_fallback.expire(now);
         if self.state.borrow().next_tick.is_none_or(|at| at > now) {
             return;
         }
@@ -295,14 +283,14 @@ impl BroadcastQueue {
             (state.next_tick, state.last_round, state.fresh) = (None, now, false);
             state.held.confirm();
         }
-        let view = node.view.borrow().clone();
-        let limit = node.retransmit_limit();
+        let view = node.core.view.borrow().clone();
+        let limit = node.core.retransmit_limit();
         let packets = if self.state.borrow().flushing.is_some() { PACKETS_PER_FLUSH_ROUND } else { 1 };
-        let targets = gossip::targets(&view, &node.config, now, &mut *node.rng.borrow_mut());
+        let targets = gossip::targets(&view, &node.core.config, now, &mut *node.local.rng.borrow_mut());
         if targets.is_empty() {
             // There are no gossip targets, so empty the queue. Nodes that join later receive the full state
             // instead.
-            node.gossip.borrow_mut().finish(QueuedBroadcast::ended);
+            node.local.gossip.borrow_mut().finish(QueuedBroadcast::ended);
         }
         // If a round reaches all members, send them all the same packet. With different packets, parts of a
         // long queue could miss some members, because a small cluster has few nodes to forward them.
@@ -311,29 +299,29 @@ impl BroadcastQueue {
             _ => (1, limit),
         };
         for same in std::iter::repeat_n(&targets, packets).flat_map(|targets| targets.chunks(to_each)) {
-            let ended = |ticket, end| QueuedBroadcast::sent(&node.counters, ticket, end);
-            let mut gossip = node.gossip.borrow_mut();
+            let ended = |ticket, end| QueuedBroadcast::sent(&node.core.counters, ticket, end);
+            let mut gossip = node.local.gossip.borrow_mut();
             let Some(body) = gossip.packet(limit, ended) else { break };
             for target in same {
-                node.send(target.addr, target.id.run(), body, None);
+                node.local.send(target.addr, target.id.run(), body, None);
             }
         }
-        node.counters.gossip.observe(self::now().saturating_duration_since(now));
+        node.core.counters.gossip.observe(self::now().saturating_duration_since(now));
         // Update the relay ring here, because every membership change is followed by gossip rounds.
-        node.relays.borrow_mut().keep_ready(&view, &node.config);
+        node.relays.borrow_mut().keep_ready(&view, &node.core.config);
     }
 
     /// Schedules the next gossip round, unless the gossip queue is empty.
     fn set_timer(&self) {
-        let (mut state, mut gossip) = (self.state.borrow_mut(), self.node.gossip.borrow_mut());
-        let interval = self.node.config.gossip_interval;
-        let off = interval.is_zero() || self.node.config.gossip_nodes == 0;
-        if (off || self.node.own_broadcasts.strong_count() <= 1)
+        let (mut state, mut gossip) = (self.state.borrow_mut(), self.node.local.gossip.borrow_mut());
+        let interval = self.node.core.config.gossip_interval;
+        let off = interval.is_zero() || self.node.core.config.gossip_nodes == 0;
+        if (off || !self.node.messaging.has_queued_broadcasts())
             && let Some(reply) = state.flushing.take()
         {
             let _ = reply.send(());
         }
-        if off && self.node.view.borrow().alive_count() == 1 {
+        if off && self.node.core.view.borrow().alive_count() == 1 {
             // This node is alone, so empty the queue. Nodes that join later receive the full state instead.
             gossip.finish(QueuedBroadcast::ended);
         }
@@ -354,9 +342,9 @@ impl BroadcastQueue {
         if usual > interval && state.flushing.is_none() {
             state.next_tick = state.next_tick.map(|at| at.max(state.last_round + usual));
         }
-        self.node.update_queue_metrics(&gossip);
+        self.node.local.update_queue_metrics(&gossip);
         let relays = self.node.relays.borrow().next_due();
-        let kept = self.node.stream_fallback.borrow().next_due();
+        let kept = state.stream_fallback.next_due();
         self.timer.set([state.next_tick, relays, kept].into_iter().flatten().min());
     }
 }
@@ -370,7 +358,10 @@ impl actix::Supervised for BroadcastQueue {}
 impl Child for BroadcastQueue {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         self.set_timer();
-        Self::add_stream(Wakeups::new(self.node.mailboxes.queue.clone(), self.timer.clone(), None), ctx);
+        Self::add_stream(
+            Wakeups::new(self.node.shared.mailboxes.queue.clone(), self.timer.clone(), None),
+            ctx,
+        );
     }
 }
 
@@ -378,8 +369,8 @@ impl StreamHandler<Wakeup> for BroadcastQueue {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
         // Every new member causes a membership update, which wakes this actor.
         self.release_held();
-        self.node.turn(QUEUE, &self.node.mailboxes.queue, |item| self.on_message(item));
-        self.node.hooks.fail_point(QUEUE, "tick");
+        self.node.core.turn(QUEUE, &self.node.shared.mailboxes.queue, |item| self.on_message(item));
+        self.node.core.hooks.fail_point(QUEUE, "tick");
         self.on_timer();
         self.send_relays();
         self.set_timer();

@@ -9,7 +9,6 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use actix::{Actor, Context, Recipient, StreamHandler};
 use memberlist_protocol::membership::table::Change;
@@ -17,13 +16,12 @@ use memberlist_protocol::membership::{NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
 use crate::actor_messages::{SharedStateRegistration, ToDelegates, ToQueue};
-use crate::handlers::{Handlers, UnlinkedMessage};
+use crate::handlers::UnlinkedMessage;
+use crate::membership_node::MembershipNode;
 use crate::metrics::DropReason;
-use crate::node_context::{NodeLocal, deref_to};
 use crate::public_types::{Admit, MemberEvent, Sender};
 use crate::runtime::{LogLine, NewSubscription, Pump, Reply, SubscriberQueue, Timer, Wakeup, Wakeups, log};
 use crate::supervisor::Child;
-use crate::user_messages::broadcasts::SeenBroadcasts;
 use crate::user_messages::broadcasts::is_gossiped;
 
 mod admission;
@@ -90,26 +88,14 @@ impl DelegatesState {
     }
 }
 
-/// The parts of the node that Delegates uses.
-pub(crate) struct DelegatesNode {
-    pub(crate) node: Rc<NodeLocal>,
-    pub(crate) handlers: Rc<Handlers>,
-    pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
-    /// The number of shared states that the application has registered. If there are any, the node performs a
-    /// final push/pull before it leaves.
-    pub(crate) shares: Arc<AtomicUsize>,
-}
-
-deref_to!(DelegatesNode.node: Rc<NodeLocal>);
-
 /// The actor that connects the node to the application's actors.
 pub(crate) struct Delegates {
-    node: Rc<DelegatesNode>,
+    node: Rc<MembershipNode>,
     state: Rc<RefCell<DelegatesState>>,
 }
 
 impl Delegates {
-    pub(crate) fn new(node: Rc<DelegatesNode>, state: Rc<RefCell<DelegatesState>>) -> Self {
+    pub(crate) fn new(node: Rc<MembershipNode>, state: Rc<RefCell<DelegatesState>>) -> Self {
         Self { node, state }
     }
 
@@ -124,12 +110,12 @@ impl Delegates {
                 match relay_header {
                     // Pass on duplicates too, because the relaying peer expects an acknowledgement.
                     Some(relay_header) => {
-                        self.node.push_update(ToQueue::Relay {
+                        self.node.shared.push_update(ToQueue::Relay {
                             relayed: Box::new((message, relay_header)),
                             is_new,
                         });
                     }
-                    None if is_new => self.node.push_update(ToQueue::Forward(Box::new(message))),
+                    None if is_new => self.node.shared.push_update(ToQueue::Forward(Box::new(message))),
                     None => {}
                 }
             }
@@ -139,9 +125,9 @@ impl Delegates {
             ToDelegates::MergeShared { from, joining, shared } => self.merge(&from, joining, shared),
             ToDelegates::Share(sharing) => self.share(sharing),
             ToDelegates::Subscribe(subscribing) => self.subscribe(subscribing),
-            ToDelegates::Serve(registration) => registration.register(&self.node.handlers, &self.node),
+            ToDelegates::Serve(registration) => self.node.local_messaging.register(registration),
             ToDelegates::Run(pump) => self.run(Some(pump)),
-            ToDelegates::Work(work) => self.node.spawn("work", work),
+            ToDelegates::Work(work) => self.node.local.spawn("work", work),
             // `prepare` has removed the subscription.
             ToDelegates::Unsubscribe { .. } => {}
         }
@@ -158,9 +144,9 @@ impl Delegates {
         // If events were lost, send each subscriber a snapshot instead.
         let complete = changes.first().is_some_and(|(rev, _)| *rev == state.view.rev() + 1);
         let lagged = || {
-            node.counters.drop(DropReason::SubscriberLagged);
+            node.core.counters.drop(DropReason::SubscriberLagged);
             log!(
-                node,
+                node.core,
                 LogLine::Lagged,
                 warn,
                 "subscriber is too slow; replacing its queued events with a snapshot"
@@ -188,7 +174,7 @@ impl Delegates {
 
     fn run(&self, pump: Option<Pump>) {
         if let Some(pump) = pump {
-            self.node.spawn_pump(pump);
+            self.node.local.spawn_pump(pump);
         }
     }
 
@@ -196,9 +182,9 @@ impl Delegates {
     /// broadcasts.
     fn is_new(&self, message: &UserBroadcast) -> bool {
         let is_own = self.state.borrow().is_own(&message.origin);
-        let is_new = !is_own && self.node.seen_broadcasts.is_new(&self.node, message);
+        let is_new = !is_own && self.node.seen_broadcasts.is_new(&self.node.core, message);
         if !is_new {
-            self.node.counters.drop(DropReason::SeenBroadcast);
+            self.node.core.counters.drop(DropReason::SeenBroadcast);
         }
         is_new
     }
@@ -208,10 +194,11 @@ impl Delegates {
     /// link.
     fn broadcast(&self, message: &UserBroadcast, reply: Option<Reply<Receipt>>) {
         let origin = message.origin.clone();
-        let member = self.node.view.borrow().get(origin.name()).is_some_and(|member| member.id == origin);
+        let member =
+            self.node.core.view.borrow().get(origin.name()).is_some_and(|member| member.id == origin);
         let from = if member { Sender::Member(origin) } else { Sender::Stranger(origin) };
         let arrived = UnlinkedMessage { bytes: message.bytes.clone(), reliable: reply.is_some(), reply };
-        self.node.handlers.deliver_unlinked(&self.node, &from, &message.kind, arrived);
+        self.node.local_messaging.deliver_unlinked(&from, &message.kind, arrived);
     }
 
     /// Handles a broadcast that arrived over a link.
@@ -223,8 +210,8 @@ impl Delegates {
         self.broadcast(&message, Some(reply));
         // The origin sends a large broadcast to every member itself. A small broadcast arrives over a stream
         // only if datagrams do not get through, so other members may depend on this node to spread it.
-        if is_gossiped(&self.node, &message) {
-            self.node.push_update(ToQueue::Adopt(Box::new(message)));
+        if is_gossiped(&self.node.shared, &message) {
+            self.node.shared.push_update(ToQueue::Adopt(Box::new(message)));
         }
     }
 }
@@ -238,8 +225,11 @@ impl actix::Supervised for Delegates {}
 impl Child for Delegates {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         // Send a snapshot to replace any events that were lost when this actor restarted.
-        self.publish(&[], self.node.view());
-        Self::add_stream(Wakeups::new(self.node.mailboxes.delegates.clone(), Timer::default(), None), ctx);
+        self.publish(&[], self.node.core.view());
+        Self::add_stream(
+            Wakeups::new(self.node.shared.mailboxes.delegates.clone(), Timer::default(), None),
+            ctx,
+        );
     }
 }
 

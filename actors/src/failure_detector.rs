@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use actix::{Actor, Context, StreamHandler};
 use bytes::Bytes;
-use memberlist_protocol::detector::probe::{Action, Detector, PingFailure, ProbeDropReason, TooManyPings};
+use memberlist_protocol::detector::probe::{Action, PingFailure, ProbeDropReason, TooManyPings};
 use memberlist_protocol::internal::{SortedMap, btree_map};
 use memberlist_protocol::membership::{Evidence, Member, MemberState, NodeId};
 use memberlist_protocol::wire::message::Ack;
@@ -20,10 +20,10 @@ use memberlist_protocol::wire::message::Ack;
 use crate::actor_messages::{
     AfterPing, ClosedStream, FailedProbe, ToDetector, ToQueue, ToState, ToTransport,
 };
+use crate::membership_node::MembershipNode;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::DETECTOR;
 use crate::node_context::packets::Via;
-use crate::node_context::{NodeLocal, deref_to};
 use crate::public_types::{AskError, Cause, NotSent, Pinged, SendError};
 use crate::runtime::{LogLine, Timer, Wakeup, Wakeups, log, logs, now};
 use crate::send_queues::datagrams::Target;
@@ -31,22 +31,18 @@ use crate::supervisor::Child;
 
 mod udp_checks;
 
-/// The parts of the node that FailureDetector uses. They survive a restart of the actor.
-pub(crate) struct DetectorNode {
-    pub(crate) node: Rc<NodeLocal>,
-    /// The probe state machine. Transport uses it to check whether an ack is expected, and BroadcastQueue
-    /// reads round-trip times from it.
-    pub(crate) detector: Rc<RefCell<Detector>>,
+/// The state of FailureDetector, which survives a restart of the actor.
+#[derive(Default)]
+pub(crate) struct DetectorState {
     /// The action to take when each on-demand ping completes, keyed by the ping's sequence number. On-demand
     /// pings are those sent outside the regular probe rounds.
-    pub(crate) pings: RefCell<SortedMap<u32, AfterPing>>,
+    pings: SortedMap<u32, AfterPing>,
 }
-
-deref_to!(DetectorNode.node: Rc<NodeLocal>);
 
 /// The actor that probes members.
 pub(crate) struct FailureDetector {
-    node: Rc<DetectorNode>,
+    node: Rc<MembershipNode>,
+    state: Rc<RefCell<DetectorState>>,
     timer: Timer,
     /// The number of local stalls (process pauses) that have already been applied to this node's health
     /// score.
@@ -64,11 +60,12 @@ pub(crate) struct FailureDetector {
 }
 
 impl FailureDetector {
-    pub(crate) fn new(node: Rc<DetectorNode>) -> Self {
-        let stalls = node.counters.stalls.load(Relaxed);
+    pub(crate) fn new(node: Rc<MembershipNode>, state: Rc<RefCell<DetectorState>>) -> Self {
+        let stalls = node.core.counters.stalls.load(Relaxed);
         let probing = node.detector.borrow().probing_since();
         Self {
             node,
+            state,
             timer: Timer::default(),
             stalls,
             probing,
@@ -84,15 +81,20 @@ impl FailureDetector {
         match item {
             ToDetector::IndirectPing(ping) => {
                 let (request, from) = *ping;
-                let mut rng = node.rng.borrow_mut();
-                let relayed =
-                    detector.borrow_mut().indirect_ping(&request, from, &node.view.borrow(), now, &mut *rng);
+                let mut rng = node.local.rng.borrow_mut();
+                let relayed = detector.borrow_mut().indirect_ping(
+                    &request,
+                    from,
+                    &node.core.view.borrow(),
+                    now,
+                    &mut *rng,
+                );
                 drop(rng);
                 self.apply(relayed.map(Some));
             }
             ToDetector::Ack { seq, payload, digest, by } => {
                 let ack = Ack { seq, payload: (*payload).clone(), digest };
-                let result = detector.borrow_mut().ack(ack, by, &node.view.borrow(), now);
+                let result = detector.borrow_mut().ack(ack, by, &node.core.view.borrow(), now);
                 self.apply(result);
             }
             ToDetector::Nack(nack) => {
@@ -108,15 +110,16 @@ impl FailureDetector {
                 detector.borrow_mut().connection_closed(&member, is_fin, route, now);
             }
             ToDetector::StreamPinged { seq, outcome, route } => {
-                let actions = detector.borrow_mut().dial_ended(seq, outcome, route, &node.view.borrow(), now);
+                let actions =
+                    detector.borrow_mut().dial_ended(seq, outcome, route, &node.core.view.borrow(), now);
                 match actions {
                     Ok(actions) => actions.into_iter().for_each(|action| self.carry_out(action)),
-                    Err(reason) => node.counters.drop(reason),
+                    Err(reason) => node.core.counters.drop(reason),
                 }
             }
             ToDetector::Ping { target, then } => {
                 let is_dead = |member: &Arc<Member>| member.state == MemberState::Dead;
-                if node.view.borrow().get(target.0.name()).is_some_and(is_dead) {
+                if node.core.view.borrow().get(target.0.name()).is_some_and(is_dead) {
                     self.test_udp_after_failure(target.0.name());
                 }
                 self.ping(target.0, target.1, *then);
@@ -127,9 +130,9 @@ impl FailureDetector {
                 self.apply(Ok(failed));
             }
             ToDetector::Newcomer { name, members } => {
-                let view = node.view.borrow();
+                let view = node.core.view.borrow();
                 let mut detector = detector.borrow_mut();
-                detector.newcomer(view.roster().mark(&name), members, &mut *node.rng.borrow_mut());
+                detector.newcomer(view.roster().mark(&name), members, &mut *node.local.rng.borrow_mut());
                 if let Some(member) = view.get(&name) {
                     detector.returned(&member.id);
                 }
@@ -138,7 +141,7 @@ impl FailureDetector {
             ToDetector::ProbeHolder(id) => detector.borrow_mut().claimed(*id, now),
             ToDetector::ProbeClaimant(member) => detector.borrow_mut().claimant(member, now),
             ToDetector::Stats { reply } => {
-                let (detector, view) = (detector.borrow(), node.view.borrow());
+                let (detector, view) = (detector.borrow(), node.core.view.borrow());
                 let stats =
                     |member: &Arc<Member>| Some((member.id.clone(), detector.members().stats(&member.id)?));
                 let _ = reply.send(btree_map(view.all().filter_map(stats)));
@@ -153,7 +156,7 @@ impl FailureDetector {
         match result {
             Ok(Some(action)) => self.carry_out(action),
             Ok(None) => {}
-            Err(reason) => self.node.counters.drop(reason),
+            Err(reason) => self.node.core.counters.drop(reason),
         }
     }
 
@@ -161,20 +164,20 @@ impl FailureDetector {
         let node = &self.node;
         match action {
             Action::Send { to, run, messages, piggyback, report } => {
-                node.send_messages(to, run, &messages, piggyback, report);
+                node.local.send_messages(to, run, &messages, piggyback, report);
             }
             Action::StreamPing { seq, target, addr, deadline } => {
                 let deadline = deadline.into();
-                node.command(ToTransport::StreamPing { seq, target, addr, deadline });
+                node.shared.command(ToTransport::StreamPing { seq, target, addr, deadline });
             }
             Action::Accuse { id, incarnation, evidence } => {
                 self.accuse(id.clone(), incarnation, evidence);
                 self.test_udp_after_failure(id.name());
             }
             Action::Measured { id, rtt, payload, differs } => {
-                node.counters.probe_rtt.observe(rtt);
+                node.core.counters.probe_rtt.observe(rtt);
                 if differs {
-                    node.push_update(ToState::DigestDiffers(id.shared_name().clone()));
+                    node.shared.push_update(ToState::DigestDiffers(id.shared_name().clone()));
                 }
                 tracing::trace!(member = %logs::node(&id), ?rtt, "answered");
                 self.publish_rtt(&id, rtt, payload);
@@ -187,7 +190,7 @@ impl FailureDetector {
             Action::Unanswered { seq, why: PingFailure::NotSent } => {
                 self.end_ping(seq, Err(AskError::NotSent(NotSent::Never(Cause::Network))));
             }
-            Action::Found { alive } => node.push_update(ToState::Alive { alive, answered: true }),
+            Action::Found { alive } => node.shared.push_update(ToState::Alive { alive, answered: true }),
             Action::UdpLost { id } => self.answered_only_over_stream(&id),
         }
     }
@@ -197,13 +200,19 @@ impl FailureDetector {
         let (node, detector) = (&self.node, self.node.detector.borrow());
         let probed = detector.missed_since(&id).unwrap_or_else(now);
         if evidence.is_silence()
-            && let Some(member) = node.present(&id).filter(|member| node.uses_stream(member.addr))
+            && let Some(member) = node.core.present(&id).filter(|member| node.local.uses_stream(member.addr))
         {
             self.silent_streams.borrow_mut().push((member, probed));
         }
         let exit =
-            detector.exit_of(&id, &node.view.borrow(), now()).filter(|_| evidence == Evidence::Refused);
-        node.command(ToState::Accuse(Box::new(FailedProbe { id, incarnation, evidence, exit, probed })));
+            detector.exit_of(&id, &node.core.view.borrow(), now()).filter(|_| evidence == Evidence::Refused);
+        node.shared.command(ToState::Accuse(Box::new(FailedProbe {
+            id,
+            incarnation,
+            evidence,
+            exit,
+            probed,
+        })));
     }
 
     /// Closes the packet streams on which a ping has been unanswered for a whole probe interval. Until then, the
@@ -211,10 +220,10 @@ impl FailureDetector {
     fn abandon_silent_streams(&self) {
         let node = &self.node;
         let mut streams = self.silent_streams.borrow_mut();
-        let overdue = streams.extract_if(.., |(_, sent)| now() >= *sent + node.config.probe_interval);
+        let overdue = streams.extract_if(.., |(_, sent)| now() >= *sent + node.core.config.probe_interval);
         for (member, sent) in overdue {
             if node.detector.borrow().is_still_missed(&member.id, sent) {
-                node.abandon_stream(&member.id, member.addr);
+                node.local.abandon_stream(&member.id, member.addr);
             }
         }
     }
@@ -226,11 +235,11 @@ impl FailureDetector {
         if !node.core.pings.has_subscribers() {
             return;
         }
-        let member = node.view.borrow().get(id.name()).filter(|m| m.id == *id).cloned();
+        let member = node.core.view.borrow().get(id.name()).filter(|m| m.id == *id).cloned();
         if let Some(member) = member {
             let len = payload.len();
             if !node.core.pings.publish_sized(&Pinged { member, rtt, payload }, len) {
-                node.counters.drop(DropReason::PingUnheard);
+                node.core.counters.drop(DropReason::PingUnheard);
             }
         }
     }
@@ -238,16 +247,16 @@ impl FailureDetector {
     /// Pings a node outside the probe rounds.
     fn ping(&self, target: NodeId, addr: SocketAddr, then: AfterPing) {
         let node = &self.node;
-        let mut rng = node.rng.borrow_mut();
-        let asked = node.detector.borrow_mut().ask(target, addr, &node.view.borrow(), now(), &mut *rng);
+        let mut rng = node.local.rng.borrow_mut();
+        let asked = node.detector.borrow_mut().ask(target, addr, &node.core.view.borrow(), now(), &mut *rng);
         drop(rng);
         match asked {
             Ok((seq, ping)) => {
                 let tests_udp = matches!(then, AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp);
                 let via = if tests_udp { Via::Udp } else { Via::Route };
-                node.pings.borrow_mut().insert(seq, then);
+                self.state.borrow_mut().pings.insert(seq, then);
                 if let Action::Send { to, run, messages, piggyback, report } = ping {
-                    node.send_messages_via(via, (to, run), &messages, piggyback, report);
+                    node.local.send_messages_via(via, (to, run), &messages, piggyback, report);
                 }
             }
             Err(TooManyPings) => self.follow_up(then, Err(AskError::Send(SendError::Full))),
@@ -256,7 +265,7 @@ impl FailureDetector {
 
     /// Completes a ping that was sent outside the probe rounds.
     fn end_ping(&self, seq: u32, answer: Result<(Duration, u64), AskError>) {
-        let then = self.node.pings.borrow_mut().remove(&seq);
+        let then = self.state.borrow_mut().pings.remove(&seq);
         if let Some(then) = then {
             self.follow_up(then, answer);
         }
@@ -270,15 +279,15 @@ impl FailureDetector {
             AfterPing::Send(cast) => {
                 let sent = answer.map_err(drop).and_then(|(_, run)| {
                     let (to, bytes) = (Target { run, ..cast.to }, cast.bytes);
-                    self.node.cast(&to, &bytes).map_err(drop)
+                    self.node.shared.cast(&to, &bytes).map_err(drop)
                 });
                 if sent.is_err() {
-                    self.node.counters.drop(DropReason::NobodyThere);
+                    self.node.core.counters.drop(DropReason::NobodyThere);
                 }
             }
             AfterPing::FallBackToStreams(member) if answer.is_err() => {
                 self.udp_check_failed(&member);
-                self.node.command(ToQueue::StreamOnly(Box::new(member)));
+                self.node.shared.command(ToQueue::StreamOnly(Box::new(member)));
             }
             AfterPing::ReportBlockedUdp(member) if answer.is_err() => {
                 self.udp_check_failed(&member);
@@ -290,14 +299,14 @@ impl FailureDetector {
 
     fn on_timer(&mut self) {
         let node = &self.node;
-        let stalls = node.counters.stalls.load(Relaxed);
+        let stalls = node.core.counters.stalls.load(Relaxed);
         if stalls > self.stalls {
             node.detector.borrow_mut().doubt(1);
             self.stalls = stalls;
         }
         let actions = {
             let mut detector = node.detector.borrow_mut();
-            detector.on_time(&node.view.borrow(), now(), &mut *node.rng.borrow_mut())
+            detector.on_time(&node.core.view.borrow(), now(), &mut *node.local.rng.borrow_mut())
         };
         for action in actions {
             self.carry_out(action);
@@ -308,10 +317,10 @@ impl FailureDetector {
     /// the actor runs at least once per probe. The delay avoids a dial for each of many concurrent joins.
     fn update_watch(&mut self) {
         let (node, now) = (&self.node, now());
-        if now >= self.next_watch && !node.config.probe_interval.is_zero() {
-            self.next_watch = now + node.config.probe_interval / 2;
-            let watched = node.detector.borrow_mut().watched(&node.view.borrow());
-            node.watch(watched.as_deref());
+        if now >= self.next_watch && !node.core.config.probe_interval.is_zero() {
+            self.next_watch = now + node.core.config.probe_interval / 2;
+            let watched = node.detector.borrow_mut().watched(&node.core.view.borrow());
+            node.local.watch(watched.as_deref());
         }
     }
 
@@ -319,16 +328,16 @@ impl FailureDetector {
         let detector = self.node.detector.borrow();
         let probing = detector.probing_since();
         if let Some(since) = self.probing.filter(|since| probing != Some(*since)) {
-            self.node.counters.probe.observe(now().saturating_duration_since(since));
+            self.node.core.counters.probe.observe(now().saturating_duration_since(since));
         }
         self.probing = probing;
         if let Some(sent) = detector.answered_since().filter(|sent| self.answered != Some(*sent)) {
             self.answered = Some(sent);
-            let members = self.node.view.borrow().alive_count();
-            if let Some(silent) = self.node.answered(sent, members) {
+            let members = self.node.core.view.borrow().alive_count();
+            if let Some(silent) = self.node.core.answered(sent, members) {
                 let seconds = silent.as_secs();
                 log!(
-                    self.node,
+                    self.node.core,
                     LogLine::Silent,
                     warn[Reconnected],
                     seconds,
@@ -337,11 +346,11 @@ impl FailureDetector {
                 );
             }
         }
-        self.node.counters.health.store(detector.score().into(), Relaxed);
-        self.node.counters.degraded_probes.store(detector.degraded_rounds(), Relaxed);
+        self.node.core.counters.health.store(detector.score().into(), Relaxed);
+        self.node.core.counters.degraded_probes.store(detector.degraded_rounds(), Relaxed);
 
         let streams = self.silent_streams.borrow();
-        let deadlines = streams.iter().map(|(_, sent)| *sent + self.node.config.probe_interval);
+        let deadlines = streams.iter().map(|(_, sent)| *sent + self.node.core.config.probe_interval);
         self.timer.set(deadlines.chain(detector.due()).min());
     }
 }
@@ -351,7 +360,7 @@ impl Actor for FailureDetector {
 
     /// Fails the pending pings, so that their callers get an error.
     fn stopped(&mut self, _: &mut Context<Self>) {
-        self.node.pings.take();
+        self.state.take();
     }
 }
 
@@ -360,15 +369,18 @@ impl actix::Supervised for FailureDetector {}
 impl Child for FailureDetector {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         self.set_timer();
-        Self::add_stream(Wakeups::new(self.node.mailboxes.detector.clone(), self.timer.clone(), None), ctx);
+        Self::add_stream(
+            Wakeups::new(self.node.shared.mailboxes.detector.clone(), self.timer.clone(), None),
+            ctx,
+        );
     }
 }
 
 impl StreamHandler<Wakeup> for FailureDetector {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
         // Handle acks before timeouts, so that a probe cannot fail while its ack is in the inbox.
-        self.node.turn(DETECTOR, &self.node.mailboxes.detector, |item| self.on_message(item));
-        self.node.hooks.fail_point(DETECTOR, "tick");
+        self.node.core.turn(DETECTOR, &self.node.shared.mailboxes.detector, |item| self.on_message(item));
+        self.node.core.hooks.fail_point(DETECTOR, "tick");
         self.abandon_silent_streams();
         self.on_timer();
         self.update_watch();

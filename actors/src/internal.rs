@@ -51,7 +51,6 @@ pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
 pub use crate::runtime::text_file::{decode_text, read_text_file};
 pub use crate::runtime::thread::start_system;
 use crate::runtime::trace_hook::SpanLabel;
-pub use crate::runtime::transfers::Transfer;
 use crate::runtime::type_mismatches;
 pub use crate::runtime::type_mismatches::{Direction, TypeMismatch};
 pub use crate::runtime::waits::Wait;
@@ -59,6 +58,7 @@ use crate::send_queues::answers;
 use crate::send_queues::link::losses;
 pub use crate::supervisor::spawn::can_run_actors;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
+pub use crate::user_messages::transfers::Transfer;
 use crate::{
     AskError, BroadcastSent, Cluster, FromPeer, MapOptions, NodeId, Peer, PeerMessage, SendError, Stopped,
     Subscription, UpdateError,
@@ -66,19 +66,19 @@ use crate::{
 
 /// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).
 pub fn max_message_size(node: &Cluster) -> usize {
-    node.node().config.max_message_size
+    node.node().core.config.max_message_size
 }
 
 /// Returns a number that increases whenever the node's view changes. This takes no lock.
 pub fn view_changes(node: &Cluster) -> u64 {
-    node.node().view.changes()
+    node.node().core.view.changes()
 }
 
 /// Returns the handle for a numbered handler of any node, including this node. The caller must check that `id` is a
 /// member.
 #[inline]
 pub fn peer_at(node: &Cluster, id: NodeId, number: u64) -> Peer {
-    Peer::new(id, node.node().clone()).into_numbered(number)
+    Peer::new(id, node.node().messaging.clone()).into_numbered(number)
 }
 
 /// Returns a handle for one-way messages whose losses the caller repairs or reports, so that the node does not log them.
@@ -113,7 +113,7 @@ pub fn accepts_unreadable_states(node: &Cluster) -> bool {
 
 /// Returns whether the application's code has chosen the node's key and label, without variables or a settings file.
 pub fn is_configured_in_code(node: &Cluster) -> bool {
-    !node.node().credentials.are_from_settings
+    !node.node().shared.credentials.are_from_settings
 }
 
 /// Sets the tags that have a value and removes those without, in one step. `drain` also begins or ends a drain.
@@ -133,7 +133,7 @@ pub async fn change_tags(
 /// # Errors
 /// The error names the file that could not be written.
 pub async fn save_drain(node: &Cluster) -> std::io::Result<bool> {
-    node.node().drain.save().await
+    node.node().joining.drain.save().await
 }
 
 /// Runs a task on the node's thread until the task ends or the node stops. After a panic, `start` is called again.
@@ -146,7 +146,12 @@ pub fn spawn_supervised(
     start: impl Fn() -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> + Send + 'static,
 ) -> Result<(), Stopped> {
     let task = Restarts::new(&node.node().core, name).run_send_task(start);
-    node.node().mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task))).map_err(|_| Stopped)
+    node.node()
+        .shared
+        .mailboxes
+        .delegates
+        .push_unbounded(ToDelegates::Work(Box::pin(task)))
+        .map_err(|_| Stopped)
 }
 
 /// Returns a `Recipient` whose messages are passed to `forwarder` on the node's thread.
@@ -157,27 +162,27 @@ pub fn recipient<M: PeerMessage<Result: Send>>(
     node: &Cluster,
     forwarder: impl Forwarder<M>,
 ) -> Result<actix::Recipient<M>, Stopped> {
-    node.node().relays.recipient(node.node(), forwarder)
+    node.node().messaging.relays.recipient(&node.node().shared, forwarder)
 }
 
 /// Makes a leave wait for a message that is not queued yet.
 pub fn begin_transfer(node: &Cluster) -> Transfer {
-    Transfer::begin(&node.node().core)
+    Transfer::begin(&node.node().messaging)
 }
 
 /// Counts and logs a result that could not be sent to its `caller`.
 pub fn report_lost_response(caller: &Peer, why: &str) {
-    answers::report_lost(&caller.node, caller.id(), why);
+    answers::report_lost(&caller.node.core, caller.id(), why);
 }
 
 /// Counts and logs a request to `peer` that has finally failed with `error`, if a limit is the cause.
 pub fn report_refused(node: &Cluster, peer: &NodeId, kind: &'static str, error: &SendError) {
-    losses::report_refused(node.node(), peer, kind, error);
+    losses::report_refused(&node.node().core, peer, kind, error);
 }
 
 /// Counts a message that a `Recipient` has dropped before it reached a link.
 pub fn count_undelivered(node: &Cluster) {
-    node.node().counters.drop(DropReason::Undelivered);
+    node.node().core.counters.drop(DropReason::Undelivered);
 }
 
 /// Removes a handler, and fails the messages that have not reached its mailbox.
@@ -188,7 +193,7 @@ pub fn cancel_handler(mut serving: Subscription) {
 /// Returns whether messages of `kind` wait for the peer's handler; see [`Forwarder::is_at_limit`].
 pub fn is_at_limit(peer: &Peer, kind: &'static str) -> bool {
     let link = peer.node.links.get(peer.id());
-    link.is_some_and(|link| link.is_at_limit(&peer.node, peer.handler(kind)))
+    link.is_some_and(|link| link.is_at_limit(&peer.node.core, peer.handler(kind)))
 }
 
 /// Broadcasts a message like [`Cluster::broadcast`], but does not hold it for the node's first peer.
@@ -196,7 +201,7 @@ pub fn is_at_limit(peer: &Peer, kind: &'static str) -> bool {
 /// # Errors
 /// Returns the same errors as [`Cluster::broadcast`].
 pub fn broadcast_now<M: PeerMessage>(node: &Cluster, msg: &M) -> Result<BroadcastSent, SendError> {
-    node.node().broadcast_message(msg, WhenAlone::Discard)
+    node.node().messaging.broadcast_message(msg, WhenAlone::Discard)
 }
 
 /// Returns a future that completes when the node has stopped.
@@ -232,12 +237,12 @@ pub fn expected_handoff_time(node: &Cluster) -> Option<Duration> {
 /// Returns whether Ctrl-C has stopped a node without seeds and peers. The node then waits for no successor, and logs
 /// all unsaved state in one line.
 pub fn stops_alone(node: &Cluster) -> bool {
-    node.node().waits.stops_alone.load(Relaxed)
+    node.node().core.waits.stops_alone.load(Relaxed)
 }
 
 /// Adds `description` to the log line that lists what a slow leave waits for.
 pub fn begin_wait(node: &Cluster, description: String) -> Wait {
-    node.node().waits.begin(description)
+    node.node().core.waits.begin(description)
 }
 
 /// Returns the same future as [`GracefulShutdown::close_stream`](crate::GracefulShutdown::close_stream).
@@ -285,40 +290,40 @@ pub fn respond_in_place<M: PeerMessage>(
 
 /// Returns the metrics of the rate limiter called `name`.
 pub fn rate_limit_metrics(node: &Cluster, name: &str) -> Arc<Mutex<RateLimitMetrics>> {
-    node.node().counters.rate_limits.entry(name)
+    node.node().core.counters.rate_limits.entry(name)
 }
 
 /// Sets the observer of the node's links, unless the node already has one.
 pub fn observe_links(node: &Cluster, observer: Box<dyn LinkObserver>) {
-    let _ = node.node().link_observer.set(observer);
+    let _ = node.node().core.link_observer.set(observer);
 }
 
 /// Returns whether `peer` is a member that supports version 5 of the wire protocol.
 pub fn has_version_5(peer: &Peer) -> bool {
-    peer.member().is_some_and(|member| peer.node.config.wire.has_version_5(member.versions))
+    peer.member().is_some_and(|member| peer.node.core.config.wire.has_version_5(member.versions))
 }
 
 /// Returns the type mismatches with live members that have made a message fail less than `window` ago.
 pub fn type_mismatches(node: &Cluster, window: Duration) -> Vec<TypeMismatch> {
-    let mut recent = node.node().mismatches.recent(window);
-    recent.retain(|mismatch| node.node().present(&mismatch.peer).is_some());
+    let mut recent = node.node().core.mismatches.recent(window);
+    recent.retain(|mismatch| node.node().core.present(&mismatch.peer).is_some());
     recent
 }
 
 /// Records and logs that `peer` could not decode an `M` that this node has sent inside an envelope.
 pub fn report_undecodable<M: PeerMessage>(peer: &Peer) {
-    type_mismatches::report_undecodable(&peer.node, peer.id(), M::KIND, std::any::type_name::<M>());
+    type_mismatches::report_undecodable(&peer.node.core, peer.id(), M::KIND, std::any::type_name::<M>());
 }
 
 /// Counts and logs that the `bytes`, which `from` has sent in pieces, are not a valid `M`.
 pub fn report_unreadable<M: PeerMessage>(node: &Cluster, from: &crate::NodeId, bytes: &[u8]) {
     let from = crate::Sender::Member(from.clone());
-    crate::handlers::report_unreadable::<M>(node.node(), &crate::MessageType::of::<M>(), &from, bytes);
+    crate::handlers::report_unreadable::<M>(&node.node().core, &crate::MessageType::of::<M>(), &from, bytes);
 }
 
 /// Records that a request has failed because the keyed actors on `peer` do not handle its `kind`.
 pub fn report_unhandled(node: &Cluster, peer: &crate::NodeId, kind: &'static str) {
-    let mismatches = &node.node().mismatches;
+    let mismatches = &node.node().core.mismatches;
     mismatches.note_difference(
         peer,
         kind,
@@ -330,12 +335,12 @@ pub fn report_unhandled(node: &Cluster, peer: &crate::NodeId, kind: &'static str
 
 /// Returns the counters of the topics whose messages have this `kind`.
 pub fn topic_counters(node: &Cluster, kind: &'static str) -> Arc<TopicCounters> {
-    node.node().counters.topics.entry(kind)
+    node.node().core.counters.topics.entry(kind)
 }
 
 /// Changes the metrics of the registry.
 pub fn update_registry_metrics(node: &Cluster, change: impl FnOnce(&mut RegistryMetrics)) {
-    change(lock(&node.node().counters.registry).get_or_insert_default());
+    change(lock(&node.node().core.counters.registry).get_or_insert_default());
 }
 
 /// Makes a map evict entries instead of refusing writes. The map must have a TTL.

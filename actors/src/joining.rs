@@ -18,16 +18,16 @@ pub(crate) mod seed;
 pub(crate) mod snapshot;
 
 use std::net::SocketAddr;
-use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use memberlist_protocol::internal::{SortedSet, lock};
-use memberlist_protocol::membership::{Evidence, Name};
+use memberlist_protocol::membership::{Evidence, Member, Name};
 use memberlist_protocol::sync::reconnect::Seeds;
 use tokio::sync::{Notify, watch};
 
 use crate::network::Network;
 use crate::node_context::NodeShared;
+use crate::runtime::Core;
 
 use advertise::route::AutoAddress;
 use attempts::Attempts;
@@ -35,7 +35,8 @@ use resolve::Resolver;
 
 /// A node, together with the seeds and former members through which it can find peers.
 pub(crate) struct JoiningNode {
-    pub(crate) node: Arc<NodeShared>,
+    pub(crate) core: Arc<Core>,
+    pub(crate) shared: Arc<NodeShared>,
     network: Arc<dyn Network>,
     resolver: Arc<dyn Resolver>,
     /// The default port for seeds that do not specify a port.
@@ -52,6 +53,12 @@ pub(crate) struct JoiningNode {
     pub(crate) last_run: OnceLock<SortedSet<Name>>,
     /// The names of the members in the rejoin file.
     remembered: Mutex<SortedSet<Name>>,
+    /// Dead members that are known to peers but missing from this node's membership table. The list is
+    /// refreshed whenever this node asks its peers for their dead members.
+    pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
+    /// The members that this node knew before its restart. Read the list with
+    /// [`absent::missing`], which removes those that have been seen since.
+    pub(crate) missing: Mutex<Vec<Arc<Member>>>,
     /// Notified when an operator declares that a member listed in the rejoin file is permanently gone.
     pub(crate) forgotten: Notify,
     /// The source address of the most recent ping that was meant for this node's previous instance. The
@@ -60,24 +67,17 @@ pub(crate) struct JoiningNode {
     pub(crate) drain: drain::OperatorDrain,
 }
 
-impl Deref for JoiningNode {
-    type Target = Arc<NodeShared>;
-
-    fn deref(&self) -> &Arc<NodeShared> {
-        &self.node
-    }
-}
-
 impl JoiningNode {
     pub(crate) fn new(
-        node: Arc<NodeShared>,
+        shared: Arc<NodeShared>,
         network: Arc<dyn Network>,
         resolver: Arc<dyn Resolver>,
         seed_port: u16,
         address: Option<AutoAddress>,
     ) -> Self {
         Self {
-            node,
+            core: shared.core.clone(),
+            shared,
             network,
             resolver,
             seed_port,
@@ -86,6 +86,8 @@ impl JoiningNode {
             seeds: Mutex::default(),
             last_run: OnceLock::new(),
             remembered: Mutex::default(),
+            unmet: Mutex::default(),
+            missing: Mutex::default(),
             forgotten: Notify::new(),
             former_peer: watch::Sender::new(None),
             drain: drain::OperatorDrain::default(),
@@ -102,7 +104,7 @@ impl JoiningNode {
 
     /// Describes the address at which peers fail to reach this node. `port` is the port on which the node listens.
     pub(crate) fn unreachable_address(&self, port: u16) -> Evidence {
-        let at = self.view.borrow().local().addr;
+        let at = self.core.view.borrow().local().addr;
         let interfaces = self.network.host().interfaces;
         let here = interfaces.is_empty()
             || interfaces.iter().any(|interface| interface.ip.to_canonical() == at.ip());

@@ -106,6 +106,7 @@ mod handlers;
 #[doc(hidden)]
 pub mod internal;
 mod joining;
+mod membership_node;
 pub mod metrics;
 pub mod network;
 mod node_context;

@@ -4,25 +4,10 @@
 //! stay on the node's thread and therefore need no locks. [`packets`] sends packets, and [`held_packets`]
 //! stores packets for a retry.
 
-/// Implements `Deref` for a struct, so that the struct dereferences to the node context stored in one of its
-/// fields.
-macro_rules! deref_to {
-    ($holder:ident . $field:ident: $part:ty) => {
-        impl std::ops::Deref for $holder {
-            type Target = $part;
-
-            fn deref(&self) -> &$part {
-                &self.$field
-            }
-        }
-    };
-}
-
-pub(crate) use deref_to;
-
 pub(crate) mod held_packets;
 pub(crate) mod local;
 pub(crate) mod packets;
+mod ping;
 mod probation;
 mod routes;
 pub(crate) mod shared;

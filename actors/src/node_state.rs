@@ -27,10 +27,9 @@ use memberlist_protocol::wire::message::{Alive, Dead, Message, Remembered};
 use rand::rngs::Xoshiro256PlusPlus;
 
 use crate::actor_messages::{FailedProbe, ToDelegates, ToDetector, ToQueue, ToState};
-use crate::joining::JoiningNode;
+use crate::membership_node::MembershipNode;
 use crate::metrics::actor_names::STATE;
 use crate::metrics::{DropReason, up};
-use crate::node_context::{NodeLocal, deref_to};
 use crate::public_types::NodeEvent;
 use crate::runtime::{LogLine, Timer, Wakeup, Wakeups, log, logs, now};
 use crate::supervisor::Child;
@@ -94,17 +93,9 @@ impl MembershipState {
     }
 }
 
-/// The parts of the node that NodeState uses.
-pub(crate) struct StateNode {
-    pub(crate) node: Rc<NodeLocal>,
-    pub(crate) joining: Arc<JoiningNode>,
-}
-
-deref_to!(StateNode.node: Rc<NodeLocal>);
-
 /// The actor that owns the membership table.
 pub(crate) struct NodeState {
-    node: Rc<StateNode>,
+    node: Rc<MembershipNode>,
     state: Rc<RefCell<MembershipState>>,
     timer: Timer,
     /// The source of the update that is being handled.
@@ -115,7 +106,7 @@ pub(crate) struct NodeState {
 }
 
 impl NodeState {
-    pub(crate) fn new(node: Rc<StateNode>, state: Rc<RefCell<MembershipState>>) -> Self {
+    pub(crate) fn new(node: Rc<MembershipNode>, state: Rc<RefCell<MembershipState>>) -> Self {
         Self {
             node,
             state,
@@ -176,7 +167,7 @@ impl NodeState {
             }
             ToState::MergeJoiner { peer, admitted } => match self.admit(&peer, None) {
                 Ok(()) => self.state.borrow_mut().queue_merge(peer, admitted, None, None),
-                Err(_) => self.node.counters.drop(DropReason::JoinRefused),
+                Err(_) => self.node.core.counters.drop(DropReason::JoinRefused),
             },
             ToState::Admitted { newcomer, verdict } => {
                 let (name, number) = *newcomer;
@@ -198,7 +189,7 @@ impl NodeState {
         &self,
         rule: impl FnOnce(&Members, &mut Xoshiro256PlusPlus) -> Result<Decision, UpdateDropReason>,
     ) -> Result<Decision, UpdateDropReason> {
-        rule(&self.state.borrow().members, &mut self.node.rng.borrow_mut())
+        rule(&self.state.borrow().members, &mut self.node.local.rng.borrow_mut())
     }
 
     /// Runs `rule` against the membership table and applies its decision. Returns whether the decision
@@ -210,12 +201,12 @@ impl NodeState {
     ) -> bool {
         match self.decide(rule) {
             Ok(decision) => {
-                let refutes = decision.refutes() && !self.node.is_withdrawn.load(Relaxed);
+                let refutes = decision.refutes() && !self.node.joining.attempts.is_withdrawn.load(Relaxed);
                 self.carry_out(decision, now);
                 refutes
             }
             Err(ignored) => {
-                self.node.counters.drop(ignored);
+                self.node.core.counters.drop(ignored);
                 false
             }
         }
@@ -224,7 +215,7 @@ impl NodeState {
     /// Applies a decision to the membership table and performs the resulting actions. All code in this
     /// function must be infallible.
     fn carry_out(&self, decision: Decision, now: Instant) {
-        if decision.refutes() && self.node.is_withdrawn.load(Relaxed) {
+        if decision.refutes() && self.node.joining.attempts.is_withdrawn.load(Relaxed) {
             return;
         }
 
@@ -250,12 +241,12 @@ impl NodeState {
         // Count as HashiCorp's memberlist does, which includes refutations and this node's own response to an
         // alive message.
         if about_other || joined || (self.source.get() == UpdateSource::Alive && refuted()) {
-            up(&self.node.counters.msg_alive);
+            up(&self.node.core.counters.msg_alive);
         }
         for action in actions {
             self.act(action, &local, members, now);
         }
-        if returned > 0 && !self.node.config.compare_views {
+        if returned > 0 && !self.node.core.config.compare_views {
             self.count_returned(returned, now);
         }
     }
@@ -265,11 +256,11 @@ impl NodeState {
         match action {
             MembershipAction::Publish { rev, change } => {
                 let state = &mut *self.state.borrow_mut();
-                state.measure(&change, self.source.get(), &node.counters, now);
+                state.measure(&change, self.source.get(), &node.core.counters, now);
                 self.report(&change, members, now);
                 if let Change::Dead { member, .. } = &change {
-                    node.close_streams(member);
-                    state.reconnect.died(member.id.shared_name().clone(), &mut *node.rng.borrow_mut());
+                    node.local.close_streams(member);
+                    state.reconnect.died(member.id.shared_name().clone(), &mut *node.local.rng.borrow_mut());
                 }
                 state.unpublished.push((rev, change));
             }
@@ -277,31 +268,33 @@ impl NodeState {
                 self.announce_crash(&message, local);
                 match self.encode_for_gossip(&about, message) {
                     // An update about this node itself must not be lost.
-                    Some(update) if about == *local => node.command(update),
-                    Some(update) => node.push_update(update),
-                    None => node.no_room(),
+                    Some(update) if about == *local => node.shared.command(update),
+                    Some(update) => node.shared.push_update(update),
+                    None => node.local.no_room(),
                 }
             }
             MembershipAction::Send { to, run, message } => {
-                node.send_messages(to, run, &[message], Piggyback::No, None);
+                node.local.send_messages(to, run, &[message], Piggyback::No, None);
             }
             MembershipAction::LowerHealth => {
-                up(&node.counters.refutations);
-                node.command(ToDetector::LowerHealth);
+                up(&node.core.counters.refutations);
+                node.shared.command(ToDetector::LowerHealth);
             }
             MembershipAction::RecordConfirmation(id, accusation) => {
-                node.history().note(&id, &accusation, AccusationOutcome::Open);
+                node.shared.history().note(&id, &accusation, AccusationOutcome::Open);
             }
             MembershipAction::ProbeOnProbation(name) => {
-                up(&node.counters.probations);
+                up(&node.core.counters.probations);
                 let member = logs::name(&name);
-                log!(node, LogLine::Change, info, %member, "flapping member is responding again; putting it on probation");
-                node.push_update(ToDetector::Newcomer { name, members });
+                log!(node.core, LogLine::Change, info, %member, "flapping member is responding again; putting it on probation");
+                node.shared.push_update(ToDetector::Newcomer { name, members });
             }
-            MembershipAction::ProbeHolder(id) => node.push_update(ToDetector::ProbeHolder(Box::new(id))),
-            MembershipAction::CountDegradedSuspicion => up(&node.counters.degraded_timeouts),
+            MembershipAction::ProbeHolder(id) => {
+                node.shared.push_update(ToDetector::ProbeHolder(Box::new(id)))
+            }
+            MembershipAction::CountDegradedSuspicion => up(&node.core.counters.degraded_timeouts),
             MembershipAction::ProbeClaimant(alive) => {
-                node.push_update(ToDetector::ProbeClaimant(Arc::new(alive.into_member(now))));
+                node.shared.push_update(ToDetector::ProbeClaimant(Arc::new(alive.into_member(now))));
             }
         }
     }
@@ -317,12 +310,12 @@ impl NodeState {
         {
             return Some(ToQueue::Record(record.clone()));
         }
-        let max = self.node.max_broadcast.load(Relaxed);
+        let max = self.node.shared.max_broadcast.load(Relaxed);
         let short = match &message {
             Message::Dead(dead) => Some(Message::Dead(Dead { confirmed_by: Vec::new(), ..dead.clone() })),
             _ => None,
         };
-        let (wire, about) = (self.node.config.wire, subject(name, &message));
+        let (wire, about) = (self.node.core.config.wire, subject(name, &message));
         let bytes = wire.encoded(&message, max).ok().or_else(|| wire.encoded(&short?, max).ok())?;
         Some(ToQueue::Written(Box::new((about, Vec::from(bytes).into()))))
     }
@@ -330,7 +323,8 @@ impl NodeState {
     fn on_timer(&self, now: Instant) {
         self.source.set(UpdateSource::Time);
         loop {
-            let decision = self.state.borrow_mut().members.on_time(now, &mut self.node.rng.borrow_mut());
+            let decision =
+                self.state.borrow_mut().members.on_time(now, &mut self.node.local.rng.borrow_mut());
             match decision {
                 Some(decision) => self.carry_out(decision, now),
                 None => break,
@@ -338,7 +332,7 @@ impl NodeState {
         }
         let mut state = self.state.borrow_mut();
         let unanswered = state.admission.on_time(now);
-        self.node.counters.drop_many(UpdateDropReason::Vetoed, unanswered);
+        self.node.core.counters.drop_many(UpdateDropReason::Vetoed, unanswered);
         drop(state);
         self.push_pull_if_due(now);
         self.catch_up(now);
@@ -357,25 +351,25 @@ impl NodeState {
         let changes = std::mem::take(&mut state.unpublished);
         drop(state);
         let oldest = |view: &View| view.oldest().map(|member| member.id.clone());
-        let before = oldest(&self.node.view.borrow());
-        self.node.view.replace(view.clone());
+        let before = oldest(&self.node.core.view.borrow());
+        self.node.core.view.replace(view.clone());
         if oldest(&view) != before {
-            self.node.node_events.publish(&NodeEvent::Oldest { member: view.oldest().cloned() });
+            self.node.core.node_events.publish(&NodeEvent::Oldest { member: view.oldest().cloned() });
         }
         if !changes.is_empty() {
             // The node's link to itself stays open after a leave.
             let is_own = |change: &Change| matches!(change, Change::Left { member, .. } if member.id == view.local().id);
             for (_, change) in changes.iter().filter(|(_, change)| !is_own(change)) {
-                self.node.links.apply(change);
+                self.node.messaging.links.apply(change);
             }
             if cfg!(feature = "testing") {
                 for (rev, change) in &changes {
                     let who = format_args!("{} {rev}", view.local().id);
-                    self.node.hooks.record("event", &who, kind(change).as_bytes());
+                    self.node.core.hooks.record("event", &who, kind(change).as_bytes());
                 }
             }
-            self.node.joining.attempts.publish(&self.node, &view);
-            self.node.command(ToDelegates::Events { changes, view });
+            self.node.joining.attempts.publish(&self.node.shared, &view);
+            self.node.shared.command(ToDelegates::Events { changes, view });
         }
     }
 
@@ -406,12 +400,15 @@ impl actix::Supervised for NodeState {}
 
 impl Child for NodeState {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        if self.node.counters.size_local.load(Relaxed) == 0 {
+        if self.node.core.counters.size_local.load(Relaxed) == 0 {
             self.own_state(false);
             self.state.borrow_mut().own_state.forget();
         }
         self.set_timer(now());
-        Self::add_stream(Wakeups::new(self.node.mailboxes.state.clone(), self.timer.clone(), None), ctx);
+        Self::add_stream(
+            Wakeups::new(self.node.shared.mailboxes.state.clone(), self.timer.clone(), None),
+            ctx,
+        );
     }
 }
 
@@ -420,8 +417,8 @@ impl StreamHandler<Wakeup> for NodeState {
         let now = now();
         // First publish any changes that were left unpublished when the actor restarted.
         self.publish();
-        self.node.turn(STATE, &self.node.mailboxes.state, |item| self.on_message(item, now));
-        self.node.hooks.fail_point(STATE, "tick");
+        self.node.core.turn(STATE, &self.node.shared.mailboxes.state, |item| self.on_message(item, now));
+        self.node.core.hooks.fail_point(STATE, "tick");
         self.merge_some(now);
         self.on_timer(now);
         self.publish();

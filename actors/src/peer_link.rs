@@ -23,15 +23,15 @@ use actix::{Actor, Context, StreamHandler};
 use memberlist_protocol::link::{Carrier, RedialBackoff};
 use tokio::sync::Semaphore;
 
-use crate::handlers::Handlers;
 use crate::metrics::actor_names::LINK;
-use crate::node_context::{NodeLocal, deref_to};
+use crate::node_context::{NodeLocal, NodeShared};
 use crate::public_types::{Cause, LinkEvent};
-use crate::runtime::{Timer, Wakeup, Wakeups, now};
+use crate::runtime::{Core, Timer, Wakeup, Wakeups, now};
 use crate::send_queues::link::Link;
 use crate::send_queues::link::ToLink;
 use crate::supervisor::Child;
-use crate::user_messages::senders::Senders;
+use crate::user_messages::local::MessagingLocal;
+use crate::user_messages::node::MessagingNode;
 
 mod answer_box;
 mod buffers;
@@ -63,11 +63,13 @@ struct ConnectionState {
     unreachable_since: Option<Instant>,
 }
 
-/// The parts of the node that all its links use.
+/// What all PeerLinks of a node and their connections use.
 pub(crate) struct LinkNode {
-    node: Rc<NodeLocal>,
-    handlers: Rc<Handlers>,
-    senders: Rc<Senders>,
+    core: Arc<Core>,
+    shared: Arc<NodeShared>,
+    local: Rc<NodeLocal>,
+    messaging: Arc<MessagingNode>,
+    local_messaging: Rc<MessagingLocal>,
     /// The receive-side state of the links from peers to this node.
     inbounds: Arc<Inbounds>,
     /// Permits for concurrent dials.
@@ -84,24 +86,26 @@ struct LinkCapacity {
     room: Semaphore,
 }
 
-deref_to!(LinkNode.node: Rc<NodeLocal>);
-
 impl LinkNode {
-    pub(crate) fn new(
-        node: Rc<NodeLocal>,
-        handlers: Rc<Handlers>,
-        senders: Rc<Senders>,
-        inbounds: Arc<Inbounds>,
-    ) -> Self {
-        let room = Semaphore::new(node.config.max_links);
+    pub(crate) fn new(local_messaging: Rc<MessagingLocal>, inbounds: Arc<Inbounds>) -> Self {
+        let room = Semaphore::new(local_messaging.core.config.max_links);
         let dials = Semaphore::new(MAX_CONCURRENT_DIALS);
         let capacity = Arc::new(LinkCapacity { last_refused: Mutex::default(), room });
-        Self { node, handlers, senders, inbounds, dials, capacity }
+        Self {
+            core: local_messaging.core.clone(),
+            shared: local_messaging.shared.clone(),
+            local: local_messaging.local.clone(),
+            messaging: local_messaging.messaging.clone(),
+            local_messaging,
+            inbounds,
+            dials,
+            capacity,
+        }
     }
 
     /// Starts a link's actor, unless it is already running.
     pub(crate) fn start(self: &Rc<Self>, link: Arc<Link>) {
-        let Some(supervisor) = self.supervisor.get().filter(|_| link.start()) else { return };
+        let Some(supervisor) = self.local.supervisor.get().filter(|_| link.start()) else { return };
         let state = Rc::<RefCell<[ConnectionState; 2]>>::default();
         let links = self.clone();
         supervisor.supervise(LINK, 16, move || PeerLink {
@@ -133,10 +137,10 @@ impl PeerLink {
             ToLink::Ended { carrier, up } => {
                 if up.is_some() && carrier == Carrier::Main {
                     let cause = Cause::LinkLost;
-                    self.node.link_event(&LinkEvent::Down { peer: self.link.peer.clone(), cause });
+                    self.node.core.link_event(&LinkEvent::Down { peer: self.link.peer.clone(), cause });
                 }
                 let connection = &mut state[carrier as usize];
-                connection.redial.failed(up, now(), &mut *self.node.rng.borrow_mut());
+                connection.redial.failed(up, now(), &mut *self.node.local.rng.borrow_mut());
                 // The timeout is reset only if the connection delivered a message.
                 connection.unreachable_since = connection
                     .unreachable_since
@@ -160,18 +164,18 @@ impl PeerLink {
 
     /// Ends the link because the peer is gone.
     fn end(&self, cause: Cause) {
-        self.node.links.remove(&self.link);
+        self.node.messaging.links.remove(&self.link);
         if self.link.status().active_since.is_some() {
-            self.node.link_event(&LinkEvent::Down { peer: self.link.peer.clone(), cause });
+            self.node.core.link_event(&LinkEvent::Down { peer: self.link.peer.clone(), cause });
         }
-        self.link.end(&self.node, cause);
+        self.link.end(&self.node.core, cause);
     }
 
     /// Dials the peer if messages are queued and the backoff has expired. Also fails any messages that have
     /// waited too long.
     fn on_timer(&self) {
         if let Some(cause) = self.link.gone() {
-            let closing_until = self.link.close_after_leave(&self.node);
+            let closing_until = self.link.close_after_leave(&self.node.core);
             if closing_until.is_none() {
                 self.end(cause);
             }
@@ -180,7 +184,7 @@ impl PeerLink {
 
         let now = now();
         for carrier in Carrier::ALL {
-            let window = self.node.config.link_window;
+            let window = self.node.core.config.link_window;
             let mut state = self.state.borrow_mut();
             let connection = &mut state[carrier as usize];
             if connection
@@ -188,7 +192,7 @@ impl PeerLink {
                 .is_some_and(|since| now.saturating_duration_since(since) >= window)
             {
                 // Keep the messages if the connection is up or has recently made progress.
-                if self.link.has_progressed(carrier) || self.link.give_up(&self.node, carrier) {
+                if self.link.has_progressed(carrier) || self.link.give_up(&self.node.core, carrier) {
                     connection.unreachable_since = None;
                 }
             }
@@ -200,7 +204,7 @@ impl PeerLink {
                 connection.unreachable_since.get_or_insert(now);
                 drop(state);
                 let task = outbound::run(self.node.clone(), self.link.clone(), carrier);
-                self.node.spawn("link", task);
+                self.node.local.spawn("link", task);
             }
         }
         self.set_timer();
@@ -212,7 +216,7 @@ impl PeerLink {
             let waits = !self.link.is_running(carrier) && !self.link.is_idle(carrier);
             let dial = connection.redial.due().filter(|_| waits);
             let end = connection.unreachable_since.filter(|_| !self.link.is_up(carrier));
-            let end = end.map(|since| since + self.node.config.link_window);
+            let end = end.map(|since| since + self.node.core.config.link_window);
             [dial, end].into_iter().flatten().min()
         });
         self.timer.set(if self.link.is_ended() { Some(now()) } else { due.min() });
@@ -234,7 +238,7 @@ impl Child for PeerLink {
 
 impl StreamHandler<Wakeup> for PeerLink {
     fn handle(&mut self, _: Wakeup, ctx: &mut Context<Self>) {
-        self.node.turn(LINK, &self.link.inbox, |item| self.on_message(item));
+        self.node.core.turn(LINK, &self.link.inbox, |item| self.on_message(item));
         self.on_timer();
         if self.link.is_ended() {
             actix::ActorContext::stop(ctx);

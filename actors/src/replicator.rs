@@ -179,7 +179,7 @@ impl Replicator {
         task: impl AsyncFnOnce(&Replication) -> T + 'static,
     ) {
         let Some(map) = self.get(number) else { return };
-        self.node.spawn(task_name, async move {
+        self.node.local.spawn(task_name, async move {
             let report = tokio::select! {
                 biased;
                 () = reply.closed() => None,
@@ -195,7 +195,7 @@ impl Replicator {
         let Some(map) = self.get(number).filter(|map| !map.replica.status.borrow().is_closed) else { return };
         map.replica.update(|contents, _| contents.phase = Phase::Closing);
         let state = self.state.clone();
-        self.node.spawn("close", async move {
+        self.node.local.spawn("close", async move {
             send_last_broadcasts(&state, std::slice::from_ref(&map)).await;
             if let Some((report, _)) = map.unless_closed(map.hand_over(within, Ending::Close)).await {
                 map.node.replicas.remove(&map.replica);
@@ -208,7 +208,7 @@ impl Replicator {
         let mut maps = self.maps();
         maps.retain(|map| map.is_loaded());
         let state = self.state.clone();
-        self.node.spawn("hand-over", async move {
+        self.node.local.spawn("hand-over", async move {
             send_last_broadcasts(&state, &maps).await;
             let lost = join_all(maps.iter().map(async |map| {
                 let (_, is_lost) = map.unless_closed(map.hand_over(within, Ending::Leave)).await?;
@@ -226,11 +226,11 @@ impl Replicator {
             |(number, (_, next)): (&u64, &(_, Option<Instant>))| (*next)?.le(&turn.now).then_some(*number);
         let due: Vec<_> = self.state.borrow().maps.iter().filter_map(is_due).collect();
         for number in due {
-            self.node.hooks.fail_point(REPLICATOR, "tick");
+            self.node.core.hooks.fail_point(REPLICATOR, "tick");
             self.advance(number);
         }
         let state = &mut *self.state.borrow_mut();
-        state.broadcasts.advance(&self.node.shared, &mut turn);
+        state.broadcasts.advance(&self.node.messaging, &mut turn);
         self.timer.set(state.maps.values().filter_map(|(_, next)| *next).chain(turn.next).min());
     }
 }
@@ -240,7 +240,7 @@ async fn send_last_broadcasts(state: &RefCell<ReplicatorState>, maps: &[Rc<Repli
     maps.iter().for_each(|map| state.borrow_mut().broadcasts.consider(map));
     for map in maps {
         while state.borrow().broadcasts.is_due(map) {
-            state.borrow_mut().broadcasts.send_round(&map.node.shared);
+            state.borrow_mut().broadcasts.send_round(&map.node.messaging);
             if state.borrow().broadcasts.is_due(map) {
                 tokio::task::yield_now().await;
             }
@@ -262,13 +262,18 @@ impl Child for Replicator {
             replica.schedule();
         }
         self.maps().iter().for_each(|map| map.ask_all_members());
-        Self::add_stream(Wakeups::new(self.node.mailboxes.replicator.clone(), self.timer.clone(), None), ctx);
+        Self::add_stream(
+            Wakeups::new(self.node.shared.mailboxes.replicator.clone(), self.timer.clone(), None),
+            ctx,
+        );
     }
 }
 
 impl StreamHandler<Wakeup> for Replicator {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
-        self.node.turn(REPLICATOR, &self.node.mailboxes.replicator, |message| self.on_message(message));
+        self.node
+            .core
+            .turn(REPLICATOR, &self.node.shared.mailboxes.replicator, |message| self.on_message(message));
         self.tick();
     }
 }
@@ -279,7 +284,9 @@ impl Handler<MemberEvent> for Replicator {
     fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
         for map in self.maps() {
             match &event {
-                MemberEvent::Joined { member, .. } if member.id != self.node.view.borrow().local().id => {
+                MemberEvent::Joined { member, .. }
+                    if member.id != self.node.core.view.borrow().local().id =>
+                {
                     map.member_joined(&member.id);
                 }
                 MemberEvent::Left { member, .. } | MemberEvent::Dead { member, .. } => {

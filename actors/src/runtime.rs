@@ -25,7 +25,6 @@ pub(crate) mod text_file;
 pub(crate) mod thread;
 pub(crate) mod timers;
 pub(crate) mod trace_hook;
-pub(crate) mod transfers;
 pub(crate) mod type_mismatches;
 pub(crate) mod user_thread;
 pub(crate) mod waits;
@@ -40,7 +39,7 @@ pub(crate) use self::tasks::join_all;
 pub(crate) use self::user_thread::ThreadError;
 
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -61,7 +60,6 @@ use crate::runtime::refused_peers::RefusedPeers;
 use crate::runtime::rewritten_sources::RewrittenSources;
 use crate::runtime::subscribers::Publisher;
 use crate::runtime::timers::Timers;
-use crate::runtime::transfers::Transfers;
 use crate::runtime::type_mismatches::TypeMismatches;
 use crate::runtime::waits::Waits;
 use crate::test_hooks::fail_points::Hooks;
@@ -92,12 +90,8 @@ pub(crate) struct Core {
     pub(crate) pings: Publisher<Pinged>,
     /// Whether the node's join state has ever been ready. Such a node belongs to a cluster that may have data.
     pub(crate) is_established: AtomicBool,
-    /// Whether the node lets its peers declare it dead, because the running cluster cannot dial it. Peers would
-    /// otherwise wait for its responses. It then ignores probes, and refutes nothing.
-    pub(crate) is_withdrawn: AtomicBool,
     pub(crate) waits: Waits,
     pub(crate) intake: Intake,
-    pub(crate) transfers: Transfers,
     /// Set when the node starts to shut down.
     pub(crate) closing: Latest<bool>,
     /// A copy of the `closing` flag that can be shared with handles that outlive the node.
@@ -134,10 +128,8 @@ impl Core {
             link_events: Publisher::default(),
             pings: Publisher::default(),
             is_established: AtomicBool::new(false),
-            is_withdrawn: AtomicBool::new(false),
             waits: Waits::default(),
             intake: Intake::default(),
-            transfers: Transfers::default(),
             closing: Latest::new(false),
             stopped: Arc::default(),
             numbers: 1.into(),
@@ -147,6 +139,10 @@ impl Core {
     /// Returns the current membership view.
     pub(crate) fn view(&self) -> View {
         self.view.borrow().clone()
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.stopped.load(Acquire)
     }
 
     /// Returns the next value of a node-wide counter, for use as a unique ID.

@@ -41,25 +41,25 @@ pub(crate) const MAX_PING: usize = 2048;
 /// revocations are also logged.
 pub(crate) fn count(node: &Rc<NodeLocal>, failure: &StreamError) {
     match failure {
-        StreamError::Timeout => node.counters.drop(DropReason::StreamTimeout),
-        StreamError::Broken(_) => node.counters.drop(DropReason::StreamBroken),
-        StreamError::Wire(error) => node.counters.drop(*error),
-        StreamError::OtherWire => node.counters.drop(WireError::WireVersion),
-        StreamError::Refused(_) => node.counters.drop(DropReason::StreamRefused),
+        StreamError::Timeout => node.core.counters.drop(DropReason::StreamTimeout),
+        StreamError::Broken(_) => node.core.counters.drop(DropReason::StreamBroken),
+        StreamError::Wire(error) => node.core.counters.drop(*error),
+        StreamError::OtherWire => node.core.counters.drop(WireError::WireVersion),
+        StreamError::Refused(_) => node.core.counters.drop(DropReason::StreamRefused),
         StreamError::Tls(fault) => {
             let (reason, line) = tls_reason(&fault.kind);
-            node.counters.drop(reason);
+            node.core.counters.drop(reason);
             let (with, who) = (fault.with, Subject::Host(fault.with.ip()));
             let line = line.of(who.clone());
             if fault.kind == TlsFaultKind::Cut {
-                log!(node, line, debug, %with, member = node.logs.member(&who), "stream closed: {fault}");
+                log!(node.core, line, debug, %with, member = node.core.logs.member(&who), "stream closed: {fault}");
             } else {
-                log!(node, line, warn, %with, member = node.logs.member(&who), "stream closed: {fault}");
+                log!(node.core, line, warn, %with, member = node.core.logs.member(&who), "stream closed: {fault}");
             }
         }
         StreamError::Revoked(_) => {
-            node.counters.drop(DropReason::StreamRevoked);
-            log!(node, LogLine::StreamRevoked, info, "stream closed: {failure}");
+            node.core.counters.drop(DropReason::StreamRevoked);
+            log!(node.core, LogLine::StreamRevoked, info, "stream closed: {failure}");
         }
         StreamError::Unserved => {}
     }
@@ -82,7 +82,7 @@ pub(crate) async fn dial(
     addr: SocketAddr,
     limit: Duration,
 ) -> Result<Box<dyn Connection>, StreamError> {
-    up(&node.counters.streams_dialled);
+    up(&node.core.counters.streams_dialled);
     FramedStream::within(limit, node.endpoint.dial(addr)).await
 }
 
@@ -98,9 +98,9 @@ pub(crate) async fn ping(
     let (taken, connected) = oneshot::channel();
     let dialing = node.endpoint.dial_and_report(addr, Box::new(move || _ = taken.send(())));
     let exchange = async {
-        up(&node.counters.streams_dialled);
+        up(&node.core.counters.streams_dialled);
         let mut stream =
-            FramedStream::new(node, FramedStream::within(node.config.tcp_timeout, dialing).await?);
+            FramedStream::new(node, FramedStream::within(node.core.config.tcp_timeout, dialing).await?);
         stream.open(StreamKind::Ping).await?;
         answers_ping(&mut stream, seq, target).await
     };
@@ -108,7 +108,7 @@ pub(crate) async fn ping(
     // accepts connections even for a host that is down.
     let report = async {
         if connected.await.is_ok() && !node.packet_streams.borrow().is_proxied(addr) {
-            node.command(ToDetector::StreamConnected { seq });
+            node.shared.command(ToDetector::StreamConnected { seq });
         }
     };
     match tokio::join!(timeout_at(deadline, exchange), report).0 {
@@ -147,7 +147,7 @@ pub(crate) async fn answers_ping(
     seq: u32,
     target: NodeId,
 ) -> Result<bool, StreamError> {
-    let (from, wire) = (stream.node.view.borrow().local().id.clone(), stream.node.config.wire);
+    let (from, wire) = (stream.node.core.view.borrow().local().id.clone(), stream.node.core.config.wire);
     let ping = Message::Ping(Ping { seq, target, from });
     let bytes = wire.encoded(&ping, MAX_PING).map_err(|_| WireError::TooLong)?;
     stream.write(&[&bytes]).await?;

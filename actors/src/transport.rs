@@ -8,13 +8,11 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Context as Cx;
 
 use actix::{Actor, Context, StreamHandler};
-use memberlist_protocol::detector::probe::{Detector, DialOutcome};
-use memberlist_protocol::gossip::relay::Relays;
+use memberlist_protocol::detector::probe::DialOutcome;
 use memberlist_protocol::membership::{Name, NodeId};
 use memberlist_protocol::util::rate_limit::TokenBucket;
 use rand::RngExt;
@@ -22,22 +20,21 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use crate::actor_messages::{JoinFailure, PushPull, ToDetector, ToTransport};
-use crate::handlers::Handlers;
 use crate::joining::JoiningNode;
+use crate::membership_node::MembershipNode;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::TRANSPORT;
-use crate::node_context::{NodeLocal, deref_to};
+use crate::node_context::{NodeLocal, NodeShared};
 use crate::peer_link::LinkNode;
 use crate::public_types::{AskError, Cause, JoinError, NotSent};
 use crate::runtime::inbox::{ReadyCheck, keep_waker};
-use crate::runtime::{LogLine, Reply, Subject, Timer, Wakeup, Wakeups, log, logs, now};
-use crate::send_queues::delivery::QueuedBroadcast;
+use crate::runtime::{Core, LogLine, Reply, Subject, Timer, Wakeup, Wakeups, log, logs, now};
 use crate::streams;
 use crate::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::streams::sources::Accepted;
 use crate::supervisor::Child;
-use crate::user_messages::broadcasts::SeenBroadcasts;
-use crate::user_messages::senders::Senders;
+use crate::user_messages::local::MessagingLocal;
+use crate::user_messages::node::MessagingNode;
 
 mod accepted_streams;
 mod accepting;
@@ -80,39 +77,59 @@ impl TransportState {
     pub(crate) fn new(node: &Rc<NodeLocal>, stream_packets: ReceivedPackets) -> Self {
         Self {
             accepted: VecDeque::new(),
-            open: StreamLimits::new(&node.config, node.source_memory()),
+            open: StreamLimits::new(&node.core.config, node.source_memory()),
             backlog: Backlog::default(),
             stream_packets,
             reading: ErrorBackoff::default(),
             accepting: ErrorBackoff::default(),
-            non_member_limit: TokenBucket::new(node.config.max_stranger_answers),
+            non_member_limit: TokenBucket::new(node.core.config.max_stranger_answers),
         }
     }
 }
 
-/// The parts of the node that Transport and its streams use. They survive a restart of the actor.
+/// What Transport and the tasks of its streams use. No other actor can reach the fields below the contexts.
 pub(crate) struct TransportNode {
-    pub(crate) node: Rc<NodeLocal>,
-    pub(crate) peer_links: Rc<LinkNode>,
-    pub(crate) joining: Arc<JoiningNode>,
-    /// The number of shared states that the application has registered. If the number is zero, a push/pull
-    /// does not ask the Delegates actor for shared states.
-    pub(crate) shares: Arc<AtomicUsize>,
-    pub(crate) handlers: Rc<Handlers>,
-    pub(crate) senders: Rc<Senders>,
-    pub(crate) detector: Rc<RefCell<Detector>>,
-    pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
-    pub(crate) relays: Rc<RefCell<Relays<QueuedBroadcast>>>,
+    core: Arc<Core>,
+    shared: Arc<NodeShared>,
+    local: Rc<NodeLocal>,
+    joining: Arc<JoiningNode>,
+    messaging: Arc<MessagingNode>,
+    local_messaging: Rc<MessagingLocal>,
+    membership: Rc<MembershipNode>,
+    /// Transport starts the PeerLinks, and passes the accepted connections of links to them.
+    peer_links: Rc<LinkNode>,
     /// This node's previous instances, from before it restarted or rejoined.
-    pub(crate) former_instances: RefCell<FormerInstances>,
+    former_instances: RefCell<FormerInstances>,
     /// Limits the memory used by push/pull replies that are being sent. Each permit represents 1 KiB.
-    pub(crate) state_reply_memory: Semaphore,
-    pub(crate) check_turns: CheckTurns,
+    state_reply_memory: Semaphore,
+    check_turns: CheckTurns,
     /// Passes the packets that arrive on packet streams to the actor.
-    pub(crate) stream_packets: mpsc::Sender<StreamPacket>,
+    stream_packets: mpsc::Sender<StreamPacket>,
 }
 
-deref_to!(TransportNode.node: Rc<NodeLocal>);
+impl TransportNode {
+    pub(crate) fn new(
+        membership: Rc<MembershipNode>,
+        peer_links: LinkNode,
+        former_instances: FormerInstances,
+        stream_packets: mpsc::Sender<StreamPacket>,
+    ) -> Self {
+        Self {
+            core: membership.core.clone(),
+            shared: membership.shared.clone(),
+            local: membership.local.clone(),
+            joining: membership.joining.clone(),
+            messaging: membership.messaging.clone(),
+            local_messaging: membership.local_messaging.clone(),
+            peer_links: Rc::new(peer_links),
+            former_instances: RefCell::new(former_instances),
+            state_reply_memory: Semaphore::new(membership.core.config.max_state_size.div_ceil(1024)),
+            check_turns: CheckTurns::default(),
+            stream_packets,
+            membership,
+        }
+    }
+}
 
 /// The actor that owns the node's network I/O.
 pub(crate) struct Transport {
@@ -134,31 +151,36 @@ impl Transport {
                 self.stream_ping(seq, target, addr, deadline);
             }
             ToTransport::Link { peer } => {
-                if let Some(link) = self.node.links.get(&peer) {
+                if let Some(link) = self.node.messaging.links.get(&peer) {
                     self.node.peer_links.start(link);
                 }
             }
             ToTransport::Upload(upload) => match self.state.borrow().open.permit(StreamUse::Upload, None) {
-                Some(permit) => self.node.spawn("upload", uploads::send(self.node.clone(), permit, upload)),
+                Some(permit) => self
+                    .node
+                    .local
+                    .spawn("upload", uploads::send(self.node.local_messaging.clone(), permit, upload)),
                 None => {
-                    uploads::report_too_many(&self.node);
+                    uploads::report_too_many(&self.node.core);
                     let _ = upload.reply.send(Err(AskError::NotSent(NotSent::Never(Cause::Busy))));
                 }
             },
             ToTransport::PushPull { addr, why } => {
                 let Some(permit) = self.permit() else { return };
                 let node = self.node.clone();
-                self.node.spawn("push/pull", async move {
+                self.node.local.spawn("push/pull", async move {
                     if let Err(failure) = push_pull::push_pull(&node, permit, addr, why).await {
                         let error = logs::text(failure.error);
-                        log!(node, LogLine::PushPullFailed.of(Subject::At(addr)), debug, %addr, %error, "push/pull failed");
+                        log!(node.core, LogLine::PushPullFailed.of(Subject::At(addr)), debug, %addr, %error, "push/pull failed");
                     }
                 });
             }
             ToTransport::FormerRun(run) => self.node.former_instances.borrow_mut().note(run, now()),
             ToTransport::Command { member, command } => match self.permit() {
                 Some(permit) => {
-                    self.node.spawn("order", key_commands::run(self.node.clone(), permit, member, command));
+                    self.node
+                        .local
+                        .spawn("order", key_commands::run(self.node.clone(), permit, member, command));
                 }
                 None => command.fail("this node has reached max_streams"),
             },
@@ -167,7 +189,7 @@ impl Transport {
                     return drop(reply.send(Err(JoinError::Busy.into())));
                 };
                 let node = self.node.clone();
-                self.node.spawn("join", async move {
+                self.node.local.spawn("join", async move {
                     let mut check = None;
                     answer(reply, async {
                         let (peer, due) = join(&node, permit, whom, addr, why).await?;
@@ -188,16 +210,16 @@ impl Transport {
     /// Pings a node over a stream. If the stream limit has been reached, no ping is sent. In that case, this
     /// immediately reports the ping to FailureDetector as unanswered.
     fn stream_ping(&self, seq: u32, target: NodeId, addr: SocketAddr, deadline: Instant) {
-        let route = self.node.route(addr);
+        let route = self.node.local.route(addr);
         let report = move |node: &TransportNode, outcome| {
-            node.command(ToDetector::StreamPinged { seq, outcome, route });
+            node.shared.command(ToDetector::StreamPinged { seq, outcome, route });
         };
         let Some(permit) = self.permit() else {
             return report(&self.node, DialOutcome::Unanswered);
         };
         let node = self.node.clone();
-        self.node.spawn("stream ping", async move {
-            let outcome = streams::ping(&node, &permit, seq, target, addr, deadline).await;
+        self.node.local.spawn("stream ping", async move {
+            let outcome = streams::ping(&node.local, &permit, seq, target, addr, deadline).await;
             report(&node, outcome);
         });
     }
@@ -205,8 +227,8 @@ impl Transport {
     /// Starts a task for each packet stream that the node has decided to open.
     fn dial_packet_streams(&self) {
         loop {
-            let Some(stream) = self.node.packet_streams.borrow_mut().next_undialled() else { return };
-            self.node.spawn("packet stream", packet_streams::dial(self.node.clone(), stream));
+            let Some(stream) = self.node.local.packet_streams.borrow_mut().next_undialled() else { return };
+            self.node.local.spawn("packet stream", packet_streams::dial(self.node.clone(), stream));
         }
     }
 
@@ -215,26 +237,27 @@ impl Transport {
     fn permit(&self) -> Option<StreamPermit> {
         let (node, permit) = (&self.node, self.state.borrow().open.permit(StreamUse::Own, None));
         if permit.is_none() {
-            node.counters.drop(DropReason::TooManyStreams);
-            let max = node.config.max_streams;
-            log!(node, LogLine::TooManyStreams, warn, max, "cannot open a stream: max_streams reached");
+            node.core.counters.drop(DropReason::TooManyStreams);
+            let max = node.core.config.max_streams;
+            log!(node.core, LogLine::TooManyStreams, warn, max, "cannot open a stream: max_streams reached");
         }
         permit
     }
 
     fn set_timer(&self) {
         let state = self.state.borrow();
-        self.node.counters.streams_open.store((state.open.all() + state.open.uploads()) as u64, Relaxed);
+        self.node.core.counters.streams_open.store((state.open.all() + state.open.uploads()) as u64, Relaxed);
         let until =
             [state.reading.until, state.accepting.until, state.backlog.until].into_iter().flatten().min();
         let until = until.map(Instant::into_std);
-        self.timer.set(until.into_iter().chain(self.node.datagrams.held_until()).min());
+        self.timer.set(until.into_iter().chain(self.node.shared.datagrams.held_until()).min());
     }
 
     /// Returns a closure that checks whether the actor has network work to do. There is work if input is
     /// ready, or if pending output can be written.
     fn readiness(&self) -> ReadyCheck {
-        let (endpoint, state, node) = (self.node.endpoint.clone(), self.state.clone(), self.node.clone());
+        let (endpoint, state, node) =
+            (self.node.local.endpoint.clone(), self.state.clone(), self.node.clone());
         Box::new(move |cx: &mut Cx<'_>| {
             let state = &mut *state.borrow_mut();
             let readable = state.reading.is_over() && endpoint.poll_readable(cx).is_ready();
@@ -244,9 +267,9 @@ impl Transport {
             keep_waker(&mut state.open.waker.borrow_mut(), cx.waker());
             keep_waker(&mut state.backlog.waker, cx.waker());
             let backlog = state.backlog.is_ready(&node);
-            let mut outgoing = node.held_packets.borrow_mut();
+            let mut outgoing = node.local.held_packets.borrow_mut();
             let open = outgoing.is_open(&*endpoint, cx);
-            let datagrams = open && (outgoing.holds() || node.datagrams.is_ready(now(), cx.waker()));
+            let datagrams = open && (outgoing.holds() || node.shared.datagrams.is_ready(now(), cx.waker()));
             readable
                 || state.stream_packets.is_ready(cx)
                 || backlog
@@ -280,13 +303,14 @@ async fn join(
     why: PushPull,
 ) -> Result<(NodeId, Option<JoinCheck<'_>>), JoinFailure> {
     let why = match why {
-        PushPull::Rejoin if !node.config.wire.has_tentative_joins() => PushPull::Join,
+        PushPull::Rejoin if !node.core.config.wire.has_tentative_joins() => PushPull::Join,
         why => why,
     };
     if let Some(name) = whom.filter(|_| why != PushPull::Rejoin) {
-        let (target, seq) = (NodeId::new(name.clone(), NodeId::ANY_RUN), node.rng.borrow_mut().random());
-        let deadline = Instant::now() + node.config.tcp_timeout;
-        if streams::ping(node, &permit, seq, target, addr, deadline).await != DialOutcome::Answered {
+        let (target, seq) =
+            (NodeId::new(name.clone(), NodeId::ANY_RUN), node.local.rng.borrow_mut().random());
+        let deadline = Instant::now() + node.core.config.tcp_timeout;
+        if streams::ping(&node.local, &permit, seq, target, addr, deadline).await != DialOutcome::Answered {
             return Err(
                 JoinError::Unreachable(addr, format!("{name} does not answer at this address")).into()
             );
@@ -304,22 +328,25 @@ impl actix::Supervised for Transport {}
 impl Child for Transport {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         // Before a restart, this actor may have panicked without starting the actor for a new link.
-        for link in self.node.links.all() {
+        for link in self.node.messaging.links.all() {
             self.node.peer_links.start(link);
         }
         self.dial_packet_streams();
         self.set_timer();
-        let wakeups =
-            Wakeups::new(self.node.mailboxes.transport.clone(), self.timer.clone(), Some(self.readiness()));
+        let wakeups = Wakeups::new(
+            self.node.shared.mailboxes.transport.clone(),
+            self.timer.clone(),
+            Some(self.readiness()),
+        );
         Self::add_stream(wakeups, ctx);
     }
 }
 
 impl StreamHandler<Wakeup> for Transport {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
-        self.node.send_held();
-        self.node.turn(TRANSPORT, &self.node.mailboxes.transport, |item| self.on_message(item));
-        self.node.hooks.fail_point(TRANSPORT, "outbox");
+        self.node.local.send_held();
+        self.node.core.turn(TRANSPORT, &self.node.shared.mailboxes.transport, |item| self.on_message(item));
+        self.node.core.hooks.fail_point(TRANSPORT, "outbox");
         self.send_user_datagrams();
         self.serve_accepted();
         let mut state = self.state.borrow_mut();

@@ -85,8 +85,8 @@ struct Owner {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        if !self.node.is_stopped() {
-            let local = self.node.view().local().clone();
+        if !self.node.core.is_stopped() {
+            let local = self.node.core.view().local().clone();
             if !local.state.is_gone() {
                 let node = &local.id;
                 tracing::warn!(%node, "the last Cluster handle was dropped; shutting down without leaving");
@@ -129,7 +129,7 @@ impl Cluster {
     /// Returns whether the node is running. A node stops after [`shutdown`](Cluster::shutdown), or if its
     /// internal actors panic too often.
     pub fn is_running(&self) -> bool {
-        !self.node().is_stopped()
+        !self.node().core.is_stopped()
     }
 
     /// Waits until a membership condition is true. Returns `false` if the timeout `within` expires first.
@@ -162,7 +162,7 @@ impl Cluster {
     pub fn faults(&self) -> crate::network::faulty::Faults {
         let view = self.node().core.view.follow();
         let find = Arc::new(move |name: &str| view.borrow().get(name).cloned());
-        self.node().faults.clone().unwrap_or_default().of(find)
+        self.node().shared.faults.clone().unwrap_or_default().of(find)
     }
 
     /// Returns a snapshot of the membership as this node currently sees it. This is a local read. After a
@@ -173,7 +173,7 @@ impl Cluster {
     /// `count(MemberState::Alive)`.
     #[doc(alias = "members")]
     pub fn view(&self) -> View {
-        self.node().view()
+        self.node().core.view()
     }
 
     /// Returns whether this node is the [oldest](View::oldest) member, has joined, and [is in contact with
@@ -209,20 +209,22 @@ impl Cluster {
     /// `probe_interval` is 0, or if the host's clocks were also stopped.
     pub fn is_in_touch(&self) -> bool {
         let (node, members) = (self.node(), self.with_view(View::alive_count));
-        members == 1 || node.config.probe_interval.is_zero() || node.contact.is_recent(&node.config, members)
+        members == 1
+            || node.core.config.probe_interval.is_zero()
+            || node.core.contact.is_recent(&node.core.config, members)
     }
 
     /// Returns the recent suspicions of the named member: who raised and confirmed each suspicion, the
     /// evidence, and the outcome.
     #[doc(alias = "suspicion history")]
     pub fn why(&self, name: &str) -> Option<MemberAccusations> {
-        self.node().history().of(name).cloned()
+        self.node().shared.history().of(name).cloned()
     }
 
     /// Returns the Lifeguard local health score. 0 is healthy. The higher the score, the longer this node
     /// waits before it suspects a peer.
     pub fn health(&self) -> u8 {
-        u8::try_from(self.node().counters.health.load(Relaxed)).unwrap_or(u8::MAX)
+        u8::try_from(self.node().core.counters.health.load(Relaxed)).unwrap_or(u8::MAX)
     }
 
     /// Returns the wall-clock time. This is the system time, except in tests on an in-memory network, which
@@ -240,7 +242,7 @@ impl Cluster {
     /// Returns the trace context that a message would carry if it were sent now. The result is always `None`
     /// if no [`trace_hook`](crate::ClusterBuilder::trace_hook) is installed.
     pub fn trace_context(&self) -> Option<crate::TraceContext> {
-        self.node().inject_trace()
+        self.node().core.inject_trace()
     }
 
     /// Sets this node's opaque metadata, like `NodeMeta` in HashiCorp memberlist. Prefer
@@ -282,7 +284,7 @@ impl Cluster {
     /// - [`AskError::NotSent`] if the network rejected the ping, or the result was lost inside this node.
     /// - [`AskError::Send`] if more than 1,024 pings are in flight, or the node has stopped.
     pub async fn ping(&self, name: &str, addr: SocketAddr) -> Result<Duration, AskError> {
-        self.node().ping(name, addr).await
+        self.node().shared.ping(name, addr).await
     }
 
     /// Returns the round-trip time and the loss rate of this node's recent probes, per member. Members that
@@ -292,7 +294,7 @@ impl Cluster {
     /// - [`AskError::Send`] if the node is overloaded or has stopped.
     /// - [`AskError::NotSent`] if the result was lost inside this node.
     pub async fn probe_stats(&self) -> Result<BTreeMap<NodeId, ProbeStats>, AskError> {
-        self.node().probe_stats().await
+        self.node().shared.probe_stats().await
     }
 
     /// Returns the name of a peer that has put this node [on probation](View::is_on_probation), or `None` if
@@ -301,7 +303,7 @@ impl Cluster {
     /// Such a peer treats this node as dead, and refuses its messages. Versions up to 0.1.2 send no reports.
     #[doc(alias = "flapping")]
     pub fn on_probation_at(&self) -> Option<String> {
-        self.node().on_probation_at().map(|name| name.to_string())
+        self.node().shared.on_probation_at().map(|name| name.to_string())
     }
 
     /// Marks a dead member as permanently left.
@@ -383,7 +385,7 @@ impl Cluster {
 
     /// Returns whether the node was started in [TCP-only mode](crate::ClusterBuilder::tcp_only).
     pub fn is_tcp_only(&self) -> bool {
-        self.node().is_tcp_only
+        self.node().shared.is_tcp_only
     }
 }
 

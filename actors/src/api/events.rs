@@ -86,10 +86,11 @@ impl Cluster {
     #[doc(alias = "ChannelEventDelegate")]
     pub fn events(&self, replay: Replay) -> impl Stream<Item = MemberEvent> + Send + use<> {
         let node = self.node();
-        let (events, queue) = Events::new(node);
-        let subscribing = NewSubscription { number: node.number(), queue: Some(queue), replay, pump: None };
+        let (events, queue) = Events::new(&node.core);
+        let subscribing =
+            NewSubscription { number: node.core.number(), queue: Some(queue), replay, pump: None };
         // If the node has stopped, the stream ends immediately.
-        let _ = node.mailboxes.delegates.push_unbounded(ToDelegates::Subscribe(subscribing));
+        let _ = node.shared.mailboxes.delegates.push_unbounded(ToDelegates::Subscribe(subscribing));
         events
     }
 }

@@ -94,7 +94,7 @@ impl Cluster {
     pub(super) fn peers_of(&self, to: &Select) -> Vec<Peer> {
         let view = self.view();
         let others = view.alive().filter(|member| member.id != view.local().id && to.names(member));
-        others.map(|member| Peer::new(member.id.clone(), self.node().clone())).collect()
+        others.map(|member| Peer::new(member.id.clone(), self.node().messaging.clone())).collect()
     }
 }
 
@@ -106,7 +106,7 @@ impl Peer {
         bytes: Result<Bytes, SendError>,
         within: Duration,
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
-        let (mut view, name) = (self.node.view.follow(), self.id().shared_name().clone());
+        let (mut view, name) = (self.node.core.view.follow(), self.id().shared_name().clone());
         let is_reachable = !view.borrow().is_unreachable(&name);
         let response = is_reachable.then(|| self.request::<M>(bytes, within));
         async move {

@@ -1,40 +1,44 @@
 //! The state shared by all handles to a node.
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use actix::{Addr, Recipient};
 use memberlist_protocol::internal::{SortedSet, lock};
 use memberlist_protocol::membership::{MemberState, Name};
 use tokio::sync::Notify;
 
-use crate::api::address_tables::{ExposedActors, WatchedAddresses};
 use crate::api::client_streams::ClientStreams;
 use crate::api::life::{Life, Phase, ShutdownStart};
 use crate::api::readiness_checks::ReadinessChecks;
-use crate::api::relay::Relays;
 use crate::api::shutdown_controls::ControlsSlot;
 use crate::api::simulation::{NetworkKind, SimulationRng};
 use crate::api::state_settings::StateSettings;
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
 use crate::network::{Endpoint, Network};
+use crate::node_context::NodeShared;
 use crate::peer_link::Inbounds;
 use crate::public_types::BeforeLeave;
 use crate::replicator::{Replicas, Replicator};
-use crate::runtime::{Latest, now};
+use crate::runtime::{Core, Latest, now};
+use crate::supervisor::Heartbeat;
+use crate::user_messages::node::MessagingNode;
 
 /// The per-member gauges, keyed by member state (such as dead or flapping) and then by member name. A gauge
 /// is 1 while the member is in that state, and 0 afterwards. The gauge is not simply removed, because a
 /// metrics exporter would then keep reporting the last value.
 pub(crate) type MemberStates = BTreeMap<&'static str, BTreeMap<Name, u64>>;
 
-/// The state behind the application's `Cluster` handles. It wraps the running node's shared state, and adds
-/// the fields that only the handles use.
+/// The state behind the application's `Cluster` handles: the contexts that any thread may use, and the fields
+/// that only the handles use.
 pub(crate) struct HandleNode {
+    pub(crate) core: Arc<Core>,
+    pub(crate) shared: Arc<NodeShared>,
     pub(crate) joining: Arc<JoiningNode>,
+    pub(crate) messaging: Arc<MessagingNode>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::Tls>,
     /// The number of application actors that are registered to exchange their state with peers during
@@ -60,9 +64,6 @@ pub(crate) struct HandleNode {
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
     /// The links from peers, whose responses a leave delivers.
     pub(crate) inbounds: Arc<Inbounds>,
-    pub(crate) relays: Arc<Relays>,
-    pub(super) exposed: Arc<ExposedActors>,
-    pub(super) watched: WatchedAddresses,
     pub(crate) life: Latest<Life>,
     pub(super) checks: ReadinessChecks,
     pub(crate) states: StateSettings,
@@ -71,21 +72,15 @@ pub(crate) struct HandleNode {
     pub(super) running_shutdown: ControlsSlot,
     /// Set if the node belongs to a `TestCluster`.
     #[cfg(feature = "testing")]
-    pub(crate) simulated_signals: std::sync::OnceLock<ControlsSlot>,
+    pub(crate) simulated_signals: OnceLock<ControlsSlot>,
     /// Whether the node runs on a dedicated thread.
     pub(super) own_thread: bool,
+    /// Measures the stalls of the node's thread. It is not set in virtual time.
+    pub(crate) heartbeat: AssertUnwindSafe<OnceLock<Arc<Heartbeat>>>,
     /// Signals the node to stop.
     pub(crate) stop: Notify,
     /// A watchable flag that becomes true once the node has stopped completely.
     pub(crate) done: Latest<bool>,
-}
-
-impl Deref for HandleNode {
-    type Target = Arc<JoiningNode>;
-
-    fn deref(&self) -> &Arc<JoiningNode> {
-        &self.joining
-    }
 }
 
 impl HandleNode {
@@ -98,8 +93,12 @@ impl HandleNode {
         own_thread: bool,
         states: StateSettings,
     ) -> Self {
+        let messaging = Arc::new(MessagingNode::new(joining.shared.clone()));
         Self {
-            replicas: Arc::new(Replicas::new(joining.node.clone(), network.clone())),
+            core: joining.core.clone(),
+            shared: joining.shared.clone(),
+            replicas: Arc::new(Replicas::new(messaging.clone(), network.clone())),
+            messaging,
             replicator: Mutex::default(),
             joining,
             #[cfg(feature = "tls")]
@@ -113,17 +112,15 @@ impl HandleNode {
             endpoint: Arc::downgrade(endpoint),
             before_leave: Mutex::default(),
             inbounds: Arc::default(),
-            relays: Arc::default(),
-            exposed: Arc::default(),
-            watched: WatchedAddresses::default(),
             life: Latest::new(Life::default()),
             checks: ReadinessChecks::default(),
             states,
             client_streams: ClientStreams::new(),
             running_shutdown: Mutex::default(),
             #[cfg(feature = "testing")]
-            simulated_signals: std::sync::OnceLock::new(),
+            simulated_signals: OnceLock::new(),
             own_thread,
+            heartbeat: AssertUnwindSafe::default(),
             stop: Notify::new(),
             done: Latest::new(false),
         }
@@ -140,16 +137,22 @@ impl HandleNode {
         lock(&self.replicator).take().map(connect)
     }
 
+    /// Closes all queues between the actors and their callers. Waiting callers get errors.
+    pub(crate) fn close(&self) {
+        self.shared.close();
+        self.messaging.links.close(&self.core);
+    }
+
     pub(super) fn phase(&self) -> Phase {
         // Any part of the node may stop it, also parts that do not know the handle.
-        if self.is_stopped() { Phase::Stopped } else { self.life.borrow().phase }
+        if self.core.is_stopped() { Phase::Stopped } else { self.life.borrow().phase }
     }
 
     pub(super) fn losses_until_now(&self) -> ShutdownStart {
         ShutdownStart {
             at: now(),
-            lost_before: self.counters.keyed.state_counts(),
-            lost_messages: self.intake.lost(),
+            lost_before: self.core.counters.keyed.state_counts(),
+            lost_messages: self.core.intake.lost(),
         }
     }
 
@@ -167,21 +170,22 @@ impl HandleNode {
 
     /// Returns the current counters and queue lengths.
     pub(crate) fn metrics(&self) -> Metrics {
-        self.counters.schedules.update_overdue(self.network.time_of_day());
-        let mut metrics = self.counters.read();
-        metrics.inboxes = self.mailboxes.metrics();
-        let links = self.links.all();
+        self.core.counters.schedules.update_overdue(self.network.time_of_day());
+        let mut metrics = self.core.counters.read();
+        metrics.inboxes = self.shared.mailboxes.metrics();
+        let links = self.messaging.links.all();
         let linked: usize = links.iter().map(|link| link.status().queued).sum();
-        (metrics.links, metrics.links_queued_bytes) = (links.len() as u64, self.links.budget.used() as u64);
-        metrics.user_messages_waiting = (self.datagrams.len() + linked) as u64;
-        let view = self.view.borrow().clone();
+        (metrics.links, metrics.links_queued_bytes) =
+            (links.len() as u64, self.messaging.links.budget.used() as u64);
+        metrics.user_messages_waiting = (self.shared.datagrams.len() + linked) as u64;
+        let view = self.core.view.borrow().clone();
         let states = [MemberState::Alive, MemberState::Suspect, MemberState::Dead, MemberState::Left];
         let names = ["alive", "suspect", "dead", "left"];
         metrics.members = names.into_iter().zip(states.map(|state| view.count(state) as u64)).collect();
         metrics.unreachable = view.unreachable().len() as u64;
         metrics.member_states = self.member_states(&view);
         metrics.maps = self.replicas.metrics();
-        metrics.log_lines_left_out = self.logs.left_out();
+        metrics.log_lines_left_out = self.core.logs.left_out();
         #[cfg(feature = "tls")]
         {
             metrics.certificate_expiry = self.tls.as_ref().and_then(crate::Tls::expiry);

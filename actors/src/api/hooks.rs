@@ -42,42 +42,47 @@ impl Cluster {
     /// Returns [`Stopped`] if the node has stopped.
     #[doc(hidden)]
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), Stopped> {
-        self.node().mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task))).map_err(|_| Stopped)
+        self.node()
+            .shared
+            .mailboxes
+            .delegates
+            .push_unbounded(ToDelegates::Work(Box::pin(task)))
+            .map_err(|_| Stopped)
     }
 
     /// Calls `look` with the current view, which is cheaper than cloning it. `look` must be quick and must not
     /// call the node, because the node cannot publish a new view in the meantime. Used by the services crate.
     #[doc(hidden)]
     pub fn with_view<R>(&self, look: impl FnOnce(&View) -> R) -> R {
-        look(&self.node().view.borrow())
+        look(&self.node().core.view.borrow())
     }
 
     /// Returns whether the node has a trace hook. The services crate skips its tracing work if there is no
     /// hook.
     #[doc(hidden)]
     pub fn has_trace_hook(&self) -> bool {
-        self.node().trace_hook.is_some()
+        self.node().core.trace_hook.is_some()
     }
 
     /// Returns the metrics of the keyed actors that are hosted under `name`. The services crate uses the
     /// returned handle to update these metrics.
     #[doc(hidden)]
     pub fn keyed_metrics(&self, name: &str) -> Arc<Mutex<KeyedMetrics>> {
-        self.node().counters.keyed.entry(name)
+        self.node().core.counters.keyed.entry(name)
     }
 
     /// Returns the metrics of the job called `name`. The services crate uses the returned handle to update
     /// these metrics.
     #[doc(hidden)]
     pub fn job_metrics(&self, name: &str) -> Arc<Mutex<JobMetrics>> {
-        self.node().counters.jobs.entry(name)
+        self.node().core.counters.jobs.entry(name)
     }
 
     /// Returns the metrics of the scheduled job called `name`. The services crate uses the returned handle to
     /// update these metrics.
     #[doc(hidden)]
     pub fn schedule_metrics(&self, name: &str) -> Arc<Mutex<ScheduleMetrics>> {
-        self.node().counters.schedules.entry(name)
+        self.node().core.counters.schedules.entry(name)
     }
 
     /// Returns whether a connection to `addr` can be opened on this node's network within `timeout`. The
@@ -100,7 +105,7 @@ impl Cluster {
     /// Returns the problems that suggest a proxy which rewrites source addresses. Used by `doctor`.
     #[doc(hidden)]
     pub fn source_problems(&self) -> SourceProblems {
-        self.node().rewritten.problems(crate::runtime::now())
+        self.node().core.rewritten.problems(crate::runtime::now())
     }
 
     /// Registers a handler under the numeric ID `number`, so that several actors can handle the same message
@@ -272,7 +277,7 @@ impl Peer {
     /// local setting is returned. Applications should rely on that setting rather than call this method.
     #[doc(hidden)]
     pub fn max_ordered(&self) -> usize {
-        let own = Limits::of(&self.node.config).over(Carrier::Main);
+        let own = Limits::of(&self.node.core.config).over(Carrier::Main);
         let theirs = self.node.links.get(self.id()).and_then(|link| link.limits());
         theirs.map_or(own, |theirs| own.min(theirs.over(Carrier::Main)))
     }

@@ -63,7 +63,7 @@ impl Cluster {
     /// Changing the key, the label or the encryption mode would lock these members out. Use
     /// [`force_leave`](Cluster::force_leave) to declare that a member will not return.
     pub fn expected_back(&self) -> Vec<Arc<Member>> {
-        absent::expected_back(self.node(), &self.view())
+        absent::expected_back(&self.node().joining, &self.view())
     }
 
     /// Enables encryption in a running, unencrypted cluster.
@@ -103,14 +103,13 @@ impl Cluster {
         if self.keyring().is_none() {
             return Err(failed("cluster-wide changes require an encryption key"));
         }
-        if !self.node().config.wire.has_key_rotation() {
+        if !self.node().core.config.wire.has_key_rotation() {
             return Err(failed(
                 "HashiCorp's wire protocol does not support cluster-wide changes; change the keys on \
                 each node",
             ));
         }
-        let rotated =
-            self.node().work(rotation::rotate(self.node().joining.node.clone(), steps, within)).await;
+        let rotated = self.node().work(rotation::rotate(self.node().joining.clone(), steps, within)).await;
         rotated.ok().flatten().unwrap_or_else(|| Err(failed("this node is overloaded or has stopped")))
     }
 }

@@ -41,7 +41,7 @@ impl HandleNode {
             tokio::select! {
                 biased;
                 report = node.run_leave(within.min(FAR)) => report,
-                never = node.log_waits() => match never {},
+                never = node.core.log_waits() => match never {},
             }
         };
         Ok(self.work(leave).await?.unwrap_or(LeaveReport::new(false)))
@@ -58,30 +58,30 @@ impl HandleNode {
         self.notify_before_leave(time_before_leave(within)).await;
 
         // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
-        let _refusal = self.intake.refuse();
+        let _refusal = self.core.intake.refuse();
         let end_of_work = end - half_of_the_rest().min(TIME_AFTER_WORK);
         self.finish_work(end_of_work).await;
         let unforwarded = self.flush_recipients(end_of_work).await;
 
         let (_refused, lost_maps) = self.replicas.hand_over(half_of_the_rest()).await;
-        let view = self.view();
+        let view = self.core.view();
         let is_alone = !view.alive().any(|member| member.id != view.local().id);
 
         let deadline = after(half_of_the_rest());
         let ((drained, discarded), (), (), _) = tokio::join!(
-            self.links.drain(self, deadline),
+            self.messaging.links.drain(&self.core, deadline),
             self.deliver_responses(deadline),
-            wait_while(deadline, || self.transfers.count() > 0),
+            wait_while(deadline, || self.messaging.transfers.count() > 0),
             timeout_at(deadline.into(), self.flush_gossip()),
         );
         let discarded = discarded + unforwarded + self.report_unfinished_uploads();
 
         let recipients = self.announce_leave(end).await;
-        let states = self.counters.keyed.state_counts();
+        let states = self.core.counters.keyed.state_counts();
         LeaveReport {
             drained,
             discarded,
-            unhandled: self.report_unhandled() + self.intake.lost() - lost_messages,
+            unhandled: self.report_unhandled() + self.core.intake.lost() - lost_messages,
             lost_states: self.report_lost_states(states, lost_before.lost, &lost_maps),
             uncertain_states: states.uncertain - lost_before.uncertain,
             lost_maps,
@@ -102,45 +102,45 @@ impl HandleNode {
 
     /// Waits for the handlers, and for the uploads that have begun. Steady uploads must not prolong the leave.
     async fn finish_work(&self, deadline: Instant) {
-        let next_transfer = self.number();
+        let next_transfer = self.core.number();
 
-        let wait = self.waits.begin("the handlers of accepted messages".to_owned());
-        wait_while(deadline, || self.intake.unfinished() > 0).await;
+        let wait = self.core.waits.begin("the handlers of accepted messages".to_owned());
+        wait_while(deadline, || self.core.intake.unfinished() > 0).await;
         drop(wait);
 
-        let _wait = self.waits.begin("outgoing uploads and responses".to_owned());
-        wait_while(deadline, || self.transfers.has_older_than(next_transfer)).await;
+        let _wait = self.core.waits.begin("outgoing uploads and responses".to_owned());
+        wait_while(deadline, || self.messaging.transfers.has_older_than(next_transfer)).await;
     }
 
     /// Moves the messages of remote `Recipient`s to the send queues. Returns the number of abandoned messages.
     async fn flush_recipients(&self, deadline: Instant) -> u64 {
-        let _wait = self.waits.begin("the messages in remote recipients".to_owned());
-        let messages = self.relays.flush(deadline).await;
+        let _wait = self.core.waits.begin("the messages in remote recipients".to_owned());
+        let messages = self.messaging.relays.flush(deadline).await;
         if messages > 0 {
-            self.counters.drop_many(DropReason::Undelivered, messages);
-            tracing::warn!(node = %self.logs.node(), messages, "leaving before remote recipients have forwarded their messages");
+            self.core.counters.drop_many(DropReason::Undelivered, messages);
+            tracing::warn!(node = %self.core.logs.node(), messages, "leaving before remote recipients have forwarded their messages");
         }
         messages as u64
     }
 
     async fn deliver_responses(&self, deadline: Instant) {
-        let mut are_pending = self.inbounds.watch_responses(self);
+        let mut are_pending = self.inbounds.watch_responses(&self.core);
         wait_while(deadline, &mut are_pending).await;
         if are_pending() {
-            tracing::warn!(node = %self.logs.node(), "leaving before the callers have confirmed all responses");
+            tracing::warn!(node = %self.core.logs.node(), "leaving before the callers have confirmed all responses");
         }
     }
 
     /// Sends this node's queued broadcasts, and the unsent changes of its shared states.
     async fn flush_gossip(&self) {
         let flushed = async {
-            if Arc::strong_count(&self.broadcasts) > 1 {
-                command(&self.mailboxes.queue, ToQueue::Flush).await;
+            if self.messaging.has_queued_broadcasts() {
+                command(&self.shared.mailboxes.queue, ToQueue::Flush).await;
             }
         };
         let exchanged = async {
             if self.shares.load(Relaxed) > 0 {
-                push_pull_before_leave(self).await;
+                push_pull_before_leave(&self.shared).await;
             }
         };
         tokio::join!(flushed, exchanged);
@@ -149,52 +149,54 @@ impl HandleNode {
     /// Sends the leave message. Returns the number of its recipients, or `None` if it could not be sent.
     async fn announce_leave(&self, end: Instant) -> Option<usize> {
         let sent = async {
-            let message = command(&self.mailboxes.state, |reply| ToState::Leave { reply }).await?;
-            command(&self.mailboxes.queue, |reply| ToQueue::SendLeave(Box::new((message.clone(), reply))))
-                .await
+            let message = command(&self.shared.mailboxes.state, |reply| ToState::Leave { reply }).await?;
+            command(&self.shared.mailboxes.queue, |reply| {
+                ToQueue::SendLeave(Box::new((message.clone(), reply)))
+            })
+            .await
         };
         let recipients = timeout_at(end.into(), sent).await.ok().flatten();
 
         // The leave message is a datagram. If UDP may be blocked, also send it over streams to a few members, which
         // gossip it.
-        if self.counters.udp_lost.load(Relaxed) > 0 {
-            let _ = timeout_at(end.into(), push_pull_before_leave(self)).await;
+        if self.core.counters.udp_lost.load(Relaxed) > 0 {
+            let _ = timeout_at(end.into(), push_pull_before_leave(&self.shared)).await;
         }
 
         // Messages for the application may cross the leave message. Their senders close the connections when they
         // have received the refusals.
-        if self.intake.has_handlers() {
-            let deadline = end.min(after(self.config.probe_timeout));
-            wait_while(deadline, || self.inbounds.has_connections(self)).await;
+        if self.core.intake.has_handlers() {
+            let deadline = end.min(after(self.core.config.probe_timeout));
+            wait_while(deadline, || self.inbounds.has_connections(&self.core)).await;
         }
         recipients
     }
 
     fn report_unhandled(&self) -> u64 {
-        let messages = self.intake.unfinished();
+        let messages = self.core.intake.unfinished();
         if messages > 0 {
-            tracing::warn!(node = %self.logs.node(), messages, "leaving before the handlers have finished their messages");
+            tracing::warn!(node = %self.core.logs.node(), messages, "leaving before the handlers have finished their messages");
         }
         messages
     }
 
     fn report_unfinished_uploads(&self) -> u64 {
-        let uploads = self.transfers.count();
+        let uploads = self.messaging.transfers.count();
         if uploads > 0 {
-            tracing::warn!(node = %self.logs.node(), uploads, "leaving before the outgoing uploads have finished");
+            tracing::warn!(node = %self.core.logs.node(), uploads, "leaving before the outgoing uploads have finished");
         }
         uploads
     }
 
     fn report_lost_states(&self, states: StateCounts, lost_before: u64, lost_maps: &[String]) -> u64 {
-        let node = self.logs.node();
+        let node = self.core.logs.node();
         let StateCounts { lost, held, .. } = states;
         if held > 0 {
             tracing::warn!(%node, states = held, "leaving without handing off keyed actor states because their thread is blocked");
         }
 
         let keyed_states = lost - lost_before + held;
-        if self.waits.stops_alone.load(Relaxed) && (keyed_states > 0 || !lost_maps.is_empty()) {
+        if self.core.waits.stops_alone.load(Relaxed) && (keyed_states > 0 || !lost_maps.is_empty()) {
             tracing::warn!(%node, keyed_states, shared_values = ?lost_maps, "state without a file ends with the only replica");
         }
         keyed_states

@@ -50,7 +50,7 @@ impl HandleNode {
             states.entry(state).or_default().insert(name.clone(), is_active.into());
         };
 
-        let health = self.attempts.health(self, view);
+        let health = self.joining.attempts.health(&self.core, view);
         let local = view.local().id.shared_name();
         note("joined", local, health == JoinHealth::Healthy);
         note("cut_off", local, is_cut_off(&health));
@@ -73,7 +73,7 @@ impl HandleNode {
             });
             states.take(MAX_REPORTED_NAMES).for_each(|(state, name)| note(state, name, true));
         }
-        for (who, is_name_taken) in self.refused.lately(REFUSAL_WINDOW) {
+        for (who, is_name_taken) in self.core.refused.lately(REFUSAL_WINDOW) {
             match who.member(view) {
                 // Such a peer has its own name, but knows a second node under this node's name.
                 Some(member) if is_name_taken && matches!(who, Subject::Node(_, at) if at == member.addr) => {

@@ -143,7 +143,7 @@ answer_later!(Join, |node, m| node.join(m.seeds));
 answer_later!(Leave, |node, m| node.leave(m.within));
 answer_later!(SetMeta, |node, m| node.update(None, Some(m.meta)));
 answer_later!(SetTags, |node, m| node.update(Some(m.tags), None));
-answer_later!(Ping, |node, m| node.ping(&m.name, m.addr));
+answer_later!(Ping, |node, m| node.shared.ping(&m.name, m.addr));
 answer_later!(ForceLeave, |node, m| node.force_leave(m.name));
 
 /// Implements an actix `Handler` for `Node` that calls a synchronous method and responds with its result.
@@ -160,6 +160,6 @@ macro_rules! answer_now {
 }
 
 answer_now!(SetPingPayload, |node, m| node.set_ping_payload(m.payload));
-answer_now!(Members, |node, _| Ok(node.view()));
+answer_now!(Members, |node, _| Ok(node.core.view()));
 answer_now!(Subscribe, |node, m| node.register(Registration::events(m.to, m.replay)));
 answer_now!(Shutdown, |node, _| node.stop());

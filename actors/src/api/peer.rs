@@ -14,7 +14,6 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::api::handle::HandleNode;
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
@@ -23,6 +22,7 @@ use crate::runtime::{Core, after};
 use crate::send_queues::datagrams::Target;
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{LinkStatus, MessageKind, OutboundMessage, WhenFull, losses};
+use crate::user_messages::node::MessagingNode;
 use crate::user_messages::requests::{Outcome, Response};
 
 mod upload;
@@ -45,7 +45,7 @@ pub struct Peer {
     /// False for the library's one-way messages, whose losses it repairs or reports elsewhere.
     logs_losses: bool,
     pub(super) trace: TraceSource,
-    pub(crate) node: Arc<HandleNode>,
+    pub(crate) node: Arc<MessagingNode>,
 }
 
 /// The source of the trace context that is attached to messages sent to a peer.
@@ -62,7 +62,7 @@ impl std::fmt::Debug for Peer {
 }
 
 impl Peer {
-    pub(crate) fn new(id: NodeId, node: Arc<HandleNode>) -> Self {
+    pub(crate) fn new(id: NodeId, node: Arc<MessagingNode>) -> Self {
         Self { id, number: 0, datagrams: true, logs_losses: true, trace: TraceSource::Hook, node }
     }
 
@@ -86,7 +86,7 @@ impl Peer {
     #[inline]
     fn trace_context(&self) -> Option<TraceContext> {
         match self.trace {
-            TraceSource::Hook => self.node.inject_trace(),
+            TraceSource::Hook => self.node.core.inject_trace(),
             TraceSource::Fixed(context) => context,
         }
     }
@@ -109,7 +109,7 @@ impl Peer {
 
     /// Returns the member's current record, or `None` if this instance is no longer alive or suspect.
     pub fn member(&self) -> Option<Arc<Member>> {
-        self.node.present(&self.id)
+        self.node.core.present(&self.id)
     }
 
     /// Sends untyped bytes in a datagram, like `SendBestEffort` in HashiCorp memberlist. Prefer
@@ -129,7 +129,12 @@ impl Peer {
         match self.send_datagram(None, &bytes) {
             Err(SendError::TooLarge { .. }) => {
                 let node = &self.node;
-                node.datagrams.check(&self.target()?.0, "", bytes.len(), node.longest_datagram())?;
+                node.shared.datagrams.check(
+                    &self.target()?.0,
+                    "",
+                    bytes.len(),
+                    node.shared.longest_datagram(),
+                )?;
                 self.send_bytes(bytes).map(drop)
             }
             sent => sent,
@@ -168,17 +173,23 @@ impl Peer {
             return Err(SendError::TooLarge { len: bytes.len(), max: 0 });
         }
         let kind = of.map_or("", MessageType::kind);
-        node.check_kind(kind)?;
+        node.shared.check_kind(kind)?;
         let (target, member) = self.target()?;
-        let tagged = of.and_then(MessageType::tagged_kind).filter(|_| node.both_have_version_4(&member));
-        node.datagrams.push(&target, tagged.unwrap_or(kind), bytes, node.max_broadcast.load(Relaxed))
+        let tagged =
+            of.and_then(MessageType::tagged_kind).filter(|_| node.shared.both_have_version_4(&member));
+        node.shared.datagrams.push(
+            &target,
+            tagged.unwrap_or(kind),
+            bytes,
+            node.shared.max_broadcast.load(Relaxed),
+        )
     }
 
     fn target(&self) -> Result<(Target, Arc<Member>), SendError> {
         let node = &self.node;
-        let member = self.member().ok_or_else(|| gone(node))?;
+        let member = self.member().ok_or_else(|| gone(&node.core))?;
         let addr = member.addr;
-        if !node.config.allows(addr.ip()) {
+        if !node.core.config.allows(addr.ip()) {
             return Err(SendError::NotAllowed(addr));
         }
         Ok((Target { addr, id: Some(self.id.clone()), run: self.id.run() }, member))
@@ -266,7 +277,7 @@ impl Peer {
     #[cold]
     fn report_failed(&self, kind: &'static str, timeout: Duration, error: &AskError) {
         match (error, self.node.links.get(&self.id)) {
-            (AskError::Send(error), _) => losses::report_refused(&self.node, &self.id, kind, error),
+            (AskError::Send(error), _) => losses::report_refused(&self.node.core, &self.id, kind, error),
             (AskError::Timeout, Some(link)) => link.note_timeout(self.handler(kind), timeout),
             _ => {}
         }
@@ -307,8 +318,9 @@ impl Peer {
             self.queue_request::<M>(bytes.clone(), until, WhenFull::Wait)
         };
         let queued = self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue);
-        let response = self.node.timers.timeout_at(until, queued).await.ok().transpose();
-        let report_refused = |error: &SendError| losses::report_refused(&self.node, &self.id, M::KIND, error);
+        let response = self.node.core.timers.timeout_at(until, queued).await.ok().transpose();
+        let report_refused =
+            |error: &SendError| losses::report_refused(&self.node.core, &self.id, M::KIND, error);
         let response = response.inspect_err(report_refused)?;
         if response.is_none() {
             report_refused(&SendError::Full);
@@ -368,7 +380,7 @@ impl Peer {
     /// Returns the size of the largest message or response that this node sends or accepts, in bytes; see
     /// [`Config::max_message_size`](crate::Config::max_message_size). The peer's limit may be lower.
     pub fn max_message(&self) -> usize {
-        self.node.max_message()
+        self.node.shared.max_message()
     }
 
     /// Returns the status of the link to this member, or the default status if nothing has been sent yet.
@@ -402,10 +414,10 @@ impl Peer {
             if self.logs_losses { DeliveryReport::One(reply) } else { DeliveryReport::Unlogged(reply) };
         self.queue_one_way(kind, lane, of, bytes, reply, when_full).inspect_err(|error| {
             if self.logs_losses && (when_full == WhenFull::Fail || *error != SendError::Full) {
-                losses::report_refused(&self.node, &self.id, kind, error);
+                losses::report_refused(&self.node.core, &self.id, kind, error);
             }
         })?;
-        Ok(Sent(Outcome::new(report, &self.node)))
+        Ok(Sent(Outcome::new(report, &self.node.core)))
     }
 
     #[inline(always)]
@@ -425,7 +437,7 @@ impl Peer {
 
         let what = MessageKind::Tell(handler);
         let outbound = OutboundMessage { what, of, bytes, report, trace, paused: None, when_full };
-        link.send(&self.node, lane, outbound).map_err(|(error, _)| error)
+        link.send(&self.node.core, lane, outbound).map_err(|(error, _)| error)
     }
 
     /// Queues a one-way message for the peer without returning a future for the delivery result. A failed
@@ -442,8 +454,8 @@ impl Peer {
     /// Returns the same errors as [`Cluster::ping`](crate::Cluster::ping), or [`AskError::Send`] with
     /// [`SendError::Gone`] if the peer is no longer a member.
     pub async fn ping(&self) -> Result<Duration, AskError> {
-        let member = self.member().ok_or_else(|| AskError::Send(gone(&self.node)))?;
-        self.node.ping(member.name(), member.addr).await
+        let member = self.member().ok_or_else(|| AskError::Send(gone(&self.node.core)))?;
+        self.node.shared.ping(member.name(), member.addr).await
     }
 }
 

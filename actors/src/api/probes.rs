@@ -34,7 +34,7 @@ impl Probe {
 
     /// Responds to a request for `/readyz`. From now on, the replica needs its cluster in order to work.
     pub fn requested(node: &Cluster, awaits_startup: bool) -> Self {
-        node.node().attempts.note_probe();
+        node.node().joining.attempts.note_probe();
         Self::of(node, awaits_startup)
     }
 

@@ -73,7 +73,7 @@ fn log_progress(node: &Cluster, phase: Phase, awaited: &[String]) {
         (_, []) if phase == Phase::Starting => {}
         (_, []) => {
             *progress = CheckProgress::WasReady;
-            let after = Duration::from_millis(node.node().clock.read());
+            let after = Duration::from_millis(node.node().core.clock.read());
             tracing::info!(node = node.view().local().name(), ?after, "this replica is ready");
         }
         (CheckProgress::NotRun, _) => *progress = CheckProgress::WaitingSince(now()),

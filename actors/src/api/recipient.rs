@@ -27,8 +27,8 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToPeer {
         let queued =
             catch(|| peer.forward(&message.msg)).unwrap_or_else(|panic| Err(SendError::Encode(panic)));
         if let Err(why) = queued {
-            peer.node.counters.drop(DropReason::Undelivered);
-            losses::message(&peer.node, peer.id(), M::KIND, &why);
+            peer.node.core.counters.drop(DropReason::Undelivered);
+            losses::message(&peer.node.core, peer.id(), M::KIND, &why);
         }
 
         if let Some(reply) = message.reply {
@@ -52,6 +52,6 @@ impl Peer {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub fn recipient<M: PeerMessage<Result = ()> + Unpin>(&self) -> Result<Recipient<M>, Stopped> {
-        self.node.relays.recipient(&self.node, ToPeer(self.clone()))
+        self.node.relays.recipient(&self.node.shared, ToPeer(self.clone()))
     }
 }

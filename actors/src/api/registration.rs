@@ -111,7 +111,7 @@ impl Registration {
 
     pub(crate) fn events(to: Recipient<MemberEvent>, replay: Replay) -> Self {
         Self::new("member events", to.clone(), move |node, number| {
-            let (events, queue) = Events::new(node);
+            let (events, queue) = Events::new(&node.core);
             let pump: Pump = Box::pin(pump::pump_events(events, to));
             ToDelegates::Subscribe(NewSubscription { number, queue: Some(queue), replay, pump: Some(pump) })
         })
@@ -120,8 +120,8 @@ impl Registration {
     pub(crate) fn node_events(to: Recipient<NodeEvent>) -> Self {
         Self::new("node events", to.clone(), move |node, number| {
             let queue =
-                SubscriberQueue::new(node.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
-            node.node_events.add(number, queue.clone(), Some(NodeEvent::Stopped));
+                SubscriberQueue::new(node.core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
+            node.core.node_events.add(number, queue.clone(), Some(NodeEvent::Stopped));
             ToDelegates::Run(Box::pin(pump::pump(queue, to, node.core.clone())))
         })
     }
@@ -129,16 +129,17 @@ impl Registration {
     pub(crate) fn link_events(to: Recipient<LinkEvent>) -> Self {
         Self::new("link events", to.clone(), move |node, number| {
             let queue =
-                SubscriberQueue::new(node.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
-            node.link_events.add(number, queue.clone(), None);
+                SubscriberQueue::new(node.core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
+            node.core.link_events.add(number, queue.clone(), None);
             ToDelegates::Run(Box::pin(pump::pump(queue, to, node.core.clone())))
         })
     }
 
     pub(crate) fn pings(to: Recipient<Pinged>) -> Self {
         Self::new("ping events", to.clone(), move |node, number| {
-            let queue = SubscriberQueue::new(node.config.subscriber_queue_depth, MAX_BYTES, Overflow::Refuse);
-            node.pings.add(number, queue.clone(), None);
+            let queue =
+                SubscriberQueue::new(node.core.config.subscriber_queue_depth, MAX_BYTES, Overflow::Refuse);
+            node.core.pings.add(number, queue.clone(), None);
             ToDelegates::Run(Box::pin(pump::pump(queue, to, node.core.clone())))
         })
     }

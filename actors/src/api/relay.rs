@@ -65,7 +65,7 @@ impl Relays {
         node: &NodeShared,
         forwarder: impl Forwarder<M>,
     ) -> Result<Recipient<M>, Stopped> {
-        if *node.closing.borrow() {
+        if *node.core.closing.borrow() {
             return Err(Stopped);
         }
         let destination = match M::LANE {

@@ -1,38 +1,28 @@
 //! Requests that the `Cluster` handle sends to the node's internal actors. A request can be made from any
 //! thread, and always ends with a response or an error.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
 use bytes::Bytes;
-use memberlist_protocol::detector::round_trip::ProbeStats;
-use memberlist_protocol::membership::member::{MAX_META, check_addr};
-use memberlist_protocol::membership::{NodeId, Tags, canonical, check_name};
+use memberlist_protocol::membership::Tags;
+use memberlist_protocol::membership::member::MAX_META;
 use memberlist_protocol::wire::message::Ack;
 use tokio::sync::oneshot;
 
-use crate::actor_messages::{AfterPing, OwnUpdate, ToDelegates, ToDetector, ToState};
+use crate::actor_messages::{OwnUpdate, ToDelegates, ToState};
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
 use crate::api::rotation::dead;
 use crate::api::subscription::Subscription;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::{join, seed};
-use crate::public_types::{
-    AskError, Cause, Condition, JoinError, Joined, NotSent, SendError, Stopped, UpdateError,
-};
+use crate::public_types::{Condition, JoinError, Joined, Stopped, UpdateError};
 use crate::runtime::{InboxRefusal, Pump, Reply};
 
 impl HandleNode {
     pub(crate) fn stop(&self) {
         self.stop.notify_one();
-    }
-
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.stopped.load(Acquire)
     }
 
     /// Runs a future on the node's thread until it completes or the caller stops waiting. Returns `None` if
@@ -49,9 +39,9 @@ impl HandleNode {
                 done = work => drop(reply.send(done)),
             }
         });
-        self.mailboxes.delegates.push_unbounded(ToDelegates::Work(work)).map_err(|_| Stopped)?;
+        self.shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(work)).map_err(|_| Stopped)?;
         let done = answer.await.ok();
-        if done.is_none() && self.is_stopped() { Err(Stopped) } else { Ok(done) }
+        if done.is_none() && self.core.is_stopped() { Err(Stopped) } else { Ok(done) }
     }
 
     pub(crate) async fn join(self: &Arc<Self>, seeds: Vec<String>) -> Result<Joined, JoinError> {
@@ -67,7 +57,7 @@ impl HandleNode {
     }
 
     pub(crate) async fn update(&self, tags: Option<Tags>, meta: Option<Bytes>) -> Result<(), UpdateError> {
-        let (local, wire) = (self.view().local().clone(), self.config.wire);
+        let (local, wire) = (self.core.view().local().clone(), self.core.config.wire);
         let (sent_tags, sent_meta) = wire.own_words(tags.clone(), meta.clone());
         let len = wire
             .words_len(sent_tags.as_ref().unwrap_or(&local.tags), sent_meta.as_ref().unwrap_or(&local.meta));
@@ -88,9 +78,9 @@ impl HandleNode {
     }
 
     pub(crate) async fn force_leave(self: &Arc<Self>, name: String) -> Result<(), UpdateError> {
-        if self.view().get(&name).is_none() {
+        if self.core.view().get(&name).is_none() {
             // This node has not seen the member since startup, but peers may list it as dead.
-            let _ = self.work(dead::ask_once(self.joining.node.clone())).await;
+            let _ = self.work(dead::ask_once(self.joining.clone())).await;
         }
         self.request_update(|reply| ToState::ForceLeave { name: name.into(), reply }).await
     }
@@ -100,59 +90,31 @@ impl HandleNode {
         what: impl FnOnce(Reply<Result<(), UpdateError>>) -> ToState,
     ) -> Result<(), UpdateError> {
         let (reply, answer) = oneshot::channel();
-        self.mailboxes.state.command(what(reply)).map_err(|refused| match refused {
+        self.shared.mailboxes.state.command(what(reply)).map_err(|refused| match refused {
             InboxRefusal::Busy => UpdateError::Busy,
             InboxRefusal::Closed => UpdateError::Stopped,
         })?;
-        answer
-            .await
-            .unwrap_or_else(|_| Err(if self.is_stopped() { UpdateError::Stopped } else { UpdateError::Lost }))
+        answer.await.unwrap_or_else(|_| {
+            Err(if self.core.is_stopped() { UpdateError::Stopped } else { UpdateError::Lost })
+        })
     }
 
     pub(crate) fn set_ping_payload(&self, payload: Bytes) -> Result<(), UpdateError> {
         if payload.len() > Ack::MAX_PAYLOAD {
             return Err(UpdateError::TooLarge { len: payload.len(), max: Ack::MAX_PAYLOAD });
         }
-        if self.is_stopped() {
+        if self.core.is_stopped() {
             return Err(UpdateError::Stopped);
         }
-        *self.ping_payload() = payload;
+        *self.shared.ping_payload() = payload;
         Ok(())
-    }
-
-    pub(crate) async fn ping(&self, name: &str, addr: SocketAddr) -> Result<Duration, AskError> {
-        let addr = canonical(addr);
-        check_name(name).and_then(|()| check_addr(addr, addr)).map_err(AskError::Target)?;
-        if !self.config.allows(addr.ip()) {
-            return Err(AskError::Send(SendError::NotAllowed(addr)));
-        }
-        let (reply, answer) = oneshot::channel();
-        let target = Box::new((NodeId::new(name, NodeId::ANY_RUN), addr));
-        self.mailboxes
-            .detector
-            .command(ToDetector::Ping { target, then: Box::new(AfterPing::Report(reply)) })
-            .map_err(|refused| AskError::Send(refused.into()))?;
-        answer.await.unwrap_or_else(|_| Err(self.lost_answer()))
-    }
-
-    pub(crate) async fn probe_stats(&self) -> Result<BTreeMap<NodeId, ProbeStats>, AskError> {
-        let (reply, answer) = oneshot::channel();
-        let asked = self.mailboxes.detector.command(ToDetector::Stats { reply });
-        asked.map_err(|refused| AskError::Send(refused.into()))?;
-        answer.await.map_err(|_| self.lost_answer())
-    }
-
-    /// Returns the error to report when an internal actor stopped or panicked before responding.
-    fn lost_answer(&self) -> AskError {
-        let cause = if self.is_stopped() { Cause::Stopped } else { Cause::Lost };
-        AskError::NotSent(NotSent::Unknown(cause))
     }
 
     /// Registers an actor until the returned subscription is dropped.
     pub(crate) fn register(&self, registration: Registration) -> Result<Subscription, Stopped> {
-        let number = self.number();
-        let message = registration.into_message(self, number);
-        self.mailboxes.delegates.push_unbounded(message).map_err(|_| Stopped)?;
-        Ok(Subscription::new(number, &self.mailboxes.delegates))
+        let number = self.core.number();
+        let message = registration.into_message(&self.shared, number);
+        self.shared.mailboxes.delegates.push_unbounded(message).map_err(|_| Stopped)?;
+        Ok(Subscription::new(number, &self.shared.mailboxes.delegates))
     }
 }

@@ -20,8 +20,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::actor_messages::{Answer, MemberCommand, ToTransport};
+use crate::joining::JoiningNode;
 use crate::metrics::DropReason;
-use crate::node_context::NodeShared;
 use crate::runtime::{Reply, after};
 use crate::security::keyring::Keyring;
 use crate::send_queues::answers::{PendingAnswer, poll_first};
@@ -108,7 +108,7 @@ pub(crate) fn to_encryption(keyring: &Keyring) -> Vec<RotationCommand> {
 /// Applies the rotation commands in `steps` to the whole cluster, one after another. Fails if the timeout
 /// expires first.
 pub(crate) async fn rotate(
-    node: Arc<NodeShared>,
+    node: Arc<JoiningNode>,
     steps: Vec<RotationCommand>,
     within: Duration,
 ) -> Result<Rollout, Rollout> {
@@ -131,7 +131,7 @@ pub(crate) async fn rotate(
 /// One step of a cluster-wide key or label rotation. The step's command is resent until all members have
 /// applied it or the deadline passes. An unresponsive member does not delay the commands to other members.
 struct Step<'a> {
-    node: &'a Arc<NodeShared>,
+    node: &'a Arc<JoiningNode>,
     command: &'a RotationCommand,
     deadline: Instant,
     report: Rollout,
@@ -149,7 +149,7 @@ struct Step<'a> {
 }
 
 impl<'a> Step<'a> {
-    fn new(node: &'a Arc<NodeShared>, command: &'a RotationCommand, deadline: Instant) -> Self {
+    fn new(node: &'a Arc<JoiningNode>, command: &'a RotationCommand, deadline: Instant) -> Self {
         let report = Rollout { step: command.name(), ..Rollout::default() };
         let (applied, retry_at, pending) = Default::default();
         Self { node, command, deadline, report, applied, verifying: false, settled: false, pending, retry_at }
@@ -162,15 +162,15 @@ impl<'a> Step<'a> {
     }
 
     async fn run(mut self) -> Rollout {
-        let (node, local) = (self.node, self.node.view.borrow().local().id.clone());
+        let (node, local) = (self.node, self.node.core.view.borrow().local().id.clone());
         if !self.removes()
-            && let Err(why) = node.credentials.apply(self.command).await
+            && let Err(why) = node.shared.credentials.apply(self.command).await
         {
             self.report.failed.insert(local, why);
             self.report.members = 1 + others(node).len();
             return self.report;
         }
-        let mut changes = node.view.follow();
+        let mut changes = node.core.view.follow();
         loop {
             drop(changes.see());
             let members = others(node);
@@ -249,7 +249,7 @@ impl<'a> Step<'a> {
     /// report.
     async fn finish(mut self, local: NodeId) -> Rollout {
         self.report.failed.clear();
-        match if self.removes() { self.node.credentials.apply(self.command).await } else { Ok(()) } {
+        match if self.removes() { self.node.shared.credentials.apply(self.command).await } else { Ok(()) } {
             Ok(()) => self.report.acknowledged += 1,
             Err(why) => drop(self.report.failed.insert(local, why)),
         }
@@ -276,8 +276,8 @@ impl<'a> Step<'a> {
 }
 
 /// Returns all other members that have not left.
-fn others(node: &NodeShared) -> Vec<Arc<Member>> {
-    let view = node.view.borrow();
+fn others(node: &JoiningNode) -> Vec<Arc<Member>> {
+    let view = node.core.view.borrow();
     let local = &view.local().id;
     view.all().filter(|m| m.id != *local && m.state != MemberState::Left).cloned().collect()
 }
@@ -287,7 +287,7 @@ fn others(node: &NodeShared) -> Vec<Arc<Member>> {
 /// A new encryption key is sent only to members that lack it. A manually installed key is never sent. A
 /// member that lacks such a key may be an intruder who knows only the old key.
 async fn ask(
-    node: Arc<NodeShared>,
+    node: Arc<JoiningNode>,
     member: Arc<Member>,
     command: RotationCommand,
     deadline: Instant,
@@ -298,7 +298,7 @@ async fn ask(
             return Ok(status);
         }
         let id = key.id();
-        if !node.credentials.may_be_sent(id) {
+        if !node.shared.credentials.may_be_sent(id) {
             let why = "which was installed manually and is never sent; install it on that node";
             return Err(format!("the node lacks key {id}, {why}"));
         }
@@ -307,7 +307,7 @@ async fn ask(
 }
 
 async fn send_command(
-    node: &NodeShared,
+    node: &JoiningNode,
     member: Arc<Member>,
     command: RotationCommand,
     deadline: Instant,
@@ -316,14 +316,20 @@ async fn send_command(
 }
 
 async fn send<T>(
-    node: &NodeShared,
+    node: &JoiningNode,
     member: Arc<Member>,
     request: impl FnOnce(Reply<Answer<T>>) -> MemberCommand,
     deadline: Instant,
 ) -> Answer<T> {
     let (reply, answer) = oneshot::channel();
-    if node.mailboxes.transport.command(ToTransport::Command { member, command: request(reply) }).is_err() {
-        node.counters.drop(DropReason::InboxControl);
+    if node
+        .shared
+        .mailboxes
+        .transport
+        .command(ToTransport::Command { member, command: request(reply) })
+        .is_err()
+    {
+        node.core.counters.drop(DropReason::InboxControl);
         return Err("this node is overloaded or stopping".into());
     }
     match timeout_at(deadline, answer).await {

@@ -193,7 +193,7 @@ impl Cluster {
         options: Option<MapOptions>,
     ) -> Result<SharedMap<K, V>, ShareError> {
         let node = self.node();
-        node.check_kind(wire::Greet::KIND)?;
+        node.shared.check_kind(wire::Greet::KIND)?;
         node.take_replicator(|replicator| {
             registrations(replicator)
                 .into_iter()

@@ -203,11 +203,11 @@ impl<T: SharedValue> Shared<T> {
         let change = Change(change);
         let bytes = peer_message::encode(&change)?;
         let len = bytes.len();
-        let actor = actor.upgrade().filter(|_| !node.is_stopped()).ok_or(SendError::Stopped)?;
-        if node.links.is_leaving() {
+        let actor = actor.upgrade().filter(|_| !node.core.is_stopped()).ok_or(SendError::Stopped)?;
+        if node.messaging.links.is_leaving() {
             return Err(SendError::Leaving.into());
         }
-        self.check_capacity(len, node.max_share(T::KEY))?;
+        self.check_capacity(len, node.shared.max_share(T::KEY))?;
         // Allow a single change to exceed the limit, because it could never be sent otherwise.
         let waiting = lock(&self.0.unsent).bytes;
         if waiting > 0 && waiting + len > MAX_UNSENT {
@@ -262,12 +262,12 @@ impl<T: SharedValue> Shared<T> {
     pub(crate) fn attach(&self, node: Arc<HandleNode>) -> Result<[Registration; 2], ShareError> {
         let value = self.export()?;
         readable::check::<Change<T>>(&value).map_err(SendError::Encode)?;
-        let (len, max) = (value.len(), node.max_share(T::KEY));
+        let (len, max) = (value.len(), node.shared.max_share(T::KEY));
         if len > max {
             return Err(ShareError::TooLarge { len, max });
         }
         let mut place = ignore_poison(self.0.node.write());
-        if place.as_ref().is_some_and(|(other, _)| !other.is_stopped()) {
+        if place.as_ref().is_some_and(|(other, _)| !other.core.is_stopped()) {
             return Err(ShareError::Taken);
         }
         let mut shared = lock(&node.shared_values);
@@ -303,7 +303,8 @@ fn run<T: SharedValue>(
         thread::start("shared value", main).map(drop).map_err(|error| ShareError::Thread(error.to_string()))
     } else {
         let run = async move { restarts.spawn_actor(actor, receiver) };
-        node.mailboxes
+        node.shared
+            .mailboxes
             .delegates
             .push_unbounded(ToDelegates::Work(Box::pin(run)))
             .map_err(|_| SendError::Stopped.into())
@@ -337,13 +338,13 @@ impl<T: SharedValue> SharedValueActor<T> {
     /// The merged value is allowed to reach twice the size limit, because concurrent changes on several nodes
     /// can together exceed the limit.
     fn merge_in(&self, other: T, len: usize) {
-        let max = self.node.max_share(T::KEY).saturating_mul(2);
+        let max = self.node.shared.max_share(T::KEY).saturating_mul(2);
         if !matches!(catch(|| self.shared.check_capacity(len, max)), Ok(Ok(()))) {
-            return self.node.counters.drop(DropReason::Unshared);
+            return self.node.core.counters.drop(DropReason::Unshared);
         }
         if let Err(panic) = catch(|| self.shared.merge_in(other, len)) {
-            self.node.counters.drop(DropReason::Panicked);
-            log!(self.node, LogLine::Panicked("merge"), error, key = T::KEY, %panic, "merging a shared value panicked");
+            self.node.core.counters.drop(DropReason::Panicked);
+            log!(self.node.core, LogLine::Panicked("merge"), error, key = T::KEY, %panic, "merging a shared value panicked");
         }
     }
 }
@@ -366,15 +367,16 @@ impl<T: SharedValue> Handler<SendChanges> for SharedValueActor<T> {
             return;
         }
         // HashiCorp's wire protocol has no typed messages, so values replicate only by push/pull there.
-        if self.node.config.wire.has_typed_messages() {
+        if self.node.core.config.wire.has_typed_messages() {
             let bytes = catch(|| merge_changes::<T>(changes)).ok().flatten();
-            let send = |bytes| self.node.broadcast_checked(&MessageType::of::<Change<T>>(), bytes).ok();
+            let send =
+                |bytes| self.node.messaging.broadcast_checked(&MessageType::of::<Change<T>>(), bytes).ok();
             if bytes.and_then(send).is_none() {
                 // Peers receive the changes with the next push/pull.
-                self.node.counters.drop(DropReason::Undelivered);
+                self.node.core.counters.drop(DropReason::Undelivered);
             }
         }
-        ctx.notify_later(SendChanges, self.node.config.gossip_interval.max(MIN_BROADCAST_INTERVAL));
+        ctx.notify_later(SendChanges, self.node.core.config.gossip_interval.max(MIN_BROADCAST_INTERVAL));
     }
 }
 
@@ -422,10 +424,10 @@ impl<T: SharedValue> Handler<Merge> for SharedValueActor<T> {
         match catch(|| native::decode_payload(&merge.state)) {
             Ok(Ok(other)) => self.merge_in(other, merge.state.len()),
             _ => {
-                self.node.counters.drop(DropReason::Undecodable);
+                self.node.core.counters.drop(DropReason::Undecodable);
                 let key = T::KEY;
                 log!(
-                    self.node,
+                    self.node.core,
                     LogLine::Undecodable,
                     warn,
                     key,

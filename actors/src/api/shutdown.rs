@@ -180,7 +180,7 @@ impl GracefulShutdown {
             |variable| variables::duration(variable).map_err(|why| ShutdownError::Variable { variable, why });
         let shutdown = Self { drain_delay: read(variables::DRAIN_DELAY)?, ..shutdown }
             .deadline(read(variables::DEADLINE)?.unwrap_or(DEFAULT_DEADLINE));
-        node.node().waits.can_skip.store(true, Relaxed);
+        node.node().core.waits.can_skip.store(true, Relaxed);
         shutdown.listen().map_err(ShutdownError::Signals)
     }
 
@@ -299,7 +299,7 @@ impl GracefulShutdown {
 
     /// Waits until the node stops for any reason.
     async fn node_stopped(&self) {
-        let _ = self.node.node().closing.follow().until(|closing| *closing).await;
+        let _ = self.node.node().core.closing.follow().until(|closing| *closing).await;
     }
 
     /// Waits until the replica reaches `phase`, or until all clones of this shutdown have been dropped.
@@ -333,5 +333,5 @@ fn begin(node: &Cluster) -> Instant {
 
 /// Returns whether the node has no seeds and has never had a peer, so that it need not wait for a successor.
 fn is_standalone(node: &Cluster) -> bool {
-    !node.view().has_met_peers() && !node.node().attempts.has_seeds()
+    !node.view().has_met_peers() && !node.node().joining.attempts.has_seeds()
 }

@@ -24,14 +24,14 @@ const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// node may be stopping after those actors have failed.
 pub(crate) fn announce_leave(node: &Rc<NodeLocal>, state: &Rc<RefCell<node_state::MembershipState>>) {
     let Ok(state) = state.try_borrow() else { return };
-    let mut buf = vec![0; node.config.udp_buffer_size];
-    let mut packer = Packer::body(&mut buf).speaking(node.config.wire);
+    let mut buf = vec![0; node.core.config.udp_buffer_size];
+    let mut packer = Packer::body(&mut buf).speaking(node.core.config.wire);
     if !packer.push(&state.leave_message()) {
         return;
     }
     let (Some(packet), Ok(mut rng)) = (packer.finish(), node.rng.try_borrow_mut()) else { return };
     let mut out = Vec::new();
-    for member in node.random_peers(node.retransmit_limit() as usize, &mut rng) {
+    for member in node.core.random_peers(node.core.retransmit_limit() as usize, &mut rng) {
         let run = Some(member.id.run());
         if node.codec().wrap(node.run(), run, &packet, &mut out).is_ok() {
             let _ = node.endpoint.try_send(&out, member.addr);
@@ -64,9 +64,9 @@ impl CloseGuard {
             delegates.close();
         }
         self.handlers.close();
-        self.node.node_events.close(Some(NodeEvent::Stopped));
-        self.node.link_events.close(None);
-        self.node.pings.close(None);
+        self.node.core.node_events.close(Some(NodeEvent::Stopped));
+        self.node.core.link_events.close(None);
+        self.node.core.pings.close(None);
     }
 }
 
@@ -75,7 +75,7 @@ impl Drop for CloseGuard {
         // A stop request may have arrived too late to be handled.
         if !self.is_reason_logged && !pin!(self.node.stop.notified()).enable() {
             tracing::error!(
-                node = %self.node.logs.node(),
+                node = %self.node.core.logs.node(),
                 "the node's actix system has stopped before the node left; peers will declare this \
                     node dead"
             );
@@ -102,8 +102,8 @@ pub(crate) async fn run_until_end(
         }
         ended = supervisor.ended() => ended,
     };
-    node.logs.write_last_summaries();
-    let name = node.logs.node();
+    node.core.logs.write_last_summaries();
+    let name = node.core.logs.node();
     if let Ended::Panicked(panic) = &ended {
         let panic = logs::text(panic);
         tracing::error!(
@@ -111,17 +111,17 @@ pub(crate) async fn run_until_end(
             "the supervisor panicked; the node is stopping, and must be restarted to rejoin the \
                 cluster"
         );
-        node.node_events.publish(&NodeEvent::GaveUp { actor: "Supervisor" });
+        node.core.node_events.publish(&NodeEvent::GaveUp { actor: "Supervisor" });
     }
     closing.is_reason_logged = ended != Ended::ArbiterGone;
-    let view = node.view();
+    let view = node.core.view();
     if ended == Ended::Stopped && view.alive_count() > 1 && !view.local().state.is_gone() {
         tracing::info!(node = %name, "the node has stopped without leaving; peers will declare it dead");
     } else if closing.is_reason_logged {
         tracing::info!(node = %name, "the node has stopped");
     }
     if let Some(snapshots) = snapshots {
-        snapshots.write_last(&closing.node).await;
+        snapshots.write_last(&closing.node.joining).await;
     }
     let mut pumps = node.pumps.follow();
     drop(node);

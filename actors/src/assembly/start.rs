@@ -10,6 +10,7 @@ use actix::Addr;
 use memberlist_protocol::config::Config;
 use memberlist_protocol::config::address::DEFAULT_PORT;
 use memberlist_protocol::detector::probe::Detector;
+use memberlist_protocol::gossip::relay::Relays;
 use memberlist_protocol::keyring::{EncryptionMode, Key};
 use memberlist_protocol::membership::table::Members;
 use memberlist_protocol::membership::{Member, canonical};
@@ -26,12 +27,12 @@ use crate::assembly::end::{CloseGuard, run_until_end};
 use crate::assembly::plan::{Attach, StartPlan};
 use crate::assembly::supervised::{ActorStates, start_actors};
 use crate::delegates::DelegatesState;
-use crate::handlers::Handlers;
 use crate::joining::advertise::Advertised;
 use crate::joining::advertise::route::AutoAddress;
 use crate::joining::discover::SeedSource;
 use crate::joining::snapshot::RestoredSnapshot;
 use crate::joining::{JoiningNode, advertise, discover, snapshot};
+use crate::membership_node::MembershipNode;
 #[cfg(feature = "tls")]
 use crate::network::secured::Secured;
 use crate::node_context::{NodeLocal, NodeShared};
@@ -40,6 +41,7 @@ use crate::public_types::StartError;
 use crate::runtime::timers::Timers;
 use crate::runtime::{Core, logs, now, store};
 use crate::security::{Credentials, Keyring, keyring};
+use crate::user_messages::local::MessagingLocal;
 
 /// A guard for a newly started node. It stops the node if it is dropped before `take` is called.
 pub(crate) struct StartedNode(Option<(Arc<HandleNode>, Addr<Node>)>);
@@ -53,8 +55,8 @@ impl StartedNode {
 
 impl Drop for StartedNode {
     fn drop(&mut self) {
-        if let Some((shared, _)) = &self.0 {
-            shared.stop.notify_one();
+        if let Some((handle, _)) = &self.0 {
+            handle.stop.notify_one();
         }
     }
 }
@@ -72,7 +74,7 @@ pub(crate) async fn run(
         started = start(plan, advertised, true) => started,
     };
     let node = started.as_ref().ok().and_then(|started| started.0.as_ref());
-    let done = node.map(|(shared, _)| shared.done.follow());
+    let done = node.map(|(handle, _)| handle.done.follow());
     drop(starter.send(started));
     if let Some(mut done) = done {
         let _ = done.until(|done| *done).await;
@@ -141,7 +143,7 @@ pub(crate) async fn start(
     let time_of_day = Box::new(move || network.time_of_day());
     let mut core = Core::new(plan.config.clone(), view.clone(), shared_rng, plan.hooks, timers, time_of_day);
     core.trace_hook = plan.trace_hook.map(std::panic::AssertUnwindSafe);
-    let shared = NodeShared::new(core, credentials, plan.admit.is_some(), plan.is_tcp_only);
+    let shared = NodeShared::new(core, credentials, plan.is_tcp_only);
     #[cfg(feature = "testing")]
     let shared = shared.with_faults(faults);
     let shared = Arc::new(shared);
@@ -182,21 +184,32 @@ pub(crate) async fn start(
 
     // The state of each actor, which survives its restarts.
     let detector = Detector::new(plan.config.clone(), start, &mut rng);
-    let state = MembershipState::new(members, &mut rng, start);
-    let state = Rc::new(RefCell::new(state));
+    let membership = Rc::new(RefCell::new(MembershipState::new(members, &mut rng, start)));
     let node = Rc::new(NodeLocal::new(shared.clone(), codec, endpoint, rng));
+    let local_messaging = Rc::new(MessagingLocal::new(node.clone(), handle.messaging.clone()));
+    let handlers = local_messaging.handlers.clone();
+    let membership_node = MembershipNode {
+        core: shared.core.clone(),
+        shared: shared.clone(),
+        local: node.clone(),
+        joining: joining.clone(),
+        messaging: handle.messaging.clone(),
+        local_messaging,
+        detector: RefCell::new(detector),
+        relays: RefCell::new(Relays::new(&plan.config)),
+        seen_broadcasts: Default::default(),
+        shares: handle.shares.clone(),
+        gated: plan.admit.is_some(),
+    };
     let delegates = Rc::new(RefCell::new(DelegatesState::new(view, plan.admit)));
-    let handlers = Rc::<Handlers>::default();
-    let (membership, last_run) = (state, restored.as_ref().and_then(|restored| restored.run));
     let states = ActorStates {
         handle: handle.clone(),
+        node: Rc::new(membership_node),
         membership,
         delegates: delegates.clone(),
-        detector,
-        handlers: handlers.clone(),
-        last_run,
+        last_run: restored.as_ref().and_then(|restored| restored.run),
     };
-    let (supervisor, actor) = start_actors(&node, states, registrations, plan.watchdog, start);
+    let (supervisor, actor) = start_actors(states, registrations, plan.watchdog, start);
 
     let snapshots = restored.and_then(|restored| restored.resume(&joining, &node, snapshot_rng));
     if is_address_automatic {
@@ -212,7 +225,7 @@ pub(crate) async fn start(
         joining.attempts.add_source(requester);
         discover::spawn_search(&node, joining.clone(), source, requester, rng);
     }
-    joining.attempts.publish(&shared, &shared.view());
+    joining.attempts.publish(&shared, &shared.core.view());
     let closing = CloseGuard::new(handle.clone(), delegates, handlers);
     supervisor.spawn("keeper", run_until_end(closing, node, snapshots, supervisor.clone(), own_thread));
     Ok(StartedNode(Some((handle, actor))))
@@ -221,16 +234,16 @@ pub(crate) async fn start(
 /// Attaches the builder's `Shared` values to the node. Returns `registrations`, extended with the
 /// registrations of the actors that replicate those values.
 fn share_values(
-    shared: &Arc<HandleNode>,
+    handle: &Arc<HandleNode>,
     mut registrations: Vec<Registration>,
     values: Vec<(&'static str, Attach)>,
 ) -> Result<Vec<Registration>, StartError> {
     for (key, share) in values {
-        match share(shared.clone()) {
+        match share(handle.clone()) {
             Ok(more) => registrations.extend(more),
             Err(error) => {
                 // Release the values that are already attached, so that another node can share them.
-                shared.close();
+                handle.close();
                 return Err(StartError::Share(key, error));
             }
         }
@@ -256,10 +269,10 @@ fn advertise(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
 
 /// Keeps a node with an empty `MEMBERLIST_JOIN` from founding a second cluster before the running one has searched.
 fn wait_for_peers(node: &JoiningNode) {
-    node.attempts.expect_peers_within(node.config.discover_interval.saturating_mul(2));
+    node.attempts.expect_peers_within(node.core.config.discover_interval.saturating_mul(2));
     tracing::warn!(
         name: logs::LogCause::Joining.event_name(),
-        node = %node.logs.node(),
+        node = %node.core.logs.node(),
         "MEMBERLIST_JOIN is set but empty, so this replica cannot search for its cluster; set the seeds, or unset \
             the variable for a single replica"
     );

@@ -74,7 +74,7 @@ impl HeldBroadcasts {
 
 impl BroadcastQueue {
     pub(super) fn must_hold(&self, request: &BroadcastRequest) -> bool {
-        let view = self.node.view.borrow();
+        let view = self.node.core.view.borrow();
         let is_holding = !self.state.borrow().held.requests.is_empty();
         request.when_alone == WhenAlone::Hold && (is_holding || !view.has_met_peers()) && !has_peer(&view)
     }
@@ -91,14 +91,14 @@ impl BroadcastQueue {
         if !request.gossiped {
             report(&mut request, Ok(()));
         }
-        held.push(request, &self.node.config);
+        held.push(request, &self.node.core.config);
     }
 
     /// Sends the held broadcasts if the node has a peer.
     pub(super) fn release_held(&self) {
         let mut state = self.state.borrow_mut();
         let is_unused = state.held.requests.is_empty() && state.held.pruned == 0;
-        if is_unused || !has_peer(&self.node.view.borrow()) {
+        if is_unused || !has_peer(&self.node.core.view.borrow()) {
             return;
         }
         let held = mem::take(&mut state.held);
@@ -107,10 +107,10 @@ impl BroadcastQueue {
         self.count_pruned(held.pruned);
         for mut request in held.requests {
             // The node may be a new instance by now, and receivers discard old numbers as duplicates.
-            request.message.origin = self.node.view.borrow().local().id.clone();
-            request.message.id = self.node.number();
-            request.gossiped = is_gossiped(&self.node, &request.message);
-            request.own = self.node.broadcasts.clone();
+            request.message.origin = self.node.core.view.borrow().local().id.clone();
+            request.message.id = self.node.core.number();
+            request.gossiped = is_gossiped(&self.node.shared, &request.message);
+            request.own = self.node.messaging.broadcasts.clone();
             self.broadcast(request);
         }
     }

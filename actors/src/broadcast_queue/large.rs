@@ -33,7 +33,7 @@ impl BroadcastQueue {
             !is_old
         });
         if has_replaced {
-            self.node.links.all().iter().for_each(|link| link.purge(&self.node, now()));
+            self.node.messaging.links.all().iter().for_each(|link| link.purge(&self.node.core, now()));
         }
     }
 
@@ -48,17 +48,17 @@ impl BroadcastQueue {
         let (node, len) = (&self.node, message.bytes.len());
         // Invalidate first, because the replaced broadcasts free capacity for this broadcast.
         self.invalidate_large(name.as_deref(), replaces);
-        node.gossip.borrow_mut().invalidate(name.as_deref(), replaces, QueuedBroadcast::ended);
+        node.local.gossip.borrow_mut().invalidate(name.as_deref(), replaces, QueuedBroadcast::ended);
         let waiting: Vec<_> =
             self.state.borrow().large.iter().filter_map(|(_, fanout)| fanout.upgrade()).collect();
         let bytes: usize = waiting.iter().map(|fanout| fanout.len).sum();
-        let room = waiting.is_empty() || bytes + len <= node.config.peer_queue_bytes;
+        let room = waiting.is_empty() || bytes + len <= node.core.config.peer_queue_bytes;
         if waiting.len() >= MAX_LARGE_BROADCASTS || !room {
-            node.counters.drop(DropReason::NoRoom);
+            node.core.counters.drop(DropReason::NoRoom);
             let _ = spread.send(Err(NotSent::Never(Cause::Busy)));
             return;
         }
-        let view = node.view.borrow().clone();
+        let view = node.core.view.borrow().clone();
         let others: Vec<_> = view.alive().filter(|member| member.id != view.local().id).collect();
         if others.is_empty() {
             let _ = spread.send(Ok(()));
@@ -69,12 +69,12 @@ impl BroadcastQueue {
         for member in others {
             let (bytes, report) = (bytes.clone(), DeliveryReport::Part(fanout.part()));
             let outbound = OutboundMessage::new(MessageKind::Broadcast, bytes.into(), report);
-            let sent = match node.link_to(&member.id) {
-                Ok(link) => link.send(node, Lane::Bulk, outbound),
+            let sent = match node.messaging.link_to(&member.id) {
+                Ok(link) => link.send(&node.core, Lane::Bulk, outbound),
                 Err(error) => Err((error, outbound.report)),
             };
             if let Err((error, report)) = sent {
-                report.end(Err(losses::not_queued(node, &member.id, &error)));
+                report.end(Err(losses::not_queued(&node.core, &member.id, &error)));
             }
         }
         self.state.borrow_mut().large.push((name, Arc::downgrade(&fanout)));

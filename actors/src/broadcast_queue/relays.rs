@@ -11,8 +11,7 @@ use memberlist_protocol::wire::native::RELAY_OVERHEAD;
 use memberlist_protocol::wire::packet::packing::PART_OVERHEAD;
 use memberlist_protocol::wire::relay::BroadcastId;
 
-use super::QueueNode;
-use super::{BroadcastQueue, stream_fallback};
+use super::BroadcastQueue;
 use crate::actor_messages::RelayHeader;
 use crate::metrics::up;
 use crate::runtime::now;
@@ -27,16 +26,17 @@ impl BroadcastQueue {
     /// Returns whether a broadcast can be relayed. All members must support relaying, and the broadcast must
     /// fit into one packet.
     fn can_relay(&self, message: &UserBroadcast) -> bool {
-        let (node, max) = (&self.node, self.node.gossip.borrow().max_len().saturating_sub(RELAY_OVERHEAD));
-        node.relays.borrow_mut().are_on(&node.view(), &node.config)
-            && node.config.wire.encoded(&Message::User(message.clone()), max).is_ok()
+        let (node, max) =
+            (&self.node, self.node.local.gossip.borrow().max_len().saturating_sub(RELAY_OVERHEAD));
+        node.relays.borrow_mut().are_on(&node.core.view(), &node.core.config)
+            && node.core.config.wire.encoded(&Message::User(message.clone()), max).is_ok()
     }
 
     /// Returns whether this node can relay another broadcast without exceeding its per-second rate limit.
     fn has_room(&self) -> bool {
         let has_room = self.node.relays.borrow_mut().has_room(now());
         if !has_room {
-            up(&self.node.counters.broadcasts_held_back);
+            up(&self.node.core.counters.broadcasts_held_back);
         }
         has_room
     }
@@ -44,8 +44,8 @@ impl BroadcastQueue {
     /// Starts relaying a broadcast that this node created.
     pub(super) fn relay_own(&self, name: Option<Arc<str>>, message: UserBroadcast, waiting: QueuedBroadcast) {
         let id = BroadcastId::of(&message);
-        stream_fallback::keep(&self.node, name, message);
-        self.node.stream_fallback.borrow_mut().take_on(&id);
+        self.keep_for_streams(name, message);
+        self.state.borrow_mut().stream_fallback.take_on(&id);
         self.node.relays.borrow_mut().begin(id.clone(), waiting);
         self.announce(id);
     }
@@ -63,13 +63,13 @@ impl BroadcastQueue {
         if is_new {
             // Sequence number 0 means that this node requested the broadcast.
             if is_relayed && seq == 0 {
-                node.relays.borrow_mut().adopt(id.clone(), now(), &mut *node.rng.borrow_mut());
+                node.relays.borrow_mut().adopt(id.clone(), now(), &mut *node.local.rng.borrow_mut());
             }
             self.store_and_announce(broadcast, is_relayed);
         }
-        let takes_on = is_relayed && seq != 0 && node.stream_fallback.borrow_mut().take_on(&id);
+        let takes_on = is_relayed && seq != 0 && self.state.borrow_mut().stream_fallback.take_on(&id);
         if takes_on && has_others {
-            up(&node.counters.broadcasts_relayed);
+            up(&node.core.counters.broadcasts_relayed);
             node.relays.borrow_mut().look_after(segment, id);
         }
     }
@@ -81,7 +81,7 @@ impl BroadcastQueue {
         let (node, id) = (&self.node, BroadcastId::of(&broadcast));
         let is_relayed = self.can_relay(&broadcast);
         if is_relayed {
-            node.relays.borrow_mut().adopt(id, now(), &mut *node.rng.borrow_mut());
+            node.relays.borrow_mut().adopt(id, now(), &mut *node.local.rng.borrow_mut());
         }
         self.store_and_announce(broadcast, is_relayed);
     }
@@ -93,7 +93,7 @@ impl BroadcastQueue {
     fn store_and_announce(&self, broadcast: UserBroadcast, is_relayed: bool) {
         let (node, id) = (&self.node, BroadcastId::of(&broadcast));
         if is_relayed {
-            stream_fallback::keep(node, None, broadcast);
+            self.keep_for_streams(None, broadcast);
         } else {
             self.forward(broadcast);
         }
@@ -104,9 +104,9 @@ impl BroadcastQueue {
     /// Announces a broadcast by piggybacking its ID on outgoing packets. Does so only if all members support
     /// announcements.
     fn announce(&self, id: BroadcastId) {
-        let (node, view) = (&self.node, self.node.view());
-        let mut gossip = node.gossip.borrow_mut();
-        if node.relays.borrow_mut().are_on(&view, &node.config) {
+        let (node, view) = (&self.node, self.node.core.view());
+        let mut gossip = node.local.gossip.borrow_mut();
+        if node.relays.borrow_mut().are_on(&view, &node.core.config) {
             gossip.announce(&view.local().id, id);
         } else {
             gossip.forget_announcements();
@@ -116,39 +116,38 @@ impl BroadcastQueue {
     /// Answers a member's request for missing broadcasts.
     pub(super) fn on_graft(&self, asker: &Member, ids: Vec<BroadcastId>) {
         let size = self.packet_size();
-        self.node.with_surroundings(|around| self.node.relays.borrow_mut().answer(asker, ids, size, around));
+        self.with_surroundings(|around| self.node.relays.borrow_mut().answer(asker, ids, size, around));
     }
 
     /// Sends the relay traffic that was queued while the actor processed its inbox: relayed broadcasts,
     /// acknowledgements, announcements and requests for missing broadcasts.
     pub(super) fn send_relays(&self) {
         let (node, size) = (&self.node, self.packet_size());
-        node.with_surroundings(|around| {
+        self.with_surroundings(|around| {
             node.relays.borrow_mut().send(
                 size,
                 around,
-                |id| node.seen_broadcasts.has(node, id),
-                |waiting, end| QueuedBroadcast::sent(&node.counters, Ticket::User(Some(waiting)), end),
-                |to, run, body| node.send(to, run, body, None),
+                |id| node.seen_broadcasts.has(&node.core, id),
+                |waiting, end| QueuedBroadcast::sent(&node.core.counters, Ticket::User(Some(waiting)), end),
+                |to, run, body| node.local.send(to, run, body, None),
             );
         });
-        node.gossip.borrow_mut().set_relayed(node.relays.borrow().own());
+        node.local.gossip.borrow_mut().set_relayed(node.relays.borrow().own());
     }
 
     fn packet_size(&self) -> usize {
-        self.node.gossip.borrow().max_len() + 1 + PART_OVERHEAD
+        self.node.local.gossip.borrow().max_len() + 1 + PART_OVERHEAD
     }
-}
 
-impl QueueNode {
     fn with_surroundings(&self, relay: impl FnOnce(&mut Surroundings<'_, rand::rngs::Xoshiro256PlusPlus>)) {
+        let node = &self.node;
         relay(&mut Surroundings {
-            view: &self.view(),
-            config: &self.config,
-            recent: &self.stream_fallback.borrow(),
+            view: &node.core.view(),
+            config: &node.core.config,
+            recent: &self.state.borrow().stream_fallback,
             now: now(),
-            rng: &mut self.rng.borrow_mut(),
-            rtt: &|id| self.detector.borrow().members().get(id),
+            rng: &mut node.local.rng.borrow_mut(),
+            rtt: &|id| node.detector.borrow().members().get(id),
         });
     }
 }

@@ -8,40 +8,44 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::UserBroadcast;
 use memberlist_protocol::wire::relay::BroadcastId;
 
-use super::QueueNode;
+use super::BroadcastQueue;
 use crate::runtime::now;
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{MessageKind, OutboundMessage, losses};
 use crate::user_messages::broadcasts::addressed;
 
-/// Records that datagrams do not reach `member`, and sends it the recent broadcasts over its link.
-pub(super) fn add_member(node: &QueueNode, member: NodeId) {
-    node.stream_fallback.borrow_mut().add_member(member, now());
-    send_missing(node);
-}
+impl BroadcastQueue {
+    /// Records that datagrams do not reach `member`, and sends it the recent broadcasts over its link.
+    pub(super) fn add_stream_only(&self, member: NodeId) {
+        self.state.borrow_mut().stream_fallback.add_member(member, now());
+        self.send_missing();
+    }
 
-/// Keeps a copy of a gossiped broadcast for the members that gossip does not reach.
-pub(super) fn keep(node: &QueueNode, name: Option<Arc<str>>, message: UserBroadcast) {
-    let len = message.kind.len() + message.bytes.len();
-    let id = BroadcastId::of(&message);
-    node.stream_fallback.borrow_mut().keep(id, name, message, len, now());
-    send_missing(node);
-}
+    /// Keeps a copy of a gossiped broadcast for the members that gossip does not reach.
+    pub(super) fn keep_for_streams(&self, name: Option<Arc<str>>, message: UserBroadcast) {
+        let len = message.kind.len() + message.bytes.len();
+        let id = BroadcastId::of(&message);
+        self.state.borrow_mut().stream_fallback.keep(id, name, message, len, now());
+        self.send_missing();
+    }
 
-/// Sends the stored broadcasts over a stream to each member that gossip does not reach. A broadcast is not
-/// sent to the same member twice.
-fn send_missing(node: &QueueNode) {
-    node.stream_fallback.borrow_mut().send_missing(now(), |to, message| {
-        if message.origin == *to {
-            return;
-        }
-        // A failure is only logged. The application is told the outcome of gossip, not of this fallback.
-        let outbound =
-            OutboundMessage::new(MessageKind::Broadcast, addressed(message).into(), DeliveryReport::Log);
-        let link = node.link_to(to);
-        let sent = link.and_then(|link| link.send(node, Lane::Bulk, outbound).map_err(|(error, _)| error));
-        if let Err(error) = sent {
-            losses::not_queued(node, to, &error);
-        }
-    });
+    /// Sends the stored broadcasts over a stream to each member that gossip does not reach. A broadcast is not
+    /// sent to the same member twice.
+    fn send_missing(&self) {
+        let node = &self.node;
+        self.state.borrow_mut().stream_fallback.send_missing(now(), |to, message| {
+            if message.origin == *to {
+                return;
+            }
+            // A failure is only logged. The application is told the outcome of gossip, not of this fallback.
+            let outbound =
+                OutboundMessage::new(MessageKind::Broadcast, addressed(message).into(), DeliveryReport::Log);
+            let link = node.messaging.link_to(to);
+            let sent =
+                link.and_then(|link| link.send(&node.core, Lane::Bulk, outbound).map_err(|(error, _)| error));
+            if let Err(error) = sent {
+                losses::not_queued(&node.core, to, &error);
+            }
+        });
+    }
 }

@@ -19,11 +19,13 @@ impl Delegates {
     /// Asks the application whether to admit a node. If no admission handler is registered, every node is
     /// admitted. If the handler does not answer, the node is rejected.
     pub(super) fn admit(&self, question: Admit, asker: AdmissionOrigin) {
-        let Some(gate) = self.state.borrow().gate.clone() else { return answer(&self.node, asker, Ok(())) };
+        let Some(gate) = self.state.borrow().gate.clone() else {
+            return answer(&self.node.local, asker, Ok(()));
+        };
         let pending_admissions = self.state.borrow().pending_admissions.clone();
-        if Rc::strong_count(&pending_admissions) > self.node.config.admit_queue_depth + 2 {
-            self.node.counters.drop(UpdateDropReason::GateCrowded);
-            return answer(&self.node, asker, Err("too many pending admission requests".to_owned()));
+        if Rc::strong_count(&pending_admissions) > self.node.core.config.admit_queue_depth + 2 {
+            self.node.core.counters.drop(UpdateDropReason::GateCrowded);
+            return answer(&self.node.local, asker, Err("too many pending admission requests".to_owned()));
         }
         let what = match &question {
             Admit::Member(member) => {
@@ -32,11 +34,11 @@ impl Delegates {
             Admit::Merge { from, .. } => format!("Admit::Merge for {from}"),
         };
         let node = self.node.clone();
-        self.node.spawn("question", async move {
-            let verdict = questions::ask(&node, what, &gate, question).await;
+        self.node.local.spawn("question", async move {
+            let verdict = questions::ask(&node.core, what, &gate, question).await;
             drop(pending_admissions);
             let none = || Err("the application did not answer".to_owned());
-            answer(&node, asker, verdict.unwrap_or_else(none).map_err(|reason| shortened(&reason)));
+            answer(&node.local, asker, verdict.unwrap_or_else(none).map_err(|reason| shortened(&reason)));
         });
     }
 }
@@ -49,7 +51,7 @@ fn shortened(reason: &str) -> String {
 fn answer(node: &Rc<NodeLocal>, asker: AdmissionOrigin, verdict: Result<(), String>) {
     match asker {
         AdmissionOrigin::State { name, number } => {
-            node.command(ToState::Admitted { newcomer: Box::new((name, number)), verdict });
+            node.shared.command(ToState::Admitted { newcomer: Box::new((name, number)), verdict });
         }
         AdmissionOrigin::Stream(reply) => drop(reply.send(verdict)),
     }

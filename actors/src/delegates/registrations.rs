@@ -56,11 +56,11 @@ impl Delegates {
 
     /// Handles up to [`BATCH`] messages from the inbox.
     pub(super) fn turn(&self) {
-        let inbox = &self.node.mailboxes.delegates;
+        let inbox = &self.node.shared.mailboxes.delegates;
         for _ in 0..BATCH {
             let mut guard = RetryGuard { inbox, message: inbox.take() };
             let Some(message) = &guard.message else { return };
-            self.node.hooks.fail_point(DELEGATES, message.kind());
+            self.node.core.hooks.fail_point(DELEGATES, message.kind());
             self.prepare(message);
 
             if let Some(message) = guard.message.take() {
@@ -101,9 +101,9 @@ impl Delegates {
         self.node.shares.store(state.shares.len(), Relaxed);
         drop(state);
 
-        self.node.handlers.remove(number, backlog);
-        self.node.node_events.remove(number);
-        self.node.link_events.remove(number);
-        self.node.pings.remove(number);
+        self.node.local_messaging.handlers.remove(number, backlog);
+        self.node.core.node_events.remove(number);
+        self.node.core.link_events.remove(number);
+        self.node.core.pings.remove(number);
     }
 }

@@ -23,7 +23,7 @@ impl Delegates {
     pub(super) fn export(&self, joining: bool, reply: Reply<Bytes>) {
         let mut asked: Vec<_> =
             self.state.borrow().shares.iter().map(|share| (share.key, share.export.clone())).collect();
-        let wire = self.node.config.wire;
+        let wire = self.node.core.config.wire;
         if !wire.has_keyed_states() {
             // This wire protocol carries only one state, without a key.
             asked.truncate(1);
@@ -33,22 +33,25 @@ impl Delegates {
             return;
         }
         let (node, state) = (self.node.clone(), self.state.clone());
-        self.node.spawn("question", async move {
+        self.node.local.spawn("question", async move {
             let states = join_all(asked.into_iter().map(|(key, to)| {
                 let node = node.clone();
                 async move {
                     let what = format_args!("Export of {key:?}");
-                    (key, questions::ask(&node, what, &to, Export { joining }).await.unwrap_or_default())
+                    (key, questions::ask(&node.core, what, &to, Export { joining }).await.unwrap_or_default())
                 }
             }));
             let mut states = states.await;
             states.retain(|(_, state)| !state.is_empty());
-            let max = node.max_shares();
+            let max = node.shared.max_shares();
             let sizes: Vec<_> = states.iter().map(|(key, state)| (*key, state.len())).collect();
             let (bytes, left) = if wire.has_keyed_states() {
                 let (bytes, left) = shared_state::encode(&states, max);
                 let has_room = states.len() - left.len() < shared_state::MAX_KEYS;
-                (if has_room { with_schemas(&node, bytes, &state.borrow().shares) } else { bytes }, left)
+                (
+                    if has_room { with_schemas(&node.shared, bytes, &state.borrow().shares) } else { bytes },
+                    left,
+                )
             } else {
                 shared_state::bare(states, max)
             };
@@ -57,9 +60,9 @@ impl Delegates {
                 let share = state.shares.iter_mut().find(|share| share.key == key);
                 let was_left = share.is_some_and(|share| std::mem::replace(&mut share.left_out, is_left));
                 if is_left {
-                    node.counters.drop(DropReason::Unshared);
+                    node.core.counters.drop(DropReason::Unshared);
                     log!(
-                        node,
+                        node.core,
                         LogLine::Unshared,
                         warn,
                         key,
@@ -69,7 +72,7 @@ impl Delegates {
                     );
                 }
                 if is_left && !was_left {
-                    node.node_events.publish(&NodeEvent::NotShared { key, len, max });
+                    node.core.node_events.publish(&NodeEvent::NotShared { key, len, max });
                 }
             }
             let _ = reply.send(bytes);
@@ -79,7 +82,7 @@ impl Delegates {
     /// Passes the shared states received from a peer to local actors. Each state goes to the actor that is
     /// registered under the state's key.
     pub(super) fn merge(&self, from: &NodeId, joining: bool, shared: Bytes) {
-        if !self.node.config.wire.has_keyed_states() {
+        if !self.node.core.config.wire.has_keyed_states() {
             if let Some(share) = self.state.borrow().shares.first() {
                 self.queue_merge(share, from, joining, shared);
             }
@@ -91,12 +94,12 @@ impl Delegates {
         });
         let (states, schemas) = match decoded {
             Ok(decoded) => decoded,
-            Err(error) => return self.node.counters.drop(error),
+            Err(error) => return self.node.core.counters.drop(error),
         };
         let state = self.state.borrow();
         for (key, bytes) in states {
             let Some(share) = state.shares.iter().find(|share| *share.key == *key) else {
-                self.node.counters.drop(DropReason::Unshared);
+                self.node.core.counters.drop(DropReason::Unshared);
                 continue;
             };
             // Nodes without version 4 of the wire protocol send no schemas.
@@ -111,9 +114,9 @@ impl Delegates {
     /// A mismatch is counted and logged.
     fn accepts_type(&self, share: &SharedStateRegistration, from: &NodeId, schema: &[u8]) -> bool {
         let Some(Err(why)) = share.of.as_ref().map(|of| of.check_written_as(schema)) else { return true };
-        self.node.counters.drop(DropReason::Undecodable);
+        self.node.core.counters.drop(DropReason::Undecodable);
         log!(
-            self.node,
+            self.node.core,
             LogLine::TypesDiffer.of(Subject::Messages(share.key, from.shared_name().clone())),
             warn,
             key = share.key,
@@ -128,7 +131,7 @@ impl Delegates {
     fn queue_merge(&self, share: &SharedStateRegistration, from: &NodeId, joining: bool, state: Bytes) {
         let len = state.len();
         if !share.merges.push(Merge { from: from.clone(), joining, state }, len) {
-            self.node.counters.drop(DropReason::HandlerBusy);
+            self.node.core.counters.drop(DropReason::HandlerBusy);
         }
     }
 
@@ -158,7 +161,7 @@ impl Delegates {
     pub(super) fn catch_up_on_shares(&self) {
         if std::mem::take(&mut self.state.borrow_mut().needs_catch_up) {
             let node = self.node.shared.clone();
-            self.node.spawn("states", async move { push_pull_now(&node).await });
+            self.node.local.spawn("states", async move { push_pull_now(&node).await });
         }
     }
 }
@@ -174,7 +177,7 @@ fn with_schemas(node: &NodeShared, states: Bytes, shares: &[SharedStateRegistrat
     if schemas.is_empty() || !node.all_have_version_4() {
         return states;
     }
-    let (schemas, _) = shared_state::encode(&schemas, node.config.max_state_size / 8);
+    let (schemas, _) = shared_state::encode(&schemas, node.core.config.max_state_size / 8);
     let (entry, _) = shared_state::encode(&[(SCHEMAS, schemas)], usize::MAX);
     // Reuse the states' buffer, which can be several megabytes.
     let mut all = Vec::from(states);

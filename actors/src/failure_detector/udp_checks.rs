@@ -12,8 +12,8 @@ impl FailureDetector {
     /// Handles a probe that the member `id` answered only on a new connection. Either UDP has failed, or the
     /// packet stream that replaces UDP has stalled.
     pub(super) fn answered_only_over_stream(&self, id: &NodeId) {
-        match self.node.present(id).filter(|member| self.node.uses_stream(member.addr)) {
-            Some(member) => self.node.abandon_stream(id, member.addr),
+        match self.node.core.present(id).filter(|member| self.node.local.uses_stream(member.addr)) {
+            Some(member) => self.node.local.abandon_stream(id, member.addr),
             None => {
                 self.check_datagrams(id);
                 self.report_udp_loss(id);
@@ -25,8 +25,8 @@ impl FailureDetector {
     /// streams ends when UDP works again.
     pub(super) fn recheck_udp(&self, id: &NodeId) {
         let node = &self.node;
-        if !node.is_tcp_only
-            && let Some(member) = node.present(id).filter(|member| node.uses_stream(member.addr))
+        if !node.shared.is_tcp_only
+            && let Some(member) = node.core.present(id).filter(|member| node.local.uses_stream(member.addr))
         {
             self.ping(id.clone(), member.addr, AfterPing::ReportBlockedUdp(id.clone()));
         }
@@ -35,8 +35,8 @@ impl FailureDetector {
     /// Pings a suspect or dead member over UDP, if this node has fallen back to streams. Otherwise, a node
     /// whose TCP has failed too would never notice that UDP works again.
     pub(super) fn test_udp_after_failure(&self, name: &str) {
-        if self.node.packet_streams.borrow().has_fallen_back() {
-            let addr = self.node.view.borrow().get(name).map(|member| member.addr);
+        if self.node.local.packet_streams.borrow().has_fallen_back() {
+            let addr = self.node.core.view.borrow().get(name).map(|member| member.addr);
             if let Some(addr) = addr {
                 self.ping(NodeId::new(name, NodeId::ANY_RUN), addr, AfterPing::TestUdp);
             }
@@ -46,18 +46,18 @@ impl FailureDetector {
     /// Counts an unanswered UDP ping to the member `id` towards a fallback to streams.
     pub(super) fn udp_check_failed(&self, id: &NodeId) {
         let node = &self.node;
-        node.note_udp(false);
-        if !node.packet_streams.borrow().is_about_to_fall_back() {
+        node.local.note_udp(false);
+        if !node.local.packet_streams.borrow().is_about_to_fall_back() {
             return;
         }
 
         // The recent probes may all have gone to members whose own UDP is blocked. An ack from any other
         // member prevents the fallback.
-        let view = node.view();
+        let view = node.core.view();
         let others = view.all().filter(|member| member.id != *id && member.id != view.local().id);
-        let with_udp =
-            others.filter(|member| member.state == MemberState::Alive && !node.uses_stream(member.addr));
-        let chosen = with_udp.choose(&mut *node.rng.borrow_mut());
+        let with_udp = others
+            .filter(|member| member.state == MemberState::Alive && !node.local.uses_stream(member.addr));
+        let chosen = with_udp.choose(&mut *node.local.rng.borrow_mut());
         if let Some(member) = chosen {
             self.ping(member.id.clone(), member.addr, AfterPing::TestUdp);
         }
@@ -66,12 +66,12 @@ impl FailureDetector {
     /// Reports a member that answers pings over a stream but not by datagram.
     pub(super) fn report_udp_loss(&self, id: &NodeId) {
         let node = &self.node;
-        up(&node.counters.udp_lost);
-        let addr = node.view.borrow().get(id.name()).map(|member| member.addr);
+        up(&node.core.counters.udp_lost);
+        let addr = node.core.view.borrow().get(id.name()).map(|member| member.addr);
         let Some(addr) = addr else { return };
         let (who, member) = (Subject::node(id, addr), logs::node(id));
         log!(
-            node, LogLine::UdpLost.of(who), warn[UdpBlocked], %member, %addr,
+            node.core, LogLine::UdpLost.of(who), warn[UdpBlocked], %member, %addr,
             "member answers pings only over TCP; check that UDP is not blocked"
         );
     }
@@ -80,7 +80,8 @@ impl FailureDetector {
     /// node and the member succeeded only over a stream. That result alone does not prove that UDP is
     /// blocked, because a single lost datagram has the same effect.
     pub(super) fn check_datagrams(&self, member: &NodeId) {
-        if let Some(present) = self.node.present(member).filter(|m| !self.node.uses_stream(m.addr)) {
+        if let Some(present) = self.node.core.present(member).filter(|m| !self.node.local.uses_stream(m.addr))
+        {
             self.ping(member.clone(), present.addr, AfterPing::FallBackToStreams(member.clone()));
         }
     }

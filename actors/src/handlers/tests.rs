@@ -27,6 +27,8 @@ use crate::security::Credentials;
 use crate::send_queues::answers::{AnswerSink, HandlerResult};
 use crate::supervisor::{RestartPolicy, Supervisor};
 use crate::test_hooks::fail_points::Hooks;
+use crate::user_messages::local::MessagingLocal;
+use crate::user_messages::node::MessagingNode;
 
 mod other_threads;
 
@@ -37,21 +39,8 @@ pub(crate) fn simulate<F: Future>(test: F) -> F::Output {
     actix_rt::System::with_tokio_rt(runtime).block_on(test)
 }
 
-/// A node that has a handler table but runs no actors.
-pub(crate) struct TestNode {
-    node: Rc<NodeLocal>,
-    handlers: Handlers,
-}
-
-impl Deref for TestNode {
-    type Target = Rc<NodeLocal>;
-
-    fn deref(&self) -> &Rc<NodeLocal> {
-        &self.node
-    }
-}
-
-pub(crate) async fn node() -> TestNode {
+/// Returns a node that has a handler table but runs no actors.
+pub(crate) async fn node() -> MessagingLocal {
     let config = Arc::new(Config { max_message_size: 1024, ..Config::local() });
     let rng = Xoshiro256PlusPlus::seed_from_u64(1);
     let local = Member::new(NodeId::new("me", 1), ([127, 0, 0, 1], 1).into(), 1, Instant::now());
@@ -62,16 +51,11 @@ pub(crate) async fn node() -> TestNode {
     let (shared_rng, timers) = (rng.clone(), Timers::new().unwrap());
     let core =
         Core::new(config, view, shared_rng, Hooks::default(), timers, Box::new(std::time::SystemTime::now));
-    let shared = NodeShared::new(core, credentials, false, false);
+    let shared = Arc::new(NodeShared::new(core, credentials, false));
     let endpoint = SystemNetwork.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
-    let node = Rc::new(NodeLocal::new(Arc::new(shared), codec, endpoint, rng));
-    node.supervisor.set(Supervisor::start(RestartPolicy::default(), |_| {})).unwrap();
-    TestNode { node, handlers: Handlers::default() }
-}
-
-/// Adds a handler, as Delegates does.
-fn open(node: &TestNode, registration: HandlerRegistration) {
-    registration.register(&node.handlers, node);
+    let local = Rc::new(NodeLocal::new(shared.clone(), codec, endpoint, rng));
+    local.supervisor.set(Supervisor::start(RestartPolicy::default(), |_| {})).unwrap();
+    MessagingLocal::new(local, Arc::new(MessagingNode::new(shared)))
 }
 
 /// Records the answers of handlers.
@@ -105,22 +89,32 @@ fn peer() -> Sender {
     Sender::Member(NodeId::new("peer", 7))
 }
 
-fn deliver_from<M: PeerMessage>(node: &TestNode, from: &Sender, msg: &M, answer: Option<Answer>) -> Receipt {
+fn deliver_from<M: PeerMessage>(
+    node: &MessagingLocal,
+    from: &Sender,
+    msg: &M,
+    answer: Option<Answer>,
+) -> Receipt {
     let bytes = encoded(msg);
     let arrived = IncomingMessage { answer, ..IncomingMessage::new(from, M::KIND, Payload::Own(bytes)) };
-    node.handlers.deliver(node, arrived)
+    node.deliver(arrived)
 }
 
-fn tell<M: PeerMessage>(node: &TestNode, msg: &M) -> Receipt {
+fn tell<M: PeerMessage>(node: &MessagingLocal, msg: &M) -> Receipt {
     deliver_from(node, &peer(), msg, None)
 }
 
-fn ask<M: PeerMessage>(node: &TestNode, msg: &M, answers: &Arc<RecordedAnswers>, number: u64) -> Receipt {
+fn ask<M: PeerMessage>(
+    node: &MessagingLocal,
+    msg: &M,
+    answers: &Arc<RecordedAnswers>,
+    number: u64,
+) -> Receipt {
     deliver_from(node, &peer(), msg, Some(Answer::new(answers.clone(), number)))
 }
 
-fn dropped(node: &TestNode, reason: &str) -> u64 {
-    node.counters.read().dropped[reason]
+fn dropped(node: &MessagingLocal, reason: &str) -> u64 {
+    node.core.counters.read().dropped[reason]
 }
 
 /// A test message containing a number, which the handler records.
@@ -293,10 +287,10 @@ fn seen(actor: &Rc<RefCell<Vec<u32>>>) -> Vec<u32> {
 }
 
 /// Adds a [`Number`] handler that pauses after each message.
-fn slow(node: &TestNode, number: u64, pause: Duration) -> Rc<RefCell<Vec<u32>>> {
+fn slow(node: &MessagingLocal, number: u64, pause: Duration) -> Rc<RefCell<Vec<u32>>> {
     let actor = TestActor { pause, ..TestActor::default() };
     let received = actor.seen.clone();
-    open(node, HandlerRegistration::typed::<Number>(number, 0, None, actor.start().recipient()));
+    node.register(HandlerRegistration::typed::<Number>(number, 0, None, actor.start().recipient()));
     received
 }
 
@@ -320,7 +314,7 @@ fn handler_receives_messages_before_delegates_processes_its_registration() {
         let (seen, addr) = (actor.seen.clone(), actor.start());
         assert_eq!(tell(&node, &Number(1)), Receipt::NoHandler);
         let registered = HandlerRegistration::typed::<Number>(1, 0, None, addr.recipient());
-        let delegates = &node.mailboxes.delegates;
+        let delegates = &node.shared.mailboxes.delegates;
         assert!(delegates.command(ToDelegates::Serve(registered)).is_ok());
         assert!(delegates.command(ToDelegates::Unsubscribe { number: 2, backlog: Backlog::Deliver }).is_ok());
         assert_eq!(tell(&node, &Number(2)), Receipt::Taken);
@@ -338,7 +332,7 @@ fn handler_queue_holds_1024_messages_besides_64_in_the_mailbox() {
         let received = slow(&node, 1, Duration::from_secs(10));
         let other = TestActor::default();
         let blobs = other.seen.clone();
-        open(&node, HandlerRegistration::typed::<Blob>(2, 0, None, other.start().recipient()));
+        node.register(HandlerRegistration::typed::<Blob>(2, 0, None, other.start().recipient()));
         let taken = |from: u32| {
             let receipts = (from..).map(|n| tell(&node, &Number(n)));
             receipts.take_while(|receipt| *receipt == Receipt::Taken).count()
@@ -366,7 +360,7 @@ fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
         let node = self::node().await;
         let actor = TestActor { pause: Duration::from_secs(10), ..TestActor::default() };
         let received = actor.seen.clone();
-        open(&node, HandlerRegistration::typed::<Blob>(1, 0, None, actor.start().recipient()));
+        node.register(HandlerRegistration::typed::<Blob>(1, 0, None, actor.start().recipient()));
         let taken = |len: usize| {
             let receipts = (0..10).map(|_| tell(&node, &Blob(vec![0; len].into())));
             receipts.take_while(|receipt| *receipt == Receipt::Taken).count()
@@ -396,10 +390,12 @@ fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
 fn slow_request_does_not_delay_other_requests() {
     simulate(async {
         let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
-        open(
-            &node,
-            HandlerRegistration::typed::<After>(1, 0, None, TestActor::default().start().recipient()),
-        );
+        node.register(HandlerRegistration::typed::<After>(
+            1,
+            0,
+            None,
+            TestActor::default().start().recipient(),
+        ));
         for seconds in [1000, 3, 2] {
             assert_eq!(ask(&node, &After(seconds), &answers, seconds), Receipt::Taken);
         }
@@ -429,7 +425,7 @@ fn expired_request_is_not_handled() {
                 until,
                 ..IncomingMessage::new(&from, Number::KIND, Payload::Own(bytes))
             };
-            assert_eq!(node.handlers.deliver(&node, arrived), Receipt::Taken);
+            assert_eq!(node.deliver(arrived), Receipt::Taken);
         };
         // One request is being handled and 64 are in the mailbox, so the next requests stay in the queue.
         (0..65).for_each(|n| ask(n, None));
@@ -453,7 +449,7 @@ fn message_without_handler_or_unreadable_is_refused_and_counted() {
             let from = &peer();
             let arrived =
                 IncomingMessage { answer, ..IncomingMessage::new(from, Number::KIND, Payload::Own(bytes)) };
-            node.handlers.deliver(&node, arrived)
+            node.deliver(arrived)
         };
         assert_eq!([give(b""), give(b"\x01\x02"), give(b"\xfb")], [Receipt::Undecodable; 3]);
         let from = &peer();
@@ -464,7 +460,7 @@ fn message_without_handler_or_unreadable_is_refused_and_counted() {
                 answer,
                 ..IncomingMessage::new(from, kind, Payload::Read(b"\x05"))
             };
-            assert_eq!(node.handlers.deliver(&node, arrived), Receipt::NoHandler, "{kind:?}");
+            assert_eq!(node.deliver(arrived), Receipt::NoHandler, "{kind:?}");
         }
         assert_eq!((dropped(&node, "undecodable"), dropped(&node, "no_handler")), (3, 4));
         assert_eq!(give(b"\x05"), Receipt::Taken);
@@ -477,12 +473,12 @@ fn message_without_handler_or_unreadable_is_refused_and_counted() {
 fn panic_loses_only_the_message_that_caused_it() {
     simulate(async {
         let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
-        let supervisor = node.supervisor.get().unwrap();
+        let supervisor = node.local.supervisor.get().unwrap();
         let received = Rc::new(RefCell::new(Vec::new()));
         let kept = received.clone();
         let actor = supervisor
             .supervise("desk", 16, move || TestActor { seen: kept.clone(), ..TestActor::default() });
-        open(&node, HandlerRegistration::typed::<Trouble>(1, 0, None, actor.recipient()));
+        node.register(HandlerRegistration::typed::<Trouble>(1, 0, None, actor.recipient()));
         use Trouble::*;
         for trouble in [Read, Handle, Write, Refuse, Lengthen, Drop] {
             let receipt = if trouble == Read { Receipt::Undecodable } else { Receipt::Taken };
@@ -511,7 +507,7 @@ fn stopped_handler_fails_all_waiting_requests() {
     simulate(async {
         let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
         let actor = TestActor { pause: Duration::from_secs(1), ..TestActor::default() }.start();
-        open(&node, HandlerRegistration::typed::<Number>(1, 0, None, actor.clone().recipient()));
+        node.register(HandlerRegistration::typed::<Number>(1, 0, None, actor.clone().recipient()));
         for n in 0..100 {
             assert_eq!(ask(&node, &Number(n), &answers, u64::from(n)), Receipt::Taken);
         }
@@ -526,10 +522,10 @@ fn stopped_handler_fails_all_waiting_requests() {
         assert_eq!((answered, dropped(&node, "handler_gone")), (65, 35));
         assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
         assert!(node.handlers.table.read().typed.is_empty(), "the stopped handler should be removed");
-        assert_eq!(*node.pumps.borrow(), 0);
+        assert_eq!(*node.local.pumps.borrow(), 0);
         assert_eq!(answers.all(), []);
         let idle = TestActor::default().start();
-        open(&node, HandlerRegistration::typed::<Number>(2, 0, None, idle.clone().recipient()));
+        node.register(HandlerRegistration::typed::<Number>(2, 0, None, idle.clone().recipient()));
         settle().await;
         idle.send(Stop).await.unwrap();
         settle().await;
@@ -551,12 +547,12 @@ fn replaced_handler_gets_only_its_queued_messages() {
         }
         let actor = TestActor::default();
         let senders = actor.senders.clone();
-        open(&node, HandlerRegistration::from_peer::<Number>(2, 0, actor.start().recipient()));
+        node.register(HandlerRegistration::from_peer::<Number>(2, 0, actor.start().recipient()));
         assert_eq!(tell(&node, &Number(100)), Receipt::Taken);
         sleep(Duration::from_secs(10)).await;
         assert_eq!(seen(&first), (0..100).collect::<Vec<_>>());
         assert_eq!(*senders.borrow(), [NodeId::new("peer", 7)]);
-        assert_eq!(*node.pumps.borrow(), 1, "the first handler's pump should have ended");
+        assert_eq!(*node.local.pumps.borrow(), 1, "the first handler's pump should have ended");
         let third = slow(&node, 3, Duration::ZERO);
         // Removing the replaced handlers must not affect the third handler.
         node.handlers.remove(1, Backlog::Deliver);
@@ -582,7 +578,7 @@ fn cancelled_handler_still_gets_the_messages_in_its_mailbox() {
         let gone: Vec<_> = (65..100).map(|n| (n, HandlerResult::HandlerGone)).collect();
         assert_eq!(answers.all().split_off(1), gone);
         sleep(Duration::from_secs(10)).await;
-        assert_eq!((seen(&received).len(), answers.all().len(), *node.pumps.borrow()), (65, 64, 0));
+        assert_eq!((seen(&received).len(), answers.all().len(), *node.local.pumps.borrow()), (65, 64, 0));
     });
 }
 
@@ -597,7 +593,7 @@ fn queued_messages_are_delivered_after_close() {
         node.handlers.close();
         assert_eq!(tell(&node, &Number(100)), Receipt::NoHandler);
         sleep(Duration::from_secs(10)).await;
-        assert_eq!((seen(&received).len(), *node.pumps.borrow()), (100, 0));
+        assert_eq!((seen(&received).len(), *node.local.pumps.borrow()), (100, 0));
     });
 }
 
@@ -607,7 +603,7 @@ fn from_peer_handler_refuses_senders_without_a_name() {
         let node = self::node().await;
         let actor = TestActor::default();
         let senders = actor.senders.clone();
-        open(&node, HandlerRegistration::from_peer::<Number>(1, 0, actor.start().recipient()));
+        node.register(HandlerRegistration::from_peer::<Number>(1, 0, actor.start().recipient()));
         let nobody = Sender::Address(([127, 0, 0, 1], 9).into());
         let stranger = NodeId::new("stranger", 3);
         assert_eq!(deliver_from(&node, &nobody, &Number(1), None), Receipt::NoHandler);

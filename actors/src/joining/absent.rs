@@ -10,7 +10,7 @@ use std::time::Duration;
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Member, MemberState, View};
 
-use crate::node_context::NodeShared;
+use crate::joining::JoiningNode;
 use crate::runtime::now;
 
 /// How long this node expects a member to rejoin after that member has left the cluster. Most members leave
@@ -18,7 +18,7 @@ use crate::runtime::now;
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// Returns the dead members, the members that left recently, and the missing members.
-pub(crate) fn expected_back(node: &NodeShared, view: &View) -> Vec<Arc<Member>> {
+pub(crate) fn expected_back(node: &JoiningNode, view: &View) -> Vec<Arc<Member>> {
     let is_expected = |member: &&Arc<Member>| match member.state {
         MemberState::Left => member.id != view.local().id && may_return(node, member),
         state => state == MemberState::Dead,
@@ -32,7 +32,7 @@ pub(crate) fn expected_back(node: &NodeShared, view: &View) -> Vec<Arc<Member>> 
 }
 
 /// Returns the missing members, and forgets those that no longer count as missing.
-pub(crate) fn missing(node: &NodeShared, view: &View) -> Vec<Arc<Member>> {
+pub(crate) fn missing(node: &JoiningNode, view: &View) -> Vec<Arc<Member>> {
     let mut missing = lock(&node.missing);
     if missing.is_empty() {
         return Vec::new();
@@ -66,8 +66,8 @@ fn remove_replaced(members: &mut Vec<Arc<Member>>, view: &View) {
     members.retain(|member| latest.get(&member.addr).is_none_or(|latest| *latest <= Some(recency(member))));
 }
 
-fn may_return(node: &NodeShared, member: &Member) -> bool {
+fn may_return(node: &JoiningNode, member: &Member) -> bool {
     let has_left = member.state == MemberState::Left;
-    let limit = if has_left { RESTART_GRACE_PERIOD } else { node.config.dead_retention };
-    now().saturating_duration_since(member.since) < limit && !node.is_declared_gone(member.name())
+    let limit = if has_left { RESTART_GRACE_PERIOD } else { node.core.config.dead_retention };
+    now().saturating_duration_since(member.since) < limit && !node.shared.is_declared_gone(member.name())
 }

@@ -1,6 +1,7 @@
 //! Collects the results of join attempts for the [decision](super::decision) whether the node has found its cluster.
 
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -49,7 +50,12 @@ impl JoinRequester {
 }
 
 #[derive(Default)]
-pub(crate) struct Attempts(Mutex<AttemptsState>);
+pub(crate) struct Attempts {
+    state: Mutex<AttemptsState>,
+    /// Whether the node lets its peers declare it dead, because the running cluster cannot dial it. Peers would
+    /// otherwise wait for its responses. It then ignores probes, and refutes nothing.
+    pub(crate) is_withdrawn: AtomicBool,
+}
 
 #[derive(Default)]
 struct AttemptsState {
@@ -73,13 +79,13 @@ struct AttemptsState {
 impl Attempts {
     /// Locks the state, and updates the decision, which also depends on the time.
     fn current(&self) -> MutexGuard<'_, AttemptsState> {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         state.update_decision();
         state
     }
 
     pub(crate) fn add_source(&self, requester: JoinRequester) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         state.decision = Decision::Searching;
         state.searching_since = Some(now());
         state.untried.insert(requester);
@@ -90,19 +96,19 @@ impl Attempts {
     /// Declares that the node's resolver always lists all running nodes, so that a first start need not wait.
     #[cfg(feature = "testing")]
     pub(crate) fn trust_names(&self) {
-        lock(&self.0).has_exact_names = true;
+        lock(&self.state).has_exact_names = true;
     }
 
     /// Lets the node become ready although its seeds are unreachable or refuse it, once it has tried them.
     pub(crate) fn bootstrap(&self) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         state.known.is_bootstrapped = !state.reported.is_joined();
     }
 
     /// Records the result of a search, and then publishes the new join state.
     pub(super) fn record(&self, node: &NodeShared, requester: JoinRequester, mut result: SearchResult) {
-        let view = node.view();
-        let count_refusals = node.config.count_refusals;
+        let view = node.core.view();
+        let count_refusals = node.core.config.count_refusals;
         let began = result.began;
 
         let mut state = self.current();
@@ -120,7 +126,7 @@ impl Attempts {
         }
         drop(state);
 
-        self.follow_absent_seeds(node, &view);
+        self.follow_absent_seeds(&node.core, &view);
         self.publish(node, &view);
     }
 
@@ -139,7 +145,7 @@ impl Attempts {
     }
 
     pub(crate) fn is_probed(&self) -> bool {
-        lock(&self.0).at_first_probe.is_some()
+        lock(&self.state).at_first_probe.is_some()
     }
 
     /// Returns whether the node must have no work, because a probe waits for it to find its cluster.
@@ -167,16 +173,16 @@ impl Attempts {
 
     /// Declares that the seeds are missing, probably by mistake. Running peers get `wait` to find the node.
     pub(crate) fn expect_peers_within(&self, wait: Duration) {
-        lock(&self.0).known.wait_without_seeds = Some(wait);
+        lock(&self.state).known.wait_without_seeds = Some(wait);
     }
 
     pub(crate) fn lacks_seeds(&self) -> bool {
-        lock(&self.0).known.wait_without_seeds.is_some()
+        lock(&self.state).known.wait_without_seeds.is_some()
     }
 
     /// Returns true if any seed source is configured. A rejoin file that lists members is also a seed source.
     pub(crate) fn has_seeds(&self) -> bool {
-        lock(&self.0).has_seeds()
+        lock(&self.state).has_seeds()
     }
 
     /// Returns true if the node has seeds, and has not found its cluster.
@@ -194,7 +200,7 @@ impl Attempts {
 
     /// Returns the addresses that the seed sources listed in their latest searches.
     pub(super) fn listed_addrs(&self) -> SortedSet<SocketAddr> {
-        lock(&self.0).listed_addrs()
+        lock(&self.state).listed_addrs()
     }
 
     /// Returns why a node without peers is a cluster of its own. Returns `None` if the node has not found its
@@ -211,7 +217,7 @@ impl Attempts {
     /// Returns whether the node has become ready without its seeds, and has not joined a peer since.
     pub(crate) fn is_presumed_alone(&self) -> bool {
         let is_presumed = matches!(self.basis_of_lone_node(), Some(Basis::Bootstrap | Basis::OthersGone));
-        is_presumed && !lock(&self.0).reported.was_joined
+        is_presumed && !lock(&self.state).reported.was_joined
     }
 
     /// Shortens the pause before a search, so that a decision at the end of the search period has current knowledge.

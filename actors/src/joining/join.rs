@@ -70,13 +70,13 @@ impl Joining {
     fn new(node: Arc<JoiningNode>, requester: JoinRequester) -> Self {
         let mut known = SortedSet::new();
         if requester != JoinRequester::Program && skips_members(&node) {
-            let view = node.view.borrow();
+            let view = node.core.view.borrow();
             let others = view.alive().filter(|member| member.id != view.local().id);
             known.extend(others.map(|member| member.addr));
         }
         let [resolving, dialling] = [MAX_CONCURRENT_ATTEMPTS; 2].map(Semaphore::new);
         let waiting = Semaphore::new(MAX_SLOW_ATTEMPTS);
-        let deadline = Instant::now() + node.config.join_timeout;
+        let deadline = Instant::now() + node.core.config.join_timeout;
         Self {
             node,
             resolving,
@@ -101,7 +101,7 @@ impl Joining {
             }
             Seed::Member(name, addr) => {
                 let there = |view: &View| view.get(&name).is_some_and(|member| member.state.is_present());
-                if there(&self.node.view.borrow()) {
+                if there(&self.node.core.view.borrow()) {
                     self.note(addr, Ok(()));
                     return Ok(Vec::new());
                 }
@@ -113,7 +113,7 @@ impl Joining {
         addrs.iter().filter(|addr| self.known.contains(addr)).for_each(|addr| self.note(*addr, Ok(())));
         let all = addrs.len();
         addrs.retain(|addr| !self.known.contains(addr));
-        let own = self.node.view.borrow().local().addr;
+        let own = self.node.core.view.borrow().local().addr;
         if addrs.len() < all && addrs.iter().all(|addr| *addr == own) {
             addrs.iter().for_each(|own| self.note(*own, Err(JoinError::Oneself.into())));
             return Ok(Vec::new());
@@ -150,19 +150,19 @@ impl Joining {
         let mut addrs = found.map_err(|failure| failure.error)?;
         if addrs.len() > MAX_ADDRS {
             // Choose randomly, so that the same addresses are not skipped every time.
-            let mut shared_rng = lock(&self.node.shared_rng);
+            let mut shared_rng = lock(&self.node.core.shared_rng);
             let (chosen, rest) = addrs.partial_shuffle(&mut *shared_rng, MAX_ADDRS);
-            self.node.counters.drop_many(DropReason::TooManyAddrs, rest.len());
+            self.node.core.counters.drop_many(DropReason::TooManyAddrs, rest.len());
             addrs = chosen.to_vec();
         }
         Ok(addrs)
     }
 
     async fn attempt(&self, addr: SocketAddr, identity: &SeedIdentity) -> Result<NodeId, JoinFailure> {
-        if addr == self.node.view.borrow().local().addr {
+        if addr == self.node.core.view.borrow().local().addr {
             return Err(JoinError::Oneself.into());
         }
-        if !self.node.config.allows(addr.ip()) {
+        if !self.node.core.config.allows(addr.ip()) {
             return Err(JoinError::NotAllowed(addr).into());
         }
         // Remember a fixed source's seeds before they respond. An address passed to an explicit join may be
@@ -172,11 +172,11 @@ impl Joining {
         }
         route::delay_other_route(&self.node, addr).await;
         let mut reached = self.push_pull(addr, identity).await?;
-        if self.node.view.borrow().get(reached.name()).is_none() {
+        if self.node.core.view.borrow().get(reached.name()).is_none() {
             // Both nodes may have declared each other dead and then removed each other. The first exchange
             // made both refute, so a second exchange succeeds. If the peer has left instead, the second
             // exchange changes nothing.
-            sleep(self.node.config.gossip_round()).await;
+            sleep(self.node.core.config.gossip_round()).await;
             reached = self.push_pull(addr, identity).await?;
         }
         if !matches!(self.requester, JoinRequester::Changing(_)) {
@@ -194,7 +194,7 @@ impl Joining {
                 SeedIdentity::Anybody | SeedIdentity::Host(..) => (None, PushPull::Join),
             };
             let join = ToTransport::Join { addr, whom, why, reply };
-            self.node.mailboxes.transport.command(join).map_err(|refused| match refused {
+            self.node.shared.mailboxes.transport.command(join).map_err(|refused| match refused {
                 InboxRefusal::Busy => JoinError::Busy,
                 InboxRefusal::Closed => JoinError::Stopped,
             })?;
@@ -214,7 +214,7 @@ impl Joining {
         let permit = permits.acquire().await.map_err(|_| JoinError::Stopped)?;
         let mut work = pin!(work);
         // Raise the threshold on networks with long round trips.
-        let slow = SLOW_ATTEMPT_THRESHOLD.max(self.node.config.probe_timeout / 2);
+        let slow = SLOW_ATTEMPT_THRESHOLD.max(self.node.core.config.probe_timeout / 2);
         if let Ok(done) = timeout(slow, &mut work).await {
             return done;
         }
@@ -227,7 +227,7 @@ impl Joining {
 /// Returns whether a search leaves out the seeds that are members. A searching node needs their reports, but in a large
 /// group a sample must do, because each report costs a full state exchange.
 fn skips_members(node: &JoiningNode) -> bool {
-    let is_large = node.view().alive_count() > MAX_REDIALLED_GROUP;
+    let is_large = node.core.view().alive_count() > MAX_REDIALLED_GROUP;
     !node.attempts.is_searching() || is_large && node.attempts.has_report()
 }
 
@@ -264,7 +264,7 @@ pub(crate) async fn retry_seeds(
 ) -> (Vec<NodeId>, SortedSet<SocketAddr>) {
     let mut joining = Joining::new(node.clone(), requester);
     // A suspect may have crashed and restarted already.
-    for suspect in node.view.borrow().alive().filter(|member| member.state == MemberState::Suspect) {
+    for suspect in node.core.view.borrow().alive().filter(|member| member.state == MemberState::Suspect) {
         joining.known.remove(&suspect.addr);
     }
     let seeds = seeds.iter().filter_map(|seed| parse(seed, node.seed_port).ok());
@@ -274,7 +274,7 @@ pub(crate) async fn retry_seeds(
 
 /// Lets a searching node join a few members that its search leaves out, because they may have found the cluster.
 pub(super) async fn check_members(node: &Arc<JoiningNode>) {
-    let view = node.view();
+    let view = node.core.view();
     if view.alive_count() <= 1 || !node.attempts.is_searching() {
         return;
     }
@@ -282,7 +282,7 @@ pub(super) async fn check_members(node: &Arc<JoiningNode>) {
     let dialled = if skips_members(node) { SortedSet::new() } else { node.attempts.listed_addrs() };
     let others =
         view.alive().filter(|member| member.id != view.local().id && !dialled.contains(&member.addr));
-    let chosen = others.sample(&mut *lock(&node.shared_rng), MAX_CHECKED_MEMBERS);
+    let chosen = others.sample(&mut *lock(&node.core.shared_rng), MAX_CHECKED_MEMBERS);
 
     // `Changing` prevents the addresses from being remembered as seeds.
     let joining =
@@ -337,7 +337,7 @@ async fn join_parsed(
     joined.reached.dedup();
 
     let result = SearchResult { failed: joined.failed.clone(), ..lock(&joining.result).clone() };
-    node.attempts.record(node, requester, result);
+    node.attempts.record(&node.shared, requester, result);
     if requester == JoinRequester::Program {
         let _ = timeout_at(joining.deadline, wait_for_reports(node)).await;
     }
@@ -390,7 +390,7 @@ fn add_port_hint(seed: &str, own: u16, error: JoinError) -> JoinError {
 /// rejoin request even if the node does not appear to have left.
 async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
     let (reply, answer) = oneshot::channel();
-    node.mailboxes.state.command(ToState::Rejoin { reply }).map_err(|refused| match refused {
+    node.shared.mailboxes.state.command(ToState::Rejoin { reply }).map_err(|refused| match refused {
         InboxRefusal::Busy => JoinError::Busy,
         InboxRefusal::Closed => JoinError::Stopped,
     })?;
@@ -437,7 +437,7 @@ async fn any_reached(
 /// Waits until the readiness condition `until` holds, or until the timeout `within` elapses. Returns true if
 /// the condition holds.
 pub(crate) async fn ready(node: Arc<JoiningNode>, Condition(until): Condition, within: Duration) -> bool {
-    let mut view = node.view.follow();
+    let mut view = node.core.view.follow();
     let wait = async {
         match until {
             Awaited::View(is_so) => view.until(is_so).await.is_ok(),

@@ -29,7 +29,7 @@ pub(crate) async fn look_up(
     host: &str,
     port: u16,
 ) -> Result<Vec<SocketAddr>, JoinFailure> {
-    let limit = node.config.join_timeout.mul_f64(RESOLVE_TIMEOUT_FRACTION);
+    let limit = node.core.config.join_timeout.mul_f64(RESOLVE_TIMEOUT_FRACTION);
     // The resolver may be application code, which can panic.
     let answer = async { node.resolver.resolve(host, port).await };
     let found = timeout(limit, CatchPanic(Box::pin(answer))).await;
@@ -44,7 +44,7 @@ pub(crate) async fn look_up(
             _ => failed(&error).into(),
         })?;
 
-    let local = node.view.borrow().local().clone();
+    let local = node.core.view.borrow().local().clone();
     let usable = found.into_iter().map(canonical).filter(|addr| addr.port() != 0);
     let mut addrs: Vec<_> =
         usable.map(|addr| if is_own_alias(&local, host, addr) { local.addr } else { addr }).collect();
@@ -86,9 +86,11 @@ pub(crate) async fn resolve_seed_again(
         None => return Ok(None),
     };
     let mut addrs = look_up(node, &host, port).await?;
-    let view = node.view.borrow().clone();
+    let view = node.core.view.borrow().clone();
     let known: SortedSet<_> = view.alive().map(|member| member.addr).collect();
-    addrs.retain(|addr| *addr != view.local().addr && !known.contains(addr) && node.config.allows(addr.ip()));
-    let mut shared_rng = lock(&node.shared_rng);
+    addrs.retain(|addr| {
+        *addr != view.local().addr && !known.contains(addr) && node.core.config.allows(addr.ip())
+    });
+    let mut shared_rng = lock(&node.core.shared_rng);
     Ok(addrs.choose(&mut *shared_rng).map(|addr| (*addr, None)))
 }

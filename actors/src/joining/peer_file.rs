@@ -22,8 +22,8 @@ use memberlist_protocol::internal::{SortedMap, sort_by_key};
 use memberlist_protocol::membership::table::Members;
 use memberlist_protocol::membership::{Member, MemberState, NodeId, View, canonical, check_name};
 
+use crate::joining::JoiningNode;
 use crate::joining::absent;
-use crate::node_context::NodeShared;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{logs, now};
 
@@ -118,7 +118,7 @@ impl PeerFile {
     }
 
     /// Returns the list to write, or `None` if the file is up to date.
-    pub(super) fn due(&self, node: &NodeShared, view: &View, wall: u64) -> Option<Vec<Entry>> {
+    pub(super) fn due(&self, node: &JoiningNode, view: &View, wall: u64) -> Option<Vec<Entry>> {
         let known = self.times.take();
         let entry = |(state, since, member): (State, Instant, Arc<Member>)| {
             let age = now().saturating_duration_since(since).as_secs();
@@ -139,7 +139,7 @@ impl PeerFile {
 }
 
 /// Returns the members to save, each with its state and the start of that state.
-fn select(node: &NodeShared, view: &View) -> Vec<(State, Instant, Arc<Member>)> {
+fn select(node: &JoiningNode, view: &View) -> Vec<(State, Instant, Arc<Member>)> {
     let local = view.local();
     let mut selected = Vec::new();
     for member in absent::expected_back(node, view) {

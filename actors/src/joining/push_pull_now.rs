@@ -33,8 +33,8 @@ pub(crate) async fn push_pull_before_leave(node: &NodeShared) {
 }
 
 fn partners(node: &NodeShared, count: usize) -> Vec<Arc<Member>> {
-    let view = node.view.borrow().clone();
-    let mut shared_rng = lock(&node.shared_rng);
+    let view = node.core.view.borrow().clone();
+    let mut shared_rng = lock(&node.core.shared_rng);
     let own = &view.local().id;
     view.roster()
         .sample(count, &mut *shared_rng, |member| member.state == MemberState::Alive && member.id != *own)
@@ -43,7 +43,7 @@ fn partners(node: &NodeShared, count: usize) -> Vec<Arc<Member>> {
 /// Runs a push/pull with `partner`. Returns true on success.
 pub(crate) async fn push_pull_with(node: &NodeShared, partner: &Member) -> bool {
     let (reply, done) = oneshot::channel();
-    let why = PushPull::Periodic.or_differences(&node.view.borrow(), partner, node.config.wire);
+    let why = PushPull::Periodic.or_differences(&node.core.view.borrow(), partner, node.core.config.wire);
     let exchange = ToTransport::Join { addr: partner.addr, whom: None, why, reply };
     node.mailboxes.transport.command(exchange).is_ok() && matches!(done.await, Ok(Ok(_)))
 }

@@ -269,12 +269,12 @@ impl RestoredSnapshot {
     ) -> Option<Rc<SnapshotWriter>> {
         let mut shared_rng = shared_rng?;
         if self.failed {
-            up(&node.counters.rejoin_failures);
+            up(&node.core.counters.rejoin_failures);
         }
         let rng = Xoshiro256PlusPlus::from_rng(&mut shared_rng);
         if !self.peers.is_empty() {
             let _ = joining.last_run.set(names(&self.peers));
-            let source = discover::RunningSource::from_snapshot(self.peers, node.config.join_timeout);
+            let source = discover::RunningSource::from_snapshot(self.peers, node.core.config.join_timeout);
             let requester = JoinRequester::REJOIN_FILE;
             joining.attempts.add_source(requester);
             discover::spawn_search(node, joining.clone(), source, requester, rng);
@@ -283,14 +283,14 @@ impl RestoredSnapshot {
         *joining.remembered() = self.last.as_ref().map(|(last, _)| names(&last.peers)).unwrap_or_default();
         let (last, rng) = (RefCell::new(self.last), RefCell::new(shared_rng));
         if self.file != FileOwner::This {
-            node.counters.rejoin_failing.store(1, Relaxed);
+            node.core.counters.rejoin_failing.store(1, Relaxed);
         }
         if self.file == FileOwner::Other {
             return None;
         }
         let (owner, peer_file) = (RefCell::new(self.file), self.peer_file);
         let snapshots = Rc::new(SnapshotWriter { store: self.store, owner, peer_file, last, rng });
-        if !node.config.rejoin_interval.is_zero() {
+        if !node.core.config.rejoin_interval.is_zero() {
             let (joining, snapshots) = (joining.clone(), snapshots.clone());
             node.spawn_restarting("rejoin file", async move || write(&joining, &snapshots).await);
         }
@@ -315,11 +315,12 @@ impl SnapshotWriter {
     /// Returns a new snapshot to write to the rejoin file, or `None` if no write is needed.
     fn due(&self, node: &JoiningNode, view: &View) -> Option<SnapshotRecord> {
         let (wall, last) = (self.store.wall(), self.last.borrow());
-        let (retention, labels) = (node.config.dead_retention, node.credentials.read().labels);
-        let (label, configured) = (labels.own.clone(), &node.credentials.configured);
+        let (retention, labels) = (node.core.config.dead_retention, node.shared.credentials.read().labels);
+        let (label, configured) = (labels.own.clone(), &node.shared.credentials.configured);
         let label_change =
             (labels != *configured).then(|| LabelChange { configured: configured.clone(), last: labels });
-        let is_gone = |peer: &Peer| view.get(&peer.name).is_none() && node.is_declared_gone(&peer.name);
+        let is_gone =
+            |peer: &Peer| view.get(&peer.name).is_none() && node.shared.is_declared_gone(&peer.name);
         let is_current = |(last, before): &SnapshotRecord| {
             last.label == label
                 && *before == label_change
@@ -350,7 +351,7 @@ impl SnapshotWriter {
             if !Self::write(node, &self.store, record.encode_relabelled(label_change.as_ref())).await {
                 return false;
             }
-            up(&node.counters.rejoin_saves);
+            up(&node.core.counters.rejoin_saves);
             self.last.replace(Some((record, label_change)));
         }
         if let Some(file) = &self.peer_file
@@ -361,7 +362,7 @@ impl SnapshotWriter {
             }
             file.note_saved(entries);
         }
-        node.counters.rejoin_failing.store(0, Relaxed);
+        node.core.counters.rejoin_failing.store(0, Relaxed);
         true
     }
 
@@ -376,9 +377,9 @@ impl SnapshotWriter {
             saved = &mut save => saved,
             () = sleep(SLOW_WRITE_THRESHOLD) => {
                 late = true;
-                node.counters.rejoin_failing.store(1, Relaxed);
+                node.core.counters.rejoin_failing.store(1, Relaxed);
                 log!(
-                    node,
+                    node.core,
                     LogLine::SnapshotSlow,
                     warn,
                     file = %file(),
@@ -391,17 +392,17 @@ impl SnapshotWriter {
         match saved {
             Ok(()) => {
                 if late {
-                    let node = node.logs.node();
+                    let node = node.core.logs.node();
                     tracing::info!(%node, file = %file(), "stalled rejoin file write completed");
                 }
                 true
             }
             Err(trouble) => {
-                up(&node.counters.rejoin_failures);
-                node.counters.rejoin_failing.store(1, Relaxed);
+                up(&node.core.counters.rejoin_failures);
+                node.core.counters.rejoin_failing.store(1, Relaxed);
                 let trouble = logs::text(trouble);
                 log!(
-                    node,
+                    node.core,
                     LogLine::NotKept,
                     warn,
                     file = %file(),
@@ -416,9 +417,9 @@ impl SnapshotWriter {
 
     /// Writes the final snapshot during shutdown, waiting at most [`FINAL_WRITE_TIMEOUT`].
     pub(crate) async fn write_last(&self, node: &JoiningNode) {
-        let view = node.view.borrow().clone();
+        let view = node.core.view.borrow().clone();
         if timeout(FINAL_WRITE_TIMEOUT, self.save(node, &view)).await.is_err() {
-            let (node, file) = (node.logs.node(), logs::text(self.store.place()));
+            let (node, file) = (node.core.logs.node(), logs::text(self.store.place()));
             tracing::info!(
                 %node, %file,
                 "shutting down while the rejoin file is still being written; recent changes are lost \
@@ -431,8 +432,8 @@ impl SnapshotWriter {
 /// Writes a snapshot immediately, and then writes a new one whenever the saved snapshot becomes outdated.
 /// Runs until the node stops. Writes never overlap.
 async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
-    let mut view = node.view.follow();
-    let (interval, retention) = (node.config.rejoin_interval, node.config.dead_retention);
+    let mut view = node.core.view.follow();
+    let (interval, retention) = (node.core.config.rejoin_interval, node.core.config.dead_retention);
     let mut backoff = Backoff::new(interval, MAX_BACKOFF.max(interval));
     loop {
         let now = view.see().clone();
@@ -446,7 +447,7 @@ async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
             tokio::select! {
                 biased;
                 // Write immediately, because peers might refuse the node if it restarted with its old label.
-                () = node.credentials.relabelled.notified() => {}
+                () = node.shared.credentials.relabelled.notified() => {}
                 () = node.forgotten.notified() => {}
                 () = outdated => {}
             }

@@ -17,7 +17,7 @@ use crate::network::Endpoint;
 use crate::node_context::held_packets::HeldPackets;
 use crate::node_context::shared::NodeShared;
 use crate::runtime::tasks::LocalTask;
-use crate::runtime::{Latest, Restarts, now};
+use crate::runtime::{Core, Latest, Restarts, now};
 use crate::security::keyring::CurrentCredentials;
 use crate::send_queues::delivery::QueuedBroadcast;
 use crate::send_queues::packet_streams::PacketStreams;
@@ -29,6 +29,7 @@ const STREAM_BODIES: usize = 4;
 
 /// The state of one node that is confined to the node's thread.
 pub(crate) struct NodeLocal {
+    pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,
     /// The packet codec, and the version of [`NodeShared::credentials`] that the codec uses. The version is a
     /// counter that increases whenever the credentials change.
@@ -51,8 +52,6 @@ pub(crate) struct NodeLocal {
     pub(crate) spare_body: Semaphore,
 }
 
-deref_to!(NodeLocal.shared: NodeShared);
-
 impl NodeLocal {
     pub(crate) fn new(
         shared: Arc<NodeShared>,
@@ -63,7 +62,7 @@ impl NodeLocal {
         // Draw from a clone, so that the node's random sequence, and therefore the trace for a given seed, is
         // unaffected.
         let key = rng.clone().random();
-        let gossip = Gossip::new(&shared.config, codec.overhead(), key, now());
+        let gossip = Gossip::new(&shared.core.config, codec.overhead(), key, now());
         shared.max_broadcast.store(gossip.max_len(), Relaxed);
         Self {
             codec: RefCell::new((shared.credentials.changes(), codec)),
@@ -74,8 +73,9 @@ impl NodeLocal {
             supervisor: OnceCell::new(),
             pumps: Rc::new(Latest::new(0)),
             gossip: RefCell::new(gossip),
-            stream_memory: Semaphore::new((STREAM_BODIES - 1) * largest_body(&shared)),
+            stream_memory: Semaphore::new((STREAM_BODIES - 1) * largest_body(&shared.core)),
             spare_body: Semaphore::new(1),
+            core: shared.core.clone(),
             shared,
         }
     }
@@ -83,15 +83,15 @@ impl NodeLocal {
     /// Returns how much of [`NodeLocal::stream_memory`] the streams from one address may hold, in KiB. The
     /// limit is half of the total.
     pub(crate) fn source_memory(&self) -> usize {
-        STREAM_BODIES / 2 * largest_body(self)
+        STREAM_BODIES / 2 * largest_body(&self.core)
     }
 
     /// Returns the packet codec, updated with the current keys and labels.
     pub(crate) fn codec(&self) -> RefMut<'_, PacketCodec> {
         let mut codec = self.codec.borrow_mut();
-        let changes = self.credentials.changes();
+        let changes = self.shared.credentials.changes();
         if codec.0 != changes {
-            let CurrentCredentials { labels, sealing, keys, .. } = self.credentials.read();
+            let CurrentCredentials { labels, sealing, keys, .. } = self.shared.credentials.read();
             // Cannot fail, because labels are validated when they are set.
             let _ = codec.1.change(labels, &keys, sealing);
             codec.0 = changes;
@@ -106,13 +106,13 @@ impl NodeLocal {
     /// with the right instance ID must therefore have been sent to that address.
     pub(crate) fn note_probe(&self, target: &NodeId) {
         if target.run() == self.run() {
-            self.contact.probed();
+            self.core.contact.probed();
         }
     }
 
     /// Returns this node's instance number, which changes each time the node starts or rejoins the cluster.
     pub(crate) fn run(&self) -> u64 {
-        self.view.borrow().local().id.run()
+        self.core.view.borrow().local().id.run()
     }
 
     /// Spawns a task that is cancelled when the node stops. A panic in the task is caught and reported.
@@ -122,7 +122,7 @@ impl NodeLocal {
 
     /// Not generic, so that it is compiled only once.
     fn spawn_boxed(&self, name: &'static str, mut task: LocalTask) {
-        let mut closing = self.closing.follow();
+        let mut closing = self.core.closing.follow();
         if let Some(supervisor) = self.supervisor.get() {
             supervisor.spawn(name, async move {
                 tokio::select! {
@@ -155,7 +155,7 @@ impl NodeLocal {
 }
 
 /// Returns the maximum frame size, in KiB.
-fn largest_body(node: &NodeShared) -> usize {
+fn largest_body(node: &Core) -> usize {
     node.config.max_state_size.max(node.config.max_message_size).div_ceil(1024)
 }
 

@@ -66,11 +66,11 @@ impl NodeLocal {
         let piggyback = if via == Via::Udp && self.uses_stream(to) { Piggyback::No } else { piggyback };
         let mut gossip = self.gossip.borrow_mut();
         let waits = !gossip.is_empty();
-        let limit = if waits { self.retransmit_limit() } else { 0 };
-        let ended = |ticket, end| QueuedBroadcast::sent(&self.counters, ticket, end);
+        let limit = if waits { self.core.retransmit_limit() } else { 0 };
+        let ended = |ticket, end| QueuedBroadcast::sent(&self.core.counters, ticket, end);
         match gossip.packet_with(messages, piggyback, limit, ended) {
             Some(body) => {
-                messages.iter().for_each(|message| self.counters.sent(message));
+                messages.iter().for_each(|message| self.core.counters.sent(message));
                 self.send_via(via, to, run, body, report);
             }
             None => self.no_room(),
@@ -83,14 +83,19 @@ impl NodeLocal {
     /// Updates the metrics for the length of the broadcast queue.
     pub(crate) fn update_queue_metrics(&self, gossip: &Gossip<QueuedBroadcast>) {
         let (news, users) = gossip.len();
-        self.counters.broadcasts_queued.store((news + users) as u64, Relaxed);
-        self.counters.news_queued.store(news as u64, Relaxed);
+        self.core.counters.broadcasts_queued.store((news + users) as u64, Relaxed);
+        self.core.counters.news_queued.store(news as u64, Relaxed);
     }
 
     /// Counts and logs a message that is too large for a packet.
     pub(crate) fn no_room(&self) {
-        self.counters.drop(DropReason::NoRoom);
-        log!(self, LogLine::NoRoom, warn, "message dropped: too large for a packet; check udp_buffer_size");
+        self.core.counters.drop(DropReason::NoRoom);
+        log!(
+            self.core,
+            LogLine::NoRoom,
+            warn,
+            "message dropped: too large for a packet; check udp_buffer_size"
+        );
     }
 
     /// Sends `body` in a packet. `run` is the instance number of the target node, if known. If the socket
@@ -138,8 +143,8 @@ impl NodeLocal {
     pub(crate) fn send_on_stream(&self, to: SocketAddr, packet: &[u8]) -> bool {
         let is_queued = self.queue_on_stream(to, packet);
         if is_queued {
-            self.counters.packets_sent.fetch_add(1, Relaxed);
-            self.counters.stream_bytes_sent.fetch_add(packet.len() as u64, Relaxed);
+            self.core.counters.packets_sent.fetch_add(1, Relaxed);
+            self.core.counters.stream_bytes_sent.fetch_add(packet.len() as u64, Relaxed);
         }
         is_queued
     }
@@ -149,7 +154,7 @@ impl NodeLocal {
         let run = (run != NodeId::ANY_RUN).then_some(run);
         let wrapped = self.codec().wrap(self.run(), run, body, out);
         if let Err(error) = wrapped {
-            self.counters.drop(error);
+            self.core.counters.drop(error);
         }
         wrapped.is_ok()
     }
@@ -169,8 +174,8 @@ impl NodeLocal {
         }
         match &sent {
             Ok(taken) => {
-                self.counters.packets_sent.fetch_add(*taken as u64, Relaxed);
-                self.counters.bytes_sent.fetch_add(bytes.len().min(taken * len) as u64, Relaxed);
+                self.core.counters.packets_sent.fetch_add(*taken as u64, Relaxed);
+                self.core.counters.bytes_sent.fetch_add(bytes.len().min(taken * len) as u64, Relaxed);
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.held_packets.borrow_mut().block();
@@ -184,14 +189,14 @@ impl NodeLocal {
     fn not_sent(&self, to: SocketAddr, bytes: &[u8], report: Option<u32>, error: &io::Error) {
         let len = bytes.len();
         if error.kind() == io::ErrorKind::WouldBlock {
-            self.counters.drop(DropReason::WouldBlock);
-            log!(self, LogLine::WouldBlock, debug, %to, "packet dropped: send buffer is full");
+            self.core.counters.drop(DropReason::WouldBlock);
+            log!(self.core, LogLine::WouldBlock, debug, %to, "packet dropped: send buffer is full");
         } else {
-            self.counters.drop(DropReason::SendFailed);
-            log!(self, LogLine::NotSent, warn[DatagramNotSent], %to, %error, len, "failed to send packet");
+            self.core.counters.drop(DropReason::SendFailed);
+            log!(self.core, LogLine::NotSent, warn[DatagramNotSent], %to, %error, len, "failed to send packet");
         }
         if let Some(seq) = report {
-            self.command(ToDetector::SendFailed { seq });
+            self.shared.command(ToDetector::SendFailed { seq });
         }
     }
 

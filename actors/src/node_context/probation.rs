@@ -14,16 +14,16 @@ const VALID_INTERVALS: u32 = 5;
 impl NodeShared {
     /// Records a peer's notice that this node is on probation.
     pub(crate) fn note_probation(&self, notice: &Dead) {
-        if notice.id != self.view.borrow().local().id {
+        if notice.id != self.core.view.borrow().local().id {
             return;
         }
         if self.on_probation_at().is_none() {
             log!(
-                self,
+                self.core,
                 LogLine::OnProbation,
                 warn[Reconnected],
                 by = %logs::name(&notice.from),
-                period = ?self.config.flap_probation,
+                period = ?self.core.config.flap_probation,
                 "this node is flapping; peers treat it as dead until it has been stable for a probation period"
             );
         }
@@ -33,6 +33,7 @@ impl NodeShared {
     /// Returns a peer that currently has this node on probation.
     pub(crate) fn on_probation_at(&self) -> Option<Name> {
         let (by, at) = lock(&self.probation).clone()?;
-        (now().saturating_duration_since(at) < self.config.suspicion_base() * VALID_INTERVALS).then_some(by)
+        (now().saturating_duration_since(at) < self.core.config.suspicion_base() * VALID_INTERVALS)
+            .then_some(by)
     }
 }

@@ -23,11 +23,11 @@ impl NodeLocal {
         if streams.to(to).next().is_some() {
             return true;
         }
-        let view = self.view.borrow();
+        let view = self.core.view.borrow();
         let member = view.all().filter(|member| member.addr == to).max_by_key(|m| m.state.is_present());
-        let supports_streams = |versions| self.config.wire.has_version_4(versions);
+        let supports_streams = |versions| self.core.config.wire.has_version_4(versions);
         supports_streams(view.local().versions)
-            && member.map_or(self.is_tcp_only, |member| supports_streams(member.versions))
+            && member.map_or(self.shared.is_tcp_only, |member| supports_streams(member.versions))
     }
 
     /// Returns what is known about the route to `to`.
@@ -44,24 +44,24 @@ impl NodeLocal {
         let stream = self.packet_streams.borrow_mut().get_or_dial(to);
         self.dial_new_streams();
         let (reason, why) = match stream {
-            Some(stream) if stream.push_packet(packet, self.config.udp_buffer_size) => return true,
+            Some(stream) if stream.push_packet(packet, self.core.config.udp_buffer_size) => return true,
             Some(_) => (DropReason::PacketStreamFull, "the peer is not reading its stream"),
             None => (DropReason::TooManyPacketStreams, "too many packet streams are open"),
         };
-        self.counters.drop(reason);
-        log!(self, LogLine::NotSent.of(Subject::At(to)), warn, %to, "packet dropped: {why}");
+        self.core.counters.drop(reason);
+        log!(self.core, LogLine::NotSent.of(Subject::At(to)), warn, %to, "packet dropped: {why}");
         false
     }
 
     /// Keeps an idle stream open to the member that the failure detector watches.
     pub(crate) fn watch(&self, member: Option<&Member>) {
-        self.packet_streams.borrow_mut().watch(member, self.config.probe_interval, now());
+        self.packet_streams.borrow_mut().watch(member, self.core.config.probe_interval, now());
         self.dial_new_streams();
     }
 
     fn dial_new_streams(&self) {
         if self.packet_streams.borrow().has_undialled() {
-            self.mailboxes.transport.nudge();
+            self.shared.mailboxes.transport.nudge();
         }
     }
 
@@ -84,15 +84,20 @@ impl NodeLocal {
 
     /// Records whether a ping over UDP was answered, and logs a resulting switch between UDP and streams.
     pub(crate) fn note_udp(&self, works: bool) {
-        if !self.packet_streams.borrow_mut().note_udp(works, self.config.probe_interval, now()) {
+        if !self.packet_streams.borrow_mut().note_udp(works, self.core.config.probe_interval, now()) {
             return;
         }
-        self.counters.udp_fallback.store(u64::from(!works), Relaxed);
+        self.core.counters.udp_fallback.store(u64::from(!works), Relaxed);
         if works {
-            log!(self, LogLine::UdpRestored, info, "UDP works again; no longer sending packets over TCP");
+            log!(
+                self.core,
+                LogLine::UdpRestored,
+                info,
+                "UDP works again; no longer sending packets over TCP"
+            );
         } else {
             log!(
-                self,
+                self.core,
                 LogLine::UdpFallback,
                 warn[UdpBlocked],
                 "UDP appears to be blocked; sending packets over TCP instead. If this network has no \

@@ -17,7 +17,7 @@ impl NodeState {
     /// Counts a membership update for the test hooks. Updates are grouped by the state that the member `id`
     /// currently has in the local table, such as alive or suspect.
     pub(super) fn count_update(&self, kind: &'static str, id: &NodeId) {
-        self.node.hooks.count_update(kind, || {
+        self.node.core.hooks.count_update(kind, || {
             let state = self.state.borrow();
             match state.members.roster().get(id.name()) {
                 None => "unknown",
@@ -53,7 +53,7 @@ impl NodeState {
                 _ if quiet => self.carry_out(decision.without_joins(), now),
                 _ => self.carry_out(decision, now),
             },
-            Err(ignored) => self.node.counters.drop(ignored),
+            Err(ignored) => self.node.core.counters.drop(ignored),
         }
     }
 
@@ -64,16 +64,16 @@ impl NodeState {
         let name = update.alive.id.shared_name().clone();
         // Delegates enforces the application's timeout. This longer timeout covers a failure of Delegates
         // itself.
-        let until = now + 2 * node.config.question_limit();
+        let until = now + 2 * node.core.config.question_limit();
         let admission = self.state.borrow_mut().admission.request(update, quiet, until, now);
         match admission {
             Admission::Ask(number) => {
                 let asker = AdmissionOrigin::State { name, number };
-                node.command(ToDelegates::Admit { question, asker });
+                node.shared.command(ToDelegates::Admit { question, asker });
             }
-            Admission::Asked => node.counters.drop(UpdateDropReason::Asked),
-            Admission::Refused => node.counters.drop(UpdateDropReason::Vetoed),
-            Admission::Crowded => node.counters.drop(UpdateDropReason::GateCrowded),
+            Admission::Asked => node.core.counters.drop(UpdateDropReason::Asked),
+            Admission::Refused => node.core.counters.drop(UpdateDropReason::Vetoed),
+            Admission::Crowded => node.core.counters.drop(UpdateDropReason::GateCrowded),
         }
     }
 
@@ -85,8 +85,8 @@ impl NodeState {
         match verdict {
             Ok(()) => self.apply(waited.news, waited.quiet, Some(&id), now),
             Err(reason) => {
-                self.node.counters.drop(UpdateDropReason::Vetoed);
-                log!(self.node, LogLine::Vetoed, info, member = %logs::node(&id), reason, "application refused to admit a node");
+                self.node.core.counters.drop(UpdateDropReason::Vetoed);
+                log!(self.node.core, LogLine::Vetoed, info, member = %logs::node(&id), reason, "application refused to admit a node");
             }
         }
     }

@@ -17,13 +17,13 @@ impl NodeState {
     pub(super) fn announce_crash(&self, message: &Message, local: &Name) {
         let (node, Message::Dead(dead)) = (&self.node, message) else { return };
         let is_own = dead.evidence == Evidence::Refused && dead.from == *local && dead.by == *local;
-        if !is_own || node.packet_streams.borrow().lacks_udp() {
+        if !is_own || node.local.packet_streams.borrow().lacks_udp() {
             return;
         }
-        let members = node.random_peers(RECIPIENTS, &mut node.rng.borrow_mut());
+        let members = node.core.random_peers(RECIPIENTS, &mut node.local.rng.borrow_mut());
         for member in members {
             let message = std::slice::from_ref(message);
-            node.send_messages(member.addr, member.id.run(), message, Piggyback::No, None);
+            node.local.send_messages(member.addr, member.id.run(), message, Piggyback::No, None);
         }
     }
 }

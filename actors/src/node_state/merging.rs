@@ -72,7 +72,7 @@ impl NodeState {
         let MembershipState { members, own_state, .. } = &mut *self.state.borrow_mut();
         let own = own_state.at(members, join, now());
         let head = State::head(&own.header, 0).len();
-        self.node.counters.size_local.store((head + own.members.len()) as u64, Relaxed);
+        self.node.core.counters.size_local.store((head + own.members.len()) as u64, Relaxed);
         own
     }
 
@@ -119,17 +119,17 @@ impl NodeState {
 
         // If the wire protocol has no instance IDs, the state from a dialling peer may contain an outdated
         // record of this node.
-        let is_current = self.node.config.wire.has_instances() || why == Some(PushPull::Join);
+        let is_current = self.node.core.config.wire.has_instances() || why == Some(PushPull::Join);
         if is_current && let Some(rival) = push_pull::rival(state.members.local(), peer) {
             state.report_conflict(rival);
             return Err(Refusal::NameTaken);
         }
 
         let waiting: usize = state.merging.iter().map(|merging| merging.peer.len()).sum();
-        if waiting + peer.len() <= 4 * self.node.config.max_state_size {
+        if waiting + peer.len() <= 4 * self.node.core.config.max_state_size {
             return Ok(());
         }
-        self.node.counters.drop(UpdateDropReason::Merging);
+        self.node.core.counters.drop(UpdateDropReason::Merging);
         Err(Refusal::Vetoed("too many states are waiting to be merged".into()))
     }
 
@@ -164,7 +164,7 @@ impl NodeState {
             }
         }
         if learned > 0 {
-            self.node.counters.msg_alive.fetch_add(learned, Relaxed);
+            self.node.core.counters.msg_alive.fetch_add(learned, Relaxed);
         }
     }
 
@@ -220,7 +220,7 @@ impl NodeState {
             Some(PushPull::AntiEntropy | PushPull::Differences) => {
                 let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
                 if members.roster().digest() != digest {
-                    schedule.anti_entropy.helped(&self.node.config, now);
+                    schedule.anti_entropy.helped(&self.node.core.config, now);
                 }
             }
             Some(PushPull::Periodic | PushPull::Heal) | None => {}

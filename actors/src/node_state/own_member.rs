@@ -25,7 +25,7 @@ impl NodeState {
         let tags = self.tags_with_drain(tags, drain);
 
         // The caller has checked the size, but another update may have been applied since.
-        let (local, wire) = (self.state.borrow().members.local().clone(), self.node.config.wire);
+        let (local, wire) = (self.state.borrow().members.local().clone(), self.node.core.config.wire);
         let (tags, meta) = wire.own_words(tags, meta);
         let len = wire.words_len(tags.as_ref().unwrap_or(&local.tags), meta.as_ref().unwrap_or(&local.meta));
         if len > MAX_META {
@@ -78,9 +78,9 @@ impl NodeState {
     /// as long as a peer or the rejoin file lists it.
     pub(super) fn force_leave(&self, name: &str, now: Instant) -> Result<(), UpdateError> {
         let is_dead =
-            self.node.view.borrow().get(name).is_some_and(|member| member.state == MemberState::Dead);
+            self.node.core.view.borrow().get(name).is_some_and(|member| member.state == MemberState::Dead);
         let forced = self.forced_leave(name, now).map(|decision| {
-            if !is_dead && !self.node.is_declared_gone(name) {
+            if !is_dead && !self.node.shared.is_declared_gone(name) {
                 self.note_gone(name, now);
             }
             self.carry_out(decision, now);
@@ -96,7 +96,7 @@ impl NodeState {
     fn forced_leave(&self, name: &str, now: Instant) -> Result<Decision, ForceLeaveError> {
         let members = &self.state.borrow().members;
         members.force_leave(name, now).or_else(|why| {
-            let unmet = lock(&self.node.unmet);
+            let unmet = lock(&self.node.joining.unmet);
             match unmet.iter().find(|unmet| unmet.name() == name) {
                 _ if why != ForceLeaveError::Unknown => Err(why),
                 Some(unmet) => Ok(members.force_leave_unmet(unmet)),
@@ -108,45 +108,45 @@ impl NodeState {
 
     /// Returns whether this node knew the member before its restart.
     fn is_remembered(&self, name: &str) -> bool {
-        let is_missing = lock(&self.node.missing).iter().any(|member| member.name() == name);
+        let is_missing = lock(&self.node.joining.missing).iter().any(|member| member.name() == name);
         is_missing || self.node.joining.remembered().contains(name)
     }
 
     /// Records that the member `name` was forced to leave. Used when the membership table does not change,
     /// because the member has already left or is not in the table.
     fn note_gone(&self, name: &str, now: Instant) {
-        let (node, view) = (&self.node, self.node.view.borrow().clone());
+        let (node, view) = (&self.node, self.node.core.view.borrow().clone());
         let id =
             view.get(name).map_or_else(|| NodeId::new(name, NodeId::ANY_RUN), |member| member.id.clone());
         let by = view.local().id.shared_name().clone();
         let why = Accusation { by, confirmed_by: Vec::new(), evidence: Evidence::ForceLeave, at: now };
-        node.history().note(&id, &why, AccusationOutcome::Left(now));
+        node.shared.history().note(&id, &why, AccusationOutcome::Left(now));
         node.joining.forgotten.notify_one();
     }
 
     /// Rejoins the cluster under a new instance ID, if this node has left.
     pub(super) fn rejoin(&self, now: Instant) {
-        self.node.command(ToTransport::FormerRun(self.state.borrow().members.local().id.run()));
+        self.node.shared.command(ToTransport::FormerRun(self.state.borrow().members.local().id.run()));
         if let Ok(decision) = self.decide(|members, rng| members.rejoin(now, rng)) {
             self.carry_out(decision, now);
         }
         // Publish immediately, because all later messages must carry the new instance ID.
         self.publish();
-        self.node.links.set_leaving(false);
-        self.node.intake.set_left(false);
+        self.node.messaging.links.set_leaving(false);
+        self.node.core.intake.set_left(false);
     }
 
     /// Marks this node as having left the cluster, and returns the encoded leave message.
     pub(super) fn leave(&self, now: Instant) -> Bytes {
         // An earlier join may have opened the links after this leave had drained them.
-        self.node.links.set_leaving(true);
-        self.node.intake.set_left(true);
+        self.node.messaging.links.set_leaving(true);
+        self.node.core.intake.set_left(true);
 
         if let Ok(decision) = self.decide(|members, _| members.leave(now)) {
             self.carry_out(decision, now);
         }
         self.publish();
         let message = self.state.borrow().leave_message();
-        self.node.config.wire.encoded(&message, usize::MAX).unwrap_or_default()
+        self.node.core.config.wire.encoded(&message, usize::MAX).unwrap_or_default()
     }
 }

@@ -97,19 +97,19 @@ impl NodeState {
             return;
         }
         let (node, view) = (&self.node, members.view());
-        schedule.next = Some(now + node.config.push_pull_pace(view.alive_count()));
+        schedule.next = Some(now + node.core.config.push_pull_pace(view.alive_count()));
         own_state.forget();
         let seed = schedule.seed.take().and_then(|name| view.get(&name).cloned());
         let partner = seed
             .filter(|seed| seed.state == MemberState::Alive)
-            .or_else(|| push_pull::partner(&view, &mut *node.rng.borrow_mut()));
+            .or_else(|| push_pull::partner(&view, &mut *node.local.rng.borrow_mut()));
         if let Some(partner) = partner.filter(|_| !members.is_leaving()) {
-            let lists = node.config.wire.has_version_2(partner.versions);
+            let lists = node.core.config.wire.has_version_2(partner.versions);
             let why = match schedule.follow_ups {
-                0 => PushPull::Periodic.or_differences(&view, &partner, node.config.wire),
+                0 => PushPull::Periodic.or_differences(&view, &partner, node.core.config.wire),
                 _ => PushPull::FollowUp { lists },
             };
-            node.command(ToTransport::PushPull { addr: partner.addr, why });
+            node.shared.command(ToTransport::PushPull { addr: partner.addr, why });
         }
     }
 
@@ -125,9 +125,9 @@ impl NodeState {
         if schedule.catch_up.is_some() || !members.roster().is_large() {
             return;
         }
-        let (config, rng) = (&self.node.config, &mut *self.node.rng.borrow_mut());
+        let (config, rng) = (&self.node.core.config, &mut *self.node.local.rng.borrow_mut());
         let may_begin = self.is_push_pull_enabled() && !schedule.is_learning(now) && !members.is_leaving();
-        schedule.catch_up = (may_begin && self.node.gossip.borrow().is_behind(config))
+        schedule.catch_up = (may_begin && self.node.local.gossip.borrow().is_behind(config))
             .then(|| now + catch_up_delay(config, if is_due { 1.0 } else { FAST_CATCH_UP_FACTOR }, rng));
         if !is_due || schedule.catch_up.is_none() {
             return;
@@ -139,7 +139,9 @@ impl NodeState {
                 && differences::are_exchanged(&view, member, config.wire)
         };
         if let Some(partner) = view.members().sample(1, rng, is_partner).pop() {
-            self.node.command(ToTransport::PushPull { addr: partner.addr, why: PushPull::Differences });
+            self.node
+                .shared
+                .command(ToTransport::PushPull { addr: partner.addr, why: PushPull::Differences });
         }
     }
 
@@ -150,9 +152,9 @@ impl NodeState {
         {
             *at = (*at).min(
                 now + catch_up_delay(
-                    &self.node.config,
+                    &self.node.core.config,
                     FAST_CATCH_UP_FACTOR,
-                    &mut self.node.rng.borrow_mut(),
+                    &mut self.node.local.rng.borrow_mut(),
                 ),
             );
         }
@@ -160,7 +162,7 @@ impl NodeState {
 
     /// Returns whether periodic push/pulls are enabled. If not, the node uses push/pull only to join.
     pub(super) fn is_push_pull_enabled(&self) -> bool {
-        !self.node.config.push_pull_interval.is_zero()
+        !self.node.core.config.push_pull_interval.is_zero()
     }
 
     /// Schedules the follow-up push/pulls after a join. `took` is the duration of the join.
@@ -177,12 +179,12 @@ impl NodeState {
     /// the same seed.
     fn follow_up_with_seed(&self, from: &Name, left: u32, now: Instant) {
         let so_far = now.saturating_duration_since(self.state.borrow().schedule.joined);
-        let rounds = so_far.as_secs_f64() / 2.0 / self.node.config.gossip_round().as_secs_f64();
+        let rounds = so_far.as_secs_f64() / 2.0 / self.node.core.config.gossip_round().as_secs_f64();
         self.follow_up(left, rounds.max(MIN_FOLLOW_UP_ROUNDS), now);
         let schedule = &mut self.state.borrow_mut().schedule;
         schedule.seed = Some(from.clone());
         // By this time, the push/pull has completed or timed out.
-        schedule.learning = schedule.next.map(|at| at + self.node.config.tcp_timeout);
+        schedule.learning = schedule.next.map(|at| at + self.node.core.config.tcp_timeout);
     }
 
     /// Decides whether and when to run another follow-up push/pull after one has completed. `found` is true
@@ -211,8 +213,8 @@ impl NodeState {
         if !self.is_push_pull_enabled() {
             return;
         }
-        let round = self.node.config.gossip_round();
-        let at = now + round.mul_f64(rounds * (1.0 + self.node.rng.borrow_mut().random::<f64>() / 2.0));
+        let round = self.node.core.config.gossip_round();
+        let at = now + round.mul_f64(rounds * (1.0 + self.node.local.rng.borrow_mut().random::<f64>() / 2.0));
         let next = &mut self.state.borrow_mut().schedule.next;
         *next = Some(next.map_or(at, |next| next.min(at)));
     }
@@ -228,11 +230,12 @@ impl NodeState {
         let Some(partner) = members.roster().get(name) else { return };
         if self.is_push_pull_enabled()
             && !members.is_leaving()
-            && schedule.anti_entropy.begins(&self.node.config, members.roster().present(), now)
+            && schedule.anti_entropy.begins(&self.node.core.config, members.roster().present(), now)
         {
-            up(&self.node.counters.settlings);
-            let why = PushPull::AntiEntropy.or_differences(&members.view(), partner, self.node.config.wire);
-            self.node.command(ToTransport::PushPull { addr: partner.addr, why });
+            up(&self.node.core.counters.settlings);
+            let why =
+                PushPull::AntiEntropy.or_differences(&members.view(), partner, self.node.core.config.wire);
+            self.node.shared.command(ToTransport::PushPull { addr: partner.addr, why });
         }
     }
 
@@ -249,7 +252,7 @@ impl NodeState {
                 return;
             }
             schedule.returned = 0;
-            schedule.next_return = now + self.node.config.push_pull_interval;
+            schedule.next_return = now + self.node.core.config.push_pull_interval;
         }
         self.push_pull_within(SETTLE_ROUNDS, now);
     }

@@ -36,7 +36,7 @@ impl NodeState {
         let now = clock::now();
         let members = &self.state.borrow().members;
         if members.may_be_flapping(now) {
-            node.contact.doubt(now, &node.config, members.members().present());
+            node.core.contact.doubt(now, &node.core.config, members.members().present());
         }
     }
 
@@ -45,7 +45,7 @@ impl NodeState {
     /// when it becomes reachable again.
     pub(super) fn check_reachability(&self, now: Instant) {
         let node = &self.node;
-        let probed = node.contact.take_probed();
+        let probed = node.core.contact.take_probed();
         let mut state = self.state.borrow_mut();
         if state.reachability.is_calm() {
             return;
@@ -56,16 +56,16 @@ impl NodeState {
             node.joining.attempts.forget_missing_probes();
         } else if probed {
             if state.reachability.probed() {
-                node.history().refuted(&id, now);
-                node.joining.attempts.set_missing_probes(node, None);
+                node.shared.history().refuted(&id, now);
+                node.joining.attempts.set_missing_probes(&node.core, None);
             }
         } else if state.reachability.on_time(now)
             && let Some((by, confirmed_by)) = state.reachability.witnesses().split_first()
         {
-            let evidence = node.joining.unreachable_address(node.endpoint.local_addr().port());
+            let evidence = node.joining.unreachable_address(node.local.endpoint.local_addr().port());
             let why = Accusation { by: by.clone(), confirmed_by: confirmed_by.to_vec(), evidence, at: now };
-            node.history().note(&id, &why, AccusationOutcome::Open);
-            node.joining.attempts.set_missing_probes(node, Some(why));
+            node.shared.history().note(&id, &why, AccusationOutcome::Open);
+            node.joining.attempts.set_missing_probes(&node.core, Some(why));
         }
     }
 }

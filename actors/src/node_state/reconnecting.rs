@@ -12,7 +12,7 @@ use super::NodeState;
 use crate::actor_messages::{AfterPing, PushPull, ToDetector, ToTransport};
 use crate::joining::lookup;
 use crate::metrics::up;
-use crate::node_state::StateNode;
+use crate::node_state::MembershipNode;
 use crate::runtime::{LogLine, log, logs};
 
 impl NodeState {
@@ -25,23 +25,23 @@ impl NodeState {
                 return;
             }
             if Rc::strong_count(&state.attempt) > 1 {
-                state.reconnect.wait(now, &mut *node.rng.borrow_mut());
+                state.reconnect.wait(now, &mut *node.local.rng.borrow_mut());
                 return;
             }
             let view = state.members.view();
             let seeds = || node.joining.seeds().clone();
-            let Some(attempt) = state.reconnect.on_time(&view, seeds, now, &mut *node.rng.borrow_mut())
+            let Some(attempt) = state.reconnect.on_time(&view, seeds, now, &mut *node.local.rng.borrow_mut())
             else {
                 return;
             };
             (attempt, state.attempt.clone())
         };
-        up(&node.counters.heal_attempts);
+        up(&node.core.counters.heal_attempts);
         let shared = node.clone();
-        node.spawn("heal", async move {
+        node.local.spawn("heal", async move {
             let _held = held;
             if try_reconnect(&shared, attempt).await.is_some() {
-                up(&shared.counters.heals);
+                up(&shared.core.counters.heals);
             }
         });
     }
@@ -49,18 +49,18 @@ impl NodeState {
 
 /// Tries once to reconnect to a missing member by starting a push/pull with it. Most attempts end before the
 /// push/pull starts: either the member does not answer, or it has become alive again in the meantime.
-async fn try_reconnect(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Option<()> {
+async fn try_reconnect(node: &Rc<MembershipNode>, attempt: ReconnectAttempt) -> Option<()> {
     let addr = attempt.addr;
     if let (ReconnectMethod::Ping, ReconnectTarget::Member(name)) = (attempt.way, &attempt.whom) {
         let (reply, answer) = oneshot::channel();
-        node.command(ToDetector::Ping {
+        node.shared.command(ToDetector::Ping {
             target: Box::new((NodeId::new(name.clone(), NodeId::ANY_RUN), addr)),
             then: Box::new(AfterPing::Report(reply)),
         });
         answer.await.ok()?.ok()?;
     }
     sleep(attempt.pause).await;
-    if attempt.is_over(&node.view.borrow()) {
+    if attempt.is_over(&node.core.view.borrow()) {
         return None;
     }
     let sought = match attempt.whom {
@@ -75,7 +75,7 @@ async fn try_reconnect(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Optio
     let (addr, answer) = match sought {
         Ok((addr, whom, why)) => {
             let (reply, answer) = oneshot::channel();
-            node.command(ToTransport::Join { addr, whom, why, reply });
+            node.shared.command(ToTransport::Join { addr, whom, why, reply });
             // No timeout here. The push/pull has its own timeouts, and a large state may take a long time.
             (addr, answer.await.ok()?)
         }
@@ -84,12 +84,12 @@ async fn try_reconnect(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Optio
     match answer {
         Ok(id) => {
             let member = logs::node(&id);
-            log!(node, LogLine::Found, info, %member, %addr, "reconnected to a missing member");
+            log!(node.core, LogLine::Found, info, %member, %addr, "reconnected to a missing member");
             Some(())
         }
         Err(failure) => {
             let error = logs::text(failure.error);
-            log!(node, LogLine::PushPullFailed, debug, %addr, %error, "push/pull failed");
+            log!(node.core, LogLine::PushPullFailed, debug, %addr, %error, "push/pull failed");
             None
         }
     }

@@ -125,27 +125,27 @@ impl NodeState {
         let (node, source) = (&self.node, self.source.get().name());
         macro_rules! log_change {
             ($id:expr, $($what:tt)+) => {
-                log!(node, LogLine::Change, info, member = %logs::node($id), source, $($what)+)
+                log!(node.core, LogLine::Change, info, member = %logs::node($id), source, $($what)+)
             };
         }
         match change {
             Change::Joined(member) => {
                 self.log_joined(member);
                 let name = member.id.shared_name().clone();
-                node.push_update(ToDetector::Newcomer { name, members });
+                node.shared.push_update(ToDetector::Newcomer { name, members });
             }
             Change::Updated { member, before } => {
                 log_change!(&member.id, changed = %logs::difference(before, member), "updated");
             }
             Change::Suspected { member, why } if why.evidence.is_silence() => {
                 log_change!(&member.id, by = %logs::name(&why.by), evidence = %why.evidence, "unreachable");
-                node.history().note(&member.id, why, AccusationOutcome::Open);
+                node.shared.history().note(&member.id, why, AccusationOutcome::Open);
             }
             Change::Suspected { member, why } => {
                 log_change!(&member.id, by = %logs::name(&why.by), evidence = %why.evidence, "suspected");
-                node.history().note(&member.id, why, AccusationOutcome::Open);
-                let view = node.view.borrow();
-                node.counters.accusers.count(
+                node.shared.history().note(&member.id, why, AccusationOutcome::Open);
+                let view = node.core.view.borrow();
+                node.core.counters.accusers.count(
                     why,
                     view.local().name() == &*why.by,
                     view.get(&why.by).is_some(),
@@ -153,23 +153,23 @@ impl NodeState {
             }
             Change::Refuted(member) => {
                 log_change!(&member.id, incarnation = member.incarnation, "refuted the suspicion");
-                node.history().refuted(&member.id, now);
-                node.push_update(ToDetector::Refuted(member.clone()));
+                node.shared.history().refuted(&member.id, now);
+                node.shared.push_update(ToDetector::Refuted(member.clone()));
             }
             Change::Left { member, why } => {
                 log_change!(&member.id, by = %logs::name(&why.by), evidence = %why.evidence, "left");
-                node.history().note(&member.id, why, AccusationOutcome::Left(now));
+                node.shared.history().note(&member.id, why, AccusationOutcome::Left(now));
             }
             Change::Dead { member, why } => {
                 let (by, confirmed_by) = (logs::name(&why.by), logs::names(&why.confirmed_by));
                 log_change!(&member.id, %by, %confirmed_by, evidence = %why.evidence, "dead");
-                node.history().note(&member.id, why, AccusationOutcome::Dead(now));
+                node.shared.history().note(&member.id, why, AccusationOutcome::Dead(now));
             }
             Change::Reaped(id) => log_change!(id, "forgotten"),
             Change::Conflict { kept, other } => {
                 let member = logs::node(&kept.id);
                 log!(
-                    node, LogLine::Conflict.of(Subject::At(*other)), warn, %member, addr = %kept.addr, %other,
+                    node.core, LogLine::Conflict.of(Subject::At(*other)), warn, %member, addr = %kept.addr, %other,
                     "name conflict: another node uses a member's name; give each node a unique name"
                 );
             }
@@ -179,13 +179,13 @@ impl NodeState {
     pub(super) fn log_joined(&self, member: &Member) {
         let (id, incarnation, source) =
             (logs::node(&member.id), member.incarnation, self.source.get().name());
-        log!(self.node, LogLine::Change, info, member = %id, source, addr = %member.addr, incarnation, "joined");
+        log!(self.node.core, LogLine::Change, info, member = %id, source, addr = %member.addr, incarnation, "joined");
     }
 
     /// Logs that this node has refuted a suspicion.
     pub(super) fn report_own_suspicion(&self, by: &Name, evidence: Evidence) {
         let (node, by) = (&self.node, logs::name(by));
-        log!(node, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
+        log!(node.core, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
     }
 
     /// Reports to the log and to the contact clock that peers have declared this node dead. Does nothing if
@@ -197,7 +197,7 @@ impl NodeState {
     pub(super) fn report_own_death(&self, id: &NodeId, incarnation: u32, accuser: Option<(&Name, Evidence)>) {
         let node = &self.node;
         let is_self = {
-            let view = node.view.borrow();
+            let view = node.core.view.borrow();
             view.local().id == *id && !view.local().state.is_gone()
         };
         if !is_self || incarnation <= self.last_death.replace(incarnation.max(self.last_death.get())) {
@@ -208,7 +208,7 @@ impl NodeState {
             self.doubt_contact_if_flapping();
         }
         log!(
-            node,
+            node.core,
             LogLine::DeclaredDead,
             warn[Reconnected],
             by = by.map(|by| display(logs::name(by))),

@@ -31,32 +31,32 @@ pub(super) async fn run(
     (connection, addr): (Box<dyn Connection>, SocketAddr),
     up: &mut Option<Instant>,
 ) -> Result<(), StreamError> {
-    let hello = link.hello(carrier, node);
-    link.welcomed(node, &hello, &assumed_welcome(&hello, &node.config), addr, now())?;
+    let hello = link.hello(carrier, &node.core);
+    link.welcomed(&node.core, &hello, &assumed_welcome(&hello, &node.core.config), addr, now())?;
     *up = Some(now());
     let mut connection = Some(connection);
     loop {
-        link.purge(node, now());
+        link.purge(&node.core, now());
         // Close an idle link, so that it no longer counts towards `max_links`.
         if timeout(IDLE_TIMEOUT, link.waits(carrier)).await.is_err() || link.is_ended() {
             return Err(StreamError::Unserved);
         }
         // The peer may have changed its address or left the cluster.
-        if node.present(&link.peer).is_none_or(|member| member.addr != addr) {
+        if node.core.present(&link.peer).is_none_or(|member| member.addr != addr) {
             return Err(StreamError::Unserved);
         }
         let connection = match connection.take() {
             Some(connection) => connection,
-            None => dial(node, addr, node.config.tcp_timeout).await?,
+            None => dial(&node.local, addr, node.core.config.tcp_timeout).await?,
         };
         let Some((lane, number, bytes)) = take(link, carrier) else { continue };
         let mut message = Vec::with_capacity(32 + bytes.len());
         Told { bytes: &bytes, old: false }.write(&mut message);
-        let mut stream = FramedStream::new(node, connection);
+        let mut stream = FramedStream::new(&node.local, connection);
         stream.open(StreamKind::User).await?;
         stream.write(&[&message]).await?;
         stream.end().await?;
-        link.acknowledged(node, lane, number + 1, &[])?;
+        link.acknowledged(&node.core, lane, number + 1, &[])?;
     }
 }
 

@@ -89,13 +89,13 @@ pub(super) async fn send(
                 continue;
             }
             if let Some(Ok(TypeFrame::Served(name, served))) = TypeFrame::read(&answer) {
-                link.differs(node, &types, name, served);
+                link.differs(&node.core, &types, name, served);
                 continue;
             }
             match frames::read(&answer)? {
                 Frame::Ack { lane: Lane::Bulk, next, refused } => {
                     let refused = frames::refused(refused)?;
-                    link.acknowledged(node, Lane::Bulk, next, &refused)?;
+                    link.acknowledged(&node.core, Lane::Bulk, next, &refused)?;
                     link.stalls.bulk_acknowledged();
                     unanswered -= 1;
                 }
@@ -130,7 +130,7 @@ pub(super) async fn serve(
     inbound: &Inbound,
     place: &InboundConnection,
 ) -> Result<(), StreamError> {
-    let max = node.config.max_message_size.max(MAX_SCHEMA) + MAX_AROUND;
+    let max = node.core.config.max_message_size.max(MAX_SCHEMA) + MAX_AROUND;
     stream.pace = Some(MIN_TRANSFER_RATE);
     while let Some(bytes) = stream.next_frame_unless_preempted(max, permit).await? {
         if let Some(Ok(TypeFrame::Sent(name, schema))) = TypeFrame::read(&bytes) {
@@ -138,13 +138,13 @@ pub(super) async fn serve(
             continue;
         }
         if let Some(frame) = TraceFrame::read(&bytes) {
-            place.set_trace(node, frame);
+            place.set_trace(&node.core, frame);
             continue;
         }
         let frame = MessageFrame::read(&bytes).ok_or(WireError::Kind)??;
         let name = HandlerName::read(frame.name_text()?);
         let MessageFrame { lane, number, payload, .. } = frame;
-        if payload.len() > node.config.max_message_size {
+        if payload.len() > node.core.config.max_message_size {
             return Err(WireError::TooLong.into());
         }
         let payload = bytes.slice_ref(payload);
@@ -153,14 +153,14 @@ pub(super) async fn serve(
             let (len, bytes) = (payload.len(), Payload::Own(payload.clone()));
             let delivered = {
                 let state = inbound.lock();
-                let message = place.message(node, (&state.answers, &state.paused), &frame, name, bytes);
-                message.map(|message| node.handlers.deliver(node, message))
+                let message = place.message(&node.core, (&state.answers, &state.paused), &frame, name, bytes);
+                message.map(|message| node.local_messaging.deliver(message))
             };
             let receipt = match delivered {
                 Some(receipt) => receipt,
                 None => broadcast(node, payload).await?,
             };
-            node.counters.lanes[lane as usize].received(1, len, receipt);
+            node.core.counters.lanes[lane as usize].received(1, len, receipt);
             // A newer connection may have replaced this connection in the meantime. The peer then resends the
             // message there, and a duplicate broadcast is recognized by its ID.
             let mut state = inbound.lock();
@@ -200,11 +200,11 @@ async fn broadcast(node: &LinkNode, mut payload: Bytes) -> Result<Receipt, Strea
     let PayloadAddress::Broadcast { origin, id, kind } = address else { return Err(WireError::Kind.into()) };
     let broadcast = UserBroadcast { origin, id, kind, bytes: payload.split_off(used) };
     let (reply, receipt) = oneshot::channel();
-    match node.mailboxes.delegates.command(ToDelegates::Deliver { broadcast, reply }) {
+    match node.shared.mailboxes.delegates.command(ToDelegates::Deliver { broadcast, reply }) {
         // Without a reply, it is unknown whether a handler received the broadcast.
         Ok(()) => receipt.await.map_err(|_| StreamError::Unserved),
         Err(InboxRefusal::Busy) => {
-            node.counters.drop(DropReason::InboxControl);
+            node.core.counters.drop(DropReason::InboxControl);
             Ok(Receipt::Busy)
         }
         Err(InboxRefusal::Closed) => Err(StreamError::Unserved),

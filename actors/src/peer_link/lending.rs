@@ -120,7 +120,7 @@ impl<E: LinkEnd + Send + 'static> Lender<'_, E> {
         if check.take().is_some() {
             connection.end.main_user(MainUser::reset);
         }
-        match returned.map_or_else(|| connection.poll(&node.counters, cx), Poll::Ready)? {
+        match returned.map_or_else(|| connection.poll(&node.core.counters, cx), Poll::Ready)? {
             Poll::Ready(Interruption::Closed) => return Poll::Ready(Ok(())),
             Poll::Ready(Interruption::NeedsNode) => {
                 on_node(&mut connection.end);
@@ -134,7 +134,7 @@ impl<E: LinkEnd + Send + 'static> Lender<'_, E> {
         };
         let user =
             connection.end.main_user(|user| user.take_active().filter(is_new).and_then(|_| user.arbiter()));
-        if let Some((thread, arbiter)) = user.filter(|_| node.endpoint.has_movable_streams()) {
+        if let Some((thread, arbiter)) = user.filter(|_| node.local.endpoint.has_movable_streams()) {
             (*place, *offer) = (Place::Offered(thread), *offer + 1);
             let (core, lender) = (node.core.clone(), cx.waker().clone());
             let borrower = Borrower { core, loan: shared.clone(), offer: *offer, lender };

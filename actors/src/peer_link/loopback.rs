@@ -37,9 +37,9 @@ pub(super) async fn run(
     carrier: Carrier,
     up: &mut Option<Instant>,
 ) -> Result<(), StreamError> {
-    let hello = link.hello(carrier, node);
-    let addr = node.view.borrow().local().addr;
-    link.welcomed(node, &hello, &assumed_welcome(&hello, &node.config), addr, now())?;
+    let hello = link.hello(carrier, &node.core);
+    let addr = node.core.view.borrow().local().addr;
+    link.welcomed(&node.core, &hello, &assumed_welcome(&hello, &node.core.config), addr, now())?;
     *up = Some(now());
     let loopback = Loopback {
         node,
@@ -64,10 +64,10 @@ pub(super) async fn run(
         let at = now();
         if at.saturating_duration_since(looked) >= KEEPALIVE_INTERVAL {
             looked = at;
-            link.purge(node, at);
+            link.purge(&node.core, at);
             // The turn of the main connection has just renewed the pauses of the handlers that make progress.
             if carrier == Carrier::Main {
-                link.end_pauses(node, at);
+                link.end_pauses(&node.core, at);
             }
         }
         let idle = link.is_idle(carrier) && at.saturating_duration_since(busy) >= IDLE_TIMEOUT;
@@ -120,7 +120,7 @@ impl Loopback<'_> {
             }
             if let Some(next) = next {
                 // Cannot fail, because these sequence numbers came from the same link.
-                let _ = self.link.acknowledged(self.node, *lane, next, &refused);
+                let _ = self.link.acknowledged(&self.node.core, *lane, next, &refused);
                 refused.clear();
             }
         }
@@ -128,10 +128,10 @@ impl Loopback<'_> {
         self.types.send_differing(|_| ());
         let paused = &self.inbound.lock().paused;
         if self.carrier == Carrier::Main {
-            paused.send_changes(&self.node.handlers.table, waker, |change| match change {
+            paused.send_changes(&self.node.local_messaging.handlers.table, waker, |change| match change {
                 FlowControl::Pause(kind) => self.link.pause(kind, now()),
                 FlowControl::Resume(kind) => {
-                    self.link.shed_paused(self.node, kind);
+                    self.link.shed_paused(&self.node.core, kind);
                     self.link.resume(kind);
                 }
                 _ => {}
@@ -184,8 +184,8 @@ impl Loopback<'_> {
             types,
             trace,
         };
-        let receipt = self.node.handlers.deliver(self.node, arrived);
-        self.node.counters.lanes[lane as usize].received(1, len, receipt);
+        let receipt = self.node.local_messaging.deliver(arrived);
+        self.node.core.counters.lanes[lane as usize].received(1, len, receipt);
         receipt
     }
 }

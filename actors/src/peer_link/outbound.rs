@@ -42,7 +42,7 @@ impl Drop for ConnectionEndGuard {
     fn drop(&mut self) {
         self.link.down(self.carrier);
         if self.up.is_some() {
-            up(&self.node.counters.links_down);
+            up(&self.node.core.counters.links_down);
         }
         let _ = self.link.inbox.push_unbounded(ToLink::Ended { carrier: self.carrier, up: self.up });
     }
@@ -53,21 +53,21 @@ pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
     let mut ending =
         ConnectionEndGuard { node: node.clone(), link: link.clone(), carrier, up: None, remote: None };
     let Err(failure) = connected(&node, &link, &mut ending).await else { return };
-    count(&node, &failure);
+    count(&node.local, &failure);
     if ending.up.is_some() && matches!(failure, StreamError::Timeout) {
         // The timeout has already delayed the next dial, so reset the backoff.
         let _ = link.inbox.push_unbounded(ToLink::Alive);
     }
     if let StreamError::Refused(why) = &failure {
-        let remote = ending.remote.unwrap_or(node.view.borrow().local().addr);
+        let remote = ending.remote.unwrap_or(node.core.view.borrow().local().addr);
         let (peer, why) = (link.peer.clone(), why.clone());
         if why == Refusal::Removed {
-            node.link_event(&LinkEvent::Removed { by: peer.clone() });
+            node.core.link_event(&LinkEvent::Removed { by: peer.clone() });
         }
-        node.link_event(&LinkEvent::Refused { peer, remote, why });
+        node.core.link_event(&LinkEvent::Refused { peer, remote, why });
     }
     let (peer, why) = (logs::node(&link.peer), logs::text(&failure));
-    log!(node, LogLine::LinkLost, debug, %peer, %why, "link connection failed or closed");
+    log!(node.core, LogLine::LinkLost, debug, %peer, %why, "link connection failed or closed");
 }
 
 async fn connected(
@@ -76,16 +76,16 @@ async fn connected(
     ending: &mut ConnectionEndGuard,
 ) -> Result<(), StreamError> {
     let carrier = ending.carrier;
-    if node.view.borrow().local().id == link.peer {
+    if node.core.view.borrow().local().id == link.peer {
         return loopback::run(node, link, carrier, &mut ending.up).await;
     }
 
     let _room = node.capacity.room.acquire().await.map_err(|_| StreamError::Unserved)?;
     // Limit the number of concurrent dials when many links start together.
     let mut turn = Some(node.dials.acquire().await.map_err(|_| StreamError::Unserved)?);
-    let Some(member) = node.present(&link.peer) else { return Ok(()) };
+    let Some(member) = node.core.present(&link.peer) else { return Ok(()) };
     ending.remote = Some(member.addr);
-    let mut dialling = std::pin::pin!(dial(node, member.addr, node.config.tcp_timeout));
+    let mut dialling = std::pin::pin!(dial(&node.local, member.addr, node.core.config.tcp_timeout));
     let channel = match timeout(DIAL_PERMIT_TIMEOUT, &mut dialling).await {
         Ok(channel) => channel?,
         Err(_) => {
@@ -94,30 +94,30 @@ async fn connected(
             dialling.await?
         }
     };
-    if !node.config.wire.has_links() {
+    if !node.core.config.wire.has_links() {
         drop(turn);
         return hashicorp::run(node, link, carrier, (channel, member.addr), &mut ending.up).await;
     }
 
-    let mut stream = FramedStream::new(node, channel);
+    let mut stream = FramedStream::new(&node.local, channel);
     stream.open(StreamKind::Link).await?;
     if link.is_ended() {
         return Ok(());
     }
     let began = now();
-    let hello = link.hello(carrier, node);
+    let hello = link.hello(carrier, &node.core);
     stream.write(&[&codec::encode_hello(&hello)]).await?;
     let welcome = codec::decode_welcome(&stream.answer(MAX_WELCOME).await?)?;
     drop(turn);
     let welcome = welcome.map_err(StreamError::Refused)?;
-    if node.exchanges_clocks(&member) {
+    if node.core.exchanges_clocks(&member) {
         let reading = read_clock(&mut stream).await?;
         link.update_clock(reading, now(), None);
     }
     let at = now();
-    link.welcomed(node, &hello, &welcome, member.addr, at)?;
+    link.welcomed(&node.core, &hello, &welcome, member.addr, at)?;
     ending.up = Some(at);
-    up(&node.counters.links_up);
+    up(&node.core.counters.links_up);
 
     transfer(node, link, &mut stream, &member, &hello, at - began).await
 }
@@ -139,13 +139,13 @@ async fn transfer(
     hello: &Hello,
     handshake: Duration,
 ) -> Result<(), StreamError> {
-    let types = SentTypes::new(node.config.wire.has_version_3(member.versions));
-    let sends_traces = node.both_have_version_4(member);
+    let types = SentTypes::new(node.core.config.wire.has_version_3(member.versions));
+    let sends_traces = node.shared.both_have_version_4(member);
     match hello.carrier {
         Carrier::Main => {
             // The largest frame is an answer, or an ack that lists the maximum number of refusals.
-            let max = node.config.max_message_size.max(MAX_WELCOME) + frames::MAX_AROUND;
-            let long = Limits::of(&node.config).over(Carrier::Main).max(MAX_SCHEMA) + frames::MAX_AROUND;
+            let max = node.core.config.max_message_size.max(MAX_WELCOME) + frames::MAX_AROUND;
+            let long = Limits::of(&node.core.config).over(Carrier::Main).max(MAX_SCHEMA) + frames::MAX_AROUND;
             let end = SendingEnd::new(node, link, member.addr, hello.answers, types, sends_traces, handshake);
             lending::run(node, stream, end, (long, max), |_| ()).await
         }

@@ -201,7 +201,7 @@ impl ReceivingEnd {
         let is_sated = is_sated(&inbound.lock());
         Self {
             node: node.core.clone(),
-            handlers: node.handlers.table.clone(),
+            handlers: node.local_messaging.handlers.table.clone(),
             capacity: node.capacity.clone(),
             inbound,
             place,
@@ -218,7 +218,7 @@ impl ReceivingEnd {
     /// Applies the pending registrations after a message has found no handler.
     pub(super) fn register_pending(&mut self, node: &LinkNode) {
         if let MissingHandler::Unchecked(at) = self.missing_handler {
-            node.handlers.register_pending(node, at);
+            node.local_messaging.register_pending(at);
         }
         self.missing_handler = MissingHandler::Checked;
     }

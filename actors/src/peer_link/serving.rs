@@ -78,24 +78,24 @@ pub(crate) async fn serve(
         Err(refusal) => {
             if refusal == Refusal::Stranger && is_on_probation(node, &hello) {
                 // The member is reported as flapping, and nothing is wrong with its settings.
-                node.counters.drop(DropReason::refused(&refusal));
+                node.core.counters.drop(DropReason::refused(&refusal));
             } else {
-                refused(node, &refusal, &hello.from, from, None);
+                refused(&node.core, &refusal, &hello.from, from, None);
             }
-            node.link_event(&LinkEvent::Refused { peer: hello.from, remote: from, why: refusal });
+            node.core.link_event(&LinkEvent::Refused { peer: hello.from, remote: from, why: refusal });
             return Ok(());
         }
     };
     if place.reads_clock {
         let mut clock = Vec::new();
-        ClockFrame::Now(node.clock.read()).begin(0, &mut clock);
+        ClockFrame::Now(node.core.clock.read()).begin(0, &mut clock);
         stream.write(&[&clock[LENGTH..]]).await?;
     }
     let (inbound, id) = (&opened.0, place.at);
     let served = async {
         match id.carrier {
             Carrier::Main => {
-                let max = Limits::of(&node.config).over(Carrier::Main).max(MAX_SCHEMA) + MAX_AROUND;
+                let max = Limits::of(&node.core.config).over(Carrier::Main).max(MAX_SCHEMA) + MAX_AROUND;
                 let end = ReceivingEnd::new(node, inbound.clone(), place);
                 lending::run(node, stream, end, (max, max), |end| end.register_pending(node)).await
             }
@@ -112,7 +112,7 @@ pub(crate) async fn serve(
 }
 
 fn is_on_probation(node: &LinkNode, hello: &Hello) -> bool {
-    let (view, name) = (node.view.borrow(), hello.from.name());
+    let (view, name) = (node.core.view.borrow(), hello.from.name());
     view.is_on_probation(name) && view.get(name).is_some_and(|member| member.id == hello.from)
 }
 
@@ -124,7 +124,7 @@ async fn admit(
     hello: &Hello,
     from: SocketAddr,
 ) -> Result<(OpenConnectionGuard, InboundConnection, Welcome), Refusal> {
-    if node.view.borrow().local().id != hello.to {
+    if node.core.view.borrow().local().id != hello.to {
         return Err(Refusal::NotMe);
     }
     // A node never dials itself.
@@ -132,7 +132,7 @@ async fn admit(
         return Err(Refusal::Stranger);
     }
     let state = |node: &LinkNode| {
-        let view = node.view.borrow();
+        let view = node.core.view.borrow();
         view.get(hello.from.name()).filter(|member| member.id == hello.from).cloned()
     };
     let there = |found: &Option<Arc<Member>>| found.as_ref().is_some_and(|member| member.state.is_present());
@@ -142,19 +142,19 @@ async fn admit(
     }
     if !there(&found) {
         // An update about the peer may still be in flight.
-        let mut views = node.view.follow();
+        let mut views = node.core.view.follow();
         let known = async { while !there(&state(node)) && views.changed().await.is_ok() {} };
         let _ = timeout(UNKNOWN_PEER_TIMEOUT, known).await;
         found = state(node);
     }
     let member = found.filter(|member| member.state.is_present()).ok_or(Refusal::Stranger)?;
-    let proven = sealed || node.senders.proves(node, &member, from.ip()).await;
+    let proven = sealed || node.local_messaging.senders.proves(&node.shared, &member, from.ip()).await;
     let inbound = node.inbounds.of(&node.core, hello.from.clone(), proven).ok_or(Refusal::Crowded)?;
     let mut state = inbound.lock();
     let before = state.incoming.link();
     let lanes = state.incoming.begin(hello).map_err(|_| Refusal::Overtaken)?;
     inbound.connection_replaced.notify_waiters();
-    let welcome = Welcome { lanes, limits: Limits::of(&node.config) };
+    let welcome = Welcome { lanes, limits: Limits::of(&node.core.config) };
     if before != hello.link {
         state.answers = AnswerBox::new(&node.core, &hello.from);
     }
@@ -163,8 +163,8 @@ async fn admit(
         state.paused.begin();
     }
     drop(state);
-    let can_pause = node.config.wire.has_version_2(member.versions);
-    let reads_clock = node.exchanges_clocks(&member);
+    let can_pause = node.core.config.wire.has_version_2(member.versions);
+    let reads_clock = node.core.exchanges_clocks(&member);
     let from = if proven { Sender::Member(hello.from.clone()) } else { Sender::Address(from) };
     // Count the connection as open before the welcome is written, so that the link's state cannot be evicted.
     Ok((
@@ -176,7 +176,7 @@ async fn admit(
             reads_clock,
             types: ReceivedTypes::default(),
             trace: Cell::new(None),
-            _unverified: (!proven).then(|| node.rewritten.unverified_connection()),
+            _unverified: (!proven).then(|| node.core.rewritten.unverified_connection()),
         },
         welcome,
     ))

@@ -35,7 +35,7 @@ impl Replication {
     pub(super) fn limits(&self) -> Limits {
         Limits {
             max_bytes: self.replica.limit(Writer::Peer) as u64,
-            max_message: self.node.max_message() as u64,
+            max_message: self.node.shared.max_message() as u64,
             clock: self.replica.now(),
         }
     }
@@ -52,7 +52,7 @@ impl Replication {
             self.search.borrow_mut().job.reset_backoff();
             let (name, peer) = (&*self.replica.name, logs::node(from));
             let line = LogLine::MapUnsynced.of(self.subject());
-            log!(self.node, line, warn, name, %peer, %reason, "a shared value is no longer synced because it refuses a holder's writes");
+            log!(self.node.core, line, warn, name, %peer, %reason, "a shared value is no longer synced because it refuses a holder's writes");
         }
     }
 
@@ -86,14 +86,14 @@ impl Replication {
             let reachable = holders.all.iter().filter(|(_, holder)| holder.presence == Presence::Reachable);
             let voters =
                 reachable.map(|(id, holder)| (id.clone(), holder.reports_sync, holder.was_synced_first));
-            voters.sample(&mut *lock(&self.node.shared_rng), MAX_DIRECT)
+            voters.sample(&mut *lock(&self.node.core.shared_rng), MAX_DIRECT)
         };
         // A holder that cannot be asked gives no reason to give way.
         let earlier_releases = voters.extract_if(.., |(_, can_ask, _)| !*can_ask).count();
         let mut votes = Votes { for_this_copy: 1 + earlier_releases, against: 0, is_opponent_older: false };
         let request = GetLimits { name: self.name() };
         let ask = async |(id, _, is_older): &(NodeId, bool, bool)| {
-            let other = self.node.ask(id, &request, GREETING_TIMEOUT).await.ok()??;
+            let other = self.node.messaging.ask(id, &request, GREETING_TIMEOUT).await.ok()??;
             Some((is_against(&self.limits(), &other)?, *is_older))
         };
         for (is_against, is_older) in join_all(voters.iter().map(&ask)).await.into_iter().flatten() {

@@ -20,9 +20,9 @@ use super::job::Turn;
 use super::legacy::{Changes, MapChanges};
 use super::replication::Replication;
 use crate::metrics::DropReason;
-use crate::node_context::NodeShared;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{Cause, NotSent};
+use crate::user_messages::node::MessagingNode;
 use crate::user_messages::own_broadcasts::{Broadcast, BroadcastSent};
 
 /// Maximum number of broadcasts that are sent together in one batch (a round) of map writes.
@@ -53,7 +53,7 @@ impl Broadcasts {
         if map.broadcast.get() == log_end {
             return;
         }
-        if map.holders.borrow().are_many() || !map.node.all_have_version_4() {
+        if map.holders.borrow().are_many() || !map.node.shared.all_have_version_4() {
             self.due.insert(map.replica.number, Rc::downgrade(map));
         } else {
             map.broadcast.set(log_end);
@@ -62,7 +62,7 @@ impl Broadcasts {
 
     /// Broadcasts pending map writes when they are due. The first write is sent immediately, and writes that
     /// follow it are batched into rounds.
-    pub(super) fn advance(&mut self, node: &NodeShared, turn: &mut Turn) {
+    pub(super) fn advance(&mut self, node: &MessagingNode, turn: &mut Turn) {
         if self.due.is_empty() && self.sent.is_empty()
             || self.next_round.is_some_and(|next| !turn.has_reached(next))
         {
@@ -76,10 +76,10 @@ impl Broadcasts {
         let interval = match self.send_round(node) {
             0 if self.due.is_empty() => return,
             // Large broadcasts travel over links, whose queues are limited.
-            bytes if bytes > node.config.gossiped_broadcast_size => node.config.gossip_interval,
+            bytes if bytes > node.core.config.gossiped_broadcast_size => node.core.config.gossip_interval,
             // Wait one millisecond per member. This limits the cluster to about 1,000 broadcasts per second,
             // even if all members write.
-            _ => Duration::from_millis(node.view.borrow().alive_count() as u64),
+            _ => Duration::from_millis(node.core.view.borrow().alive_count() as u64),
         };
         let next_round = turn.now + interval.max(MIN_ROUND_INTERVAL);
         turn.has_reached(next_round);
@@ -91,7 +91,7 @@ impl Broadcasts {
     }
 
     /// Sends one round of broadcasts, and returns the number of bytes sent.
-    pub(super) fn send_round(&mut self, node: &NodeShared) -> usize {
+    pub(super) fn send_round(&mut self, node: &MessagingNode) -> usize {
         let (mut total, mut writes) = (0, 0);
         for _ in 0..MAX_ROUND {
             if self.due.is_empty() || writes >= MAX_ROUND_WRITES {
@@ -109,7 +109,7 @@ impl Broadcasts {
             match spread {
                 Ok(spread) => self.sent.push((spread, maps)),
                 Err(_) => {
-                    node.counters.drop(DropReason::Undelivered);
+                    node.core.counters.drop(DropReason::Undelivered);
                     send_directly(&maps);
                 }
             }

@@ -47,7 +47,7 @@ impl Replica {
     pub(super) fn budget(&self) -> usize {
         match self.options.budget {
             Budget::Own(max) => max,
-            Budget::Pooled => self.node().config.max_shared_state,
+            Budget::Pooled => self.node().core.config.max_shared_state,
         }
     }
 

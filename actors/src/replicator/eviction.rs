@@ -45,7 +45,7 @@ impl Replication {
             return Ok(None);
         }
         let request = Compare { name: self.name(), from: self.instance(), since, capacity: self.capacity() };
-        let compared = self.node.ask(from, &request, REQUEST_TIMEOUT).await?;
+        let compared = self.node.messaging.ask(from, &request, REQUEST_TIMEOUT).await?;
         compared.iter().for_each(|compared| self.learn_capacity(from, compared.capacity));
         Ok(compared)
     }
@@ -103,7 +103,7 @@ impl Replication {
             let (name, budget) = (&*self.replica.name, self.replica.budget());
             let line = LogLine::MapEvicted.of(self.subject());
             log!(
-                self.node,
+                self.node.core,
                 line,
                 warn[SharedMap],
                 name,
@@ -137,7 +137,7 @@ impl Replication {
         candidates.sort_unstable();
         let request = LookUp { name: self.name(), keys };
         for (_, _, id) in candidates.iter().rev().take(MAX_ASKED) {
-            if let Ok(Some(writes)) = self.node.ask(id, &request, REQUEST_TIMEOUT).await {
+            if let Ok(Some(writes)) = self.node.messaging.ask(id, &request, REQUEST_TIMEOUT).await {
                 return Some(writes);
             }
         }

@@ -117,7 +117,7 @@ impl Replication {
         if holder.is_stalled() && !holder.is_suspect {
             let (name, peer) = (&*self.replica.name, logs::node(id));
             let line = LogLine::MapNotTaken.of(self.subject_with(id));
-            log!(self.node, line, warn, name, %peer, "a holder does not confirm writes; flushes do not wait for it");
+            log!(self.node.core, line, warn, name, %peer, "a holder does not confirm writes; flushes do not wait for it");
         }
     }
 
@@ -130,7 +130,7 @@ impl Replication {
         let (deadline, flushing) = (after(within), self.flushes.clone());
         self.flush_began.notify_waiters();
         let _wait =
-            self.node.waits.begin(format!("the handoff of the shared value {:?}", &*self.replica.name));
+            self.node.core.waits.begin(format!("the handoff of the shared value {:?}", &*self.replica.name));
         self.retry_now();
         let has_writes = self.replica.peek(|map| map.size() > 0);
         let is_taken =
@@ -145,12 +145,12 @@ impl Replication {
         let entries = self.replica.peek(|map| map.len());
         let is_lost = entries > 0 && !is_taken && !is_saved;
         if is_lost && ending == Ending::Leave {
-            self.node.counters.drop(DropReason::LostMap);
+            self.node.core.counters.drop(DropReason::LostMap);
             let (name, line) = (&*self.replica.name, LogLine::NotHandedOver.of(self.subject()));
             // A node that stops alone logs all of its losses in one line.
-            if !self.node.waits.stops_alone.load(Relaxed) {
+            if !self.node.core.waits.stops_alone.load(Relaxed) {
                 log!(
-                    self.node,
+                    self.node.core,
                     line,
                     warn,
                     name,
@@ -201,7 +201,7 @@ impl Replication {
                 requests.push(async move { (self.confirm(&id).await, id) });
             }
             if asking.is_empty() && retry_at.is_empty() {
-                let view = self.node.view();
+                let view = self.node.core.view();
                 let others_stay =
                     view.alive().any(|other| other.id != view.local().id && !declined.contains(&other.id));
                 if ending == Ending::Close || !others_stay {
@@ -210,7 +210,7 @@ impl Replication {
                 if next_search.is_some_and(|time| time <= now()) {
                     // An introduction can be lost, and a successor that runs version 0.1.2 sends none.
                     self.ask_all_members();
-                    next_search = (!self.node.all_have_version_4()).then(|| after(SEARCH_INTERVAL));
+                    next_search = (!self.node.shared.all_have_version_4()).then(|| after(SEARCH_INTERVAL));
                 }
                 // If the map contains only tombstones, do not wait for another member to open it.
                 if !self.has_unasked_members() && self.replica.peek(|map| map.is_empty()) {

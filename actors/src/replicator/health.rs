@@ -26,7 +26,7 @@ impl Replication {
         if is_nearly_full && !self.is_nearly_full.get() {
             let line = LogLine::MapNearlyFull.of(self.subject());
             log!(
-                self.node,
+                self.node.core,
                 line,
                 warn[SharedMap],
                 name,
@@ -49,7 +49,8 @@ impl Replication {
         let mut without_ttl = Vec::new();
         if has_ttl || holders.all.values().any(|holder| holder.has_ttl == Some(true)) {
             without_ttl = names(&mut |holder| holder.is_legacy || holder.has_ttl == Some(false));
-            without_ttl.extend((!has_ttl).then(|| self.node.view.borrow().local().id.shared_name().clone()));
+            without_ttl
+                .extend((!has_ttl).then(|| self.node.core.view.borrow().local().id.shared_name().clone()));
         }
 
         let mut health = lock(&self.replica.health);
@@ -60,13 +61,13 @@ impl Replication {
         drop(health);
         if is_new {
             let (line, holders) = (LogLine::MapDiffers.of(self.subject()), logs::names(&differing));
-            log!(self.node, line, warn[SharedMap], name, %holders, "copies of a shared value have differed for over a minute");
+            log!(self.node.core, line, warn[SharedMap], name, %holders, "copies of a shared value have differed for over a minute");
         }
     }
 
     pub(super) fn report_refusals(&self, from: &NodeId, merged: Merged) {
         let Some(reason) = merged.refusal() else { return };
-        let counters = &self.node.counters;
+        let counters = &self.node.core.counters;
         counters.drop_many(DropReason::Unshared, merged.without_room + merged.oversized);
         counters.drop_many(DropReason::DeferredWrite, merged.deferred);
         counters.drop_many(DropReason::ExpiredWrite, merged.expired);
@@ -75,9 +76,9 @@ impl Replication {
         let line = LogLine::MapRefused.of(self.subject_with(from));
         // Only a full map has a finding of its own in `doctor`.
         if reason == MissingReason::Full {
-            log!(self.node, line, warn[SharedMap], name, %peer, refused, %reason, "writes to a shared value were refused");
+            log!(self.node.core, line, warn[SharedMap], name, %peer, refused, %reason, "writes to a shared value were refused");
         } else {
-            log!(self.node, line, warn, name, %peer, refused, %reason, "writes to a shared value were refused");
+            log!(self.node.core, line, warn, name, %peer, refused, %reason, "writes to a shared value were refused");
         }
     }
 

@@ -214,7 +214,7 @@ impl Holders {
     /// - The peer cannot be tracked.
     pub(super) fn learn(&mut self, node: &NodeShared, id: &NodeId, log_end: u64) -> Option<&mut Holder> {
         if !self.all.contains_key(id) {
-            let view = node.view();
+            let view = node.core.view();
             if id.name() == view.local().name()
                 || check_name(id.name()).is_err()
                 || self.all.len() >= view.alive_count() + MAX_UNKNOWN
@@ -233,8 +233,8 @@ impl Holders {
     /// Updates the reachability of each tracked peer from the membership view, and removes peers that have
     /// left or are dead.
     pub(super) fn follow_view(&mut self, node: &NodeShared, turn: &mut Turn) {
-        if self.view_rev != Some(node.view.borrow().rev()) {
-            let view = node.view();
+        if self.view_rev != Some(node.core.view.borrow().rev()) {
+            let view = node.core.view();
             self.all.retain(|id, holder| update_presence(node, &view, id, holder));
             self.view_rev = Some(view.rev());
         }
@@ -251,13 +251,17 @@ impl Holders {
     /// Decides at random whether this node should react to an event. This limits the reaction to a sample of
     /// the nodes that have the map open. On average, `count` of those nodes get `true`.
     pub(super) fn is_one_of(&self, count: usize, node: &NodeShared) -> bool {
-        self.all.len() <= count || lock(&node.shared_rng).random_range(0..self.all.len()) < count
+        self.all.len() <= count || lock(&node.core.shared_rng).random_range(0..self.all.len()) < count
     }
 
     /// Returns a random reachable peer that has the map open and satisfies `is_wanted`.
     pub(super) fn pick(&self, node: &NodeShared, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let reachable = self.all.iter().filter(|(_, holder)| holder.presence == Presence::Reachable);
-        reachable.map(|(id, _)| id).filter(|id| is_wanted(id)).choose(&mut *lock(&node.shared_rng)).cloned()
+        reachable
+            .map(|(id, _)| id)
+            .filter(|id| is_wanted(id))
+            .choose(&mut *lock(&node.core.shared_rng))
+            .cloned()
     }
 
     /// Returns whether a peer's key and value types, identified by `fingerprint`, are compatible with this

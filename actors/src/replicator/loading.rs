@@ -67,7 +67,7 @@ impl Replication {
             };
             let (name, line) = (&*self.replica.name, LogLine::MapOutdated.of(self.subject()));
             log!(
-                self.node,
+                self.node.core,
                 line,
                 warn,
                 name,
@@ -98,7 +98,7 @@ impl Replication {
         if *file.name != *replica.name {
             return Err(format!("it belongs to the shared value {:?}, not {:?}", file.name, &*replica.name));
         }
-        if !self.node.credentials.read().labels.hears(file.label.as_bytes()) {
+        if !self.node.shared.credentials.read().labels.hears(file.label.as_bytes()) {
             return Err(
                 "it belongs to a cluster with another label; use `accept_labels` if the label has changed"
                     .into(),

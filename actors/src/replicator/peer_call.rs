@@ -68,7 +68,7 @@ impl Handler<PeerCall> for Replicator {
     type Result = Response;
 
     fn handle(&mut self, call: PeerCall, _: &mut Context<Self>) -> Response {
-        let max = self.node.config.max_message_size;
+        let max = self.node.core.config.max_message_size;
         match call {
             PeerCall::Greet(greet) => Response::ready::<Greet>(self.on_greet(greet), max),
             PeerCall::Fetch(fetch) => {

@@ -56,7 +56,7 @@ const MAX_PULL_BACKOFF: Duration = Duration::from_secs(30);
 
 impl Replication {
     pub(super) fn plan_pulls(self: &Rc<Self>, turn: &mut Turn) {
-        let (mut holders, interval) = (self.holders.borrow_mut(), self.node.config.push_pull_interval);
+        let (mut holders, interval) = (self.holders.borrow_mut(), self.node.core.config.push_pull_interval);
         // Pull from a random holder periodically. The regular push/pull is not enough, because it rarely
         // picks a holder if few members have the map open.
         if !interval.is_zero() && !holders.all.is_empty() && turn.has_reached(self.next_repair.get()) {
@@ -90,7 +90,8 @@ impl Replication {
 
     /// Fetches from member `from` every write that this node's copy lacks, and merges those writes.
     pub(super) async fn pull(&self, from: &NodeId) -> Result<(), PullError> {
-        let is_legacy = self.node.present(from).is_some_and(|member| !self.node.both_have_version_4(&member));
+        let is_legacy =
+            self.node.core.present(from).is_some_and(|member| !self.node.shared.both_have_version_4(&member));
         let opening = || self.holder(from).map(|holder| holder.opening());
         let opening_before = opening();
         let result = if is_legacy { self.pull_legacy(from).await } else { self.greet_and_fetch(from).await };
@@ -147,7 +148,8 @@ impl Replication {
         if let Some(mut holder) = self.holder(from) {
             holder.needs_sync_notice |= !greet.profile.is_synced;
         }
-        let greeting = self.node.ask(from, &greet, GREETING_TIMEOUT).await?.ok_or(PullError::NotOpen)?;
+        let greeting =
+            self.node.messaging.ask(from, &greet, GREETING_TIMEOUT).await?.ok_or(PullError::NotOpen)?;
         let peer = &greeting.profile;
         if let Some(why) = self.learn_profile(from, peer) {
             return Err(PullError::OtherTypes { why, is_open: peer.is_open });
@@ -208,7 +210,7 @@ impl Replication {
             };
             let keys = self
                 .transfer(from, &transfer, async |digest, after| {
-                    let (opening, max_message) = (peer.opening, self.node.max_message() as u64);
+                    let (opening, max_message) = (peer.opening, self.node.shared.max_message() as u64);
                     let fetch = Fetch {
                         name: self.name(),
                         opening,
@@ -219,8 +221,10 @@ impl Replication {
                         max_message,
                     };
                     let fetched = match compared {
-                        Some(_) => self.node.ask(from, &FetchKept(fetch, cutoffs), PAGE_TIMEOUT).await?,
-                        None => self.node.ask(from, &fetch, PAGE_TIMEOUT).await?,
+                        Some(_) => {
+                            self.node.messaging.ask(from, &FetchKept(fetch, cutoffs), PAGE_TIMEOUT).await?
+                        }
+                        None => self.node.messaging.ask(from, &fetch, PAGE_TIMEOUT).await?,
                     };
                     fetched.ok_or(PullError::Interrupted)
                 })
@@ -241,7 +245,7 @@ impl Replication {
     async fn pull_legacy(&self, from: &NodeId) -> Result<(), PullError> {
         let fetch = async |digest, after| {
             let pull = Pull { name: self.name(), types: self.replica.types.to_bytes(), digest, after };
-            let (fingerprint, result) = match self.node.ask(from, &pull, PAGE_TIMEOUT).await? {
+            let (fingerprint, result) = match self.node.messaging.ask(from, &pull, PAGE_TIMEOUT).await? {
                 Pulled::Page(fingerprint, page) => (fingerprint, Ok(Fetched { page, oversized: 0 })),
                 Pulled::OtherTypes(fingerprint, why) => {
                     (fingerprint, Err(PullError::OtherTypes { why, is_open: true }))
@@ -312,20 +316,20 @@ impl Replication {
         let (name, peer, subject) = (&*self.replica.name, logs::node(from), self.subject_with(from));
         match error {
             PullError::OtherTypes { why, .. } => {
-                self.node.counters.drop(DropReason::Undecodable);
+                self.node.core.counters.drop(DropReason::Undecodable);
                 let (line, why) = (LogLine::TypesDiffer.of(subject), logs::text(why));
-                log!(self.node, line, warn, name, %peer, %why, "a member has a shared value with incompatible types");
+                log!(self.node.core, line, warn, name, %peer, %why, "a member has a shared value with incompatible types");
             }
             // Refusals have their own log lines.
             PullError::Refused(_) | PullError::NotOpen => {}
             PullError::Ask(_) | PullError::Interrupted
                 if failed_before.is_none_or(|since| now() < since + FAILURE_WARNING_DELAY) =>
             {
-                log!(self.node, LogLine::PushPullFailed, debug, name, %peer, %error, "pull of a shared value failed");
+                log!(self.node.core, LogLine::PushPullFailed, debug, name, %peer, %error, "pull of a shared value failed");
             }
             PullError::Ask(_) | PullError::Interrupted | PullError::Endless => {
                 let line = LogLine::MapNotPulled.of(subject);
-                log!(self.node, line, warn, name, %peer, %error, "pull of a shared value failed");
+                log!(self.node.core, line, warn, name, %peer, %error, "pull of a shared value failed");
             }
         }
     }

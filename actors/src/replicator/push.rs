@@ -167,7 +167,7 @@ impl Replication {
     async fn send(&self, id: &NodeId, batch: Batch) -> Pushed {
         let (bytes, sent) = (batch.bytes(), now());
         let receipt = match batch.request {
-            Ok(request) => self.node.ask_encoded::<Push>(id, request, STALL_TIMEOUT).await,
+            Ok(request) => self.node.messaging.ask_encoded::<Push>(id, request, STALL_TIMEOUT).await,
             Err(error) => Err(AskError::Send(error)),
         };
         Pushed { from: batch.from, end: batch.end, bytes, sent, receipt }
@@ -275,10 +275,11 @@ impl Replication {
         };
         let receipt = if is_legacy {
             let request = HandOver(vec![(self.name(), self.replica.peek(|map| map.checksum()))]);
-            let taken = self.node.ask(id, &request, CONFIRM_TIMEOUT).await;
+            let taken = self.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await;
             taken.ok().filter(|taken| !taken.is_empty()).map(|_| Receipt::Merged)
         } else {
             self.node
+                .messaging
                 .ask(id, &Confirm { name: self.name(), from: self.instance() }, CONFIRM_TIMEOUT)
                 .await
                 .ok()
@@ -313,9 +314,9 @@ impl Replication {
             (&*self.replica.name, logs::node(id), LogLine::MapNotTaken.of(self.subject_with(id)));
         // Only a full map has a finding of its own in `doctor`.
         if reason == MissingReason::Full {
-            log!(self.node, line, warn[SharedMap], name, %peer, %reason, "a holder refused writes to a shared value");
+            log!(self.node.core, line, warn[SharedMap], name, %peer, %reason, "a holder refused writes to a shared value");
         } else {
-            log!(self.node, line, warn, name, %peer, %reason, "a holder refused writes to a shared value");
+            log!(self.node.core, line, warn, name, %peer, %reason, "a holder refused writes to a shared value");
         }
     }
 }

@@ -28,7 +28,7 @@ impl Replication {
                     return;
                 }
                 sources.extend(unread.iter().map(|id| (id.clone(), Err(MissingReason::Timeout))));
-                unread.retain(|id| !self.node.view().is_unreachable(id.name()));
+                unread.retain(|id| !self.node.core.view().is_unreachable(id.name()));
                 let pulls = futures_util::stream::iter(unread).map(async |id| (self.greet(&id).await, id));
                 let mut pulls = std::pin::pin!(pulls.buffer_unordered(MAX_DIRECT));
                 while let Some((result, id)) = pulls.next().await {
@@ -41,11 +41,11 @@ impl Replication {
             }
         };
         let _ = timeout_at(deadline.into(), pull_from_all).await;
-        for (id, result) in sources.into_iter().filter(|(id, _)| self.node.present(id).is_some()) {
+        for (id, result) in sources.into_iter().filter(|(id, _)| self.node.core.present(id).is_some()) {
             match result {
                 Ok(()) if self.holder(&id).is_some() => report.confirmed.push(id),
                 Ok(()) => {}
-                Err(_) if self.node.view().is_unreachable(id.name()) => report.unreachable.push(id),
+                Err(_) if self.node.core.view().is_unreachable(id.name()) => report.unreachable.push(id),
                 Err(reason) => report.missing.push((id, reason)),
             }
         }
@@ -56,6 +56,6 @@ impl Replication {
     fn possible_holders(&self) -> Vec<NodeId> {
         let (holders, search) = (self.holders.borrow(), self.search.borrow());
         let unasked = search.unasked.keys().filter(|id| !holders.all.contains_key(id));
-        holders.all.keys().chain(unasked).filter(|id| self.node.present(id).is_some()).cloned().collect()
+        holders.all.keys().chain(unasked).filter(|id| self.node.core.present(id).is_some()).cloned().collect()
     }
 }

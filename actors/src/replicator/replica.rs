@@ -20,10 +20,10 @@ use super::options::MapOptions;
 use crate::actor_messages::ToReplicator;
 use crate::metrics::MapMetrics;
 use crate::network::Network;
-use crate::node_context::NodeShared;
 use crate::public_types::{MapEvent, ShareError, Stopped, SyncState};
 use crate::runtime::slices::let_waiters_lock;
 use crate::runtime::{Follower, Latest, LogLine, log};
+use crate::user_messages::node::MessagingNode;
 
 /// Maximum tolerated difference between two nodes' clocks, in microseconds. A timestamp further in the future
 /// indicates a wrong clock.
@@ -42,7 +42,7 @@ const KEY_SAMPLE: usize = 64;
 
 /// The state that is shared by all maps that are open on one node.
 pub(super) struct Common {
-    pub(super) node: Arc<NodeShared>,
+    pub(super) node: Arc<MessagingNode>,
     pub(super) clock: Arc<dyn Network>,
     /// The total size, in bytes, of the maps that share the `max_shared_state` budget. `pooled_tombstones`
     /// counts their tombstones.
@@ -111,7 +111,7 @@ impl Replica {
             None => LwwMap::default(),
         };
         let (number, created, local) =
-            (common.node.number(), common.now(), common.node.view().local().id.clone());
+            (common.node.core.number(), common.now(), common.node.core.view().local().id.clone());
         // Hash more than the instance id, because nodes with the same `rng_seed` get the same id.
         let mut writer = SipHasher13::new();
         writer.write(local.name().as_bytes());
@@ -139,7 +139,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn node(&self) -> &Arc<NodeShared> {
+    pub(crate) fn node(&self) -> &Arc<MessagingNode> {
         &self.common.node
     }
 
@@ -155,7 +155,7 @@ impl Replica {
 
     /// Returns how long tombstones are kept if the map has no TTL, in microseconds.
     pub(crate) fn retention(&self) -> u64 {
-        microseconds(self.node().config.dead_retention)
+        microseconds(self.node().core.config.dead_retention)
     }
 
     pub(crate) fn sync_state(&self) -> SyncState {
@@ -184,7 +184,7 @@ impl Replica {
     }
 
     pub(crate) async fn synced(&self) -> Result<(), Stopped> {
-        let (mut status, mut closing) = (self.status.follow(), self.node().closing.follow());
+        let (mut status, mut closing) = (self.status.follow(), self.node().core.closing.follow());
         tokio::select! {
             biased;
             _ = status.until(|status| status.sync_state.is_synced() || status.is_closed) => {}
@@ -300,7 +300,7 @@ impl Replica {
             contents.map.reset_expired_before(expired_before);
             let name = &*self.name;
             log!(
-                self.node(),
+                self.node().core,
                 LogLine::MapClock,
                 warn,
                 name,
@@ -336,8 +336,12 @@ impl Replica {
     pub(super) fn schedule(&self) {
         if !self.is_scheduled.swap(true, SeqCst) {
             // This fails only if the node has stopped.
-            let _ =
-                self.node().mailboxes.replicator.push_unbounded(ToReplicator::Advance { map: self.number });
+            let _ = self
+                .node()
+                .shared
+                .mailboxes
+                .replicator
+                .push_unbounded(ToReplicator::Advance { map: self.number });
         }
     }
 

@@ -17,9 +17,9 @@ use super::replica::{Common, Replica};
 use crate::actor_messages::ToReplicator;
 use crate::metrics::MapMetrics;
 use crate::network::Network;
-use crate::node_context::NodeShared;
 use crate::public_types::{FlushReport, SendError, ShareError, SyncState};
 use crate::runtime::Reply;
+use crate::user_messages::node::MessagingNode;
 
 /// Maximum number of open maps, sets, cells and counters.
 const MAX_REPLICAS: usize = 256;
@@ -46,7 +46,7 @@ impl Drop for WritesRefused<'_> {
 }
 
 impl Replicas {
-    pub(crate) fn new(node: Arc<NodeShared>, clock: Arc<dyn Network>) -> Self {
+    pub(crate) fn new(node: Arc<MessagingNode>, clock: Arc<dyn Network>) -> Self {
         let common = Common {
             node,
             clock,
@@ -69,7 +69,7 @@ impl Replicas {
         if name.is_empty() || name.len() > MAX_NAME {
             return Err(ShareError::Name { len: name.len(), max: MAX_NAME });
         }
-        let mut closing = self.common.node.closing.follow();
+        let mut closing = self.common.node.core.closing.follow();
         let open = async {
             loop {
                 let replica = self.find_or_add(name, &types, options.as_ref())?;
@@ -179,13 +179,13 @@ impl Replica {
 }
 
 /// Sends an idempotent request to Replicator. Returns `None` if the node has stopped, or the map is closed.
-async fn request<T>(node: &NodeShared, message: impl Fn(Reply<T>) -> ToReplicator) -> Option<T> {
+async fn request<T>(node: &MessagingNode, message: impl Fn(Reply<T>) -> ToReplicator) -> Option<T> {
     for _ in 0..MAX_ATTEMPTS {
         let (reply, response) = oneshot::channel();
-        node.mailboxes.replicator.push_unbounded(message(reply)).ok()?;
+        node.shared.mailboxes.replicator.push_unbounded(message(reply)).ok()?;
         match response.await {
             Ok(response) => return Some(response),
-            Err(_) if node.stopped.load(Relaxed) => break,
+            Err(_) if node.core.stopped.load(Relaxed) => break,
             Err(_) => {}
         }
     }

@@ -19,8 +19,9 @@ use super::replicas::Replicas;
 use super::wire::{Instance, Profile};
 use super::writes::Merged;
 use crate::joining::JoiningNode;
-use crate::node_context::{NodeLocal, deref_to};
-use crate::runtime::{after, now};
+use crate::node_context::{NodeLocal, NodeShared};
+use crate::runtime::{Core, after, now};
+use crate::user_messages::node::MessagingNode;
 
 /// Maximum number of peers from which one map's entries are fetched concurrently.
 pub(super) const MAX_PULLS: u32 = 3;
@@ -52,12 +53,13 @@ const BURST_WRITES: u64 = 256;
 
 /// The parts of the node that Replicator uses.
 pub(crate) struct ReplicatorNode {
-    pub(crate) node: Rc<NodeLocal>,
+    pub(crate) core: Arc<Core>,
+    pub(crate) shared: Arc<NodeShared>,
+    pub(crate) local: Rc<NodeLocal>,
+    pub(crate) messaging: Arc<MessagingNode>,
     pub(crate) joining: Arc<JoiningNode>,
     pub(crate) replicas: Arc<Replicas>,
 }
-
-deref_to!(ReplicatorNode.node: Rc<NodeLocal>);
 
 /// The state of one map on the node's thread. It survives a restart of the actor.
 pub(super) struct Replication {
@@ -162,7 +164,7 @@ impl Replication {
             agreed_clock: Cell::new(None),
             file: OnceCell::new(),
             pulls: Semaphore::new(MAX_PULLS as usize),
-            next_repair: Cell::new(after(node.config.push_pull_interval)),
+            next_repair: Cell::new(after(node.core.config.push_pull_interval)),
             broadcast: Cell::new(0),
             send_directly_before: Cell::new(0),
             flushes: Rc::default(),
@@ -227,7 +229,7 @@ impl Replication {
     pub(super) fn spawn(self: &Rc<Self>, attempt: Attempt, task: impl AsyncFnOnce(&Self) + 'static) {
         let (this, running) =
             (self.clone(), RunningTask { replica: self.replica.clone(), _attempt: attempt });
-        self.node.spawn("replication", async move {
+        self.node.local.spawn("replication", async move {
             let _running = running;
             this.unless_closed(task(&this)).await;
         });
@@ -290,7 +292,7 @@ impl Replication {
             types: replica.types.to_bytes(),
             fingerprint: replica.fingerprint,
             ttl: replica.ttl(),
-            max_message: self.node.max_message() as u64,
+            max_message: self.node.shared.max_message() as u64,
             clock,
             expired_before,
             history,
@@ -304,7 +306,7 @@ impl Replication {
     }
 
     pub(super) fn instance(&self) -> Instance {
-        Instance::from(&self.node.view.borrow().local().id)
+        Instance::from(&self.node.core.view.borrow().local().id)
     }
 
     pub(super) fn log_end(&self) -> u64 {
@@ -314,7 +316,7 @@ impl Replication {
     /// Returns the maximum size, in bytes, of the map entries in one message to a peer. `max_message` is the
     /// peer's `max_message_size`.
     pub(super) fn page_size(&self, max_message: usize) -> usize {
-        MAX_PAGE_BYTES.min(self.node.max_message().min(max_message) / 4)
+        MAX_PAGE_BYTES.min(self.node.shared.max_message().min(max_message) / 4)
     }
 
     /// Merges writes that a peer has pushed or broadcast.

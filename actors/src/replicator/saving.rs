@@ -45,14 +45,14 @@ impl Replication {
             let contents = self.replica.contents();
             (contents.revision, contents.log.end())
         };
-        let (view, time, retention) = (self.node.view(), self.replica.now(), self.replica.retention());
+        let (view, time, retention) = (self.node.core.view(), self.replica.now(), self.replica.retention());
         file.absences.borrow_mut().update(&self.holders.borrow(), &view, log_end, time, retention);
         let is_changed = file.saved.get() != self.state_to_save(file, revision);
         let delay = match (is_changed, self.is_flushing()) {
             (true, true) => Duration::ZERO,
             (true, false) => SAVE_INTERVAL,
             (false, _) => {
-                (self.node.config.dead_retention / 8).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)
+                (self.node.core.config.dead_retention / 8).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)
             }
         };
         if turn.has_reached(file.saved_at.get() + delay)
@@ -128,7 +128,15 @@ impl Replication {
         lock(&self.replica.health).save_failures += 1;
         let (name, path, line) =
             (&*self.replica.name, file.store.place(), LogLine::MapNotSaved.of(self.subject()));
-        log!(self.node, line, warn[SharedMap], name, path, error, "cannot save a shared value; retrying");
+        log!(
+            self.node.core,
+            line,
+            warn[SharedMap],
+            name,
+            path,
+            error,
+            "cannot save a shared value; retrying"
+        );
     }
 
     pub(super) async fn save(&self, file: &FileState) -> Result<(), ThreadError> {
@@ -205,7 +213,7 @@ impl Replication {
     /// Returns the map's current state, and a file with everything except the entries.
     fn describe(&self, file: &FileState) -> (SavedState, MapFile) {
         let replica = &self.replica;
-        let (label, types) = (self.node.credentials.read().labels.own, replica.types.to_bytes());
+        let (label, types) = (self.node.shared.credentials.read().labels.own, replica.types.to_bytes());
         replica.update(|contents, now| {
             let state = self.state_to_save(file, contents.revision);
             let description = MapFile {

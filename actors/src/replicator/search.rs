@@ -106,7 +106,7 @@ impl Replication {
             }
         }
         if !(self.replica.is_open() && self.replica.sync_state().is_synced()) {
-            let is_alone = self.node.view.borrow().alive_count() == 1;
+            let is_alone = self.node.core.view.borrow().alive_count() == 1;
             let max_backoff = if is_alone { MAX_BACKOFF_ALONE } else { MAX_SEARCH_BACKOFF };
             if let Some(attempt) = search.job.try_start(turn, max_backoff) {
                 self.spawn(attempt, Self::open);
@@ -194,14 +194,14 @@ impl Replication {
     }
 
     fn uptime(&self) -> Duration {
-        Duration::from_millis(self.node.clock.read())
+        Duration::from_millis(self.node.core.clock.read())
     }
 
     /// Returns true if this node appears to have joined its intended cluster, so that its member list can be
     /// relied on.
     fn has_joined(&self) -> bool {
         let attempts = &self.node.joining.attempts;
-        let view = self.node.view();
+        let view = self.node.core.view();
         let state = attempts.state(&view);
         if !matches!(state, JoinState::Alone { .. }) {
             return state.is_ready();
@@ -214,14 +214,14 @@ impl Replication {
             Some(Basis::RejoinFile) | None => {
                 let have_left = view.count(MemberState::Left) > 0 && view.count(MemberState::Dead) == 0;
                 state.is_ready()
-                    && (have_left || attempts.are_peers_gone(&view, self.node.config.count_refusals))
+                    && (have_left || attempts.are_peers_gone(&view, self.node.core.config.count_refusals))
             }
         }
     }
 
     async fn wait_for_join(&self) {
         // Seeds that stay unreachable delay only the maps that are opened at startup.
-        let is_trying = || self.node.joining.attempts.state(&self.node.view()) == JoinState::Joining;
+        let is_trying = || self.node.joining.attempts.state(&self.node.core.view()) == JoinState::Joining;
         while !self.has_joined() && (self.uptime() < JOIN_TIMEOUT || is_trying()) {
             sleep(JOIN_POLL_INTERVAL).await;
         }
@@ -229,7 +229,7 @@ impl Replication {
 
     /// Suspends the timeout of the opening, because applications expect a synced copy on their first start.
     async fn wait_for_founding(&self) {
-        while self.node.joining.attempts.may_be_founding(&self.node.view())
+        while self.node.joining.attempts.may_be_founding(&self.node.core.view())
             && !self.replica.common.is_shutting_down.load(SeqCst)
         {
             self.search.borrow_mut().began = Some(now());
@@ -238,7 +238,7 @@ impl Replication {
     }
 
     fn other_members(&self) -> Vec<NodeId> {
-        let view = self.node.view();
+        let view = self.node.core.view();
         view.alive().filter(|member| member.id != view.local().id).map(|member| member.id.clone()).collect()
     }
 
@@ -246,7 +246,7 @@ impl Replication {
     /// open. Also queries random members until a synced copy is found.
     async fn search_members(&self) -> Findings {
         let mut members = self.other_members();
-        members.shuffle(&mut *lock(&self.node.shared_rng));
+        members.shuffle(&mut *lock(&self.node.core.shared_rng));
         self.search.borrow_mut().unasked.clear();
         if members.len() > MAX_CONCURRENT {
             self.announce();
@@ -305,7 +305,7 @@ impl Replication {
         if !expected.is_empty() {
             push_pull_now(&self.node.shared).await;
             // A holder that is still not a member has left.
-            let members = expected.iter().filter(|id| self.node.present(id).is_some());
+            let members = expected.iter().filter(|id| self.node.core.present(id).is_some());
             join_all(members.map(|id| self.greet(id))).await;
         }
     }
@@ -316,10 +316,10 @@ impl Replication {
     /// A peer postpones its answer if it missed the gossip about this node's join. The push/pull informs the
     /// peer of this node. Without it, a flush on that peer would not wait for this node.
     async fn introduce_if_unanswered(&self, id: &NodeId) -> Infallible {
-        sleep(self.node.config.probe_timeout / 2).await;
+        sleep(self.node.core.config.probe_timeout / 2).await;
         let is_unanswered =
             self.holder(id).is_some_and(|holder| !holder.is_legacy && holder.opening().is_none());
-        if let Some(member) = self.node.present(id).filter(|_| is_unanswered) {
+        if let Some(member) = self.node.core.present(id).filter(|_| is_unanswered) {
             push_pull_with(&self.node.shared, &member).await;
         }
         pending().await
@@ -338,7 +338,7 @@ impl Replication {
                 let (holder, why) = (logs::node(id).to_string(), logs::text(why).to_string());
                 findings.other_types = Some(ShareError::OtherTypes { name: self.name(), holder, why });
             }
-            Err(PullError::Ask(_)) if self.node.present(id).is_none() => {}
+            Err(PullError::Ask(_)) if self.node.core.present(id).is_none() => {}
             Err(PullError::Ask(_) | PullError::Interrupted | PullError::Refused(_) | PullError::Endless) => {
                 findings.has_failures = true
             }
@@ -353,9 +353,9 @@ impl Replication {
             result = self.pull(id) => result,
             never = self.introduce_if_unanswered(id) => match never {},
         };
-        let asks_again = self.node.present(id).is_some_and(|member| match result {
+        let asks_again = self.node.core.present(id).is_some_and(|member| match result {
             Err(PullError::Ask(_)) => true,
-            Err(PullError::NotOpen) if !self.node.both_have_version_4(&member) => {
+            Err(PullError::NotOpen) if !self.node.shared.both_have_version_4(&member) => {
                 self.search.borrow().unasked.get(id).is_some_and(|until| now() < *until)
             }
             _ => false,
@@ -368,7 +368,7 @@ impl Replication {
 
     async fn greet_unasked(&self) {
         let mut members: Vec<_> = self.search.borrow().unasked.keys().cloned().collect();
-        members.shuffle(&mut *lock(&self.node.shared_rng));
+        members.shuffle(&mut *lock(&self.node.core.shared_rng));
         let greetings = futures_util::stream::iter(members).map(async |id| {
             // With many holders, only a few need to greet the member. Those few tell the member about the
             // remaining holders.
@@ -382,6 +382,7 @@ impl Replication {
         let announcement =
             peer_message::encode(&Announce { name: self.name(), opening: self.replica.number });
         // The announcement is only an optimization, because the search also queries members individually.
-        let _ = announcement.and_then(|bytes| self.node.broadcast(Announce::KIND, Broadcast::new(bytes)));
+        let _ = announcement
+            .and_then(|bytes| self.node.messaging.broadcast(Announce::KIND, Broadcast::new(bytes)));
     }
 }

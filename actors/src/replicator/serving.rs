@@ -94,7 +94,7 @@ impl Replicator {
             let mut page = map.replica.update(|contents, _| {
                 contents.page_within(fetch.since, cutoffs, &fetch.digest, after, max_bytes)
             });
-            let (count, max_entry) = (page.writes.len(), max_message.min(map.node.max_message()));
+            let (count, max_entry) = (page.writes.len(), max_message.min(map.node.shared.max_message()));
             page.writes.retain(|write| {
                 write.size() + write.key().len() + MESSAGE_OVERHEAD <= max_entry || write.size() <= max_bytes
             });
@@ -214,11 +214,11 @@ impl Handler<Merge> for Replicator {
 
     fn handle(&mut self, merge: Merge, _: &mut Context<Self>) {
         let Ok(checksums) = native::decode_payload::<Checksums>(&merge.state) else {
-            return self.node.counters.drop(DropReason::Undecodable);
+            return self.node.core.counters.drop(DropReason::Undecodable);
         };
         for (name, checksum) in checksums {
             let Some(map) = self.find(&name) else { continue };
-            map.next_repair.set(after(self.node.config.push_pull_interval));
+            map.next_repair.set(after(self.node.core.config.push_pull_interval));
             // The pull also introduces this node, which the holder may not know yet.
             if map.holder(&merge.from).is_none() || map.checksum() != checksum {
                 map.pull_later(&merge.from);
@@ -275,7 +275,7 @@ impl Replication {
                 Ok(())
             }
             Some(false) => {
-                self.node.counters.drop(DropReason::Undecodable);
+                self.node.core.counters.drop(DropReason::Undecodable);
                 Err(MissingReason::OtherTypes)
             }
             // The pull compares the types and fetches the writes.

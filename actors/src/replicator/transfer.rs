@@ -83,7 +83,7 @@ impl Replication {
     ) -> Result<BTreeMap<Key, u64>, PullError> {
         let peer_limit = self.holder(from).map_or(usize::MAX, |holder| holder.max_message);
         // A bucket needs nine bytes, and the digest may use at most a quarter of a message.
-        let buckets = self.node.max_message().min(peer_limit) / 36;
+        let buckets = self.node.shared.max_message().min(peer_limit) / 36;
         let digest = if transfer.lists_keys {
             Digest::default()
         } else {
@@ -95,7 +95,7 @@ impl Replication {
         let limit = self
             .replica
             .limit(Writer::Peer)
-            .max(self.node.config.max_shared_state)
+            .max(self.node.core.config.max_shared_state)
             .saturating_mul(MAX_TRANSFER_FACTOR);
         let mut allowance = limit.saturating_add(TRANSFER_ALLOWANCE);
         let (mut cursor, mut last_progress, mut refusal, mut keys) = (None, now(), None, BTreeMap::new());
@@ -162,10 +162,10 @@ impl Replication {
         let len = confirmed.len();
         drop_in_background(confirmed, len);
         if dropped > 0 {
-            self.node.counters.drop_many(DropReason::ExpiredWrite, dropped);
+            self.node.core.counters.drop_many(DropReason::ExpiredWrite, dropped);
             let (name, peer, line) =
                 (&*self.replica.name, logs::node(from), LogLine::MapOutdated.of(self.subject()));
-            log!(self.node, line, warn, name, %peer, dropped, "dropped entries restored from an old file because a fresher holder lacks them");
+            log!(self.node.core, line, warn, name, %peer, dropped, "dropped entries restored from an old file because a fresher holder lacks them");
         }
     }
 }

@@ -86,7 +86,7 @@ impl Replica {
 
     fn check_size(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), ShareError> {
         let len = OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
-        let max = MAX_ENTRY.min(self.node().max_message() / 4);
+        let max = MAX_ENTRY.min(self.node().shared.max_message() / 4);
         if len > max { Err(ShareError::TooLarge { len, max }) } else { Ok(()) }
     }
 
@@ -171,7 +171,7 @@ impl Replica {
     }
 
     fn check_writable(&self, contents: &Contents) -> Result<(), ShareError> {
-        if self.node().stopped.load(Relaxed) {
+        if self.node().core.stopped.load(Relaxed) {
             Err(SendError::Stopped.into())
         } else if contents.phase != Phase::Running {
             Err(ShareError::Closed)
@@ -194,7 +194,7 @@ impl Replica {
             Ok(Applied::Outdated | Applied::Expired) => Err(ShareError::Clock),
             Ok(_) => Ok(()),
             Err(NoRoom(_)) => {
-                self.node().counters.drop(DropReason::Unshared);
+                self.node().core.counters.drop(DropReason::Unshared);
                 let tombstones = match self.options.budget {
                     Budget::Own(_) => contents.map.tombstones(),
                     Budget::Pooled => self.common.pooled_tombstones.load(Relaxed),

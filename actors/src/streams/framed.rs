@@ -81,7 +81,7 @@ pub(crate) struct FramedStream<'a> {
 
 impl<'a> FramedStream<'a> {
     pub(crate) fn new(node: &'a Rc<NodeLocal>, connection: Box<dyn Connection>) -> Self {
-        let (channel, limit) = (Channel::new(connection), node.config.tcp_timeout);
+        let (channel, limit) = (Channel::new(connection), node.core.config.tcp_timeout);
         Self {
             node,
             channel,
@@ -116,7 +116,7 @@ impl<'a> FramedStream<'a> {
     /// Tells the test fault injector which peer this stream belongs to. Then waits until no injected fault
     /// blocks that peer. `seen` is the stream's remote address, and `addr` is the peer's advertised address.
     pub(crate) async fn met(&self, seen: SocketAddr, addr: SocketAddr) -> Result<(), StreamError> {
-        timeout(self.limit, self.node.pass_injected_faults(seen, addr))
+        timeout(self.limit, self.node.shared.pass_injected_faults(seen, addr))
             .await
             .map_err(|_| StreamError::Timeout)
     }
@@ -124,7 +124,7 @@ impl<'a> FramedStream<'a> {
     /// Waits until no injected test fault blocks the member `id`. If that member is known, this calls
     /// [`met`](Self::met) with the member's address.
     pub(crate) async fn await_member_faults(&self, seen: SocketAddr, id: &NodeId) -> Result<(), StreamError> {
-        let addr = self.node.view.borrow().get(id.name()).map(|member| member.addr);
+        let addr = self.node.core.view.borrow().get(id.name()).map(|member| member.addr);
         match addr {
             Some(addr) => self.met(seen, addr).await,
             None => Ok(()),
@@ -155,7 +155,7 @@ impl<'a> FramedStream<'a> {
 
     /// Returns whether the stream uses HashiCorp's protocol instead of frames.
     pub(crate) fn is_hashicorp(&self) -> bool {
-        !self.node.config.wire.has_framed_streams()
+        !self.node.core.config.wire.has_framed_streams()
     }
 
     /// Returns whether the peer closed the stream without sending anything. This happens when `nc -z`, a load

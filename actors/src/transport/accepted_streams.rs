@@ -31,13 +31,13 @@ pub(crate) async fn serve(
     connection: Box<dyn Connection>,
     from: SocketAddr,
 ) {
-    let mut stream = FramedStream::new(&node, connection);
+    let mut stream = FramedStream::new(&node.local, connection);
     stream.source_memory = permit.0.sources.borrow().stream_memory(from);
     let served = serve_kind(&node, &permit, &mut stream, from).await;
     if let Err(failure) = served
         && !stream.was_port_check()
     {
-        count(&node, &failure);
+        count(&node.local, &failure);
         match failure {
             StreamError::Wire(WireError::WireVersion | WireError::Tls) if !stream.is_hashicorp() => {
                 stream.refuse(&OTHER_WIRE).await
@@ -65,25 +65,25 @@ fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamE
     match failure {
         StreamError::OtherWire | StreamError::Refused(_) | StreamError::Tls(_) | StreamError::Revoked(_) => {}
         StreamError::Timeout => {
-            log!(node, LogLine::StreamTimeout, debug, %from, "stream dropped: timed out")
+            log!(node.core, LogLine::StreamTimeout, debug, %from, "stream dropped: timed out")
         }
         StreamError::Broken(error) => {
-            log!(node, LogLine::StreamBroken, debug, %from, %error, "stream dropped: I/O error")
+            log!(node.core, LogLine::StreamBroken, debug, %from, %error, "stream dropped: I/O error")
         }
         StreamError::Unserved => {
-            log!(node, LogLine::StreamUnserved, debug, %from, "stream dropped: node is busy or stopping")
+            log!(node.core, LogLine::StreamUnserved, debug, %from, "stream dropped: node is busy or stopping")
         }
         // This is not a warning, because the peer has probably just timed out or stopped.
         StreamError::Wire(WireError::Truncated) if stream.ended => log!(
-            node, LogLine::StreamEnded, debug, %from,
+            node.core, LogLine::StreamEnded, debug, %from,
             "stream dropped: closed prematurely by the peer, which may have timed out"
         ),
         StreamError::Wire(error) => {
             let who = Subject::Host(from.ip());
-            node.refused.note(&who, || explained(&node.credentials, error, stream.claims()));
+            node.core.refused.note(&who, || explained(&node.shared.credentials, error, stream.claims()));
             log!(
-                node, LogLine::Stream(error).of(who.clone()), warn[RefusedPeer], %from, member = node.logs.member(&who),
-                hint = %compared(&node.credentials, error, stream.claims()),
+                node.core, LogLine::Stream(error).of(who.clone()), warn[RefusedPeer], %from, member = node.core.logs.member(&who),
+                hint = %compared(&node.shared.credentials, error, stream.claims()),
                 "stream dropped: {error}"
             );
         }
@@ -96,40 +96,40 @@ async fn serve_kind(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
-    let wire = node.config.wire;
+    let wire = node.core.config.wire;
     match stream.kind(permit).await? {
         StreamKind::PushPull => serve_push_pull(node, permit, stream, from).await,
         // Boxing keeps the future small for the other kinds of stream.
         StreamKind::Link => Box::pin(peer_link::serve(&node.peer_links, permit, stream, from)).await,
-        StreamKind::Upload => uploads::serve(node, permit, stream, from).await,
+        StreamKind::Upload => uploads::serve(&node.local_messaging, permit, stream, from).await,
         StreamKind::Order => key_commands::serve(node, stream, from).await,
         StreamKind::Ping => {
             let bytes = stream.frame(MAX_PING).await?;
-            if Greeting::starts(&bytes) && wire.has_version_4(node.view.borrow().local().versions) {
+            if Greeting::starts(&bytes) && wire.has_version_4(node.core.view.borrow().local().versions) {
                 return packet_streams::serve(node, permit, stream, &bytes, from).await;
             }
             let Message::Ping(ping) = wire.decode(&bytes)? else { return Err(WireError::Kind.into()) };
             stream.await_member_faults(from, &ping.from).await?;
-            if !node.view.borrow().local().id.answers_to(&ping.target) {
+            if !node.core.view.borrow().local().id.answers_to(&ping.target) {
                 return Ok(());
             }
-            node.note_probe(&ping.target);
+            node.local.note_probe(&ping.target);
             let ack = Message::Ack(Ack { seq: ping.seq, payload: Bytes::new(), digest: None });
             let bytes = wire.encoded(&ack, MAX_PING).map_err(|_| WireError::TooLong)?;
             stream.write(&[&bytes]).await?;
             // A peer pings over a stream if its UDP pings were not answered, or if a connection has closed. The
             // ping of a join check says nothing about UDP.
             if !node.joining.attempts.awaits_report() {
-                node.push_update(ToDetector::StreamOnly(Box::new(ping.from)));
+                node.shared.push_update(ToDetector::StreamOnly(Box::new(ping.from)));
             }
             Ok(())
         }
         StreamKind::User => {
-            let bytes = stream.frame(node.config.max_message_size + MAX_PING).await?;
+            let bytes = stream.frame(node.core.config.max_message_size + MAX_PING).await?;
             let payload = UserMessage::read(&bytes[1..])?.bytes;
             let from = Sender::Address(from);
             let arrived = IncomingMessage::new(&from, "", Payload::Own(bytes.slice_ref(payload)));
-            node.handlers.deliver(node, arrived);
+            node.local_messaging.deliver(arrived);
             Ok(())
         }
     }
@@ -148,7 +148,7 @@ async fn serve_push_pull(
         key_commands::hand_over(node, &permit.0, id.clone(), addr, credentials);
     }
 
-    let has_checks = node.config.wire.has_version_5(node.view.borrow().local().versions);
+    let has_checks = node.core.config.wire.has_version_5(node.core.view.borrow().local().versions);
     if has_checks {
         // The join has succeeded, and the joiner may close the stream at any time.
         let _ = join_check::serve(node, permit, stream, id, addr).await;

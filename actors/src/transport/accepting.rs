@@ -27,7 +27,7 @@ impl TransportState {
     pub(super) fn accept_some(&mut self, node: &Rc<TransportNode>, cx: &mut Context<'_>) -> bool {
         let (mut rejected, mut ended) = (0, 0);
         while self.accepting.is_over() && self.has_room() {
-            match node.endpoint.poll_accept(cx) {
+            match node.local.endpoint.poll_accept(cx) {
                 Poll::Ready(Ok((connection, from))) => {
                     self.accepting.end();
                     if self.enter(node, connection, canonical(from)) {
@@ -45,8 +45,8 @@ impl TransportState {
                     ended += 1;
                 }
                 Poll::Ready(Err(error)) => {
-                    node.counters.drop(DropReason::AcceptFailed);
-                    log!(node, LogLine::NotAccepted, warn, %error, "failed to accept a stream");
+                    node.core.counters.drop(DropReason::AcceptFailed);
+                    log!(node.core, LogLine::NotAccepted, warn, %error, "failed to accept a stream");
                     self.accepting.on_error();
                     return true;
                 }
@@ -59,7 +59,7 @@ impl TransportState {
             self.accepted.push_back(stream);
         }
         self.open.crowded.set(!self.has_room());
-        node.counters.streams_open.store(self.open.all() as u64, Relaxed);
+        node.core.counters.streams_open.store(self.open.all() as u64, Relaxed);
         false
     }
 
@@ -70,8 +70,8 @@ impl TransportState {
     /// Queues an incoming stream to be served, possibly after other streams from the same address. Returns
     /// false if the stream was rejected and closed instead.
     fn enter(&mut self, node: &Rc<TransportNode>, connection: Box<dyn Connection>, from: SocketAddr) -> bool {
-        if !node.config.allows(from.ip()) {
-            refused_stream(node, from.ip(), node.endpoint.local_addr().ip());
+        if !node.core.config.allows(from.ip()) {
+            refused_stream(&node.core, from.ip(), node.local.endpoint.local_addr().ip());
             return false;
         }
         let entry = self.open.sources.borrow_mut().enter((connection, from));
@@ -79,10 +79,10 @@ impl TransportState {
             StreamEntry::Serve(stream) => self.accepted.push_back(stream),
             StreamEntry::Wait => {}
             StreamEntry::Refuse => {
-                node.counters.drop(DropReason::TooManyStreamsOfSource);
-                let max = node.config.max_streams_per_source;
+                node.core.counters.drop(DropReason::TooManyStreamsOfSource);
+                let max = node.core.config.max_streams_per_source;
                 log!(
-                    node, LogLine::TooManyFromSource.of(Subject::Host(from.ip())), warn, %from, max,
+                    node.core, LogLine::TooManyFromSource.of(Subject::Host(from.ip())), warn, %from, max,
                     "stream refused: too many streams from one address; check max_streams_per_source"
                 );
                 return false;
@@ -104,10 +104,10 @@ impl Transport {
             let Some((connection, from)) = state.accepted.pop_front() else { return };
             let Some(permit) = state.open.permit(StreamUse::Served, Some(from)) else { return };
             drop(state);
-            up(&self.node.counters.streams_accepted);
-            self.node.hooks.fail_point(TRANSPORT, "stream");
+            up(&self.node.core.counters.streams_accepted);
+            self.node.core.hooks.fail_point(TRANSPORT, "stream");
             let node = self.node.clone();
-            self.node.spawn("stream", accepted_streams::serve(node, permit, connection, from));
+            self.node.local.spawn("stream", accepted_streams::serve(node, permit, connection, from));
         }
     }
 }

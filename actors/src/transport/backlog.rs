@@ -102,7 +102,7 @@ impl Backlog {
 
     fn has_room(&self, node: &TransportNode, message: &Direct, count: usize) -> bool {
         let waker = self.waker.as_ref().unwrap_or(Waker::noop());
-        message.parts.kinds().all(|kind| node.handlers.table.takes(kind, count, waker))
+        message.parts.kinds().all(|kind| node.local_messaging.handlers.table.takes(kind, count, waker))
     }
 
     /// If the backlog is too large, schedules a request that asks the member `from` to pause sending.
@@ -113,7 +113,7 @@ impl Backlog {
         }
         let now = Instant::now();
         if self.asked.get(from).is_none_or(|asked| now >= *asked + PAUSE_REQUEST_INTERVAL)
-            && let Some(member) = node.present(from)
+            && let Some(member) = node.core.present(from)
         {
             self.asked.insert(from.clone(), now);
             self.asking.push(member);
@@ -124,9 +124,9 @@ impl Backlog {
     fn put(&mut self, node: &TransportNode, message: Direct, senders: SenderPair) {
         let (count, size) = (message.parts.count(), message.parts.as_bytes().len() + PACKET_OVERHEAD);
         if self.bytes + size > MAX_BYTES {
-            node.counters.drop_many(DropReason::HandlerBusy, count);
+            node.core.counters.drop_many(DropReason::HandlerBusy, count);
             log!(
-                node,
+                node.core,
                 LogLine::HandlerBusy,
                 warn,
                 "datagram dropped: backlog is full because handlers are too slow"
@@ -153,7 +153,10 @@ impl Backlog {
             if self.until.is_some_and(|until| now < until) {
                 return None;
             }
-            message.parts.kinds().for_each(|kind| node.handlers.table.stop_waiting(kind, *count));
+            message
+                .parts
+                .kinds()
+                .for_each(|kind| node.local_messaging.handlers.table.stop_waiting(kind, *count));
         }
         self.until = None;
         let next = self.packets.pop_front()?;
@@ -171,15 +174,17 @@ impl Transport {
     /// member.
     pub(super) fn queue_user_message(&self, message: Direct, addr: SocketAddr, by: u64) {
         let node = &self.node;
-        if message.to.as_ref().is_some_and(|to| node.view.borrow().local().id != *to) {
-            node.counters.drop(DropReason::NotForUs);
+        if message.to.as_ref().is_some_and(|to| node.core.view.borrow().local().id != *to) {
+            node.core.counters.drop(DropReason::NotForUs);
             return;
         }
         let TransportState { backlog, non_member_limit, .. } = &mut *self.state.borrow_mut();
         let sealed = by != NodeId::ANY_RUN && by == message.from.run();
-        let senders = match node.present(&message.from) {
+        let senders = match node.core.present(&message.from) {
             None => (Sender::Address(addr), Sender::Stranger(message.from.clone())),
-            Some(member) if sealed || node.senders.is_known_address(&member, addr.ip()) => named(&member),
+            Some(member) if sealed || node.local_messaging.senders.is_known_address(&member, addr.ip()) => {
+                named(&member)
+            }
             Some(member)
                 if Rc::strong_count(&backlog.proofs) <= MAX_UNVERIFIED && non_member_limit.take(now()) =>
             {
@@ -194,9 +199,9 @@ impl Transport {
     /// queues the packet.
     fn verify_sender(&self, proofs: Rc<Mutex<()>>, member: Arc<Member>, message: Direct, addr: SocketAddr) {
         let (node, state) = (self.node.clone(), self.state.clone());
-        self.node.spawn("sender", async move {
+        self.node.local.spawn("sender", async move {
             let turn = proofs.lock().await;
-            let proven = node.senders.proves(&node, &member, addr.ip()).await;
+            let proven = node.local_messaging.senders.proves(&node.shared, &member, addr.ip()).await;
             let backlog = &mut state.borrow_mut().backlog;
             backlog.put(&node, message, if proven { named(&member) } else { unverified_senders(addr) });
             backlog.waker.iter().for_each(Waker::wake_by_ref);
@@ -228,8 +233,7 @@ impl Transport {
         let node = &self.node;
         for (kind, bytes) in message.parts.parts() {
             let from = if kind.is_empty() { untyped } else { typed };
-            node.handlers.deliver_unlinked(
-                node,
+            node.local_messaging.deliver_unlinked(
                 from,
                 kind,
                 UnlinkedMessage { bytes, reliable: false, reply: None },

@@ -64,10 +64,10 @@ impl<'a> JoinCheck<'a> {
         peer: &NodeId,
         addr: SocketAddr,
     ) -> Option<Self> {
-        let view = node.view();
+        let view = node.core.view();
         // HashiCorp's memberlist does not send its name.
         let can_be_asked =
-            node.config.wire.has_instances() && node.both_have_version_5(view.get(peer.name())?);
+            node.core.config.wire.has_instances() && node.shared.both_have_version_5(view.get(peer.name())?);
         let due = DueReport::new(&node.joining, addr)?;
         let check = Self { node, stream, peer: peer.clone(), due, _permit: permit };
         if can_be_asked {
@@ -96,7 +96,7 @@ impl<'a> JoinCheck<'a> {
             return self.finish(PeerReport { status, dial: Dial::Succeeded });
         }
 
-        let tcp_timeout = node.config.tcp_timeout;
+        let tcp_timeout = node.core.config.tcp_timeout;
         let limit = tcp_timeout.mul_f64(DIAL_SHARE) + round_trip * DIAL_ROUND_TRIPS;
         let millis = limit.min(tcp_timeout.mul_f64(MAX_DIAL_SHARE)).as_millis() as u32;
         if let Ok(code) = self.ask(&millis.to_be_bytes()).await {
@@ -112,7 +112,9 @@ impl<'a> JoinCheck<'a> {
             return;
         }
 
-        if let Ok(was_ready) = node.ask(&self.peer, &IsEstablished, node.config.tcp_timeout).await {
+        if let Ok(was_ready) =
+            node.messaging.ask(&self.peer, &IsEstablished, node.core.config.tcp_timeout).await
+        {
             let status = if was_ready { PeerStatus::WasReady } else { PeerStatus::Searching };
             self.finish(PeerReport { status, dial: Dial::Unknown });
         }
@@ -125,7 +127,7 @@ impl<'a> JoinCheck<'a> {
     }
 
     fn finish(self, report: PeerReport) {
-        let port = self.node.endpoint.local_addr().port();
+        let port = self.node.local.endpoint.local_addr().port();
         self.due.receive(self.peer, report, || self.node.joining.unreachable_address(port));
     }
 }
@@ -138,7 +140,7 @@ async fn take_turn(
 ) -> Option<MutexGuard<'_, ()>> {
     let turns = &node.check_turns;
     let turn = if status == PeerStatus::WasReady { &turns.ready_peers } else { &turns.other_peers };
-    timeout(node.config.probe_timeout + round_trip * DIAL_ROUND_TRIPS, turn.lock()).await.ok()
+    timeout(node.core.config.probe_timeout + round_trip * DIAL_ROUND_TRIPS, turn.lock()).await.ok()
 }
 
 /// Responds to the check of a node that has just joined with the advertised address `addr`. An error usually means
@@ -155,11 +157,11 @@ pub(super) async fn serve(
 
     let question = stream.frame(MAX_FRAME).await?;
     let millis = u32::from_be_bytes(*question.first_chunk().ok_or(WireError::Truncated)?);
-    let deadline = Instant::now() + Duration::from_millis(millis.into()).min(node.config.tcp_timeout);
+    let deadline = Instant::now() + Duration::from_millis(millis.into()).min(node.core.config.tcp_timeout);
 
-    let seq = node.rng.borrow_mut().random();
+    let seq = node.local.rng.borrow_mut().random();
     let dial = match permit.0.permit(StreamUse::Own, None) {
-        Some(permit) => match streams::ping(node, &permit, seq, joiner, addr, deadline).await {
+        Some(permit) => match streams::ping(&node.local, &permit, seq, joiner, addr, deadline).await {
             DialOutcome::Answered => Dial::Succeeded,
             _ => Dial::Failed,
         },

@@ -51,10 +51,11 @@ pub(crate) async fn send(
     let sent = async {
         let (key, label) = match &credentials {
             Some(credentials) => (credentials.key, credentials.label.as_ref()),
-            None => (node.codec().seals().primary().ok_or(WireError::Unsealed)?, None),
+            None => (node.local.codec().seals().primary().ok_or(WireError::Unsealed)?, None),
         };
-        let from = node.view.borrow().local().id.clone();
-        let mut stream = FramedStream::new(node, dial(node, addr, node.config.tcp_timeout).await?);
+        let from = node.core.view.borrow().local().id.clone();
+        let mut stream =
+            FramedStream::new(&node.local, dial(&node.local, addr, node.core.config.tcp_timeout).await?);
         stream.open_sealed(StreamKind::Order, key, label).await?;
         let bytes = native::encode_order(&AddressedCommand { from, to: to.clone(), order: command });
         stream.write(&[&bytes]).await?;
@@ -66,7 +67,7 @@ pub(crate) async fn send(
         Ok(status) => Err(format!("a different node answered: {}", logs::node(&status.id))),
         Err(failure) => {
             if matches!(failure, StreamError::Tls(_)) {
-                count(node, &failure);
+                count(&node.local, &failure);
             }
             Err(failure.to_string())
         }
@@ -90,7 +91,7 @@ pub(crate) async fn serve(
     }
     let AddressedCommand { from: sender, to, order: command } = decoded?;
     stream.await_member_faults(from, &sender).await?;
-    let id = node.view.borrow().local().id.clone();
+    let id = node.core.view.borrow().local().id.clone();
     // Detect whether the command comes from a peer that is updating a newly joined node. Such a peer may open
     // this stream with the old key or label. In contrast, a peer that runs a cluster-wide rotation already
     // uses the new one.
@@ -101,21 +102,21 @@ pub(crate) async fn serve(
     };
     let refused = if to != id {
         Some("the command is addressed to a different node".into())
-    } else if handed_over && node.credentials.is_ahead_of(&command) {
+    } else if handed_over && node.shared.credentials.is_ahead_of(&command) {
         None
     } else {
-        node.credentials.apply(&command).await.err()
+        node.shared.credentials.apply(&command).await.err()
     };
     if handed_over {
-        node.credentials.rotations().forget();
+        node.shared.credentials.rotations().forget();
     }
     if command != RotationCommand::Tell {
-        up(&node.counters.orders);
+        up(&node.core.counters.orders);
         let (by, refused) = (logs::node(&sender), refused.as_deref().unwrap_or("no"));
         let what = command.name();
-        log!(node, LogLine::Order, info, %by, %from, what, refused, "received a key, label or encryption command");
+        log!(node.core, LogLine::Order, info, %by, %from, what, refused, "received a key, label or encryption command");
     }
-    let status = RotationStatus { refused, ..node.credentials.status(id) };
+    let status = RotationStatus { refused, ..node.shared.credentials.status(id) };
     stream.write(&[&native::encode_standing(&status)]).await
 }
 
@@ -131,11 +132,11 @@ pub(crate) fn hand_over(
     addr: SocketAddr,
     credentials: StreamCredentials,
 ) {
-    let admitted = node.credentials.read();
+    let admitted = node.shared.credentials.read();
     let mut commands = Vec::new();
     if let Some(primary) = admitted.keys.first().filter(|key| key.id() != credentials.key) {
         // Never send a manually installed key under a key that may be compromised.
-        if !node.credentials.may_be_sent(primary.id()) {
+        if !node.shared.credentials.may_be_sent(primary.id()) {
             return warn_if_key_is_missing(node, open, to, addr, credentials, primary.id());
         }
         commands.extend([RotationCommand::Install(primary.clone()), RotationCommand::Use(primary.id())]);
@@ -150,21 +151,21 @@ pub(crate) fn hand_over(
         return;
     }
     let Some(permit) = open.permit(StreamUse::Own, None) else {
-        return node.counters.drop(DropReason::TooManyStreams);
+        return node.core.counters.drop(DropReason::TooManyStreams);
     };
     let (node, task) = (node.clone(), node.clone());
-    task.spawn("hand over", async move {
+    task.local.spawn("hand over", async move {
         for command in commands {
             let what = command.name();
             let answer = send(&node, &permit, to.clone(), addr, command, Some(credentials.clone())).await;
             let refused = answer.and_then(|status| status.refused.map_or(Ok(()), Err));
             if let Err(error) = refused {
                 let (to, error) = (logs::node(&to), logs::text(error));
-                log!(node, LogLine::Order, warn, %to, what, %error, "failed to send the current key or label to a joining node");
+                log!(node.core, LogLine::Order, warn, %to, what, %error, "failed to send the current key or label to a joining node");
                 return;
             }
         }
-        up(&node.counters.handed_over);
+        up(&node.core.counters.handed_over);
     });
 }
 
@@ -180,17 +181,17 @@ fn warn_if_key_is_missing(
     key: KeyId,
 ) {
     let Some(permit) = open.permit(StreamUse::Own, None) else {
-        return node.counters.drop(DropReason::TooManyStreams);
+        return node.core.counters.drop(DropReason::TooManyStreams);
     };
 
     let asking = node.clone();
-    node.spawn("hand over", async move {
+    node.local.spawn("hand over", async move {
         let status = send(&asking, &permit, to.clone(), addr, RotationCommand::Tell, Some(credentials)).await;
         // Without a response, nothing is known. A node that lacks the key also logs the packets that it drops.
         if status.is_ok_and(|status| !status.keys.contains(&key)) {
             let to = logs::node(&to);
             log!(
-                asking, LogLine::Order, warn, %to, %key,
+                asking.core, LogLine::Order, warn, %to, %key,
                 "joining node lacks this node's primary key, which was installed manually and is never sent; \
                     check whether one of the two nodes has missed a step of a key rotation"
             );

@@ -28,8 +28,9 @@ use crate::transport::TransportNode;
 /// Returns the keys to try after a peer has rejected this node's current key. Returns no keys if this node
 /// has live peers, because the current key must then be correct.
 pub(crate) fn candidate_keys(node: &TransportNode) -> Vec<Key> {
-    let ring = node.credentials.keyring.as_ref();
-    let ring = ring.filter(|_| node.credentials.encrypts() && node.view.borrow().alive_count() == 1);
+    let ring = node.shared.credentials.keyring.as_ref();
+    let ring =
+        ring.filter(|_| node.shared.credentials.encrypts() && node.core.view.borrow().alive_count() == 1);
     ring.map(Keyring::others).unwrap_or_default()
 }
 
@@ -45,7 +46,8 @@ pub(crate) async fn try_other_keys(
     for key in candidate_keys(node) {
         let is_there = matches!(ping_under(node, addr, &key).await, Ok(true));
         // A concurrent attempt may already have found the right key.
-        let is_refused = node.codec().seals().primary() == refused && node.view.borrow().alive_count() == 1;
+        let is_refused =
+            node.local.codec().seals().primary() == refused && node.core.view.borrow().alive_count() == 1;
         if is_there && is_refused {
             use_key(node, addr, key).await;
         }
@@ -53,22 +55,22 @@ pub(crate) async fn try_other_keys(
             break;
         }
     }
-    node.codec().seals().primary() != refused
+    node.local.codec().seals().primary() != refused
 }
 
 /// Switches to the key that the node at `addr` accepts.
 async fn use_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
-    let Some(ring) = &node.credentials.keyring else { return };
+    let Some(ring) = &node.shared.credentials.keyring else { return };
     let (line, id) = (LogLine::OtherKey.of(Subject::At(addr)), key.id());
     match ring.replace_all(key).await {
         Ok(()) => log!(
-            node, line, warn[KeyInUse], %addr, key = %id,
+            node.core, line, warn[KeyInUse], %addr, key = %id,
             "peer refused the primary key but accepts another installed key; switched to that key \
                 permanently"
         ),
         Err(error) => {
             let error = logs::text(error);
-            log!(node, line, warn, %addr, key = %id, %error, "peer accepts another installed key, but switching to it failed");
+            log!(node.core, line, warn, %addr, key = %id, %error, "peer accepts another installed key, but switching to it failed");
         }
     }
 }
@@ -76,7 +78,8 @@ async fn use_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
 /// Sends a ping encrypted with `key` to whichever node is listening at `addr`. Returns true if the ping is
 /// answered.
 async fn ping_under(node: &Rc<TransportNode>, addr: SocketAddr, key: &Key) -> Result<bool, StreamError> {
-    let mut stream = FramedStream::new(node, dial(node, addr, node.config.tcp_timeout).await?);
+    let mut stream =
+        FramedStream::new(&node.local, dial(&node.local, addr, node.core.config.tcp_timeout).await?);
     stream.open_under(StreamKind::Ping, key).await?;
     answers_ping(&mut stream, 0, NodeId::anybody()).await
 }

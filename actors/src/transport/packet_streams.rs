@@ -84,7 +84,7 @@ pub(super) async fn dial(node: Rc<TransportNode>, stream: Rc<PacketStream>) {
         Ok(mut connection) => running.run(&mut connection).await,
         Err(error) => {
             let addr = running.stream.addr;
-            log!(node, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, %error, "cannot open a packet stream");
+            log!(node.core, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, %error, "cannot open a packet stream");
             sleep(REDIAL_DELAY).await;
         }
     }
@@ -141,14 +141,14 @@ impl<'a> Running<'a> {
     async fn run(&self, connection: &mut FramedStream<'_>) {
         let (node, Some(remote)) = (self.node, self.stream.remote()) else { return };
         self.received_keepalive.set(Instant::now());
-        up(&node.counters.packet_streams);
-        node.counters.proxied_streams.fetch_add(remote.is_proxied.into(), Relaxed);
+        up(&node.core.counters.packet_streams);
+        node.core.counters.proxied_streams.fetch_add(remote.is_proxied.into(), Relaxed);
         // An abrupt end would look like a crash during every key rotation, so a revoked stream may still send
         // its goodbye. This is safe, because each packet is also encrypted and checked by itself.
         let revocation = std::mem::take(&mut connection.channel().revocation);
         let revoked = async {
-            count(node, &revocation.await.into());
-            node.packet_streams.borrow_mut().close(&self.stream);
+            count(&node.local, &revocation.await.into());
+            node.local.packet_streams.borrow_mut().close(&self.stream);
             sleep(REVOKED_GOODBYE_TIMEOUT).await;
         };
         let end = tokio::select! {
@@ -156,13 +156,13 @@ impl<'a> Running<'a> {
             () = revoked => End::Broken,
             end = self.exchange_records(connection) => end,
         };
-        let route = node.route(self.stream.addr);
-        let was_current = node.packet_streams.borrow_mut().remove(&self.stream);
-        let member = node.present(&remote.id).filter(|member| member.addr == self.stream.addr);
+        let route = node.local.route(self.stream.addr);
+        let was_current = node.local.packet_streams.borrow_mut().remove(&self.stream);
+        let member = node.core.present(&remote.id).filter(|member| member.addr == self.stream.addr);
         if let Some(member) = member.filter(|_| was_current) {
             let is_fin = end == End::Fin && !(remote.is_proxied && self.is_near_keepalive());
             let closed = ClosedStream { member, is_fin, route };
-            node.push_update(ToDetector::StreamClosed(closed));
+            node.shared.push_update(ToDetector::StreamClosed(closed));
         }
     }
 
@@ -173,14 +173,14 @@ impl<'a> Running<'a> {
             biased;
             end = &mut reading => {
                 if end == End::Goodbye {
-                    self.node.packet_streams.borrow_mut().close(&self.stream);
+                    self.node.local.packet_streams.borrow_mut().close(&self.stream);
                     let _ = writing.await;
                 }
                 end
             }
             written = &mut writing => match written {
                 // The peer's last packets may still be on their way.
-                Ok(()) => timeout(self.node.config.tcp_timeout, reading).await.unwrap_or(End::Broken),
+                Ok(()) => timeout(self.node.core.config.tcp_timeout, reading).await.unwrap_or(End::Broken),
                 Err(_) => End::Broken,
             }
         }
@@ -189,7 +189,7 @@ impl<'a> Running<'a> {
     /// Returns whether either node has just sent a keepalive. A firewall may have answered it with a reset,
     /// which a proxy passes on as a FIN.
     fn is_near_keepalive(&self) -> bool {
-        let margin = self.node.config.probe_timeout;
+        let margin = self.node.core.config.probe_timeout;
         self.sent_keepalive.get().is_some_and(|at| at.elapsed() < margin)
             || self.received_keepalive.get().elapsed().abs_diff(KEEPALIVE) < margin
     }
@@ -247,7 +247,7 @@ impl<'a> Running<'a> {
                 writer.write_all(&batch.bytes).await?;
                 writer.flush().await
             };
-            timeout(self.node.config.tcp_timeout, write).await??;
+            timeout(self.node.core.config.tcp_timeout, write).await??;
             self.writing.set(0);
             self.is_active.set(true);
             if let Some(written) = batch.written {
@@ -262,7 +262,7 @@ impl<'a> Running<'a> {
 
     /// Keeps the watched stream alive, and closes any other stream that has been idle for too long.
     fn keep_or_close(&self, idle_intervals: u8) {
-        let mut streams = self.node.packet_streams.borrow_mut();
+        let mut streams = self.node.local.packet_streams.borrow_mut();
         if streams.is_watched(&self.stream) {
             self.stream.push_status(streams.lacks_udp());
             self.sent_keepalive.set(Some(Instant::now()));
@@ -274,8 +274,8 @@ impl<'a> Running<'a> {
     /// Resumes the user datagrams to the instance `deferred`, which were waiting for room in the queue.
     fn resume_datagrams(&self, deferred: Option<u64>) {
         if let Some(run) = deferred {
-            self.node.datagrams.hold(self.stream.addr, run, now());
-            self.node.mailboxes.transport.nudge();
+            self.node.shared.datagrams.hold(self.stream.addr, run, now());
+            self.node.shared.mailboxes.transport.nudge();
         }
     }
 }
@@ -283,17 +283,17 @@ impl<'a> Running<'a> {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         let (node, addr) = (self.node, self.stream.addr);
-        node.packet_streams.borrow_mut().remove(&self.stream);
+        node.local.packet_streams.borrow_mut().remove(&self.stream);
         if let Some(remote) = self.stream.remote() {
-            node.counters.packet_streams.fetch_sub(1, Relaxed);
-            node.counters.proxied_streams.fetch_sub(remote.is_proxied.into(), Relaxed);
+            node.core.counters.packet_streams.fetch_sub(1, Relaxed);
+            node.core.counters.proxied_streams.fetch_sub(remote.is_proxied.into(), Relaxed);
         }
         let unsent = self.stream.take(Vec::new());
         self.resume_datagrams(unsent.deferred);
         let packets = unsent.packets + self.writing.get();
         if packets > 0 {
-            node.counters.drop_many(DropReason::PacketStreamLost, packets);
-            log!(node, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, packets, "packets dropped: their stream has ended");
+            node.core.counters.drop_many(DropReason::PacketStreamLost, packets);
+            log!(node.core, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, packets, "packets dropped: their stream has ended");
         }
     }
 }

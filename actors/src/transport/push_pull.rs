@@ -67,15 +67,16 @@ pub(super) async fn push_pull(
     why: PushPull,
 ) -> Result<(NodeId, Option<JoinCheck<'_>>), JoinFailure> {
     let (join, start) = (matches!(why, PushPull::Join | PushPull::Rejoin), Instant::now());
-    up(&node.counters.states_dialled);
-    let connection = dial(node, addr, node.config.tcp_timeout).await;
-    let mut stream = FramedStream::new(node, connection.map_err(|failure| dial_error(node, addr, failure))?);
+    up(&node.core.counters.states_dialled);
+    let connection = dial(&node.local, addr, node.core.config.tcp_timeout).await;
+    let mut stream =
+        FramedStream::new(&node.local, connection.map_err(|failure| dial_error(node, addr, failure))?);
     // Choose the address only after connecting, so that an unreachable seed has no influence.
     let mut chosen = route::follow(&node.joining, addr, join).await;
     // Take the state only after connecting. A busy peer may be slow to accept, and the state would be stale
     // by then.
     let (own, tentative) = own_part(node, why, join).await?;
-    let key = node.codec().seals().primary();
+    let key = node.local.codec().seals().primary();
     let answer = exchange(node, &mut stream, addr, own, why).await;
     if matches!(answer, Err(StreamError::Refused(Refusal::Key)))
         && other_keys::try_other_keys(node, &permit, addr, key).await
@@ -84,12 +85,14 @@ pub(super) async fn push_pull(
         return Box::pin(push_pull(node, permit, addr, why)).await;
     }
     let peer = answer.map_err(|failure| exchange_error(node, addr, failure))?.map_err(JoinError::Refused)?;
-    if peer.header.members as usize <= peer.namesakes().len() && node.config.wire.answers_while_starting() {
+    if peer.header.members as usize <= peer.namesakes().len()
+        && node.core.config.wire.answers_while_starting()
+    {
         // HashiCorp's memberlist listens before it has its own record. Its state is then empty, or lists only
         // this node from an earlier attempt.
         return Err(JoinError::Unreachable(addr, "the peer is still starting".into()).into());
     }
-    if peer.header.from == node.view.borrow().local().id {
+    if peer.header.from == node.core.view.borrow().local().id {
         return Err(JoinError::Oneself.into());
     }
     let (id, user, versions) = (named(&peer, addr), peer.user.clone(), peer.header.versions);
@@ -99,7 +102,7 @@ pub(super) async fn push_pull(
     let needs_check = join && node.joining.attempts.is_searching();
     let mut open = (tentative || needs_check).then_some((stream, permit));
     let merged = merge(node, peer, addr, why, start).await?;
-    node.counters.push_pull.observe(start.elapsed());
+    node.core.counters.push_pull.observe(start.elapsed());
     if tentative && let Some((stream, _)) = &mut open {
         confirm(stream, merged.as_ref().err()).await;
     }
@@ -134,7 +137,7 @@ async fn own_part(
     why: PushPull,
     join: bool,
 ) -> Result<([Bytes; 3], bool), JoinError> {
-    let is_alone = !node.view.borrow().has_met_peers();
+    let is_alone = !node.core.view.borrow().has_met_peers();
     let mut own = match why {
         // The peer already knows all or nearly all members.
         PushPull::FollowUp { .. } | PushPull::Differences => introduction(node, join),
@@ -142,14 +145,15 @@ async fn own_part(
         PushPull::Join | PushPull::Rejoin if is_alone => introduction(node, join),
         _ => ask(node, |reply| ToState::OwnState { join, reply }).await.map_err(|_| JoinError::Lost)?,
     };
-    let tentative = (join && node.gated || why == PushPull::Rejoin) && node.config.wire.has_tentative_joins();
+    let tentative = (join && node.membership.gated || why == PushPull::Rejoin)
+        && node.core.config.wire.has_tentative_joins();
     own.header.tentative = tentative;
     let question = match why {
-        PushPull::FollowUp { lists: true } => Question::Known(push_pull::known(&node.view.borrow())),
-        PushPull::Differences => Question::Summary(differences::summary(node.view.borrow().members())),
+        PushPull::FollowUp { lists: true } => Question::Known(push_pull::known(&node.core.view.borrow())),
+        PushPull::Differences => Question::Summary(differences::summary(node.core.view.borrow().members())),
         _ => {
             let shared = export(node, join).await;
-            let head = State::head_on(node.config.wire, &own.header, shared.len());
+            let head = State::head_on(node.core.config.wire, &own.header, shared.len());
             return Ok(([head.into(), own.members, shared], tentative));
         }
     };
@@ -168,8 +172,11 @@ async fn exchange(
     stream.open(StreamKind::PushPull).await?;
     match send_and_receive(node, stream, addr, own).await? {
         Ok(compared) if why == PushPull::Differences => {
-            let (own, wanted) =
-                differences::find(&node.view.borrow(), &compared.user, &mut *node.rng.borrow_mut())?;
+            let (own, wanted) = differences::find(
+                &node.core.view.borrow(),
+                &compared.user,
+                &mut *node.local.rng.borrow_mut(),
+            )?;
             drop(compared);
             let own = State::asking(own, Question::Wanted(wanted), &export(node, false).await);
             send_and_receive(node, stream, addr, own).await
@@ -199,11 +206,11 @@ async fn send_and_receive(
         };
     }
     written?;
-    let bytes = stream.answer(node.config.max_state_size).await?;
+    let bytes = stream.answer(node.core.config.max_state_size).await?;
     let len = bytes.len() as u64;
     let answer = read(node, bytes, addr).await?;
     if let Ok(peer) = &answer {
-        node.counters.size_remote.observe_value(len);
+        node.core.counters.size_remote.observe_value(len);
         peer.sender()?;
     }
     Ok(answer)
@@ -241,9 +248,9 @@ fn refusal_error(
     versions: Versions,
 ) -> JoinError {
     // A lone seed with this node's name has already recorded the refusal; see `serving::encode_refusal`.
-    let is_namesake = refusal == Refusal::NameTaken && peer.name() == node.view.borrow().local().name();
-    if !(is_namesake && node.config.wire.has_instances()) {
-        refused(node, &refusal, peer, addr, Some(versions));
+    let is_namesake = refusal == Refusal::NameTaken && peer.name() == node.core.view.borrow().local().name();
+    if !(is_namesake && node.core.config.wire.has_instances()) {
+        refused(&node.core, &refusal, peer, addr, Some(versions));
     }
     JoinError::Refused(refusal)
 }
@@ -256,7 +263,7 @@ fn dial_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) 
         _ if is_absent => JoinError::Unreachable(addr, "connection refused".to_owned()),
         StreamError::Timeout => JoinError::Timeout,
         StreamError::Tls(ref fault) => {
-            count(node, &failure);
+            count(&node.local, &failure);
             tls_error(addr, fault)
         }
         failure => JoinError::Unreachable(addr, failure.to_string()),
@@ -266,7 +273,7 @@ fn dial_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) 
 
 /// Converts a failure on an established connection into a join error.
 fn exchange_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinError {
-    count(node, &failure);
+    count(&node.local, &failure);
     if let StreamError::Refused(refusal) = &failure {
         log_refused_by_peer(node, addr, refusal);
     }
@@ -296,12 +303,12 @@ fn tls_error(addr: SocketAddr, fault: &TlsFault) -> JoinError {
 /// Returns a membership state that contains only this node's own member record. Used for push/pulls in which
 /// this node only needs to receive the peer's state.
 fn introduction(node: &TransportNode, join: bool) -> OwnBytes {
-    let local = node.view.borrow().local().clone();
+    let local = node.core.view.borrow().local().clone();
     let (from, versions) = (local.id.clone(), local.versions);
     let header = StateHeader { from, versions, join, tentative: false, members: 1, user_len: 0 };
     let mut members = Vec::new();
     let own = Remembered { alive: Alive::of(&local), state: local.state };
-    node.config.wire.append_remembered(&own, &mut members);
+    node.core.config.wire.append_remembered(&own, &mut members);
     OwnBytes { header, members: members.into() }
 }
 
@@ -315,12 +322,13 @@ pub(crate) async fn unknown_dead(
     addr: SocketAddr,
 ) -> Result<Vec<Arc<Member>>, StreamError> {
     let own = introduction(node, false);
-    let mut stream = FramedStream::new(node, dial(node, addr, node.config.tcp_timeout).await?);
+    let mut stream =
+        FramedStream::new(&node.local, dial(&node.local, addr, node.core.config.tcp_timeout).await?);
     stream.open(StreamKind::PushPull).await?;
-    stream.write(&[&State::head_on(node.config.wire, &own.header, 0), &own.members]).await?;
-    let answer = stream.answer(node.config.max_state_size).await?;
+    stream.write(&[&State::head_on(node.core.config.wire, &own.header, 0), &own.members]).await?;
+    let answer = stream.answer(node.core.config.max_state_size).await?;
     let mut state = read(node, answer, addr).await?.map_err(StreamError::Refused)?;
-    let (mut unknown, view) = (Vec::new(), node.view.borrow().clone());
+    let (mut unknown, view) = (Vec::new(), node.core.view.borrow().clone());
     while unknown.len() < MAX_UNKNOWN_DEAD
         && let Some(remembered) = state.next_member()
     {
@@ -334,7 +342,7 @@ pub(crate) async fn unknown_dead(
 /// Logs that a peer has rejected this node. The peer's rejection message does not say which label or key this
 /// node used, so the log line adds that information.
 fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Refusal) {
-    let (own, who) = (node.credentials.read(), Subject::At(addr));
+    let (own, who) = (node.shared.credentials.read(), Subject::At(addr));
     let used = match refusal {
         Refusal::Label => labelled(own.labels.own.as_bytes()),
         _ if own.sealing == EncryptionMode::Off => "no encryption".to_owned(),
@@ -346,19 +354,19 @@ fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Ref
             format!("key {}{candidate_keys}", key.id())
         }),
     };
-    let advice = if node.view.borrow().alive_count() > 1 && node.is_established.load(Relaxed) {
+    let advice = if node.core.view.borrow().alive_count() > 1 && node.core.is_established.load(Relaxed) {
         "the other members accept this node, so correct the key or label of that peer"
-    } else if node.is_established.load(Relaxed) {
+    } else if node.core.is_established.load(Relaxed) {
         "correct the key or label of the node whose settings were changed last, or that has missed a rotation"
     } else {
         "`memberlist doctor` shows which side differs; never return to a leaked key"
     };
     log!(
-        node,
+        node.core,
         LogLine::RefusedBy.of(who.clone()),
         warn[RefusedPeer],
         %addr,
-        member = node.logs.member(&who),
+        member = node.core.logs.member(&who),
         why = %refusal,
         "peer refused this node, which uses {used}; {advice}"
     );
@@ -383,8 +391,8 @@ async fn read(
     bytes: Bytes,
     at: SocketAddr,
 ) -> Result<Result<State, Refusal>, WireError> {
-    let own = node.view.borrow().local().id.clone();
-    let mut unchecked = match State::begin_on(node.config.wire, bytes, at)? {
+    let own = node.core.view.borrow().local().id.clone();
+    let mut unchecked = match State::begin_on(node.core.config.wire, bytes, at)? {
         Ok(unchecked) => unchecked,
         Err(refusal) => return Ok(Err(refusal)),
     };
@@ -392,17 +400,17 @@ async fn read(
     loop {
         let mut known = 0;
         let checked = {
-            let view = node.view.borrow();
+            let view = node.core.view.borrow();
             unchecked.check_unknown(READ_PER_TURN, own.name(), |member| {
                 let is_known = !joining && member.state == MemberState::Alive && view.is_echo(&member.alive);
                 if is_known {
-                    node.hooks.count_update("told-alive", || "alive");
+                    node.core.hooks.count_update("told-alive", || "alive");
                     known += 1;
                 }
                 is_known
             })?
         };
-        node.counters.drop_many(UpdateDropReason::Stale, known);
+        node.core.counters.drop_many(UpdateDropReason::Stale, known);
         match checked {
             Ok(state) => {
                 let mut former_instances = node.former_instances.borrow_mut();
@@ -422,9 +430,9 @@ async fn ask<T>(
     question: impl FnOnce(oneshot::Sender<T>) -> ToState,
 ) -> Result<T, StreamError> {
     let (reply, answer) = oneshot::channel();
-    node.mailboxes.state.command(question(reply)).map_err(|refused| {
+    node.shared.mailboxes.state.command(question(reply)).map_err(|refused| {
         if refused == InboxRefusal::Busy {
-            node.counters.drop(DropReason::InboxControl);
+            node.core.counters.drop(DropReason::InboxControl);
         }
         StreamError::Unserved
     })?;
@@ -434,16 +442,16 @@ async fn ask<T>(
 /// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if no state
 /// is shared. Also returns an empty buffer if the actor does not reply.
 async fn export(node: &Rc<TransportNode>, joining: bool) -> Bytes {
-    if node.shares.load(Relaxed) == 0 {
+    if node.membership.shares.load(Relaxed) == 0 {
         return Bytes::new();
     }
     let (reply, shared) = oneshot::channel();
-    node.command(ToDelegates::Export { joining, reply });
+    node.shared.command(ToDelegates::Export { joining, reply });
     shared.await.unwrap_or_default()
 }
 
 fn merge_shared(node: &Rc<TransportNode>, from: NodeId, joining: bool, shared: Bytes) {
     if !shared.is_empty() {
-        node.command(ToDelegates::MergeShared { from, joining, shared });
+        node.shared.command(ToDelegates::MergeShared { from, joining, shared });
     }
 }

@@ -49,9 +49,9 @@ impl Transport {
         self.is_datagram.set(true);
         for _ in 0..RECEIVED_PER_TURN {
             let received: io::Result<()> = BUFFER.with_borrow_mut(|buffer| {
-                let (len, from) = self.node.endpoint.try_recv(buffer)?;
+                let (len, from) = self.node.local.endpoint.try_recv(buffer)?;
                 self.state.borrow_mut().reading.end();
-                self.node.hooks.fail_point(TRANSPORT, "datagram");
+                self.node.core.hooks.fail_point(TRANSPORT, "datagram");
                 self.receive(&mut buffer[..len], from);
                 Ok(())
             });
@@ -64,8 +64,8 @@ impl Transport {
                     peer_errors += 1
                 }
                 Err(error) => {
-                    self.node.counters.drop(DropReason::ReadFailed);
-                    log!(self.node, LogLine::NotRead, warn, %error, "failed to receive datagrams");
+                    self.node.core.counters.drop(DropReason::ReadFailed);
+                    log!(self.node.core, LogLine::NotRead, warn, %error, "failed to receive datagrams");
                     self.state.borrow_mut().reading.on_error();
                     return;
                 }
@@ -83,15 +83,15 @@ impl Transport {
     }
 
     fn receive(&self, datagram: &mut [u8], from: SocketAddr) {
-        let counters = &self.node.counters;
+        let counters = &self.node.core.counters;
         up(&counters.packets_received);
         let bytes =
             if self.is_datagram.get() { &counters.bytes_received } else { &counters.stream_bytes_received };
         bytes.fetch_add(datagram.len() as u64, Relaxed);
         let from = canonical(from);
-        if !self.node.config.allows(from.ip()) {
+        if !self.node.core.config.allows(from.ip()) {
             counters.drop(DropReason::NotAllowedPacket);
-            self.node.refused.note(&Subject::At(from), || OTHER_NETWORK.to_owned());
+            self.node.core.refused.note(&Subject::At(from), || OTHER_NETWORK.to_owned());
             return;
         }
         if let Err(error) = self.handle_datagram(datagram, from) {
@@ -100,10 +100,12 @@ impl Transport {
                 return;
             }
             let (node, len, who) = (&self.node, datagram.len(), Subject::At(from));
-            node.refused.note(&who, || explained(&node.credentials, error, PacketClaims::of(datagram)));
+            node.core
+                .refused
+                .note(&who, || explained(&node.shared.credentials, error, PacketClaims::of(datagram)));
             log!(
-                node, LogLine::Packet(error).of(who.clone()), warn[RefusedPeer], %from, member = node.logs.member(&who),
-                len, hint = %compared(&node.credentials, error, PacketClaims::of(datagram)),
+                node.core, LogLine::Packet(error).of(who.clone()), warn[RefusedPeer], %from, member = node.core.logs.member(&who),
+                len, hint = %compared(&node.shared.credentials, error, PacketClaims::of(datagram)),
                 "packet dropped: {error}"
             );
             tracing::trace!(%from, %error, len, "dropped");
@@ -114,15 +116,15 @@ impl Transport {
     /// If so, the packet is logged. If not, the packet may be forged.
     fn is_for_former_instance(&self, datagram: &mut [u8], from: SocketAddr) -> bool {
         let (node, who) = (&self.node, Subject::At(from));
-        let member = || node.logs.member(&who);
-        match node.former_instances.borrow_mut().addressee(&node.codec(), datagram, now()) {
+        let member = || node.core.logs.member(&who);
+        match node.former_instances.borrow_mut().addressee(&node.local.codec(), datagram, now()) {
             Addressee::Former => log!(
-                node, LogLine::FormerRun.of(who.clone()), debug, %from, member = member(),
+                node.core, LogLine::FormerRun.of(who.clone()), debug, %from, member = member(),
                 "packet dropped: addressed to a previous instance of this node; the sender has not \
                     learned of the restart yet"
             ),
             Addressee::PossiblyFormer => log!(
-                node, LogLine::NotDecrypted.of(who.clone()), info, %from, member = member(),
+                node.core, LogLine::NotDecrypted.of(who.clone()), info, %from, member = member(),
                 "packet dropped: decryption failed shortly after startup; this is expected after a \
                     restart, and otherwise indicates a forged or corrupt packet"
             ),
@@ -145,45 +147,48 @@ impl Transport {
     }
 
     fn answer(&self, ping: &Ping, from: SocketAddr, piggyback: Piggyback) {
-        let (node, payload) = (&self.node, self.node.ping_payload().clone());
-        let (view, now) = (node.view.borrow(), now());
-        let mut detector = node.detector.borrow_mut();
+        let (node, payload) = (&self.node, self.node.shared.ping_payload().clone());
+        let (view, now) = (node.core.view.borrow(), now());
+        let mut detector = node.membership.detector.borrow_mut();
         let due = detector.due();
         detector.pinged_by(ping, from, &view, now);
         let postponed = detector.due() != due;
         let answer = detector.ping(ping, from, piggyback, &payload, &view, now);
         let is_member = || probe::member_at(&view, &ping.from, from).is_some();
         // A peer that has fallen back to streams sends datagram pings to test whether UDP works.
-        let via =
-            if self.is_datagram.get() && !(node.is_tcp_only && is_member()) { Via::Udp } else { Via::Route };
+        let via = if self.is_datagram.get() && !(node.shared.is_tcp_only && is_member()) {
+            Via::Udp
+        } else {
+            Via::Route
+        };
         drop((detector, view));
         match answer {
             Ok(Action::Send { to, run, messages, piggyback, report }) => {
-                node.send_messages_via(via, (to, run), &messages, piggyback, report);
+                node.local.send_messages_via(via, (to, run), &messages, piggyback, report);
             }
             Ok(_) => {}
-            Err(reason) => node.counters.drop(reason),
+            Err(reason) => node.core.counters.drop(reason),
         }
         if postponed {
             // Make FailureDetector reset its timer, which would otherwise wake the thread needlessly.
-            node.mailboxes.detector.nudge();
+            node.shared.mailboxes.detector.nudge();
         }
     }
 
     /// Decrypts a datagram, decodes its messages and dispatches them.
     fn read(&self, datagram: &mut [u8], from: SocketAddr, pings: &mut Pings) -> Result<(), WireError> {
         let node = &self.node;
-        let mut codec = node.codec();
-        let view = node.view.borrow();
+        let mut codec = node.local.codec();
+        let view = node.core.view.borrow();
         let runs = |each: &mut dyn FnMut(u64)| view.all().for_each(|member| each(member.id.run()));
         let open = codec.is_open();
-        let wire = node.config.wire;
+        let wire = node.core.config.wire;
         let mut allowance = Allowance::new(datagram.len(), codec.least_overhead()).speaking(wire);
         let Unwrapped { body, sealed } = codec.unwrap(view.local().id.run(), datagram, runs)?;
         let takes_relays = wire.has_version_2(view.local().versions);
         drop(view);
         if open && sealed.is_none() {
-            up(&node.counters.packets_unsealed);
+            up(&node.core.counters.packets_unsealed);
         }
         let to_anybody = sealed.is_some_and(|sealed| !sealed.addressed);
         let by = sealed.map_or(NodeId::ANY_RUN, |sealed| sealed.by);
@@ -194,7 +199,7 @@ impl Transport {
                     return Err(WireError::Unaddressed);
                 }
                 if let Err(reason) = self.dispatch_relay(message?, from, by) {
-                    node.counters.drop(reason);
+                    node.core.counters.drop(reason);
                 }
                 continue;
             }
@@ -203,8 +208,8 @@ impl Transport {
                 // This wire protocol has messages that this node does not support. The rest of the packet is
                 // still valid.
                 Err(error) if wire.skips_bad_messages() => {
-                    node.counters.drop(error);
-                    log!(node, LogLine::Packet(error).of(Subject::At(from)), warn, %from, "message dropped: {error}");
+                    node.core.counters.drop(error);
+                    log!(node.core, LogLine::Packet(error).of(Subject::At(from)), warn, %from, "message dropped: {error}");
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -219,9 +224,9 @@ impl Transport {
             if to_anybody && !is_harmless {
                 return Err(WireError::Unaddressed);
             }
-            node.counters.received(&message);
+            node.core.counters.received(&message);
             if let Err(reason) = self.dispatch(message, from, by, &mut allowance, pings) {
-                node.counters.drop(reason);
+                node.core.counters.drop(reason);
             }
         }
         Ok(())
@@ -242,61 +247,65 @@ impl Transport {
     ) -> Result<(), ProbeDropReason> {
         let node = &self.node;
         match message {
-            Message::Ping(_) if node.is_withdrawn.load(Relaxed) => {}
+            Message::Ping(_) if node.joining.attempts.is_withdrawn.load(Relaxed) => {}
             Message::Ping(ping) => {
                 let piggyback = self.check_ping(&ping, from, allowance)?;
                 pings.push((ping, piggyback));
             }
             Message::IndirectPing(request) => {
                 self.check_indirect_ping(&request, from, allowance)?;
-                node.push_update(ToDetector::IndirectPing(Box::new((request, from))));
+                node.shared.push_update(ToDetector::IndirectPing(Box::new((request, from))));
             }
             // Queue only expected acks, so that a flood of unexpected acks cannot fill the inbox.
-            Message::Ack(ack) if node.detector.borrow().expects(ack.seq) => {
+            Message::Ack(ack) if node.membership.detector.borrow().expects(ack.seq) => {
                 let Ack { seq, payload, digest } = ack;
-                let pinged = node.detector.borrow().pinged(seq);
+                let pinged = node.membership.detector.borrow().pinged(seq);
                 if let Some(pinged) = pinged {
-                    node.senders.answered(pinged, from.ip());
+                    node.local_messaging.senders.answered(pinged, from.ip());
                 }
                 if self.is_datagram.get() {
-                    node.note_udp(true);
+                    node.local.note_udp(true);
                 }
-                node.command(ToDetector::Ack { seq, payload: payload.into(), digest, by });
+                node.shared.command(ToDetector::Ack { seq, payload: payload.into(), digest, by });
             }
-            Message::Ack(ack) if node.relays.borrow().expects(ack.seq) => {
-                if let Some(waiting) = node.relays.borrow_mut().acknowledged(ack.seq) {
-                    node.command(ToQueue::Relayed(Box::new(waiting)));
+            Message::Ack(ack) if node.membership.relays.borrow().expects(ack.seq) => {
+                if let Some(waiting) = node.membership.relays.borrow_mut().acknowledged(ack.seq) {
+                    node.shared.command(ToQueue::Relayed(Box::new(waiting)));
                 }
             }
             Message::Ack(_) => return Err(ProbeDropReason::UnknownSequence),
-            Message::Nack(nack) if node.detector.borrow().expects(nack.seq) => {
-                node.command(ToDetector::Nack(nack));
+            Message::Nack(nack) if node.membership.detector.borrow().expects(nack.seq) => {
+                node.shared.command(ToDetector::Nack(nack));
             }
             Message::Nack(_) => return Err(ProbeDropReason::UnknownSequence),
             // While many nodes join, nearly all updates are duplicates, which would displace new updates in
             // the inbox.
-            Message::Alive(m) if node.view.borrow().is_echo(&m) => {
-                node.hooks.count_update("alive", || "alive");
-                node.counters.drop(UpdateDropReason::Stale);
+            Message::Alive(m) if node.core.view.borrow().is_echo(&m) => {
+                node.core.hooks.count_update("alive", || "alive");
+                node.core.counters.drop(UpdateDropReason::Stale);
             }
-            Message::Alive(m) => node.push_update(ToState::Alive { alive: Box::new(m), answered: false }),
+            Message::Alive(m) => {
+                node.shared.push_update(ToState::Alive { alive: Box::new(m), answered: false })
+            }
             // This is the result of an indirect ping, and applies only to this node's own probe.
             Message::Suspect(m) if m.evidence == Evidence::Silent { helpers: 0 } => {
-                if !node.detector.borrow().expects_report(&m, from) {
+                if !node.membership.detector.borrow().expects_report(&m, from) {
                     return Err(ProbeDropReason::UnknownSequence);
                 }
-                node.command(ToDetector::SilentHost(Box::new((m, from))));
+                node.shared.command(ToDetector::SilentHost(Box::new((m, from))));
             }
             Message::Suspect(m) if self.is_about_self(&m.id) => {
                 self.queue_accusation(m.incarnation, ToState::Suspect(Box::new(m)));
             }
-            Message::Suspect(m) => node.push_update(ToState::Suspect(Box::new(m))),
-            Message::Dead(m) if m.evidence == Evidence::Probation => node.note_probation(&m),
+            Message::Suspect(m) => node.shared.push_update(ToState::Suspect(Box::new(m))),
+            Message::Dead(m) if m.evidence == Evidence::Probation => node.shared.note_probation(&m),
             Message::Dead(m) if self.is_about_self(&m.id) => {
                 self.queue_accusation(m.incarnation, ToState::Dead(Box::new(m)))
             }
-            Message::Dead(m) => node.push_update(ToState::Dead(Box::new(m))),
-            Message::User(message) => node.push_update(ToDelegates::User { message, relay_header: None }),
+            Message::Dead(m) => node.shared.push_update(ToState::Dead(Box::new(m))),
+            Message::User(message) => {
+                node.shared.push_update(ToDelegates::User { message, relay_header: None })
+            }
             Message::Direct(message) => self.queue_user_message(message, from, by),
             Message::Wait(message) => return self.hold(&message, from),
         }
@@ -311,14 +320,14 @@ impl Transport {
         from: SocketAddr,
         allowance: &mut Allowance,
     ) -> Result<Piggyback, ProbeDropReason> {
-        let view = self.node.view.borrow();
+        let view = self.node.core.view.borrow();
         if !view.local().id.answers_to(&ping.target) {
             if ping.target.name() == view.local().name() {
                 self.node.joining.former_peer.send_replace(Some(from));
             }
             return Err(ProbeDropReason::NotForMe);
         }
-        self.node.note_probe(&ping.target);
+        self.node.local.note_probe(&ping.target);
         let member = probe::member_at(&view, &ping.from, from).is_some();
         let piggyback = allowance.ping(ping.seq, member)?;
         self.rate_limit_non_members(member)?;
@@ -332,7 +341,7 @@ impl Transport {
         from: SocketAddr,
         allowance: &mut Allowance,
     ) -> Result<(), ProbeDropReason> {
-        let view = self.node.view.borrow();
+        let view = self.node.core.view.borrow();
         if probe::pingable(&view, request).is_none() {
             return Err(ProbeDropReason::UnknownTarget);
         }
@@ -340,7 +349,7 @@ impl Transport {
         allowance.indirect_ping(request, &view.local().id, member)?;
         self.rate_limit_non_members(member)?;
         if !member {
-            self.node.counters.drop(ProbeDropReason::UnknownAsker);
+            self.node.core.counters.drop(ProbeDropReason::UnknownAsker);
         }
         Ok(())
     }
@@ -352,7 +361,7 @@ impl Transport {
     }
 
     fn is_about_self(&self, id: &NodeId) -> bool {
-        self.node.view.borrow().local().id == *id
+        self.node.core.view.borrow().local().id == *id
     }
 
     /// Queues a message that reports this node as suspect or dead.
@@ -361,14 +370,14 @@ impl Transport {
     /// could therefore displace a report that this node must refute. To prevent that, this method first
     /// filters out the reports that would be ignored.
     fn queue_accusation(&self, incarnation: u32, accusation: ToState) {
-        let own = self.node.view.borrow().local().incarnation;
+        let own = self.node.core.view.borrow().local().incarnation;
         match incarnation.checked_sub(own) {
             // The message is outdated, because its sender has missed a refutation.
-            None => self.node.push_update(accusation),
-            Some(step) if step > self.node.config.accusation_step() => {
-                self.node.counters.drop(UpdateDropReason::IncarnationStep);
+            None => self.node.shared.push_update(accusation),
+            Some(step) if step > self.node.core.config.accusation_step() => {
+                self.node.core.counters.drop(UpdateDropReason::IncarnationStep);
             }
-            Some(_) => self.node.mailboxes.state.accusation(incarnation, accusation),
+            Some(_) => self.node.shared.mailboxes.state.accusation(incarnation, accusation),
         }
     }
 }

@@ -23,20 +23,20 @@ impl Transport {
         let node = &self.node;
         match message {
             RelayMessage::Relay(Relay { seq, segment, broadcast: message }) => {
-                node.counters.received_relay();
+                node.core.counters.received_relay();
                 let relay_header = Some(RelayHeader { seq, segment, sender: (from, by) });
-                node.push_update(ToDelegates::User { message, relay_header });
+                node.shared.push_update(ToDelegates::User { message, relay_header });
             }
             RelayMessage::IHave(BroadcastIds { from: announcer, mut ids }) => {
                 self.verified_sender(&announcer, from, by)?;
-                ids.retain(|id| !node.seen_broadcasts.has(node, id));
+                ids.retain(|id| !node.membership.seen_broadcasts.has(&node.core, id));
                 if !ids.is_empty() {
-                    node.push_update(ToQueue::Missing(Box::new((announcer, ids))));
+                    node.shared.push_update(ToQueue::Missing(Box::new((announcer, ids))));
                 }
             }
             RelayMessage::Graft(BroadcastIds { from: asker, ids }) => {
                 let asker = self.verified_sender(&asker, from, by)?;
-                node.push_update(ToQueue::Graft(Box::new((asker, ids))));
+                node.shared.push_update(ToQueue::Graft(Box::new((asker, ids))));
             }
         }
         Ok(())
@@ -54,9 +54,11 @@ impl Transport {
         by: u64,
     ) -> Result<Arc<Member>, ProbeDropReason> {
         let node = &self.node;
-        let member = node.view.borrow().get(claimed.name()).filter(|member| member.id == *claimed).cloned();
-        let speaks =
-            |member: &Arc<Member>| by == claimed.run() || node.senders.is_known_address(member, from.ip());
+        let member =
+            node.core.view.borrow().get(claimed.name()).filter(|member| member.id == *claimed).cloned();
+        let speaks = |member: &Arc<Member>| {
+            by == claimed.run() || node.local_messaging.senders.is_known_address(member, from.ip())
+        };
         member.filter(speaks).ok_or(ProbeDropReason::UnknownAsker)
     }
 }

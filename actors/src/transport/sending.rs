@@ -34,27 +34,27 @@ const MAX_PAUSE_DURATION: Duration = Duration::from_millis(20);
 impl Transport {
     /// Asks a member to pause its user datagrams for `millis` milliseconds.
     pub(super) fn request_pause(&self, to: &NodeId, addr: SocketAddr, millis: u8) {
-        let from = self.node.view.borrow().local().id.clone();
+        let from = self.node.core.view.borrow().local().id.clone();
         let message = Message::Wait(Wait { from, to: to.clone(), millis });
-        let mut body = vec![0; self.node.config.udp_buffer_size];
-        let mut packer = Packer::body(&mut body).speaking(self.node.config.wire);
+        let mut body = vec![0; self.node.core.config.udp_buffer_size];
+        let mut packer = Packer::body(&mut body).speaking(self.node.core.config.wire);
         if packer.push(&message) {
             let len = packer.len();
-            self.node.counters.sent(&message);
-            self.node.send(addr, to.run(), &body[..len], None);
+            self.node.core.counters.sent(&message);
+            self.node.local.send(addr, to.run(), &body[..len], None);
         }
     }
 
     /// Pauses user datagrams to a member that has requested a pause.
     pub(super) fn hold(&self, message: &Wait, from: SocketAddr) -> Result<(), ProbeDropReason> {
         let node = &self.node;
-        let view = node.view.borrow();
+        let view = node.core.view.borrow();
         if view.local().id != message.to {
             return Err(ProbeDropReason::NotForMe);
         }
         let member = probe::member_at(&view, &message.from, from).ok_or(ProbeDropReason::UnknownAsker)?;
         let wait = Duration::from_millis(message.millis.into()).min(MAX_PAUSE_DURATION);
-        node.datagrams.hold(member.addr, member.id.run(), now() + wait);
+        node.shared.datagrams.hold(member.addr, member.id.run(), now() + wait);
         Ok(())
     }
 
@@ -62,14 +62,17 @@ impl Transport {
     pub(super) fn send_user_datagrams(&self) {
         let (node, mut left) = (&self.node, SENT_PER_TURN);
         let (mut body, mut written) = (Vec::new(), PacketBatch::default());
-        while left > 0 && !node.held_packets.borrow().is_blocked() {
-            let packets = node.datagrams.next_some(left.min(MAX_BATCH_PACKETS));
+        while left > 0 && !node.local.held_packets.borrow().is_blocked() {
+            let packets = node.shared.datagrams.next_some(left.min(MAX_BATCH_PACKETS));
             if packets.is_empty() {
                 return;
             }
             let Some(packets) = self.unless_deferred(packets) else { continue };
             if body.is_empty() {
-                body.resize(node.config.udp_buffer_size.saturating_sub(node.codec().overhead()).max(1), 0);
+                body.resize(
+                    node.core.config.udp_buffer_size.saturating_sub(node.local.codec().overhead()).max(1),
+                    0,
+                );
             }
             left -= packets.len();
             self.send_to_one(packets, &mut body, &mut written);
@@ -80,34 +83,34 @@ impl Transport {
     /// go back to their queue, which is paused until the stream has room.
     fn unless_deferred(&self, packets: VecDeque<DatagramPacket>) -> Option<VecDeque<DatagramPacket>> {
         let (node, &Target { addr, run, .. }) = (&self.node, &packets.front()?.to);
-        if !node.packet_streams.borrow().get(addr).is_some_and(|stream| stream.defers(run)) {
+        if !node.local.packet_streams.borrow().get(addr).is_some_and(|stream| stream.defers(run)) {
             return Some(packets);
         }
-        node.datagrams.hold(addr, run, now() + node.config.probe_timeout);
-        packets.into_iter().rev().for_each(|packet| node.datagrams.put_back(packet));
+        node.shared.datagrams.hold(addr, run, now() + node.core.config.probe_timeout);
+        packets.into_iter().rev().for_each(|packet| node.shared.datagrams.put_back(packet));
         None
     }
 
     /// Sends packets to one node. If the socket would block, the unsent packets are returned to their queue.
     fn send_to_one(&self, mut packets: VecDeque<DatagramPacket>, body: &mut [u8], written: &mut PacketBatch) {
         let node = &self.node;
-        let from = node.view.borrow().local().id.clone();
-        let uses_stream = packets.front().is_some_and(|packet| node.uses_stream(packet.to.addr));
+        let from = node.core.view.borrow().local().id.clone();
+        let uses_stream = packets.front().is_some_and(|packet| node.local.uses_stream(packet.to.addr));
         while let Some(packet) = packets.pop_front() {
-            let mut packer = Packer::body(body).speaking(node.config.wire);
+            let mut packer = Packer::body(body).speaking(node.core.config.wire);
             if !packer.push_direct(&from, packet.to.id.as_ref(), packet.parts.as_bytes()) {
-                node.counters.drop_many(DropReason::NoRoom, packet.parts.parts());
+                node.core.counters.drop_many(DropReason::NoRoom, packet.parts.parts());
                 continue;
             }
             let len = packer.len();
             let blocked = OUT.with_borrow_mut(|out| {
-                if !node.wrap(packet.to.run, &body[..len], out) {
-                    node.datagrams.done(packet);
+                if !node.local.wrap(packet.to.run, &body[..len], out) {
+                    node.shared.datagrams.done(packet);
                     return false;
                 }
                 if uses_stream {
-                    node.send_on_stream(packet.to.addr, out);
-                    node.datagrams.done(packet);
+                    node.local.send_on_stream(packet.to.addr, out);
+                    node.shared.datagrams.done(packet);
                     return false;
                 }
                 if !written.has_room(out.len()) && !self.send_written(written) {
@@ -122,7 +125,12 @@ impl Transport {
             }
         }
         if !self.send_written(written) {
-            written.packets.drain(..).chain(packets).rev().for_each(|packet| node.datagrams.put_back(packet));
+            written
+                .packets
+                .drain(..)
+                .chain(packets)
+                .rev()
+                .for_each(|packet| node.shared.datagrams.put_back(packet));
         }
     }
 
@@ -131,14 +139,14 @@ impl Transport {
         let node = &self.node;
         while let Some(first) = written.packets.front() {
             let to = first.to.addr;
-            match node.write_packets(to, written.unsent(), written.len) {
-                Ok(taken) => written.sent(taken).for_each(|packet| node.datagrams.done(packet)),
+            match node.local.write_packets(to, written.unsent(), written.len) {
+                Ok(taken) => written.sent(taken).for_each(|packet| node.shared.datagrams.done(packet)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
                 Err(error) => {
-                    node.counters.drop(DropReason::SendFailed);
+                    node.core.counters.drop(DropReason::SendFailed);
                     let len = written.len;
-                    log!(node, LogLine::NotSent, warn[DatagramNotSent], %to, %error, len, "failed to send packet");
-                    written.sent(1).for_each(|packet| node.datagrams.done(packet));
+                    log!(node.core, LogLine::NotSent, warn[DatagramNotSent], %to, %error, len, "failed to send packet");
+                    written.sent(1).for_each(|packet| node.shared.datagrams.done(packet));
                 }
             }
         }

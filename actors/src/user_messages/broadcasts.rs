@@ -39,8 +39,13 @@ impl SeenBroadcasts {
 /// Returns whether a broadcast is small enough to be relayed or gossiped in datagrams. Its payload must not
 /// exceed `gossiped_broadcast_size`, and the encoded message must fit into one packet.
 pub(crate) fn is_gossiped(node: &NodeShared, message: &UserBroadcast) -> bool {
-    message.bytes.len() <= node.config.gossiped_broadcast_size
-        && node.config.wire.encoded(&Message::User(message.clone()), node.max_broadcast.load(Relaxed)).is_ok()
+    message.bytes.len() <= node.core.config.gossiped_broadcast_size
+        && node
+            .core
+            .config
+            .wire
+            .encoded(&Message::User(message.clone()), node.max_broadcast.load(Relaxed))
+            .is_ok()
 }
 
 /// Encodes a broadcast for sending over a link. The result is a header with the origin, ID and KIND, followed

@@ -12,25 +12,16 @@ use memberlist_protocol::wire::message::Receipt;
 
 use super::established::{self, IsEstablished};
 use super::fingerprints::{DESCRIBE, describe};
+use super::local::MessagingLocal;
 use crate::actor_messages::ToDelegates;
 use crate::handlers::route::{Route, unserved};
-use crate::handlers::{HandlerRegistration, Handlers, IncomingMessage, StartedUpload};
-use crate::node_context::NodeLocal;
+use crate::handlers::{HandlerRegistration, IncomingMessage, StartedUpload};
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::Body;
 use crate::runtime::Core;
 
 /// The maximum number of unrelated registrations that one message applies, so that the node's thread never stalls.
 const MAX_REGISTERED_EARLY: usize = 1024;
-
-impl HandlerRegistration {
-    /// Registers the handler, and spawns the task that feeds messages to it if one is needed.
-    pub(crate) fn register(self, handlers: &Handlers, node: &NodeLocal) {
-        if let Some(pump) = self.add_to(handlers, &node.core) {
-            node.spawn_pump(pump);
-        }
-    }
-}
 
 /// Handles a message for which the application has no handler. Call this only after the pending
 /// registrations have been applied.
@@ -42,22 +33,30 @@ pub(crate) fn without_handler(core: &Core, arrived: &mut IncomingMessage<'_>) ->
     }
 }
 
-impl Handlers {
+impl MessagingLocal {
+    /// Adds a handler, and spawns the task that feeds messages to it if one is needed.
+    pub(crate) fn register(&self, registration: HandlerRegistration) {
+        if let Some(pump) = registration.add_to(&self.handlers, &self.core) {
+            self.local.spawn_pump(pump);
+        }
+    }
+
     /// Queues a message for its handler, and returns a receipt that reports whether the message was accepted.
     ///
     /// An accepted request is answered later, never before this method returns. The sender of a refused
     /// request receives only the receipt.
-    pub(crate) fn deliver(&self, node: &NodeLocal, mut arrived: IncomingMessage<'_>) -> Receipt {
+    pub(crate) fn deliver(&self, mut arrived: IncomingMessage<'_>) -> Receipt {
         let name = arrived.name;
-        let mut deliver = || self.table.with_handler(name, |handler| handler.deliver(node, &mut arrived));
+        let mut deliver =
+            || self.handlers.table.with_handler(name, |handler| handler.deliver(&self.core, &mut arrived));
         let delivered = deliver().or_else(|| {
-            self.register_pending(node, name.number);
+            self.register_pending(name.number);
             deliver()
         });
 
         delivered.unwrap_or_else(|| {
-            self.table.remove_if_stopped(name);
-            without_handler(node, &mut arrived)
+            self.handlers.table.remove_if_stopped(name);
+            without_handler(&self.core, &mut arrived)
         })
     }
 
@@ -65,29 +64,28 @@ impl Handlers {
     /// included a schema.
     pub(crate) fn upload(
         &self,
-        node: &NodeLocal,
         name: HandlerName<'_>,
         from: NodeId,
         head: (&[u8], Option<&[u8]>),
         body: Body,
     ) -> StartedUpload {
-        if !self.has_upload_handler(name) {
-            self.register_pending(node, name.number);
+        if !self.handlers.has_upload_handler(name) {
+            self.register_pending(name.number);
         }
-        self.begin_upload(&node.core, name, from, head, body)
+        self.handlers.begin_upload(&self.core, name, from, head, body)
     }
 
     /// Returns the route to a running handler, including a handler whose registration is pending.
-    pub(super) fn route(&self, node: &NodeLocal, name: HandlerName<'_>) -> Option<Arc<Route>> {
-        let find = || self.table.open_route(name);
-        find().or_else(|| self.register_pending(node, name.number).then(find).flatten())
+    pub(super) fn route(&self, name: HandlerName<'_>) -> Option<Arc<Route>> {
+        let find = || self.handlers.table.open_route(name);
+        find().or_else(|| self.register_pending(name.number).then(find).flatten())
     }
 
     /// Applies the registrations for the handler number `at` that are queued in the inbox of Delegates. Also applies
     /// some others, whose messages probably follow. Returns whether there were any.
-    pub(crate) fn register_pending(&self, node: &NodeLocal, at: u64) -> bool {
+    pub(crate) fn register_pending(&self, at: u64) -> bool {
         let mut count = 0;
-        let pending = node.mailboxes.delegates.take_early(|item| {
+        let pending = self.shared.mailboxes.delegates.take_early(|item| {
             let ToDelegates::Serve(registration) = item else { return false };
             count += 1;
             count <= MAX_REGISTERED_EARLY || registration.at == at
@@ -95,7 +93,7 @@ impl Handlers {
         let any = !pending.is_empty();
         for item in pending {
             if let ToDelegates::Serve(registration) = item {
-                registration.register(self, node);
+                self.register(registration);
             }
         }
         any

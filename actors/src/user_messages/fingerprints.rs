@@ -16,10 +16,11 @@ use memberlist_protocol::wire::tagged_kind;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::local::MessagingLocal;
+use super::node::MessagingNode;
 use crate::handlers::route::{name_of, refused};
-use crate::handlers::{Handlers, IncomingMessage, Payload, UnlinkedMessage};
+use crate::handlers::{IncomingMessage, Payload, UnlinkedMessage};
 use crate::metrics::DropReason;
-use crate::node_context::NodeLocal;
 use crate::public_types::Sender;
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::MessageType;
@@ -36,64 +37,51 @@ pub(crate) const DESCRIBE: &str = "memberlist.describe/1";
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Handlers {
+impl MessagingLocal {
     /// Delivers a datagram or a broadcast to its handler, unless the handler expects an incompatible type.
     ///
     /// `tagged` is the message KIND as received, including its type fingerprint. An untyped message has no
     /// fingerprint. The fingerprint is also absent if the sender does not support version 4 of the wire
     /// protocol.
-    pub(crate) fn deliver_unlinked(
-        self: &Rc<Self>,
-        node: &Rc<NodeLocal>,
-        from: &Sender,
-        tagged: &str,
-        message: UnlinkedMessage,
-    ) {
+    pub(crate) fn deliver_unlinked(self: &Rc<Self>, from: &Sender, tagged: &str, message: UnlinkedMessage) {
         let kind = tagged_kind::untag(tagged);
-        let route = (kind.len() < tagged.len()).then(|| self.route(node, HandlerName::of(kind))).flatten();
+        let route = (kind.len() < tagged.len()).then(|| self.route(HandlerName::of(kind))).flatten();
         if let Some(served) = route.as_ref().map(|route| &route.of) {
-            match self.remote_types.compare(tagged, served) {
+            match self.handlers.remote_types.compare(tagged, served) {
                 Some(Ok(())) => {}
                 Some(Err(why)) => {
-                    report_mismatch(node, from, served, &why);
-                    return refuse(node, message);
+                    report_mismatch(&self.core, from, served, &why);
+                    return refuse(&self.core, message);
                 }
-                None => return self.look_up(node, from, tagged, served, message),
+                None => return self.look_up(from, tagged, served, message),
             }
         }
         let UnlinkedMessage { bytes, reliable, reply } = message;
         let mut arrived =
             IncomingMessage { reliable, ..IncomingMessage::new(from, kind, Payload::Own(bytes)) };
         let receipt = match route {
-            Some(route) => (route.deliver)(&route, node, &mut arrived),
-            None => self.deliver(node, arrived),
+            Some(route) => (route.deliver)(&route, &self.core, &mut arrived),
+            None => self.deliver(arrived),
         };
         report(reply, receipt);
     }
 
     /// Buffers a message whose schema is unknown, and requests the schema from the message's sender. No new
     /// request is sent if one is already in flight.
-    fn look_up(
-        self: &Rc<Self>,
-        node: &Rc<NodeLocal>,
-        from: &Sender,
-        tagged: &str,
-        served: &MessageType,
-        message: UnlinkedMessage,
-    ) {
+    fn look_up(self: &Rc<Self>, from: &Sender, tagged: &str, served: &MessageType, message: UnlinkedMessage) {
         const UNKNOWN: &str = "cannot compare its type, because the sender did not provide the schema";
         let Some(peer) = from.id() else {
-            log_refusal(node, from, served, UNKNOWN, "the sender is not known to be a member");
-            return refuse(node, message);
+            log_refusal(&self.core, from, served, UNKNOWN, "the sender is not known to be a member");
+            return refuse(&self.core, message);
         };
         let key = (peer.clone(), tagged.into());
-        match self.remote_types.hold(&key, message) {
+        match self.handlers.remote_types.hold(&key, message) {
             Ok(true) => {}
             Ok(false) => return,
             Err(message) => {
-                node.counters.drop(DropReason::HandlerBusy);
+                self.core.counters.drop(DropReason::HandlerBusy);
                 log!(
-                    node,
+                    self.core,
                     LogLine::HandlerBusy,
                     warn,
                     "message dropped: too many messages wait for the description of their type"
@@ -101,36 +89,38 @@ impl Handlers {
                 return report(message.reply, Receipt::Busy);
             }
         }
-        let (handlers, local, from, served) = (self.clone(), node.clone(), from.clone(), served.clone());
-        node.spawn("schema", async move {
+        let node = self.clone();
+        let from = from.clone();
+        let served = served.clone();
+        self.local.spawn("schema", async move {
             let (peer, tagged) = &key;
-            let schema = timeout(LOOKUP_TIMEOUT, request_schema(&local, peer, tagged)).await;
-            let messages = handlers.remote_types.release(&key).into_iter();
+            let schema = timeout(LOOKUP_TIMEOUT, request_schema(&node.messaging, peer, tagged)).await;
+            let messages = node.handlers.remote_types.release(&key).into_iter();
             match schema.unwrap_or_else(|_| Err("timed out".to_owned())) {
                 Ok(schema) => {
-                    handlers.remote_types.insert(tagged, &schema);
-                    messages.for_each(|message| handlers.deliver_unlinked(&local, &from, tagged, message));
+                    node.handlers.remote_types.insert(tagged, &schema);
+                    messages.for_each(|message| node.deliver_unlinked(&from, tagged, message));
                 }
                 // The failure is not cached, so the next message starts another lookup.
                 Err(why) => {
-                    log_refusal(&local, &from, &served, UNKNOWN, &why);
-                    messages.for_each(|message| refuse(&local, message));
+                    log_refusal(&node.core, &from, &served, UNKNOWN, &why);
+                    messages.for_each(|message| refuse(&node.core, message));
                 }
             }
         });
     }
 }
 
-async fn request_schema(node: &NodeLocal, peer: &NodeId, tagged: &str) -> Result<MessageBytes, String> {
+async fn request_schema(node: &MessagingNode, peer: &NodeId, tagged: &str) -> Result<MessageBytes, String> {
     let what = MessageKind::Ask(HandlerName::of(DESCRIBE), after(LOOKUP_TIMEOUT));
     // A broadcast can arrive before the update that announces its origin.
-    let mut views = node.view.follow();
-    while node.present(peer).is_none() && views.changed().await.is_ok() {}
+    let mut views = node.core.view.follow();
+    while node.core.present(peer).is_none() && views.changed().await.is_ok() {}
     let (reply, answer) = oneshot::channel();
     let payload = tagged.as_bytes().into();
     let request = OutboundMessage::new(what, payload, DeliveryReport::Ask(Some(reply)));
     let link = node.link_to(peer).map_err(|error| error.to_string())?;
-    link.send(node, Lane::Urgent, request).map_err(|(error, _)| error.to_string())?;
+    link.send(&node.core, Lane::Urgent, request).map_err(|(error, _)| error.to_string())?;
     answer.await.map_err(|_| "the request was lost".to_owned())?.map_err(|error| error.to_string())
 }
 

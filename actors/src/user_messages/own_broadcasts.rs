@@ -10,11 +10,11 @@ use memberlist_protocol::wire::message::UserBroadcast;
 use tokio::sync::oneshot;
 
 use crate::actor_messages::{BroadcastRequest, ToQueue, WhenAlone};
-use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{NotSent, SendError};
 use crate::user_messages::broadcasts::{address, is_gossiped};
+use crate::user_messages::node::MessagingNode;
 use crate::user_messages::requests::Outcome;
 
 /// Maximum combined length of a broadcast's name and the names in its `replaces` list, in bytes. One extra
@@ -84,10 +84,10 @@ impl Future for BroadcastSent {
     }
 }
 
-impl NodeShared {
+impl MessagingNode {
     /// Queues a broadcast to all peers. See [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
     pub(crate) fn broadcast(&self, kind: &'static str, b: Broadcast) -> Result<BroadcastSent, SendError> {
-        self.check_kind(kind)?;
+        self.shared.check_kind(kind)?;
         self.queue_broadcast(kind.into(), b, WhenAlone::Discard)
     }
 
@@ -97,7 +97,7 @@ impl NodeShared {
         kind: &'static str,
         b: Broadcast,
     ) -> Result<BroadcastSent, SendError> {
-        self.check_kind(kind)?;
+        self.shared.check_kind(kind)?;
         self.queue_broadcast(kind.into(), b, WhenAlone::Hold)
     }
 
@@ -108,13 +108,13 @@ impl NodeShared {
         when_alone: WhenAlone,
     ) -> Result<BroadcastSent, SendError> {
         let bytes = peer_message::encode(msg)?;
-        if self.view.borrow().alive_count() > 1 {
+        if self.core.view.borrow().alive_count() > 1 {
             return self.broadcast_checked(&MessageType::of::<M>(), bytes);
         }
 
         // The broadcast will be delivered to members that are not known yet. Those members may not support type
         // fingerprints.
-        self.check_kind(M::KIND)?;
+        self.shared.check_kind(M::KIND)?;
         self.queue_broadcast(M::KIND.into(), Broadcast::new(bytes), when_alone)
     }
 
@@ -126,7 +126,7 @@ impl NodeShared {
         of: &MessageType,
         bytes: Bytes,
     ) -> Result<BroadcastSent, SendError> {
-        match of.tagged_kind().filter(|_| self.all_have_version_4()) {
+        match of.tagged_kind().filter(|_| self.shared.all_have_version_4()) {
             Some(tagged) => {
                 self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes), WhenAlone::Discard)
             }
@@ -140,18 +140,19 @@ impl NodeShared {
         b: Broadcast,
         when_alone: WhenAlone,
     ) -> Result<BroadcastSent, SendError> {
-        let origin = self.view().local().id.clone();
-        let message = UserBroadcast { origin, id: self.number(), kind, bytes: b.bytes };
+        let origin = self.core.view().local().id.clone();
+        let message = UserBroadcast { origin, id: self.core.number(), kind, bytes: b.bytes };
         let names = b.name.iter().chain(&b.replaces).map(|name| name.len() + 1).sum();
         if names > MAX_NAMES_LEN {
             return Err(SendError::TooLarge { len: names, max: MAX_NAMES_LEN });
         }
         // The address prefix counts towards the size limit.
-        let (len, max) = (message.bytes.len(), self.max_message().saturating_sub(address(&message).len()));
+        let (len, max) =
+            (message.bytes.len(), self.shared.max_message().saturating_sub(address(&message).len()));
         if len > max {
             return Err(SendError::TooLarge { len, max });
         }
-        let gossiped = is_gossiped(self, &message);
+        let gossiped = is_gossiped(&self.shared, &message);
         let (spread, report) = oneshot::channel();
         let request = BroadcastRequest {
             name: b.name.map(Arc::from),
@@ -162,7 +163,7 @@ impl NodeShared {
             spread,
             own: self.broadcasts.clone(),
         };
-        self.mailboxes.queue.command(ToQueue::Broadcast(Box::new(request)))?;
-        Ok(BroadcastSent(Outcome::new(report, self)))
+        self.shared.mailboxes.queue.command(ToQueue::Broadcast(Box::new(request)))?;
+        Ok(BroadcastSent(Outcome::new(report, &self.core)))
     }
 }

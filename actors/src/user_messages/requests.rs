@@ -16,7 +16,6 @@ use memberlist_protocol::wire::handler_name::{HandlerName, MAX_NUMBERED_KIND};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::node_context::NodeShared;
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
@@ -25,11 +24,12 @@ use crate::runtime::{Core, after};
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::waiters::RETRY_INTERVAL;
 use crate::send_queues::link::{Link, MessageKind, OutboundMessage, WhenFull};
+use crate::user_messages::node::MessagingNode;
 
 /// The pending response to a request.
 pub(crate) type Response = oneshot::Receiver<Result<MessageBytes, AskError>>;
 
-impl NodeShared {
+impl MessagingNode {
     /// Sends a request to a peer's default handler, and waits for the response.
     pub(crate) async fn ask<M: PeerMessage>(
         &self,
@@ -74,7 +74,7 @@ impl NodeShared {
             paused: None,
             when_full,
         };
-        link.send(self, lane, request).map_err(|(error, _)| error)?;
+        link.send(&self.core, lane, request).map_err(|(error, _)| error)?;
         Ok(response)
     }
 
@@ -83,8 +83,8 @@ impl NodeShared {
         response: Response,
         until: Instant,
     ) -> Result<M::Result, AskError> {
-        let response = self.timers.response_until(until, response).await.ok_or(AskError::Timeout)?;
-        let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.stopped))))?;
+        let response = self.core.timers.response_until(until, response).await.ok_or(AskError::Timeout)?;
+        let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.core.stopped))))?;
         peer_message::decode_result::<M>(&bytes)
     }
 
@@ -96,7 +96,7 @@ impl NodeShared {
         mut queue: impl FnMut() -> Result<T, SendError>,
     ) -> Result<T, SendError> {
         let link = self.link_to(peer)?;
-        if !link.waiters.has_line(self, handler) {
+        if !link.waiters.has_line(&self.core, handler) {
             match queue() {
                 Err(SendError::Full) => {}
                 queued => return queued,
@@ -105,7 +105,7 @@ impl NodeShared {
 
         // Boxing keeps the future small for the senders that need not wait.
         let wait = Box::pin(async {
-            let turn = link.waiters.turn(self, handler).await;
+            let turn = link.waiters.turn(&self.core, handler).await;
             loop {
                 // These futures see all notifications from their creation onwards.
                 let room = pin!(link.room.notified());
@@ -114,8 +114,11 @@ impl NodeShared {
                     Err(SendError::Full) => turn.found_queue_full(),
                     queued => return queued,
                 }
-                let _ =
-                    self.timers.timeout_at(after(RETRY_INTERVAL).into(), select(room, room_in_budget)).await;
+                let _ = self
+                    .core
+                    .timers
+                    .timeout_at(after(RETRY_INTERVAL).into(), select(room, room_in_budget))
+                    .await;
             }
         });
         wait.await
@@ -131,8 +134,8 @@ impl NodeShared {
         len: usize,
     ) -> Result<(Arc<Link>, Lane), SendError> {
         // A node can send typed messages to itself with any wire protocol.
-        if let Err(error) = self.check_kind(handler.kind)
-            && self.view.borrow().local().id != *peer
+        if let Err(error) = self.shared.check_kind(handler.kind)
+            && self.core.view.borrow().local().id != *peer
         {
             return Err(error);
         }
@@ -140,12 +143,12 @@ impl NodeShared {
             let why = format!("KIND too long for a numbered handler (max {MAX_NUMBERED_KIND} bytes)");
             return Err(SendError::Encode(why));
         }
-        let max = self.max_message();
+        let max = self.shared.max_message();
         if len > max {
             return Err(SendError::TooLarge { len, max });
         }
 
-        let lane = if len > Limits::of(&self.config).over(Carrier::Main) { Lane::Bulk } else { lane };
+        let lane = if len > Limits::of(&self.core.config).over(Carrier::Main) { Lane::Bulk } else { lane };
         Ok((self.link_to(peer)?, lane))
     }
 }

@@ -62,10 +62,10 @@ impl Senders {
         }
         let proven = self.is_known_address(member, from);
         if !proven {
-            node.rewritten.note_unverified(member.id.shared_name().clone(), from);
+            node.core.rewritten.note_unverified(member.id.shared_name().clone(), from);
             let member = logs::node(&member.id);
             log!(
-                node,
+                node.core,
                 LogLine::UnverifiedSender,
                 warn[RewrittenSource],
                 %member,

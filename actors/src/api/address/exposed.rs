@@ -4,9 +4,9 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use crate::api::handle::HandleNode;
 use crate::api::subscription::Subscription;
 use crate::public_types::address::Address;
+use crate::user_messages::node::MessagingNode;
 
 /// Keeps an [`Address`] usable; see [`Cluster::expose`](crate::Cluster::expose).
 ///
@@ -16,21 +16,21 @@ use crate::public_types::address::Address;
 /// The guard holds a `Recipient`, so an actor that stores its own guard runs until it calls `ctx.stop()`.
 #[must_use = "the address ends when this guard is dropped; keep the guard in a variable or a field"]
 pub struct Exposed<M> {
-    node: Arc<HandleNode>,
+    node: Arc<MessagingNode>,
     number: u64,
     _serving: Subscription,
     message: PhantomData<fn(M)>,
 }
 
 impl<M> Exposed<M> {
-    pub(crate) fn new(node: Arc<HandleNode>, number: u64, serving: Subscription) -> Self {
+    pub(crate) fn new(node: Arc<MessagingNode>, number: u64, serving: Subscription) -> Self {
         Self { node, number, _serving: serving, message: PhantomData }
     }
 
     /// Returns the address. If the node leaves and joins again, the old address stays ended, and this method returns
     /// a new address.
     pub fn address(&self) -> Address<M> {
-        Address::new(&self.node.view.borrow().local().id, self.number)
+        Address::new(&self.node.core.view.borrow().local().id, self.number)
     }
 }
 

@@ -31,7 +31,7 @@ impl<M: PeerMessage<Result = ()>> Remote<M> {
     /// Returns [`Stopped`] if the node has stopped.
     pub fn recipient(&self) -> Result<Recipient<M>, Stopped> {
         let node = &self.peer.node;
-        node.relays.recipient(node, ToAddress(self.clone()))
+        node.relays.recipient(&node.shared, ToAddress(self.clone()))
     }
 }
 
@@ -54,8 +54,8 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToAddress<M> {
             // A panic in the application's `Serialize` is reported as the loss of this message.
             let queued = CatchPanic(pin!(queue(&remote, &msg, sent_at))).await;
             if let Err(why) = queued.unwrap_or_else(|panic| Err(SendError::Encode(panic))) {
-                remote.peer.node.counters.drop(DropReason::Undelivered);
-                losses::message(&remote.peer.node, remote.peer.id(), M::KIND, &why);
+                remote.peer.node.core.counters.drop(DropReason::Undelivered);
+                losses::message(&remote.peer.node.core, remote.peer.id(), M::KIND, &why);
             } else if let Some(reply) = reply {
                 let _ = reply.send(());
             }
@@ -65,7 +65,7 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToAddress<M> {
 
 /// Waits for capacity only for a limited time, because a stuck actor must not make the mailbox grow forever.
 async fn queue<M: PeerMessage>(remote: &Remote<M>, msg: &M, sent_at: Instant) -> Result<Sent, SendError> {
-    let time_left = remote.peer.node.config.link_window.saturating_sub(now() - sent_at);
+    let time_left = remote.peer.node.core.config.link_window.saturating_sub(now() - sent_at);
     let queuing = remote.send_wait(msg);
 
     // Even an expired timer can take a millisecond, which would limit the rate of the drops.

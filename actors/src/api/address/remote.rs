@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::membership::{NodeId, View};
 
 use super::watch;
-use crate::api::handle::HandleNode;
 use crate::api::peer::{Peer, Sent};
 use crate::public_types::address::Address;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{AskError, SendError};
 use crate::runtime::{after, now};
+use crate::user_messages::node::MessagingNode;
 
 /// The time for which calls wait for an unknown node. An address can arrive before the gossip about its node.
 const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,10 +38,10 @@ pub struct Remote<M> {
 }
 
 impl<M: PeerMessage> Remote<M> {
-    pub(crate) fn new(node: Arc<HandleNode>, address: &Address<M>) -> Self {
+    pub(crate) fn new(node: Arc<MessagingNode>, address: &Address<M>) -> Self {
         // The wildcard is never a member.
         let (id, number) = address.parse().unwrap_or_else(|| (NodeId::anybody(), 0));
-        let may_appear = !id.is_anybody() && !is_known(&node.view.borrow(), &id);
+        let may_appear = !id.is_anybody() && !is_known(&node.core.view.borrow(), &id);
 
         Self {
             peer: Peer::new(id, node).into_numbered(number),
@@ -99,10 +99,10 @@ impl<M: PeerMessage> Remote<M> {
         let node = &self.peer.node;
         let start = now();
 
-        let mut views = node.view.follow();
+        let mut views = node.core.view.follow();
         let known = views.until(|view| is_known(view, self.peer.id()));
         // Boxing keeps the future small for the calls that need not wait.
-        let _ = Box::pin(node.timers.timeout_at(until.min(after(timeout)).into(), known)).await;
+        let _ = Box::pin(node.core.timers.timeout_at(until.min(after(timeout)).into(), known)).await;
         now() - start
     }
 }

@@ -52,7 +52,7 @@ pub(super) async fn ended(target: &Peer) {
     // The guard comes first, so that it is dropped after the channel.
     let _cleanup = RemoveIfUnwatched(target);
     let mut channel = subscribe(target);
-    let mut closing = target.node.closing.follow();
+    let mut closing = target.node.core.closing.follow();
     tokio::select! {
         biased;
         _ = channel.changed() => {}
@@ -87,7 +87,7 @@ fn start_polling(peer: Peer) {
     let node = peer.node.clone();
     let task = Restarts::new(&node.core, "ended").run_send_task(move || Box::pin(poll(peer.clone())));
     // Each watcher notices by itself that the node has stopped.
-    let _ = node.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task)));
+    let _ = node.shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task)));
 }
 
 /// Polls `peer` until none of its addresses is watched.

@@ -52,25 +52,25 @@ impl Cluster {
     pub fn expose<M: PeerMessage>(&self, to: Recipient<M>) -> Result<Exposed<M>, Stopped> {
         check_numbered::<M>();
         let node = self.node();
-        node.exposed.responder.get_or_init(|| answer_polls(node));
+        node.messaging.exposed.responder.get_or_init(|| answer_polls(node));
 
         let actor = to.clone();
-        let number = node.exposed.insert(Box::new(move || actor.connected()), || draw_number(node));
+        let number = node.messaging.exposed.insert(Box::new(move || actor.connected()), || draw_number(node));
         let serving = node.register(Registration::messages(number, None, to));
-        let serving = serving.inspect_err(|_| node.exposed.remove(number))?;
-        Ok(Exposed::new(node.clone(), number, serving))
+        let serving = serving.inspect_err(|_| node.messaging.exposed.remove(number))?;
+        Ok(Exposed::new(node.messaging.clone(), number, serving))
     }
 
     /// Returns a handle to the actor at `address`, which may be on this node. This causes no network traffic.
     ///
     /// If the address has ended or is malformed, the handle's calls fail.
     pub fn resolve<M: PeerMessage>(&self, address: &Address<M>) -> Remote<M> {
-        Remote::new(self.node().clone(), address)
+        Remote::new(self.node().messaging.clone(), address)
     }
 }
 
 fn answer_polls(node: &HandleNode) -> Result<Subscription, Stopped> {
-    let exposed = node.exposed.clone();
+    let exposed = node.messaging.exposed.clone();
     node.register(Registration::responder(0, move |poll: FindEnded| poll.answer(&exposed)))
 }
 

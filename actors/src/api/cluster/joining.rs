@@ -63,7 +63,7 @@ impl Cluster {
     /// Changes are also published as [`NodeEvent::Joined`](crate::NodeEvent::Joined) and
     /// [`NodeEvent::Alone`](crate::NodeEvent::Alone).
     pub fn join_state(&self) -> JoinState {
-        self.node().attempts.state(&self.view())
+        self.node().joining.attempts.state(&self.view())
     }
 
     /// Declares that this node and the members that it sees are the cluster, although its seeds are unreachable,
@@ -75,8 +75,8 @@ impl Cluster {
     #[doc(alias = "force_ready")]
     pub fn bootstrap(&self) {
         let node = self.node();
-        node.attempts.bootstrap();
-        node.attempts.publish(node, &node.view());
+        node.joining.attempts.bootstrap();
+        node.joining.attempts.publish(&node.shared, &node.core.view());
     }
 
     /// Returns whether a load balancer should send requests to this replica.
@@ -93,7 +93,7 @@ impl Cluster {
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
         self.node().life.advance(Phase::Started);
-        self.node().attempts.note_probe();
+        self.node().joining.attempts.note_probe();
         readiness::readiness(self, false)
     }
 

@@ -14,12 +14,12 @@ impl Cluster {
     ///
     /// The list has at most 64 entries, with the most frequently rejected peer first.
     pub fn refused_peers(&self) -> Vec<RefusedPeer> {
-        self.node().refused.list()
+        self.node().core.refused.list()
     }
 
     /// Returns this node's encryption keys, or `None` if the node was started without a key.
     pub fn keyring(&self) -> Option<Keyring> {
-        self.node().credentials.keyring.clone()
+        self.node().shared.credentials.keyring.clone()
     }
 
     /// Returns a warning if this node's TLS certificate has expired, expires soon, or is not valid yet. Peers
@@ -48,7 +48,7 @@ impl Cluster {
     /// Returns this node's encryption mode. A node without keys returns [`EncryptionMode::Off`].
     #[doc(alias = "encryption_mode")]
     pub fn sealing(&self) -> EncryptionMode {
-        let credentials = &self.node().credentials;
+        let credentials = &self.node().shared.credentials;
         credentials.keyring.as_ref().map_or(EncryptionMode::Off, |_| credentials.read().sealing)
     }
 
@@ -64,13 +64,13 @@ impl Cluster {
     /// cluster and forge messages.
     #[doc(alias = "set_encryption_mode")]
     pub fn set_sealing(&self, sealing: EncryptionMode) {
-        self.node().credentials.set_sealing(sealing);
+        self.node().shared.credentials.set_sealing(sealing);
     }
 
     /// Returns the cluster label that this node puts on outgoing traffic, and the additional labels that it
     /// accepts on incoming traffic.
     pub fn labels(&self) -> (String, Vec<String>) {
-        let labels = self.node().credentials.read().labels;
+        let labels = self.node().shared.credentials.read().labels;
         (labels.own, labels.accepted)
     }
 
@@ -84,6 +84,6 @@ impl Cluster {
     /// bytes.
     pub fn set_labels(&self, own: &str, accept: &[&str]) -> Result<(), ConfigError> {
         let accepted = accept.iter().map(|label| (*label).to_owned()).collect();
-        self.node().credentials.set_labels(Labels { own: own.to_owned(), accepted })
+        self.node().shared.credentials.set_labels(Labels { own: own.to_owned(), accepted })
     }
 }

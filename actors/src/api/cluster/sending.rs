@@ -24,7 +24,7 @@ impl Cluster {
             view.get(id.name()).is_some_and(|member| member.id == *id && member.state.is_present())
                 && view.local().id != *id
         });
-        is_peer.then(|| Peer::new(id.clone(), self.node().clone()))
+        is_peer.then(|| Peer::new(id.clone(), self.node().messaging.clone()))
     }
 
     /// Returns a [`Peer`] that refers to this node. With this handle, the same code can send messages to both
@@ -33,7 +33,7 @@ impl Cluster {
     /// Messages go to the local handlers without a network connection. Ordering, delivery results and
     /// backpressure are the same as for a remote peer.
     pub fn loopback(&self) -> Peer {
-        Peer::new(self.with_view(|view| view.local().id.clone()), self.node().clone()).at(0)
+        Peer::new(self.with_view(|view| view.local().id.clone()), self.node().messaging.clone()).at(0)
     }
 
     /// Returns a handle to every other member that is alive or suspect.
@@ -57,12 +57,12 @@ impl Cluster {
     #[doc(alias = "SendToAddress")]
     pub fn send_to_address(&self, addr: SocketAddr, bytes: Bytes) -> Result<(), SendError> {
         let (node, addr) = (self.node(), canonical(addr));
-        if !node.config.allows(addr.ip()) {
+        if !node.core.config.allows(addr.ip()) {
             return Err(SendError::NotAllowed(addr));
         }
         let to = Target { addr, id: None, run: NodeId::ANY_RUN };
-        node.datagrams.check(&to, "", bytes.len(), node.longest_datagram())?;
-        if node.datagrams.check(&to, "", bytes.len(), node.max_broadcast.load(Relaxed)).is_err()
+        node.shared.datagrams.check(&to, "", bytes.len(), node.shared.longest_datagram())?;
+        if node.shared.datagrams.check(&to, "", bytes.len(), node.shared.max_broadcast.load(Relaxed)).is_err()
             && let Some(peer) =
                 self.peers().into_iter().find(|peer| peer.member().is_some_and(|m| m.addr == addr))
         {
@@ -70,14 +70,14 @@ impl Cluster {
             return peer.send_bytes(bytes).map(drop);
         }
         // In HashiCorp's wire protocol, a packet is encrypted for the whole cluster rather than for one node.
-        if node.credentials.encrypts() && node.config.wire.encrypts_for_one_receiver() {
+        if node.shared.credentials.encrypts() && node.core.config.wire.encrypts_for_one_receiver() {
             let ask = ToDetector::Ping {
                 target: Box::new((NodeId::anybody(), addr)),
                 then: Box::new(AfterPing::Send(UntypedDatagram { to, bytes })),
             };
-            return node.mailboxes.detector.command(ask).map_err(SendError::from);
+            return node.shared.mailboxes.detector.command(ask).map_err(SendError::from);
         }
-        node.cast(&to, &bytes)
+        node.shared.cast(&to, &bytes)
     }
 
     /// Broadcasts untyped bytes to the [`serve_bytes`](Self::serve_bytes) handlers of all other members, like
@@ -94,7 +94,7 @@ impl Cluster {
     /// - [`SendError::Stopped`] if the node has stopped.
     #[doc(alias = "GetBroadcasts", alias = "QueueBroadcast", alias = "TransmitLimitedQueue")]
     pub fn broadcast_bytes(&self, b: Broadcast) -> Result<BroadcastSent, SendError> {
-        self.node().broadcast_or_hold("", b)
+        self.node().messaging.broadcast_or_hold("", b)
     }
 
     /// Broadcasts a message to the [handlers](Cluster::serve) of its type on all other members.
@@ -125,6 +125,6 @@ impl Cluster {
     /// - [`SendError::Full`] if the node is overloaded.
     /// - [`SendError::Stopped`] if the node has stopped.
     pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<BroadcastSent, SendError> {
-        self.node().broadcast_message(msg, WhenAlone::Hold)
+        self.node().messaging.broadcast_message(msg, WhenAlone::Hold)
     }
 }

@@ -13,9 +13,9 @@ use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};
 use crate::public_types::{AskError, SendError, peer_message};
-use crate::runtime::transfers::Transfer;
 use crate::send_queues::link::losses;
 use crate::user_messages::requests::lost;
+use crate::user_messages::transfers::Transfer;
 
 impl Peer {
     /// Streams a body of any length to the peer's [upload handler](crate::Cluster::serve_upload), and waits
@@ -43,7 +43,7 @@ impl Peer {
         head: &M,
         body: impl Stream<Item = io::Result<Bytes>> + 'static,
     ) -> Result<M::Result, AskError> {
-        let _delays_leave = Transfer::begin(&self.node.core);
+        let _delays_leave = Transfer::begin(&self.node);
         self.upload_to(0, head, body).await
     }
 
@@ -53,23 +53,23 @@ impl Peer {
         head: &M,
         body: impl Stream<Item = io::Result<Bytes>> + 'static,
     ) -> Result<M::Result, AskError> {
-        self.node.check_kind(M::KIND).map_err(AskError::Send)?;
+        self.node.shared.check_kind(M::KIND).map_err(AskError::Send)?;
         let head = peer_message::encode(head).map_err(AskError::Send)?;
         let len = head.len();
-        let max = self.node.config.max_ordered_size;
+        let max = self.node.core.config.max_ordered_size;
         if len > max {
             let error = SendError::TooLarge { len, max };
-            losses::report_refused(&self.node, &self.id, M::KIND, &error);
+            losses::report_refused(&self.node.core, &self.id, M::KIND, &error);
             return Err(AskError::Send(error));
         }
-        self.member().ok_or_else(|| AskError::Send(gone(&self.node)))?;
+        self.member().ok_or_else(|| AskError::Send(gone(&self.node.core)))?;
 
         let (sender, pieces) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         let (reply, answer) = oneshot::channel();
         let handler = HandlerName { kind: M::KIND, number };
         let upload =
             OutboundUpload { to: self.id.clone(), handler, of: MessageType::of::<M>(), head, pieces, reply };
-        let command = self.node.mailboxes.transport.command(ToTransport::Upload(upload));
+        let command = self.node.shared.mailboxes.transport.command(ToTransport::Upload(upload));
         command.map_err(|refused| AskError::Send(refused.into()))?;
 
         let mut answer = std::pin::pin!(answer);
@@ -104,7 +104,7 @@ impl Peer {
             }
         };
 
-        let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.node.stopped))))?;
+        let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.node.core.stopped))))?;
         peer_message::decode_result::<M>(&bytes)
     }
 }

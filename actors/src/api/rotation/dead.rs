@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use super::{RETRY_INTERVAL, Rollout, others, send};
 use crate::actor_messages::{Answer, MemberCommand};
+use crate::joining::JoiningNode;
 use crate::joining::absent;
-use crate::node_context::NodeShared;
 use crate::runtime::logs;
 use crate::send_queues::answers::{PendingAnswer, poll_first};
 
@@ -27,7 +27,7 @@ const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The search for dead members during one cluster-wide change.
 pub(super) struct Search<'a> {
-    node: &'a Arc<NodeShared>,
+    node: &'a Arc<JoiningNode>,
     /// The peers that have reported no unknown dead member. They are not asked again.
     done: SortedSet<NodeId>,
     /// The members that did not respond, each with the reason.
@@ -37,7 +37,7 @@ pub(super) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    pub(super) fn new(node: &'a Arc<NodeShared>) -> Self {
+    pub(super) fn new(node: &'a Arc<JoiningNode>) -> Self {
         let (done, unresponsive, reported) = Default::default();
         Self { node, done, unresponsive, reported }
     }
@@ -108,7 +108,7 @@ impl<'a> Search<'a> {
 
     /// Returns the dead members that are not in this node's table, each with the source of that knowledge.
     fn unknown(&self) -> BTreeMap<NodeId, String> {
-        let view = self.node.view.borrow().clone();
+        let view = self.node.core.view.borrow().clone();
         let missing = absent::missing(self.node, &view).into_iter().filter(|m| m.state == MemberState::Dead);
         let missing = missing.map(|member| (member.id.clone(), "not seen since this node restarted".into()));
         let reported = self.reported.iter().flat_map(|(peer, dead)| {
@@ -131,13 +131,13 @@ async fn wait_for_retry(deadline: Instant) -> bool {
 
 /// Queries peers once for dead members that this node has never seen. Afterwards, an operator can call
 /// `force_leave` on such a member.
-pub(crate) async fn ask_once(node: Arc<NodeShared>) {
+pub(crate) async fn ask_once(node: Arc<JoiningNode>) {
     Search::new(&node).ask(Instant::now() + QUICK_TIMEOUT).await;
 }
 
 /// Returns the longest-running peers, oldest first. Peers with an unknown start time sort first. The start
 /// time is unknown if the peer runs an older release, or if the peer's member record has no space for it.
-fn oldest_peers(node: &NodeShared) -> Vec<Arc<Member>> {
+fn oldest_peers(node: &JoiningNode) -> Vec<Arc<Member>> {
     let mut oldest_peers = others(node);
     oldest_peers.retain(|member| member.state.is_present());
     sort_by_key(&mut oldest_peers, |member| (member.started(), member.id.clone()));

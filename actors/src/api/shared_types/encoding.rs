@@ -53,9 +53,9 @@ pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Op
     let decoded = native::decode_payload(bytes).ok();
     if decoded.is_none() {
         let (node, name, read) = (replica.node(), &*replica.name, std::any::type_name::<T>());
-        node.counters.drop(DropReason::Undecodable);
+        node.core.counters.drop(DropReason::Undecodable);
         log!(
-            node,
+            node.core,
             LogLine::Undecodable,
             warn,
             name,
@@ -106,7 +106,7 @@ pub(super) fn warn_if_unordered<K: Shareable>(replica: &Replica, key: &[u8]) {
     if (0..ROUND_TRIPS).any(|_| round_trip().is_some_and(|again| again != key)) {
         let (name, key_type) = (&*replica.name, std::any::type_name::<K>());
         log!(
-            replica.node(),
+            replica.node().core,
             LogLine::MapKeys.of(Subject::Map(replica.name.clone(), None)),
             warn,
             name,

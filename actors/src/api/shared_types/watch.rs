@@ -26,7 +26,7 @@ impl Watcher {
         Self {
             changed: replica.watch(),
             status: replica.status.follow(),
-            closing: replica.node().closing.follow(),
+            closing: replica.node().core.closing.follow(),
         }
     }
 
@@ -72,7 +72,7 @@ impl<K: Shareable> MapEvents<K> {
     pub(super) fn new(replica: Arc<Replica>) -> Self {
         Self {
             events: replica.subscribe(),
-            closing: replica.node().closing.follow(),
+            closing: replica.node().core.closing.follow(),
             replica,
             counts_lag: true,
             key: PhantomData,
@@ -93,7 +93,11 @@ impl<K: Shareable> MapEvents<K> {
                 Ok(MapEvent::Expired(key)) => decode(&self.replica, &key).map(MapEvent::Expired),
                 Ok(MapEvent::Lagged { missed }) | Err(RecvError::Lagged(missed)) => {
                     if self.counts_lag {
-                        self.replica.node().counters.drop_many(DropReason::SubscriberLagged, missed as usize);
+                        self.replica
+                            .node()
+                            .core
+                            .counters
+                            .drop_many(DropReason::SubscriberLagged, missed as usize);
                     }
                     Some(MapEvent::Lagged { missed })
                 }

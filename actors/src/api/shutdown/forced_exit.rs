@@ -63,7 +63,7 @@ impl GracefulShutdown {
 
         // The leave would otherwise wait for the actors on the blocked thread, which have no successor.
         self.controls.modify(|controls| controls.is_hurried |= controls.was_interrupted_alone);
-        self.node.node().log_wait("a startup that blocks its thread");
+        self.node.node().core.log_wait("a startup that blocks its thread");
         self.abandon_startup().await;
     }
 }

@@ -79,7 +79,7 @@ impl SignalThread {
 
             // Any other node may be part of a deploy, because Fly.io and some process managers send SIGINT.
             let stops_alone = signal == Signal::Interrupt && is_standalone(&node);
-            node.node().waits.stops_alone.fetch_or(stops_alone, Relaxed);
+            node.node().core.waits.stops_alone.fetch_or(stops_alone, Relaxed);
             begin(&node);
             drop(node);
 

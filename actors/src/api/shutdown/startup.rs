@@ -72,7 +72,7 @@ impl GracefulShutdown {
     /// Leaves without a drain, because the replica has never served a request.
     pub(super) async fn abandon_startup(&self) {
         let _running = self.enter(Run::InProgress);
-        self.node.node().waits.stops_alone.store(is_standalone(&self.node), Relaxed);
+        self.node.node().core.waits.stops_alone.store(is_standalone(&self.node), Relaxed);
         self.keep_listening();
         self.begin();
         self.node.node().life.advance(Phase::Closing);

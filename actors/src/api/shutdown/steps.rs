@@ -111,14 +111,15 @@ impl GracefulShutdown {
     /// Waits for the drain delay, and closes the application's streams.
     async fn drain(&self, began: Instant) {
         let node = self.node.node();
-        let default = if node.waits.stops_alone.load(Relaxed) { Duration::ZERO } else { DEFAULT_DRAIN_DELAY };
+        let default =
+            if node.core.waits.stops_alone.load(Relaxed) { Duration::ZERO } else { DEFAULT_DRAIN_DELAY };
         let requested = self.drain_delay.unwrap_or(default);
         let drain_delay = requested.min(self.deadline / 2);
         if drain_delay < requested {
             tracing::warn!(?drain_delay, "drain delay reduced to half of the shutdown deadline");
         }
         if !drain_delay.is_zero() {
-            node.log_wait(&format!("the drain delay of {drain_delay:?}"));
+            node.core.log_wait(&format!("the drain delay of {drain_delay:?}"));
             node.client_streams.spread_until(began + drain_delay);
             tokio::select! {
                 biased;
@@ -143,7 +144,7 @@ impl GracefulShutdown {
         let hurried = async {
             let mut hurried = pin!(self.hurried());
             if timeout(SLOW_SERVER_THRESHOLD, &mut hurried).await.is_err() {
-                self.node.node().log_wait("the server's open requests and streams");
+                self.node.node().core.log_wait("the server's open requests and streams");
                 hurried.await;
             }
         };

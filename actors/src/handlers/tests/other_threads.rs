@@ -57,12 +57,12 @@ impl Handler<Number> for StoppingCounter {
 }
 
 /// Starts a node whose counting handler runs on a separate thread, and sends 1,000 requests to that handler.
-async fn ask_elsewhere(last: u32) -> (TestNode, Arc<ThreadAnswers>, Arc<Mutex<Vec<u32>>>, Arbiter) {
+async fn ask_elsewhere(last: u32) -> (MessagingLocal, Arc<ThreadAnswers>, Arc<Mutex<Vec<u32>>>, Arbiter) {
     let (node, answers, arbiter) = (node().await, Arc::<ThreadAnswers>::default(), Arbiter::new());
     let seen = Arc::<Mutex<Vec<u32>>>::default();
     let counter = StoppingCounter { seen: seen.clone(), last };
     let counter = StoppingCounter::start_in_arbiter(&arbiter.handle(), |_| counter);
-    open(&node, HandlerRegistration::typed::<Number>(1, 0, None, counter.recipient()));
+    node.register(HandlerRegistration::typed::<Number>(1, 0, None, counter.recipient()));
     // Block the handler until its mailbox is full.
     let (begin, gate) = mpsc::channel::<()>();
     arbiter.spawn_fn(move || {
@@ -104,7 +104,7 @@ fn pump_moves_to_the_thread_of_its_handler_and_keeps_the_order() {
         // The handler still receives its queued messages after the node closes.
         tell(&node, &Number(1100));
         node.handlers.close();
-        pumps_end(&node).await;
+        pumps_end(&node.local).await;
         assert_eq!(seen.lock().unwrap().last(), Some(&1100));
         arbiter.stop();
     });
@@ -115,7 +115,7 @@ fn stopped_handler_on_another_thread_fails_each_request_once() {
     simulate(async {
         let (node, answers, seen, arbiter) = ask_elsewhere(500).await;
         let mut all = answers.to(1000).await;
-        pumps_end(&node).await;
+        pumps_end(&node.local).await;
         all.sort_unstable_by_key(|(question, ..)| *question);
         assert!(all.iter().map(|(question, ..)| *question).eq(0..1000));
         let answered = all.iter().filter(|(_, answer, _)| *answer != HandlerResult::HandlerGone).count();
@@ -156,7 +156,7 @@ fn request_that_expires_while_the_thread_is_blocked_is_not_handled() {
         let (seen, (begin, resume)) = (Arc::<Mutex<Vec<u32>>>::default(), mpsc::channel());
         let blocker = Blocker { seen: seen.clone(), resume };
         let blocker = Blocker::start_in_arbiter(&arbiter.handle(), |_| blocker);
-        open(&node, HandlerRegistration::typed::<Number>(1, 0, None, blocker.recipient()));
+        node.register(HandlerRegistration::typed::<Number>(1, 0, None, blocker.recipient()));
         let ask = |n: u32, until| {
             let answer = Some(Answer::new(answers.clone(), n.into()));
             let (from, bytes) = (peer(), encoded(&Number(n)));
@@ -165,7 +165,7 @@ fn request_that_expires_while_the_thread_is_blocked_is_not_handled() {
                 until,
                 ..IncomingMessage::new(&from, Number::KIND, Payload::Own(bytes))
             };
-            assert_eq!(node.handlers.deliver(&node, arrived), Receipt::Taken);
+            assert_eq!(node.deliver(arrived), Receipt::Taken);
         };
         let until = Some(Instant::now() + Duration::from_millis(300));
         for (n, until) in [(1, None), (2, None), (11, until), (12, None), (13, until)] {
@@ -196,7 +196,7 @@ fn handler_shows_progress_while_it_keeps_its_pump_from_running() {
         let (release, resume) = mpsc::channel();
         let blocker = Blocker { seen: seen.clone(), resume };
         let blocker = Blocker::start_in_arbiter(&arbiter.handle(), |_| blocker);
-        open(&node, HandlerRegistration::typed::<Number>(1, 0, None, blocker.recipient()));
+        node.register(HandlerRegistration::typed::<Number>(1, 0, None, blocker.recipient()));
         for n in 0..10 {
             assert_eq!(tell(&node, &Number(n)), Receipt::Taken);
         }
@@ -214,7 +214,7 @@ fn handler_shows_progress_while_it_keeps_its_pump_from_running() {
     });
 }
 
-fn progress(node: &TestNode) -> u64 {
+fn progress(node: &MessagingLocal) -> u64 {
     let route = node.handlers.table.open_route(HandlerName::of(Number::KIND)).unwrap();
     route.queue.as_ref().unwrap().progress()
 }

@@ -61,7 +61,7 @@ impl AutoAddress {
 
     /// Returns whether the route to a member on another host, other than `peer`, uses the current address.
     fn is_in_use(&self, node: &JoiningNode, peer: SocketAddr) -> bool {
-        let view = node.view.borrow().clone();
+        let view = node.core.view.borrow().clone();
         let own = view.local().addr.ip();
         let others = view.alive().filter(|member| member.addr.ip() != own && member.addr != peer);
         others.take(MAX_CHECKED_MEMBERS).any(|member| self.source(member.addr.ip()) == Some(own))
@@ -71,10 +71,10 @@ impl AutoAddress {
 impl AddressState {
     /// Advertises the address of `choice`. Returns false if the node has left or is overloaded.
     pub(super) async fn switch(&mut self, node: &JoiningNode, choice: AddressChoice) -> bool {
-        if choice.ip != node.view.borrow().local().addr.ip() {
+        if choice.ip != node.core.view.borrow().local().addr.ip() {
             let (reply, answer) = oneshot::channel();
             let update = Box::new(OwnUpdate { ip: Some(choice.ip), ..OwnUpdate::default() });
-            if node.mailboxes.state.command(ToState::Update { update, reply }).is_err()
+            if node.shared.mailboxes.state.command(ToState::Update { update, reply }).is_err()
                 || !matches!(answer.await, Ok(Ok(())))
             {
                 return false;
@@ -107,12 +107,12 @@ pub(crate) async fn delay_other_route(node: &JoiningNode, seed: SocketAddr) {
 /// `is_seed` is true if this node joins `peer`. Only a seed overrides an address that members already use.
 pub(crate) async fn follow(node: &JoiningNode, peer: SocketAddr, is_seed: bool) -> Option<Route> {
     let (address, mut state) = unsettled(node).await?;
-    let (peer, own) = (canonical(peer), node.view.borrow().local().addr);
+    let (peer, own) = (canonical(peer), node.core.view.borrow().local().addr);
     let ip = address.source(peer.ip())?;
     let can_listen = address.bind.is_ipv6() || ip.is_ipv4();
     // A peer on this host counts only if it is another node, and uses another of the host's addresses.
     let is_local = ip == peer.ip() && (peer.port() == own.port() || ip == own.ip());
-    if !can_listen || is_local || !node.config.allows(ip) {
+    if !can_listen || is_local || !node.core.config.allows(ip) {
         return None;
     }
     if ip != own.ip() && !is_seed && address.is_in_use(node, peer) {
@@ -127,7 +127,7 @@ pub(crate) async fn follow_caller(node: &JoiningNode, at: SocketAddr, from: Sock
     let (address, _) = unsettled(node).await?;
     // A peer that connects over one network and advertises another may have chosen the wrong address itself.
     let is_consistent = address.source(from.ip()).is_none_or(|ip| Some(ip) == address.source(at.ip()));
-    if is_consistent && node.config.allows(at.ip()) { follow(node, at, false).await } else { None }
+    if is_consistent && node.core.config.allows(at.ip()) { follow(node, at, false).await } else { None }
 }
 
 /// Makes the address of a successful push/pull final, unless another push/pull has succeeded earlier.
@@ -139,7 +139,7 @@ pub(crate) async fn settle(node: &JoiningNode, route: Option<Route>) {
     let (choice, before) = (&state.choice, address.initial);
     if state.is_settled && choice.ip != before {
         let addr = choice.ip;
-        log!(node, LogLine::Address, info, %addr, %before, "advertised address changed; using {choice}");
+        log!(node.core, LogLine::Address, info, %addr, %before, "advertised address changed; using {choice}");
     }
 }
 

@@ -37,14 +37,14 @@ pub(crate) async fn watch(node: &JoiningNode) {
         };
         let mut state = address.state.lock().await;
         let better =
-            state.choice.next(address.bind, &allowed(host, &node.config), |peer| address.source(peer));
+            state.choice.next(address.bind, &allowed(host, &node.core.config), |peer| address.source(peer));
         let before = std::mem::replace(&mut seen, better.as_ref().map(|better| better.ip));
         let Some(better) = better.filter(|better| before == Some(better.ip)) else { continue };
         let (before, addr) = (state.choice.ip, better.ip);
         // The update fails if the node has left the cluster. It is retried after the next check.
         if state.switch(node, better).await {
             let choice = &state.choice;
-            log!(node, LogLine::Address, info, %addr, %before, "advertised address changed; using {choice}");
+            log!(node.core, LogLine::Address, info, %addr, %before, "advertised address changed; using {choice}");
         }
     }
 }

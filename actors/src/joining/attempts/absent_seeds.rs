@@ -44,7 +44,7 @@ impl Attempts {
     }
 
     pub(crate) fn absent_seeds(&self) -> Vec<String> {
-        lock(&self.0).absent.reported.iter().cloned().collect()
+        lock(&self.state).absent.reported.iter().cloned().collect()
     }
 
     /// Returns whether the seeds prove that none of a lone node's former peers is running.

@@ -52,7 +52,7 @@ impl<'a> DueReport<'a> {
             at: now(),
         });
 
-        let mut state = lock(&self.node.attempts.0);
+        let mut state = lock(&self.node.attempts.state);
         let received = &mut state.reports.received;
         // A peer that is too busy to dial does not withdraw its earlier failure.
         let has_failed =
@@ -65,11 +65,11 @@ impl<'a> DueReport<'a> {
 
 impl Drop for DueReport<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.node.attempts.0);
+        let mut state = lock(&self.node.attempts.state);
         state.reports.due.remove(&self.addr);
         state.update_peers();
         drop(state);
-        self.node.attempts.publish(self.node, &self.node.view());
+        self.node.attempts.publish(&self.node.shared, &self.node.core.view());
     }
 }
 
@@ -95,15 +95,15 @@ impl Attempts {
     }
 
     pub(crate) fn has_report(&self) -> bool {
-        !lock(&self.0).known.peers.is_empty()
+        !lock(&self.state).known.peers.is_empty()
     }
 
     pub(crate) fn has_ready_peer(&self) -> bool {
-        lock(&self.0).known.has_peer(PeerStatus::WasReady)
+        lock(&self.state).known.has_peer(PeerStatus::WasReady)
     }
 
     pub(crate) fn awaits_report(&self) -> bool {
-        lock(&self.0).known.awaits_report
+        lock(&self.state).known.awaits_report
     }
 }
 

@@ -49,20 +49,20 @@ impl Attempts {
 
     /// Records that no probe reaches this node. Pass `None` when probes arrive again.
     pub(crate) fn set_missing_probes(&self, core: &Core, why: Option<Accusation>) {
-        lock(&self.0).reported.missing_probes = why;
+        lock(&self.state).reported.missing_probes = why;
         self.publish_reachability(core);
     }
 
     /// Forgets the missing probes without an event, because no node probes a node that has left.
     pub(crate) fn forget_missing_probes(&self) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         state.reported.missing_probes = None;
         state.reported.is_unreachable = state.unreachable().is_some();
     }
 
     /// Reports the changes of the join state to subscribers and to the log.
     pub(crate) fn publish(&self, node: &NodeShared, view: &View) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let has_peers = view.alive_count() > 1 && !view.local().state.is_gone();
         // Fast path, because this function runs after every membership event, even in a large cluster.
         if has_peers && state.reported.is_joined() {
@@ -70,7 +70,7 @@ impl Attempts {
         }
         // The first peer is a contact, even if the decision takes longer.
         if has_peers && !std::mem::replace(&mut state.reported.had_peers, true) {
-            node.record_contact(view.alive_count());
+            node.core.record_contact(view.alive_count());
         }
         // Without seeds, any peer makes up for a failed explicit join.
         if has_peers && !state.has_seeds() {
@@ -79,9 +79,9 @@ impl Attempts {
         drop(state);
 
         self.update_withdrawal(node);
-        self.publish_reachability(node);
-        self.log_notice(node, view);
-        self.publish_join_state(node, view);
+        self.publish_reachability(&node.core);
+        self.log_notice(&node.core, view);
+        self.publish_join_state(&node.core, view);
     }
 
     fn update_withdrawal(&self, node: &NodeShared) {
@@ -89,7 +89,7 @@ impl Attempts {
         let withdraws = state.decision == Decision::Refused
             && state.known.is_undialable()
             && state.known.has_peer(PeerStatus::WasReady);
-        let was_withdrawn = node.is_withdrawn.swap(withdraws, Relaxed);
+        let was_withdrawn = self.is_withdrawn.swap(withdraws, Relaxed);
         drop(state);
 
         if was_withdrawn && !withdraws {

@@ -134,7 +134,7 @@ pub(crate) fn spawn_search(
 ) {
     node.spawn_restarting("seeds", async move || {
         let retries = async {
-            if joining.config.discover_interval.is_zero() {
+            if joining.core.config.discover_interval.is_zero() {
                 return;
             }
             let join_peer = async |addr: SocketAddr| {
@@ -152,21 +152,21 @@ pub(crate) fn spawn_search(
 }
 
 fn retry_timeout(node: &JoiningNode) -> Duration {
-    MIN_RETRY_TIMEOUT.max(node.config.probe_timeout * 2)
+    MIN_RETRY_TIMEOUT.max(node.core.config.probe_timeout * 2)
 }
 
 /// Makes one attempt to reconnect to the seeds of `source` that have left or failed. Returns true if a seed
 /// was reached. This function does not log failures, because the periodic search logs them.
 async fn retry(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
-    up(&node.counters.discoveries);
+    up(&node.core.counters.discoveries);
     // Query the source again, because an address that it has stopped listing may belong to another cluster.
     let Ok(seeds) = seeds_of(node, source).await else {
-        up(&node.counters.discoveries_failed);
+        up(&node.core.counters.discoveries_failed);
         return false;
     };
     let seeds = limited(node, source, each(seeds));
     let (reached, addrs) = join::retry_seeds(node.clone(), &seeds, requester, retry_timeout(node)).await;
-    source.watch.update(&node.view.borrow(), &addrs, &reached);
+    source.watch.update(&node.core.view.borrow(), &addrs, &reached);
     !reached.is_empty()
 }
 
@@ -177,8 +177,8 @@ async fn search(
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
 ) {
-    let mut view = node.view.follow();
-    let mut pace = SearchPace::new(source.interval.unwrap_or(node.config.discover_interval), rng);
+    let mut view = node.core.view.follow();
+    let mut pace = SearchPace::new(source.interval.unwrap_or(node.core.config.discover_interval), rng);
     let (mut due, mut name_taken) = (true, false);
     loop {
         // The node may have left during the delay.
@@ -214,7 +214,7 @@ async fn search(
 /// Queries a seed source once, and joins the seeds that are not yet members. Returns true if a seed rejected
 /// this node because the node's name is in use.
 async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
-    up(&node.counters.discoveries);
+    up(&node.core.counters.discoveries);
     let seeds = match seeds_of(node, source).await {
         Ok(seeds) => limited(node, source, each(seeds)),
         Err(trouble) => {
@@ -225,9 +225,9 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
     let joined = match &source.seeds {
         SourceSeeds::Snapshot(peers) => {
             let peers: Vec<_> =
-                peers.iter().filter(|peer| !node.is_declared_gone(&peer.name)).cloned().collect();
+                peers.iter().filter(|peer| !node.shared.is_declared_gone(&peer.name)).cloned().collect();
             if peers.is_empty() {
-                node.attempts.record(node, requester, SearchResult::new());
+                node.attempts.record(&node.shared, requester, SearchResult::new());
                 return false;
             }
             join::join_peers(node.clone(), &peers, requester).await
@@ -235,7 +235,7 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
         SourceSeeds::Fixed(_) | SourceSeeds::Thread(_) => {
             let (joined, addrs) = join::join_and_list_addrs(node.clone(), seeds, requester).await;
             let reached = joined.as_ref().map_or(&[][..], |joined| &joined.reached);
-            source.watch.update(&node.view.borrow(), &addrs, reached);
+            source.watch.update(&node.core.view.borrow(), &addrs, reached);
             joined
         }
     };
@@ -262,7 +262,7 @@ async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> SourceResult {
                 answer = &mut ask => answer,
                 () = sleep(source.limit * 2) => {
                     log!(
-                        node,
+                        node.core,
                         LogLine::SourceSilent.of(source.subject()),
                         warn,
                         source = %source.name,
@@ -278,10 +278,10 @@ async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> SourceResult {
 
 fn limited(node: &JoiningNode, source: &RunningSource, mut seeds: Vec<String>) -> Vec<String> {
     if seeds.len() > MAX_SEEDS {
-        node.counters.drop_many(DropReason::TooManySeeds, seeds.len() - MAX_SEEDS);
+        node.core.counters.drop_many(DropReason::TooManySeeds, seeds.len() - MAX_SEEDS);
         let (n, max) = (seeds.len(), MAX_SEEDS);
         log!(
-            node,
+            node.core,
             LogLine::TooManySeeds.of(source.subject()),
             warn,
             source = %source.name,
@@ -300,7 +300,7 @@ fn report_source_error(
     requester: JoinRequester,
     trouble: ThreadError,
 ) {
-    up(&node.counters.discoveries_failed);
+    up(&node.core.counters.discoveries_failed);
     let line = match trouble {
         ThreadError::Failed(_) | ThreadError::Gone => LogLine::SourceFailed,
         ThreadError::Late(_) => LogLine::SourceLate,
@@ -308,10 +308,10 @@ fn report_source_error(
     };
     let result =
         SearchResult::of_failed_source(source.name.to_string(), JoinError::Source(trouble.to_string()));
-    node.attempts.record(node, requester, result);
+    node.attempts.record(&node.shared, requester, result);
     let trouble = logs::text(trouble);
     log!(
-        node, line.of(source.subject()), warn, source = %source.name, %trouble,
+        node.core, line.of(source.subject()), warn, source = %source.name, %trouble,
         "seed source failed; will retry"
     );
 }
@@ -320,13 +320,13 @@ fn report_source_error(
 /// rejected this node because the node's name is in use.
 fn report_partial_join(node: &JoiningNode, source: &RunningSource, joined: &Joined) -> bool {
     if joined.reached.is_empty() && joined.failed.is_empty() && !source.warned.get() {
-        let view = node.view.borrow().clone();
+        let view = node.core.view.borrow().clone();
         // The node is alone although no seed failed, so there was no other node to try.
         if Progress::of(&view) == Progress::Alone {
             source.warned.set(true);
             let addr = view.local().addr;
             log!(
-                node, LogLine::OnlySelf, info, source = %source.name, %addr,
+                node.core, LogLine::OnlySelf, info, source = %source.name, %addr,
                 "all seeds point to this node; it is the first node of its cluster, or the seeds are \
                     wrong"
             );
@@ -334,7 +334,7 @@ fn report_partial_join(node: &JoiningNode, source: &RunningSource, joined: &Join
     }
     for (seed, error) in &joined.failed {
         let (seed, error) = (logs::name(seed), logs::text(error));
-        log!(node, LogLine::SeedNotJoined, debug, source = %source.name, %seed, %error, "failed to join seed");
+        log!(node.core, LogLine::SeedNotJoined, debug, source = %source.name, %seed, %error, "failed to join seed");
     }
     is_name_taken(&joined.failed)
 }
@@ -349,7 +349,7 @@ fn report_failed_join(
 ) -> bool {
     if *error == JoinError::NoSeeds {
         // If the source lists no seeds, there is nothing to search for until the next query.
-        node.attempts.record(node, requester, SearchResult::new());
+        node.attempts.record(&node.shared, requester, SearchResult::new());
     }
     log_failed_join(node, source, error);
 
@@ -366,18 +366,18 @@ fn log_failed_join(node: &JoiningNode, source: &RunningSource, error: &JoinError
     let source = &source.name;
     let error = logs::text(error);
 
-    match node.attempts.health(node, &node.view()) {
+    match node.attempts.health(&node.core, &node.core.view()) {
         // The start has logged the cause.
         _ if is_empty && node.attempts.lacks_seeds() => {}
         JoinHealth::Starting => {
-            log!(node, LogLine::NoneJoinedYet.of(subject), info, %source, %error, "{MESSAGE}")
+            log!(node.core, LogLine::NoneJoinedYet.of(subject), info, %source, %error, "{MESSAGE}")
         }
-        _ if is_empty => log!(node, LogLine::NoSeeds.of(subject), warn, %source, %error, "{MESSAGE}"),
+        _ if is_empty => log!(node.core, LogLine::NoSeeds.of(subject), warn, %source, %error, "{MESSAGE}"),
         // A seed that keeps failing gets a warning of its own.
         JoinHealth::Healthy | JoinHealth::Left => {
-            log!(node, LogLine::SeedNotJoined, debug, %source, %error, "failed to join seed");
+            log!(node.core, LogLine::SeedNotJoined, debug, %source, %error, "failed to join seed");
         }
-        _ => log!(node, LogLine::NoneJoined.of(subject), warn, %source, %error, "{MESSAGE}"),
+        _ => log!(node.core, LogLine::NoneJoined.of(subject), warn, %source, %error, "{MESSAGE}"),
     }
 }
 

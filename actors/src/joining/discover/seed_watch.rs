@@ -108,7 +108,7 @@ impl SeedWatch {
         let joins = async {
             for _ in 0..MAX_FORMER_PEERS {
                 former_peer.changed().await.ok()?;
-                let (addr, view) = ((*former_peer.borrow_and_update())?, node.view.borrow().clone());
+                let (addr, view) = ((*former_peer.borrow_and_update())?, node.core.view.borrow().clone());
                 let is_own_seed = self.0.borrow().iter().any(|name| **name == *view.local().name());
                 if is_own_seed && !view.has_met_peers() && !view.local().state.is_gone() {
                     join(addr).await;
@@ -127,7 +127,7 @@ impl SeedWatch {
         mut rng: Xoshiro256PlusPlus,
         retry: impl AsyncFn() -> bool,
     ) {
-        let mut view = node.view.follow();
+        let mut view = node.core.view.follow();
         while view.until(|view| self.are_all_missing(view)).await.is_ok() {
             let (end, mut futile_exchanges) = (Instant::now() + RETRY_PERIOD, 0);
             let mut next = Instant::now() + self.first_delay(&view.see(), &mut rng);

@@ -216,9 +216,9 @@ mod tests {
     fn recent_link_is_returned_only_for_its_peer_and_while_it_is_registered() {
         simulate(async {
             let node = node().await;
-            let own = node.view.borrow().local().id.clone();
+            let own = node.core.view.borrow().local().id.clone();
             let links = Links::new(1000);
-            let is_new = |peer| links.to(&node, peer).map(|(_, is_new)| is_new);
+            let is_new = |peer| links.to(&node.core, peer).map(|(_, is_new)| is_new);
             assert_eq!([is_new(&own), is_new(&own)], [Ok(true), Ok(false)]);
 
             let stranger = NodeId::new("stranger", own.run());
@@ -227,7 +227,7 @@ mod tests {
             links.remove(&links.get(&own).unwrap());
             assert_eq!([is_new(&own), is_new(&own)], [Ok(true), Ok(false)]);
 
-            links.close(&node);
+            links.close(&node.core);
             assert_eq!(is_new(&own), Err(SendError::Stopped));
         });
     }

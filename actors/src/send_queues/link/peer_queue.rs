@@ -515,13 +515,13 @@ mod tests {
     fn expired_request_counts_as_dropped_in_the_status_of_its_link() {
         simulate(async {
             let node = node().await;
-            let own = node.view.borrow().local().id.clone();
-            let link = node.link_to(&own).unwrap();
+            let own = node.core.view.borrow().local().id.clone();
+            let link = node.messaging.link_to(&own).unwrap();
             let request = MessageKind::Ask(HandlerName::of("number/1"), now());
             let outbound =
                 OutboundMessage::new(request, Bytes::from_static(b"1").into(), DeliveryReport::Log);
-            assert!(link.send(&node, Lane::Ordered, outbound).is_ok());
-            link.purge(&node, now());
+            assert!(link.send(&node.core, Lane::Ordered, outbound).is_ok());
+            link.purge(&node.core, now());
             assert_eq!((link.status().queued, link.status().dropped), (0, 1));
         });
     }

@@ -61,7 +61,7 @@ impl FramedStream<'_> {
         match opened {
             StreamPreamble::Plain(head) => {
                 self.first.extend_from_slice(&head);
-                self.channel.revocation = self.node.credentials.revocation(None);
+                self.channel.revocation = self.node.shared.credentials.revocation(None);
             }
             StreamPreamble::HashiCorp => {
                 self.begin_hashicorp();
@@ -72,7 +72,7 @@ impl FramedStream<'_> {
                 let limit = self.limit;
                 let channel = &mut self.channel;
                 Self::within(limit, channel.write_all(&head)).await?;
-                self.node.counters.stream_bytes_sent.fetch_add(head.len() as u64, Relaxed);
+                self.node.core.counters.stream_bytes_sent.fetch_add(head.len() as u64, Relaxed);
                 let half = self.answer(KeyShare::LEN).await?;
                 let half = half.first_chunk().ok_or(WireError::Truncated)?;
                 self.encrypt(opening, KeyShare::read(*half), StreamEnd::Dialled)?;
@@ -91,7 +91,7 @@ impl FramedStream<'_> {
         self.channel.encrypt(seals.ok_or(WireError::Sealed)?);
         // An explicitly chosen key need not be in the keyring, and serves only for one ping.
         if self.other_key.is_none() {
-            self.channel.revocation = self.node.credentials.revocation(self.key);
+            self.channel.revocation = self.node.shared.credentials.revocation(self.key);
         }
         Ok(())
     }
@@ -141,12 +141,12 @@ impl FramedStream<'_> {
             let answer = [&(KeyShare::LEN as u32).to_le_bytes()[..], &half.to_bytes()].concat();
             let channel = &mut self.channel;
             Self::within(self.limit, channel.write_all(&answer)).await?;
-            self.node.counters.stream_bytes_sent.fetch_add(answer.len() as u64, Relaxed);
+            self.node.core.counters.stream_bytes_sent.fetch_add(answer.len() as u64, Relaxed);
             self.encrypt(opening, half, StreamEnd::Accepted)?;
         } else {
-            self.channel.revocation = self.node.credentials.revocation(None);
+            self.channel.revocation = self.node.shared.credentials.revocation(None);
             if self.node.codec().is_open() {
-                up(&self.node.counters.streams_unsealed);
+                up(&self.node.core.counters.streams_unsealed);
             }
         }
         self.read_head(1, &mut kind, deadline).await?;
@@ -173,7 +173,7 @@ impl FramedStream<'_> {
         self.channel.stop_encryption();
         let missing = if answer.is_empty() { 0 } else { MAX_REFUSAL.saturating_sub(self.received) };
         let channel = &mut self.channel;
-        let sent = &self.node.counters.stream_bytes_sent;
+        let sent = &self.node.core.counters.stream_bytes_sent;
         let refusal = async {
             let mut rest = [0; MAX_REFUSAL];
             channel.read_exact(&mut rest[..missing]).await?;

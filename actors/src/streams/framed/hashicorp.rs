@@ -36,7 +36,7 @@ impl FramedStream<'_> {
 
     /// Writes one message from the slices in `body`, which must start with the message kind.
     pub(super) async fn write_hashicorp(&mut self, body: &[&[u8]]) -> Result<(), StreamError> {
-        let compress = self.node.config.compress_streams;
+        let compress = self.node.core.config.compress_streams;
         let message = self.node.codec().wrap_message(&self.label, compress, body.concat())?;
         let first = std::mem::take(&mut self.first);
         self.write_parts(&first, &[&message], message.len()).await
@@ -63,7 +63,7 @@ impl FramedStream<'_> {
 
     /// Reads the first message of an accepted stream to determine the stream's purpose.
     pub(super) async fn hashicorp_kind(&mut self) -> Result<StreamKind, StreamError> {
-        let config = &self.node.config;
+        let config = &self.node.core.config;
         // `MAX_PING` leaves space for the header before a user payload.
         let max = config.max_state_size.max(config.max_message_size) + MAX_PING;
         let message = self.read_hashicorp(max).await?;
@@ -107,11 +107,11 @@ impl FramedStream<'_> {
                 yield_now().await;
             }
         };
-        self.node.counters.stream_bytes_received.fetch_add(body.len() as u64, Relaxed);
+        self.node.core.counters.stream_bytes_received.fetch_add(body.len() as u64, Relaxed);
         body.truncate(len);
         let (message, sealed) = self.node.codec().unwrap_message(&self.label, body, max)?;
         if !sealed && self.node.codec().is_open() {
-            crate::metrics::up(&self.node.counters.streams_unsealed);
+            crate::metrics::up(&self.node.core.counters.streams_unsealed);
         }
         Ok(message.into())
     }

@@ -20,7 +20,7 @@ use crate::transport::TransportNode;
 const CONNECT_INTERVALS: u32 = 2;
 
 fn own_greeting(node: &TransportNode) -> Greeting {
-    let (view, lacks_udp) = (node.view.borrow(), node.packet_streams.borrow().lacks_udp());
+    let (view, lacks_udp) = (node.core.view.borrow(), node.local.packet_streams.borrow().lacks_udp());
     Greeting::new(view.local().id.clone(), view.local().addr, lacks_udp)
 }
 
@@ -30,11 +30,12 @@ pub(super) async fn dial<'a>(
     stream: &PacketStream,
 ) -> Result<FramedStream<'a>, StreamError> {
     let (report, mut source) = oneshot::channel();
-    let dialing = node.endpoint.dial_and_report_source(stream.addr, Box::new(move |at| _ = report.send(at)));
-    up(&node.counters.streams_dialled);
+    let dialing =
+        node.local.endpoint.dial_and_report_source(stream.addr, Box::new(move |at| _ = report.send(at)));
+    up(&node.core.counters.streams_dialled);
     // The limit also covers a TLS handshake, which must not fail merely because probes are frequent.
-    let limit = (CONNECT_INTERVALS * node.config.suspicion_base()).max(node.config.tcp_timeout / 5);
-    let mut connection = FramedStream::new(node, FramedStream::within(limit, dialing).await?);
+    let limit = (CONNECT_INTERVALS * node.core.config.suspicion_base()).max(node.core.config.tcp_timeout / 5);
+    let mut connection = FramedStream::new(&node.local, FramedStream::within(limit, dialing).await?);
     connection.open(StreamKind::Ping).await?;
     let mut greeting = own_greeting(node);
     greeting.is_watch = stream.purpose == Purpose::Watch;
@@ -57,8 +58,8 @@ pub(super) async fn accept(
     let greeting = Greeting::decode(greeting)?;
     connection.met(from, greeting.addr).await?;
     if !permit.promote(StreamUse::Packets) {
-        node.counters.drop(DropReason::TooManyPacketStreams);
-        log!(node, LogLine::TooManyStreams, warn, %from, "stream refused: too many packet streams are open");
+        node.core.counters.drop(DropReason::TooManyPacketStreams);
+        log!(node.core, LogLine::TooManyStreams, warn, %from, "stream refused: too many packet streams are open");
         return Ok(None);
     }
     let is_proxied = greeting.passed_a_proxy(from);
@@ -67,10 +68,11 @@ pub(super) async fn accept(
     connection.write(&[&reply.encode()]).await?;
     // Without encryption, only the source address identifies the dialler. If it does not match, the packets
     // count as coming from that source, exactly as datagrams would.
-    let is_verified = connection.key().is_some() || node.senders.speaks_for(greeting.addr, from.ip());
+    let is_verified =
+        connection.key().is_some() || node.local_messaging.senders.speaks_for(greeting.addr, from.ip());
     let addr = if is_verified { greeting.addr } else { from };
     let purpose = if greeting.is_watch { Purpose::Watch } else { Purpose::Packets };
-    let stream = node.packet_streams.borrow_mut().accept(addr, purpose);
+    let stream = node.local.packet_streams.borrow_mut().accept(addr, purpose);
     stream.set_remote(Remote { id: greeting.from, is_proxied }, greeting.lacks_udp || !is_verified);
     Ok(Some(stream))
 }

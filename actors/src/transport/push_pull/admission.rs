@@ -44,12 +44,12 @@ pub(super) async fn is_of_former_cluster(node: &Rc<TransportNode>, peer: &State)
 /// Asks the application to approve a join. If the peer is not yet a member, also asks the application to
 /// admit the peer. Returns true only if the application was asked to admit the peer and agreed.
 pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAddr) -> Result<bool, Refusal> {
-    if !node.gated {
+    if !node.membership.gated {
         return Ok(false);
     }
     if peer.header.join {
         let (mut rest, mut members) = (peer.clone(), Vec::new());
-        while members.len() < node.config.max_members
+        while members.len() < node.core.config.max_members
             && let Some(remembered) = rest.next_member()
         {
             members.push(Arc::new(member(remembered, now())));
@@ -61,7 +61,7 @@ pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAd
     }
     let Some(sender) = peer.sender().map_err(|_| Refusal::Wire)? else { return Ok(false) };
     let known = {
-        let view = node.view.borrow();
+        let view = node.core.view.borrow();
         let held = view.get(sender.alive.id.name());
         held.is_some_and(|held| {
             held.id == sender.alive.id && held.addr == canonical(sender.alive.addr) && held.state.is_present()
@@ -84,7 +84,7 @@ pub(super) fn member(Remembered { alive, state }: Remembered, now: Instant) -> M
 
 async fn veto(node: &Rc<TransportNode>, question: Admit) -> Result<(), Refusal> {
     let (reply, verdict) = oneshot::channel();
-    node.command(ToDelegates::Admit { question, asker: AdmissionOrigin::Stream(reply) });
+    node.shared.command(ToDelegates::Admit { question, asker: AdmissionOrigin::Stream(reply) });
     let lost = || Err("the admission request was lost".to_owned());
     verdict.await.unwrap_or_else(|_| lost()).map_err(Refusal::Vetoed)
 }

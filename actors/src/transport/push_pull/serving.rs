@@ -69,13 +69,13 @@ pub(crate) async fn serve(
         let confirmation = stream.frame(MAX_REFUSAL).await?;
         if !confirmation.is_empty() {
             let refusal = State::begin(confirmation)?.err().ok_or(WireError::Kind)?;
-            node.counters.drop(DropReason::JoinRefused);
+            node.core.counters.drop(DropReason::JoinRefused);
             let (peer, why) = (logs::node(&id), logs::text(refusal));
             let who = Subject::node(&id, at);
-            log!(node, LogLine::Refused.of(who), warn, %peer, %from, %why, "joining node refused this node");
+            log!(node.core, LogLine::Refused.of(who), warn, %peer, %from, %why, "joining node refused this node");
             return Ok(None);
         }
-        node.command(ToState::MergeJoiner { peer: Box::new(peer), admitted });
+        node.shared.command(ToState::MergeJoiner { peer: Box::new(peer), admitted });
     }
     let joiner = joining.then(|| Joiner { id: id.clone(), addr: at, credentials: stream.credentials() });
     merge_shared(node, id, joining, user);
@@ -90,14 +90,14 @@ async fn answer(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<Option<Answered>, StreamError> {
-    let bytes = stream.frame(node.config.max_state_size).await?;
+    let bytes = stream.frame(node.core.config.max_state_size).await?;
     let len = bytes.len() as u64;
     let Ok(peer) = read(node, bytes, (from.ip(), 0).into()).await? else {
         return Err(WireError::Kind.into());
     };
     let at = peer.sender()?.map_or(from, |sender| canonical(sender.alive.addr));
     stream.met(from, at).await?;
-    node.counters.size_remote.observe_value(len);
+    node.core.counters.size_remote.observe_value(len);
     // A differences reply is usually small, so it does not queue behind full states.
     let is_whole = matches!(peer.question(), None | Some(Question::Known(_)));
     let (mut room, mut chosen) = (None, None);
@@ -105,7 +105,7 @@ async fn answer(
         Ok(admitted) => {
             // This precedes the check for name conflicts, because after a restart the peer lists the previous
             // instance at the address that this node is about to choose.
-            if peer.header.from.name() != node.view.borrow().local().name() {
+            if peer.header.from.name() != node.core.view.borrow().local().name() {
                 chosen = route::follow_caller(&node.joining, at, from).await;
             }
             if is_whole {
@@ -119,14 +119,14 @@ async fn answer(
     let (own, admitted) = match answer {
         Ok(answer) => answer,
         Err(refusal) => {
-            refused(node, &refusal, &named(&peer, from), at, Some(peer.header.versions));
+            refused(&node.core, &refusal, &named(&peer, from), at, Some(peer.header.versions));
             stream.write(&[&encode_refusal(node, refusal, &peer)]).await?;
             return Ok(None);
         }
     };
     let (rest, len) = match peer.question() {
         Some(Question::Summary(summary)) => {
-            let comparison = differences::compare(node.view.borrow().members(), summary)?;
+            let comparison = differences::compare(node.core.view.borrow().members(), summary)?;
             let len = comparison.len();
             (comparison, len)
         }
@@ -135,7 +135,9 @@ async fn answer(
     if room.is_none() && len > SHORT_ANSWER {
         room = Some(node.state_reply_memory.try_acquire_many(kib(node, len)).map_err(|_| no_room(node))?);
     }
-    stream.write(&[&State::head_on(node.config.wire, &own.header, rest.len()), &own.members, &rest]).await?;
+    stream
+        .write(&[&State::head_on(node.core.config.wire, &own.header, rest.len()), &own.members, &rest])
+        .await?;
     drop(room);
     Ok(Some(Answered { peer, at, admitted, chosen }))
 }
@@ -146,8 +148,8 @@ async fn answer(
 /// conflict. A refusal does not identify the name's holder. The lone node therefore replies with its own record,
 /// which the joining node refuses for the same reason.
 fn encode_refusal(node: &TransportNode, refusal: Refusal, peer: &State) -> Bytes {
-    let view = node.view();
-    let wire = node.config.wire;
+    let view = node.core.view();
+    let wire = node.core.config.wire;
     let is_alone = !view.has_met_peers() && view.local().state.is_present();
     let is_namesake = refusal == Refusal::NameTaken && peer.header.from.name() == view.local().name();
     // In a tentative join, the peer applies other checks first, and could report another reason.
@@ -163,7 +165,8 @@ fn encode_refusal(node: &TransportNode, refusal: Refusal, peer: &State) -> Bytes
 /// Estimates the size of this node's full state, in bytes.
 fn state_size(node: &TransportNode) -> usize {
     // The table may have grown since the state was last encoded, for example through a join.
-    (node.counters.size_local.load(Relaxed) as usize).max(SHORT_RECORD * node.view.borrow().members().len())
+    (node.core.counters.size_local.load(Relaxed) as usize)
+        .max(SHORT_RECORD * node.core.view.borrow().members().len())
 }
 
 /// Waits until `len` bytes can be reserved from the memory budget for push/pull replies.
@@ -173,17 +176,17 @@ fn state_size(node: &TransportNode) -> usize {
 async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
     // Time out before the peer does.
     let room =
-        timeout(node.config.tcp_timeout / 2, node.state_reply_memory.acquire_many(kib(node, len))).await;
+        timeout(node.core.config.tcp_timeout / 2, node.state_reply_memory.acquire_many(kib(node, len))).await;
     room.ok().and_then(Result::ok).ok_or_else(|| no_room(node))
 }
 
 /// Returns how many KiB to reserve from the memory budget for a reply of `len` bytes. The result is capped so
 /// that any single reply fits into the budget.
 fn kib(node: &TransportNode, len: usize) -> u32 {
-    len.min(node.config.max_state_size).div_ceil(1024) as u32
+    len.min(node.core.config.max_state_size).div_ceil(1024) as u32
 }
 
 fn no_room(node: &TransportNode) -> StreamError {
-    node.counters.drop(DropReason::TooManyStates);
+    node.core.counters.drop(DropReason::TooManyStates);
     StreamError::Unserved
 }

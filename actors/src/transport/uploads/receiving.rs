@@ -19,7 +19,7 @@ use crate::public_types::upload::{Body, BodyPiece, MAX_BUFFERED_CHUNKS};
 use crate::send_queues::answers::HandlerResult;
 use crate::streams::limits::{StreamPermit, StreamUse};
 use crate::streams::{FramedStream, StreamError};
-use crate::transport::TransportNode;
+use crate::user_messages::local::MessagingLocal;
 
 /// Maximum size of one chunk of an upload's body, in bytes.
 const MAX_PIECE_SIZE: usize = 64 * 1024;
@@ -39,7 +39,7 @@ struct AcceptedUpload {
 
 /// Receives an upload from a peer.
 pub(crate) async fn serve(
-    node: &Rc<TransportNode>,
+    node: &Rc<MessagingLocal>,
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
@@ -53,7 +53,7 @@ pub(crate) async fn serve(
     stream.limit = IDLE_TIMEOUT;
     let answer = receive_until_answered(node, stream, pieces, &mut upload).await?;
 
-    answer.report_if_unfit(node, &upload.sender);
+    answer.report_if_unfit(&node.core, &upload.sender);
     let (how, bytes) = answer.split();
     stream.write(&[&[how as u8], &bytes]).await
 }
@@ -61,13 +61,13 @@ pub(crate) async fn serve(
 /// Reads the head message of an upload and starts its handler. If the upload is rejected,
 /// returns a receipt that states the reason.
 async fn begin(
-    node: &Rc<TransportNode>,
+    node: &Rc<MessagingLocal>,
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
     body: Body,
 ) -> Result<Result<AcceptedUpload, Receipt>, StreamError> {
-    let first = stream.frame(MAX_PREFIX_LEN + node.config.max_ordered_size).await?;
+    let first = stream.frame(MAX_PREFIX_LEN + node.core.config.max_ordered_size).await?;
     let (address, used) = codec::decode_address(&first)?;
     let PayloadAddress::Direct { from: claimed, to } = address else { return Err(WireError::Kind.into()) };
     stream.await_member_faults(from, &claimed).await?;
@@ -80,11 +80,11 @@ async fn begin(
     let handler = HandlerName::read(std::str::from_utf8(kind).map_err(|_| WireError::Name)?);
     let schema = if has_schema { Some(stream.frame(MAX_SCHEMA).await?) } else { None };
 
-    let proven = match node.present(&claimed) {
-        Some(member) => stream.key().is_some() || node.senders.proves(node, &member, from.ip()).await,
+    let proven = match node.core.present(&claimed) {
+        Some(member) => stream.key().is_some() || node.senders.proves(&node.shared, &member, from.ip()).await,
         None => false,
     };
-    if node.view.borrow().local().id != to {
+    if node.core.view.borrow().local().id != to {
         return Ok(Err(Receipt::NotMe));
     }
     if !proven {
@@ -92,21 +92,20 @@ async fn begin(
     }
     // An upload can last for hours, so it must not use up the limits for joins and new links.
     if !permit.promote(StreamUse::Upload) {
-        report_too_many(node);
+        report_too_many(&node.core);
         return Ok(Err(Receipt::Busy));
     }
 
-    let begun =
-        node.handlers.upload(node, handler, claimed.clone(), (&rest[1 + len..], schema.as_deref()), body);
+    let begun = node.upload(handler, claimed.clone(), (&rest[1 + len..], schema.as_deref()), body);
     Ok(begun.map(|(answered, task)| {
-        node.spawn("upload", task);
+        node.local.spawn("upload", task);
         AcceptedUpload { sender: claimed, answered }
     }))
 }
 
 /// Passes the body to the handler piece by piece, and returns the response, which may come before the body ends.
 async fn receive_until_answered(
-    node: &Rc<TransportNode>,
+    node: &Rc<MessagingLocal>,
     stream: &mut FramedStream<'_>,
     pieces: mpsc::Sender<BodyPiece>,
     upload: &mut AcceptedUpload,
@@ -122,7 +121,7 @@ async fn receive_until_answered(
             answer = &mut upload.answered => return Ok(answer.unwrap_or(HandlerResult::HandlerGone)),
             () = &mut keepalive => {
                 // A quiet source and a lost host look the same on this connection.
-                node.present(&upload.sender).ok_or(StreamError::Timeout)?;
+                node.core.present(&upload.sender).ok_or(StreamError::Timeout)?;
                 stream.write(&[]).await?;
                 keepalive.as_mut().reset(Instant::now() + KEEPALIVE_INTERVAL);
             }
@@ -132,7 +131,7 @@ async fn receive_until_answered(
                 let len = piece.len();
                 has_ended = len == 0;
                 room.send(if has_ended { BodyPiece::End } else { BodyPiece::Bytes(piece) });
-                pace.step(node, len).await;
+                pace.step(&node.core, len).await;
             }
         }
     }

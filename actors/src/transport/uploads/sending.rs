@@ -24,17 +24,17 @@ use crate::public_types::{AskError, Cause, NotSent};
 use crate::send_queues::answers;
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, count, dial};
-use crate::transport::TransportNode;
+use crate::user_messages::local::MessagingLocal;
 
 /// Sends an upload to its destination peer. The upload's reply channel then receives either the handler's
 /// response or an error.
-pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut upload: OutboundUpload) {
+pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upload: OutboundUpload) {
     // Set once the head is being written, after which the peer may have received it.
     let mut may_have_arrived = false;
     let peer = upload.to.clone();
     let gone = async {
-        let mut views = node.view.follow();
-        while node.present(&peer).is_some() && views.changed().await.is_ok() {}
+        let mut views = node.core.view.follow();
+        while node.core.present(&peer).is_some() && views.changed().await.is_ok() {}
     };
     let sent = tokio::select! {
         biased;
@@ -42,13 +42,13 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
         () = upload.reply.closed() => return,
         () = gone => Err(Cause::PeerDead),
         sent = transfer(&node, &upload.to, (upload.handler, &upload.of), &upload.head, &mut upload.pieces, &mut may_have_arrived) => {
-            sent.inspect_err(|failure| count(&node, failure)).map_err(|_| Cause::LinkLost)
+            sent.inspect_err(|failure| count(&node.local, failure)).map_err(|_| Cause::LinkLost)
         }
     };
     let not_sent = if may_have_arrived { NotSent::Unknown } else { NotSent::Never };
     let result = sent.unwrap_or_else(|cause| Err(AskError::NotSent(not_sent(cause))));
     if matches!(result, Err(AskError::NotSent(_))) {
-        node.counters.drop(DropReason::Undelivered);
+        node.core.counters.drop(DropReason::Undelivered);
     }
     let _ = upload.reply.send(result);
     drop(permit);
@@ -59,7 +59,7 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
 /// This function sets `may_have_arrived` to true as soon as it starts writing the head. From then on, the
 /// peer may receive the upload.
 async fn transfer(
-    node: &Rc<TransportNode>,
+    node: &Rc<MessagingLocal>,
     to: &NodeId,
     (handler, of): (HandlerName<'_>, &MessageType),
     head: &Bytes,
@@ -67,22 +67,23 @@ async fn transfer(
     may_have_arrived: &mut bool,
 ) -> Result<Result<Bytes, AskError>, StreamError> {
     let never = |cause| Ok(Err(AskError::NotSent(NotSent::Never(cause))));
-    let Some(member) = node.present(to) else { return never(Cause::PeerDead) };
-    let link = match node.link_to(to) {
+    let Some(member) = node.core.present(to) else { return never(Cause::PeerDead) };
+    let link = match node.messaging.link_to(to) {
         Ok(link) => link,
         Err(error) => return Ok(Err(AskError::Send(error))),
     };
 
     let handshake = link.upload_handshakes.acquire().await;
-    let mut stream = FramedStream::new(node, dial(node, member.addr, node.config.tcp_timeout).await?);
+    let mut stream =
+        FramedStream::new(&node.local, dial(&node.local, member.addr, node.core.config.tcp_timeout).await?);
     stream.open(StreamKind::Upload).await?;
 
-    let from = node.view.borrow().local().id.clone();
+    let from = node.core.view.borrow().local().id.clone();
     let address = codec::encode_address(&PayloadAddress::Direct { from, to: to.clone() });
     let mut room = [0; MAX_KIND];
     let kind = handler.write(&mut room);
     *may_have_arrived = true;
-    let flag = if node.both_have_version_4(&member) { HAS_SCHEMA } else { 0 };
+    let flag = if node.shared.both_have_version_4(&member) { HAS_SCHEMA } else { 0 };
     stream.write(&[&address, &[kind.len() as u8 | flag], kind.as_bytes(), head]).await?;
     if flag == HAS_SCHEMA {
         stream.write(&[of.description()]).await?;
@@ -106,12 +107,12 @@ async fn transfer(
 /// Sends an upload's body piece by piece until the handler's response arrives. The response may arrive before
 /// the whole body has been sent.
 async fn send_body(
-    node: &Rc<TransportNode>,
+    node: &Rc<MessagingLocal>,
     stream: &mut FramedStream<'_>,
     pieces: &mut mpsc::Receiver<BodyPiece>,
 ) -> Result<Bytes, StreamError> {
     stream.limit = IDLE_TIMEOUT;
-    let max = node.config.max_message_size + 1;
+    let max = node.core.config.max_message_size + 1;
     let mut pace = UploadPace::default();
     let mut is_open = true;
     // The rest of the current frame. Keepalives must be read while that frame waits for the handler.
@@ -138,7 +139,7 @@ async fn send_body(
             }
             piece = pieces.recv(), if is_open && !is_writing => match piece {
                 Some(BodyPiece::Bytes(bytes)) => {
-                    pace.step(node, bytes.len()).await;
+                    pace.step(&node.core, bytes.len()).await;
                     unsent = Some(stream.encode(&bytes));
                 }
                 Some(BodyPiece::End) => unsent = Some(stream.encode(&[])),

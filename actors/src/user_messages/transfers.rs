@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex};
 
 use memberlist_protocol::internal::{SortedSet, lock};
 
-use super::Core;
+use super::node::MessagingNode;
 
-/// The transfers in progress, by their numbers from [`Core::number`].
+/// The transfers in progress, by their numbers from [`Core::number`](crate::runtime::Core::number).
 #[derive(Default)]
 pub(crate) struct Transfers(Mutex<SortedSet<u64>>);
 
@@ -22,15 +22,15 @@ impl Transfers {
 
 /// A guard that makes a leave wait for an outgoing transfer.
 pub struct Transfer {
-    core: Arc<Core>,
+    node: Arc<MessagingNode>,
     number: u64,
 }
 
 impl Transfer {
-    pub(crate) fn begin(core: &Arc<Core>) -> Self {
-        let number = core.number();
-        lock(&core.transfers.0).insert(number);
-        Self { core: core.clone(), number }
+    pub(crate) fn begin(node: &Arc<MessagingNode>) -> Self {
+        let number = node.core.number();
+        lock(&node.transfers.0).insert(number);
+        Self { node: node.clone(), number }
     }
 }
 
@@ -42,6 +42,6 @@ impl std::fmt::Debug for Transfer {
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        lock(&self.core.transfers.0).remove(&self.number);
+        lock(&self.node.transfers.0).remove(&self.number);
     }
 }
