@@ -66,7 +66,7 @@ pub(crate) struct QueueState {
 }
 
 impl QueueState {
-    pub(crate) fn new(node: &Rc<NodeLocal>, now: Instant) -> Self {
+    pub(crate) fn new(node: &NodeLocal, now: Instant) -> Self {
         let phase = node.core.config.gossip_interval.mul_f64(node.rng.borrow_mut().random::<f64>());
         Self {
             large: Vec::new(),

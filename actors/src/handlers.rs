@@ -168,7 +168,7 @@ impl Handlers {
     /// does not support version 4 of the wire protocol.
     pub(crate) fn begin_upload(
         &self,
-        node: &Arc<Core>,
+        core: &Arc<Core>,
         name: HandlerName<'_>,
         from: NodeId,
         (head, schema): (&[u8], Option<&[u8]>),
@@ -180,15 +180,15 @@ impl Handlers {
             let (types, sender) = (ReceivedTypes::default(), Sender::Member(from.clone()));
             let described = types.describe(name.write(&mut [0; MAX_KIND]), schema);
             if described.is_err()
-                || !types.fit(node, &self.table.mismatches, 0, (&sender, name), &route.of, true)
+                || !types.fit(core, &self.table.mismatches, 0, (&sender, name), &route.of, true)
             {
-                node.counters.drop(DropReason::Undecodable);
+                core.counters.drop(DropReason::Undecodable);
                 return Err(Receipt::Undecodable);
             }
         }
-        let begun = route.map_or(Err(Receipt::NoHandler), |route| (route.begin)(node, from, head, body));
+        let begun = route.map_or(Err(Receipt::NoHandler), |route| (route.begin)(core, from, head, body));
         if matches!(begun, Err(Receipt::NoHandler)) {
-            node.counters.drop(DropReason::NoHandler);
+            core.counters.drop(DropReason::NoHandler);
         }
         begun
     }

@@ -7,7 +7,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::time::Duration;
 
 use memberlist_protocol::detector::probe::DialOutcome;
@@ -31,7 +30,7 @@ use crate::metrics::{DropReason, up};
 use crate::network::Connection;
 use crate::network::fault::TlsFaultKind;
 use crate::node_context::NodeLocal;
-use crate::runtime::{LogLine, Subject, log};
+use crate::runtime::{Core, LogLine, Subject, log};
 use crate::streams::limits::StreamPermit;
 
 /// Maximum size of a stream ping or its answer, in bytes.
@@ -39,27 +38,27 @@ pub(crate) const MAX_PING: usize = 2048;
 
 /// Counts a failed stream in the metrics, labelled with the reason for the failure. TLS failures and
 /// revocations are also logged.
-pub(crate) fn count(node: &Rc<NodeLocal>, failure: &StreamError) {
+pub(crate) fn count(core: &Core, failure: &StreamError) {
     match failure {
-        StreamError::Timeout => node.core.counters.drop(DropReason::StreamTimeout),
-        StreamError::Broken(_) => node.core.counters.drop(DropReason::StreamBroken),
-        StreamError::Wire(error) => node.core.counters.drop(*error),
-        StreamError::OtherWire => node.core.counters.drop(WireError::WireVersion),
-        StreamError::Refused(_) => node.core.counters.drop(DropReason::StreamRefused),
+        StreamError::Timeout => core.counters.drop(DropReason::StreamTimeout),
+        StreamError::Broken(_) => core.counters.drop(DropReason::StreamBroken),
+        StreamError::Wire(error) => core.counters.drop(*error),
+        StreamError::OtherWire => core.counters.drop(WireError::WireVersion),
+        StreamError::Refused(_) => core.counters.drop(DropReason::StreamRefused),
         StreamError::Tls(fault) => {
             let (reason, line) = tls_reason(&fault.kind);
-            node.core.counters.drop(reason);
+            core.counters.drop(reason);
             let (with, who) = (fault.with, Subject::Host(fault.with.ip()));
             let line = line.of(who.clone());
             if fault.kind == TlsFaultKind::Cut {
-                log!(node.core, line, debug, %with, member = node.core.logs.member(&who), "stream closed: {fault}");
+                log!(core, line, debug, %with, member = core.logs.member(&who), "stream closed: {fault}");
             } else {
-                log!(node.core, line, warn, %with, member = node.core.logs.member(&who), "stream closed: {fault}");
+                log!(core, line, warn, %with, member = core.logs.member(&who), "stream closed: {fault}");
             }
         }
         StreamError::Revoked(_) => {
-            node.core.counters.drop(DropReason::StreamRevoked);
-            log!(node.core, LogLine::StreamRevoked, info, "stream closed: {failure}");
+            core.counters.drop(DropReason::StreamRevoked);
+            log!(core, LogLine::StreamRevoked, info, "stream closed: {failure}");
         }
         StreamError::Unserved => {}
     }
@@ -78,17 +77,17 @@ fn tls_reason(kind: &TlsFaultKind) -> (DropReason, LogLine) {
 
 /// Dials a peer with a timeout.
 pub(crate) async fn dial(
-    node: &Rc<NodeLocal>,
+    local: &NodeLocal,
     addr: SocketAddr,
     limit: Duration,
 ) -> Result<Box<dyn Connection>, StreamError> {
-    up(&node.core.counters.streams_dialled);
-    FramedStream::within(limit, node.endpoint.dial(addr)).await
+    up(&local.core.counters.streams_dialled);
+    FramedStream::within(limit, local.endpoint.dial(addr)).await
 }
 
 /// Pings a member over a stream, in case only datagrams are being lost.
 pub(crate) async fn ping(
-    node: &Rc<NodeLocal>,
+    local: &NodeLocal,
     _permit: &StreamPermit,
     seq: u32,
     target: NodeId,
@@ -96,26 +95,26 @@ pub(crate) async fn ping(
     deadline: Instant,
 ) -> DialOutcome {
     let (taken, connected) = oneshot::channel();
-    let dialing = node.endpoint.dial_and_report(addr, Box::new(move || _ = taken.send(())));
+    let dialing = local.endpoint.dial_and_report(addr, Box::new(move || _ = taken.send(())));
     let exchange = async {
-        up(&node.core.counters.streams_dialled);
+        up(&local.core.counters.streams_dialled);
         let mut stream =
-            FramedStream::new(node, FramedStream::within(node.core.config.tcp_timeout, dialing).await?);
+            FramedStream::new(local, FramedStream::within(local.core.config.tcp_timeout, dialing).await?);
         stream.open(StreamKind::Ping).await?;
         answers_ping(&mut stream, seq, target).await
     };
     // Notify FailureDetector as soon as the connection is established, before the answer arrives. A proxy
     // accepts connections even for a host that is down.
     let report = async {
-        if connected.await.is_ok() && !node.packet_streams.borrow().is_proxied(addr) {
-            node.shared.command(ToDetector::StreamConnected { seq });
+        if connected.await.is_ok() && !local.packet_streams.borrow().is_proxied(addr) {
+            local.shared.command(ToDetector::StreamConnected { seq });
         }
     };
     match tokio::join!(timeout_at(deadline, exchange), report).0 {
         Ok(Ok(true)) => DialOutcome::Answered,
         Ok(Err(failure)) => {
             if matches!(failure, StreamError::Tls(_)) {
-                count(node, &failure);
+                count(&local.core, &failure);
             }
             dial_outcome(&failure)
         }
@@ -147,7 +146,7 @@ pub(crate) async fn answers_ping(
     seq: u32,
     target: NodeId,
 ) -> Result<bool, StreamError> {
-    let (from, wire) = (stream.node.core.view.borrow().local().id.clone(), stream.node.core.config.wire);
+    let (from, wire) = (stream.local.core.view.borrow().local().id.clone(), stream.local.core.config.wire);
     let ping = Message::Ping(Ping { seq, target, from });
     let bytes = wire.encoded(&ping, MAX_PING).map_err(|_| WireError::TooLong)?;
     stream.write(&[&bytes]).await?;

@@ -74,7 +74,7 @@ pub(crate) struct TransportState {
 }
 
 impl TransportState {
-    pub(crate) fn new(node: &Rc<NodeLocal>, stream_packets: ReceivedPackets) -> Self {
+    pub(crate) fn new(node: &NodeLocal, stream_packets: ReceivedPackets) -> Self {
         Self {
             accepted: VecDeque::new(),
             open: StreamLimits::new(&node.core.config, node.source_memory()),
@@ -266,7 +266,7 @@ impl Transport {
             }
             keep_waker(&mut state.open.waker.borrow_mut(), cx.waker());
             keep_waker(&mut state.backlog.waker, cx.waker());
-            let backlog = state.backlog.is_ready(&node);
+            let backlog = state.backlog.is_ready(&node.local_messaging);
             let mut outgoing = node.local.held_packets.borrow_mut();
             let open = outgoing.is_open(&*endpoint, cx);
             let datagrams = open && (outgoing.holds() || node.shared.datagrams.is_ready(now(), cx.waker()));

@@ -105,8 +105,8 @@ impl Registration {
         Self { message, ..self }
     }
 
-    pub(crate) fn into_message(self, node: &Arc<NodeShared>, number: u64) -> ToDelegates {
-        (self.message)(node, number)
+    pub(crate) fn into_message(self, shared: &Arc<NodeShared>, number: u64) -> ToDelegates {
+        (self.message)(shared, number)
     }
 
     pub(crate) fn events(to: Recipient<MemberEvent>, replay: Replay) -> Self {

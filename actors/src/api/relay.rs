@@ -62,10 +62,10 @@ impl Relays {
     /// Returns a `Recipient` whose messages are passed to `forwarder` on the node's thread.
     pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
         self: &Arc<Self>,
-        node: &NodeShared,
+        shared: &NodeShared,
         forwarder: impl Forwarder<M>,
     ) -> Result<Recipient<M>, Stopped> {
-        if *node.core.closing.borrow() {
+        if *shared.core.closing.borrow() {
             return Err(Stopped);
         }
         let destination = match M::LANE {
@@ -75,7 +75,7 @@ impl Relays {
         let key = (TypeId::of::<M>(), forwarder.settings());
 
         let mut relays = lock(&self.0);
-        let relay = relays.entry(destination.clone()).or_insert_with(|| self.start(node, destination));
+        let relay = relays.entry(destination.clone()).or_insert_with(|| self.start(shared, destination));
         let known = relay.recipients.get(&key).and_then(|known| known.downcast_ref());
         if let Some(recipient) = known.and_then(WeakRecipient::<M>::upgrade) {
             return Ok(recipient);
@@ -109,10 +109,10 @@ impl Relays {
         join_all(pending).await.into_iter().flatten().collect()
     }
 
-    fn start(self: &Arc<Self>, node: &NodeShared, destination: String) -> RelayAddress {
+    fn start(self: &Arc<Self>, shared: &NodeShared, destination: String) -> RelayAddress {
         let (sender, commands) = mpsc::unbounded_channel();
         let relays = self.clone();
-        let restarts = Restarts::new(&node.core, "recipient");
+        let restarts = Restarts::new(&shared.core, "recipient");
         let spawn = async move {
             let mut relay = Relay {
                 relays,
@@ -127,7 +127,7 @@ impl Relays {
         };
 
         // If the node has stopped, this closes the channel, which the caller reports.
-        let _ = node.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(spawn)));
+        let _ = shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(spawn)));
         RelayAddress { recipients: SortedMap::new(), commands: sender }
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::actor_messages::{Answer, MemberCommand, ToTransport};
 use crate::joining::JoiningNode;
 use crate::metrics::DropReason;
-use crate::runtime::{Reply, after};
+use crate::runtime::{Core, Reply, after};
 use crate::security::keyring::Keyring;
 use crate::send_queues::answers::{PendingAnswer, poll_first};
 
@@ -167,13 +167,13 @@ impl<'a> Step<'a> {
             && let Err(why) = node.shared.credentials.apply(self.command).await
         {
             self.report.failed.insert(local, why);
-            self.report.members = 1 + others(node).len();
+            self.report.members = 1 + others(&node.core).len();
             return self.report;
         }
         let mut changes = node.core.view.follow();
         loop {
             drop(changes.see());
-            let members = others(node);
+            let members = others(&node.core);
             let missing: Vec<_> =
                 members.iter().filter(|member| !self.applied.contains(&member.id)).collect();
             self.report.members = members.len() + 1;
@@ -276,8 +276,8 @@ impl<'a> Step<'a> {
 }
 
 /// Returns all other members that have not left.
-fn others(node: &JoiningNode) -> Vec<Arc<Member>> {
-    let view = node.core.view.borrow();
+fn others(core: &Core) -> Vec<Arc<Member>> {
+    let view = core.view.borrow();
     let local = &view.local().id;
     view.all().filter(|m| m.id != *local && m.state != MemberState::Left).cloned().collect()
 }

@@ -22,19 +22,19 @@ const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends this node's leave message directly to a few members. The internal actors are bypassed, because the
 /// node may be stopping after those actors have failed.
-pub(crate) fn announce_leave(node: &Rc<NodeLocal>, state: &Rc<RefCell<node_state::MembershipState>>) {
+pub(crate) fn announce_leave(local: &Rc<NodeLocal>, state: &Rc<RefCell<node_state::MembershipState>>) {
     let Ok(state) = state.try_borrow() else { return };
-    let mut buf = vec![0; node.core.config.udp_buffer_size];
-    let mut packer = Packer::body(&mut buf).speaking(node.core.config.wire);
+    let mut buf = vec![0; local.core.config.udp_buffer_size];
+    let mut packer = Packer::body(&mut buf).speaking(local.core.config.wire);
     if !packer.push(&state.leave_message()) {
         return;
     }
-    let (Some(packet), Ok(mut rng)) = (packer.finish(), node.rng.try_borrow_mut()) else { return };
+    let (Some(packet), Ok(mut rng)) = (packer.finish(), local.rng.try_borrow_mut()) else { return };
     let mut out = Vec::new();
-    for member in node.core.random_peers(node.core.retransmit_limit() as usize, &mut rng) {
+    for member in local.core.random_peers(local.core.retransmit_limit() as usize, &mut rng) {
         let run = Some(member.id.run());
-        if node.codec().wrap(node.run(), run, &packet, &mut out).is_ok() {
-            let _ = node.endpoint.try_send(&out, member.addr);
+        if local.codec().wrap(local.run(), run, &packet, &mut out).is_ok() {
+            let _ = local.endpoint.try_send(&out, member.addr);
         }
     }
 }
@@ -88,7 +88,7 @@ impl Drop for CloseGuard {
 /// Waits until the node stops, logs the reason, and releases the remaining resources.
 pub(crate) async fn run_until_end(
     mut closing: CloseGuard,
-    node: Rc<NodeLocal>,
+    local: Rc<NodeLocal>,
     snapshots: Option<Rc<SnapshotWriter>>,
     supervisor: Supervisor,
     own_thread: bool,
@@ -102,8 +102,8 @@ pub(crate) async fn run_until_end(
         }
         ended = supervisor.ended() => ended,
     };
-    node.core.logs.write_last_summaries();
-    let name = node.core.logs.node();
+    local.core.logs.write_last_summaries();
+    let name = local.core.logs.node();
     if let Ended::Panicked(panic) = &ended {
         let panic = logs::text(panic);
         tracing::error!(
@@ -111,10 +111,10 @@ pub(crate) async fn run_until_end(
             "the supervisor panicked; the node is stopping, and must be restarted to rejoin the \
                 cluster"
         );
-        node.core.node_events.publish(&NodeEvent::GaveUp { actor: "Supervisor" });
+        local.core.node_events.publish(&NodeEvent::GaveUp { actor: "Supervisor" });
     }
     closing.is_reason_logged = ended != Ended::ArbiterGone;
-    let view = node.core.view();
+    let view = local.core.view();
     if ended == Ended::Stopped && view.alive_count() > 1 && !view.local().state.is_gone() {
         tracing::info!(node = %name, "the node has stopped without leaving; peers will declare it dead");
     } else if closing.is_reason_logged {
@@ -123,8 +123,8 @@ pub(crate) async fn run_until_end(
     if let Some(snapshots) = snapshots {
         snapshots.write_last(&closing.node.joining).await;
     }
-    let mut pumps = node.pumps.follow();
-    drop(node);
+    let mut pumps = local.pumps.follow();
+    drop(local);
     closing.close();
     if own_thread {
         // Keep the thread alive while the final events are forwarded.

@@ -8,7 +8,7 @@ use memberlist_protocol::membership::table::UpdateDropReason;
 use super::Delegates;
 use super::questions;
 use crate::actor_messages::{AdmissionOrigin, ToState};
-use crate::node_context::NodeLocal;
+use crate::node_context::NodeShared;
 use crate::public_types::Admit;
 use crate::runtime::logs;
 
@@ -20,12 +20,16 @@ impl Delegates {
     /// admitted. If the handler does not answer, the node is rejected.
     pub(super) fn admit(&self, question: Admit, asker: AdmissionOrigin) {
         let Some(gate) = self.state.borrow().gate.clone() else {
-            return answer(&self.node.local, asker, Ok(()));
+            return answer(&self.node.local.shared, asker, Ok(()));
         };
         let pending_admissions = self.state.borrow().pending_admissions.clone();
         if Rc::strong_count(&pending_admissions) > self.node.core.config.admit_queue_depth + 2 {
             self.node.core.counters.drop(UpdateDropReason::GateCrowded);
-            return answer(&self.node.local, asker, Err("too many pending admission requests".to_owned()));
+            return answer(
+                &self.node.local.shared,
+                asker,
+                Err("too many pending admission requests".to_owned()),
+            );
         }
         let what = match &question {
             Admit::Member(member) => {
@@ -38,7 +42,11 @@ impl Delegates {
             let verdict = questions::ask(&node.core, what, &gate, question).await;
             drop(pending_admissions);
             let none = || Err("the application did not answer".to_owned());
-            answer(&node.local, asker, verdict.unwrap_or_else(none).map_err(|reason| shortened(&reason)));
+            answer(
+                &node.local.shared,
+                asker,
+                verdict.unwrap_or_else(none).map_err(|reason| shortened(&reason)),
+            );
         });
     }
 }
@@ -48,10 +56,10 @@ fn shortened(reason: &str) -> String {
 }
 
 /// Sends the application's admission decision to the actor or stream task that requested it.
-fn answer(node: &Rc<NodeLocal>, asker: AdmissionOrigin, verdict: Result<(), String>) {
+fn answer(shared: &NodeShared, asker: AdmissionOrigin, verdict: Result<(), String>) {
     match asker {
         AdmissionOrigin::State { name, number } => {
-            node.shared.command(ToState::Admitted { newcomer: Box::new((name, number)), verdict });
+            shared.command(ToState::Admitted { newcomer: Box::new((name, number)), verdict });
         }
         AdmissionOrigin::Stream(reply) => drop(reply.send(verdict)),
     }

@@ -168,16 +168,16 @@ impl Delegates {
 
 /// Appends the schemas of the typed states to the encoded `states`. The schemas do not count towards
 /// `max_shared_state`, so they never cause a state to be left out.
-fn with_schemas(node: &NodeShared, states: Bytes, shares: &[SharedStateRegistration]) -> Bytes {
+fn with_schemas(shared: &NodeShared, states: Bytes, shares: &[SharedStateRegistration]) -> Bytes {
     let schema = |share: &SharedStateRegistration| {
         Some((share.key, Bytes::copy_from_slice(share.of.as_ref()?.description())))
     };
     let schemas: Vec<_> = shares.iter().filter_map(schema).collect();
     // A node without version 4 would count the unknown key as a dropped state in every push/pull.
-    if schemas.is_empty() || !node.all_have_version_4() {
+    if schemas.is_empty() || !shared.all_have_version_4() {
         return states;
     }
-    let (schemas, _) = shared_state::encode(&schemas, node.core.config.max_state_size / 8);
+    let (schemas, _) = shared_state::encode(&schemas, shared.core.config.max_state_size / 8);
     let (entry, _) = shared_state::encode(&[(SCHEMAS, schemas)], usize::MAX);
     // Reuse the states' buffer, which can be several megabytes.
     let mut all = Vec::from(states);

@@ -106,9 +106,9 @@ impl Attempts {
     }
 
     /// Records the result of a search, and then publishes the new join state.
-    pub(super) fn record(&self, node: &NodeShared, requester: JoinRequester, mut result: SearchResult) {
-        let view = node.core.view();
-        let count_refusals = node.core.config.count_refusals;
+    pub(super) fn record(&self, shared: &NodeShared, requester: JoinRequester, mut result: SearchResult) {
+        let view = shared.core.view();
+        let count_refusals = shared.core.config.count_refusals;
         let began = result.began;
 
         let mut state = self.current();
@@ -126,8 +126,8 @@ impl Attempts {
         }
         drop(state);
 
-        self.follow_absent_seeds(&node.core, &view);
-        self.publish(node, &view);
+        self.follow_absent_seeds(&shared.core, &view);
+        self.publish(shared, &view);
     }
 
     /// Records that this node has failed to dial a peer in that peer's join check.

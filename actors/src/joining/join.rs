@@ -23,6 +23,7 @@ use crate::joining::lookup::look_up;
 use crate::joining::search_result::SearchResult;
 use crate::joining::seed::{Seed, names_no_port, parse};
 use crate::metrics::DropReason;
+use crate::node_context::NodeShared;
 use crate::public_types::{Awaited, Condition, JoinError, Joined};
 use crate::runtime::{InboxRefusal, join_all};
 
@@ -313,7 +314,7 @@ async fn join_parsed(
     }
     // A node that has left rejoins only at the application's request.
     if requester == JoinRequester::Program && parsed.iter().any(Result::is_ok) {
-        rejoin(node).await?;
+        rejoin(&node.shared).await?;
     }
 
     lock(&joining.result).unresolved += parsed.iter().filter(|seed| seed.is_err()).count();
@@ -388,9 +389,9 @@ fn add_port_hint(seed: &str, own: u16, error: JoinError) -> JoinError {
 ///
 /// A leave request may still be waiting in the `NodeState` actor's inbox. This function therefore sends the
 /// rejoin request even if the node does not appear to have left.
-async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
+async fn rejoin(shared: &NodeShared) -> Result<(), JoinError> {
     let (reply, answer) = oneshot::channel();
-    node.shared.mailboxes.state.command(ToState::Rejoin { reply }).map_err(|refused| match refused {
+    shared.mailboxes.state.command(ToState::Rejoin { reply }).map_err(|refused| match refused {
         InboxRefusal::Busy => JoinError::Busy,
         InboxRefusal::Closed => JoinError::Stopped,
     })?;

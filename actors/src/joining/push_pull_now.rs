@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::actor_messages::{PushPull, ToTransport};
 use crate::node_context::NodeShared;
+use crate::runtime::Core;
 use crate::runtime::join_all;
 
 /// Maximum number of members that an on-demand push/pull tries before it gives up. This is also the maximum
@@ -17,10 +18,10 @@ const MAX_PARTNERS: usize = 3;
 
 /// Runs a push/pull with a random member, to fetch the shared state without waiting for the periodic
 /// exchange. Tries another member on failure.
-pub(crate) async fn push_pull_now(node: &NodeShared) {
+pub(crate) async fn push_pull_now(shared: &NodeShared) {
     for _ in 0..MAX_PARTNERS {
-        let Some(partner) = partners(node, 1).pop() else { return };
-        if push_pull_with(node, &partner).await {
+        let Some(partner) = partners(&shared.core, 1).pop() else { return };
+        if push_pull_with(shared, &partner).await {
             return;
         }
     }
@@ -28,22 +29,23 @@ pub(crate) async fn push_pull_now(node: &NodeShared) {
 
 /// Runs a push/pull with a few members before this node leaves the cluster. Those members thereby learn that
 /// the node is leaving, and receive its latest changes to the shared state.
-pub(crate) async fn push_pull_before_leave(node: &NodeShared) {
-    join_all(partners(node, MAX_PARTNERS).iter().map(|partner| push_pull_with(node, partner))).await;
+pub(crate) async fn push_pull_before_leave(shared: &NodeShared) {
+    join_all(partners(&shared.core, MAX_PARTNERS).iter().map(|partner| push_pull_with(shared, partner)))
+        .await;
 }
 
-fn partners(node: &NodeShared, count: usize) -> Vec<Arc<Member>> {
-    let view = node.core.view.borrow().clone();
-    let mut shared_rng = lock(&node.core.shared_rng);
+fn partners(core: &Core, count: usize) -> Vec<Arc<Member>> {
+    let view = core.view.borrow().clone();
+    let mut shared_rng = lock(&core.shared_rng);
     let own = &view.local().id;
     view.roster()
         .sample(count, &mut *shared_rng, |member| member.state == MemberState::Alive && member.id != *own)
 }
 
 /// Runs a push/pull with `partner`. Returns true on success.
-pub(crate) async fn push_pull_with(node: &NodeShared, partner: &Member) -> bool {
+pub(crate) async fn push_pull_with(shared: &NodeShared, partner: &Member) -> bool {
     let (reply, done) = oneshot::channel();
-    let why = PushPull::Periodic.or_differences(&node.core.view.borrow(), partner, node.core.config.wire);
+    let why = PushPull::Periodic.or_differences(&shared.core.view.borrow(), partner, shared.core.config.wire);
     let exchange = ToTransport::Join { addr: partner.addr, whom: None, why, reply };
-    node.mailboxes.transport.command(exchange).is_ok() && matches!(done.await, Ok(Ok(_)))
+    shared.mailboxes.transport.command(exchange).is_ok() && matches!(done.await, Ok(Ok(_)))
 }

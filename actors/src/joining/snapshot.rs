@@ -264,35 +264,35 @@ impl RestoredSnapshot {
     pub(crate) fn resume(
         self,
         joining: &Arc<JoiningNode>,
-        node: &NodeLocal,
+        local: &NodeLocal,
         shared_rng: Option<Xoshiro256PlusPlus>,
     ) -> Option<Rc<SnapshotWriter>> {
         let mut shared_rng = shared_rng?;
         if self.failed {
-            up(&node.core.counters.rejoin_failures);
+            up(&local.core.counters.rejoin_failures);
         }
         let rng = Xoshiro256PlusPlus::from_rng(&mut shared_rng);
         if !self.peers.is_empty() {
             let _ = joining.last_run.set(names(&self.peers));
-            let source = discover::RunningSource::from_snapshot(self.peers, node.core.config.join_timeout);
+            let source = discover::RunningSource::from_snapshot(self.peers, local.core.config.join_timeout);
             let requester = JoinRequester::REJOIN_FILE;
             joining.attempts.add_source(requester);
-            discover::spawn_search(node, joining.clone(), source, requester, rng);
+            discover::spawn_search(local, joining.clone(), source, requester, rng);
         }
         *lock(&joining.missing) = self.missing;
         *joining.remembered() = self.last.as_ref().map(|(last, _)| names(&last.peers)).unwrap_or_default();
         let (last, rng) = (RefCell::new(self.last), RefCell::new(shared_rng));
         if self.file != FileOwner::This {
-            node.core.counters.rejoin_failing.store(1, Relaxed);
+            local.core.counters.rejoin_failing.store(1, Relaxed);
         }
         if self.file == FileOwner::Other {
             return None;
         }
         let (owner, peer_file) = (RefCell::new(self.file), self.peer_file);
         let snapshots = Rc::new(SnapshotWriter { store: self.store, owner, peer_file, last, rng });
-        if !node.core.config.rejoin_interval.is_zero() {
+        if !local.core.config.rejoin_interval.is_zero() {
             let (joining, snapshots) = (joining.clone(), snapshots.clone());
-            node.spawn_restarting("rejoin file", async move || write(&joining, &snapshots).await);
+            local.spawn_restarting("rejoin file", async move || write(&joining, &snapshots).await);
         }
         Some(snapshots)
     }

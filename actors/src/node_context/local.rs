@@ -155,8 +155,8 @@ impl NodeLocal {
 }
 
 /// Returns the maximum frame size, in KiB.
-fn largest_body(node: &Core) -> usize {
-    node.config.max_state_size.max(node.config.max_message_size).div_ceil(1024)
+fn largest_body(core: &Core) -> usize {
+    core.config.max_state_size.max(core.config.max_message_size).div_ceil(1024)
 }
 
 /// A guard that counts a forwarding task in [`NodeLocal::pumps`] while the task runs.

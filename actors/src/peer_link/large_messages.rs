@@ -53,7 +53,7 @@ pub(super) async fn send(
     mut types: SentTypes,
     sends_traces: bool,
 ) -> Result<(), StreamError> {
-    let node = stream.node;
+    let core = &stream.local.core;
     stream.pace = Some(MIN_TRANSFER_RATE);
     loop {
         let first = tokio::select! {
@@ -89,13 +89,13 @@ pub(super) async fn send(
                 continue;
             }
             if let Some(Ok(TypeFrame::Served(name, served))) = TypeFrame::read(&answer) {
-                link.differs(&node.core, &types, name, served);
+                link.differs(core, &types, name, served);
                 continue;
             }
             match frames::read(&answer)? {
                 Frame::Ack { lane: Lane::Bulk, next, refused } => {
                     let refused = frames::refused(refused)?;
-                    link.acknowledged(&node.core, Lane::Bulk, next, &refused)?;
+                    link.acknowledged(core, Lane::Bulk, next, &refused)?;
                     link.stalls.bulk_acknowledged();
                     unanswered -= 1;
                 }

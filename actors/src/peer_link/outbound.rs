@@ -53,7 +53,7 @@ pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
     let mut ending =
         ConnectionEndGuard { node: node.clone(), link: link.clone(), carrier, up: None, remote: None };
     let Err(failure) = connected(&node, &link, &mut ending).await else { return };
-    count(&node.local, &failure);
+    count(&node.local.core, &failure);
     if ending.up.is_some() && matches!(failure, StreamError::Timeout) {
         // The timeout has already delayed the next dial, so reset the backoff.
         let _ = link.inbox.push_unbounded(ToLink::Alive);

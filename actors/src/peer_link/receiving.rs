@@ -20,6 +20,7 @@ use crate::peer_link::{LinkCapacity, LinkNode};
 use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, now};
 use crate::streams::StreamError;
+use crate::user_messages::local::MessagingLocal;
 
 /// The progress of a message for which no handler was found. The application may have registered a handler
 /// that is not in the table yet, and only the node's thread can add it.
@@ -34,7 +35,7 @@ enum MissingHandler {
 
 /// The receiving end of a link's main connection, which carries all messages except bulk messages.
 pub(super) struct ReceivingEnd {
-    node: Arc<Core>,
+    core: Arc<Core>,
     handlers: Arc<HandlerTable>,
     capacity: Arc<LinkCapacity>,
     inbound: Arc<Inbound>,
@@ -79,7 +80,7 @@ impl LinkEnd for ReceivingEnd {
     }
 
     fn trace(&mut self, frame: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
-        self.place.set_trace(&self.node, frame);
+        self.place.set_trace(&self.core, frame);
         Ok(())
     }
 
@@ -89,7 +90,7 @@ impl LinkEnd for ReceivingEnd {
         first: MessageFrame<'a>,
         frames: &mut BufferedFrames<'a>,
     ) -> Result<(), StreamError> {
-        let Self { node, handlers, place, user, .. } = self;
+        let Self { core, handlers, place, user, .. } = self;
         let name = HandlerName::read(first.name_text()?);
         let is_checked =
             std::mem::replace(&mut self.missing_handler, MissingHandler::None) == MissingHandler::Checked;
@@ -97,14 +98,14 @@ impl LinkEnd for ReceivingEnd {
         let mut state = self.inbound.lock();
         if state.receive(place, first.lane, first.number)? == Received::Again {
             // This is a replay rather than a retry, because the welcome told the peer which messages had arrived.
-            node.counters.drop(WireError::Replayed);
+            core.counters.drop(WireError::Replayed);
             place.clear_trace();
             frames.advance();
             self.ack_now = true;
             return Ok(());
         }
 
-        let series = Series { node, place, state: &mut state, user, name, is_checked };
+        let series = Series { core, place, state: &mut state, user, name, is_checked };
         let Some(delivered) = handlers.with_handler(name, |handler| series.deliver(handler, &first, frames))
         else {
             self.missing_handler = MissingHandler::Unchecked(name.number);
@@ -115,7 +116,7 @@ impl LinkEnd for ReceivingEnd {
             handlers.remove_if_stopped(name);
         }
 
-        node.counters.lanes[first.lane as usize].received(delivered.count, delivered.bytes, delivered.last);
+        core.counters.lanes[first.lane as usize].received(delivered.count, delivered.bytes, delivered.last);
         self.is_sated = is_sated(&state);
         if delivered.last == Receipt::Taken && first.mode != DeliveryMode::OneWay {
             self.requests_ack.add(delivered.count as usize, delivered.bytes);
@@ -134,7 +135,7 @@ impl LinkEnd for ReceivingEnd {
         if let Some(token) = self.pong.take() {
             frames::begin(&Frame::Pong(token), 0, out.frames());
             if self.place.reads_clock {
-                ClockFrame::Now(self.node.clock.read()).begin(0, out.frames());
+                ClockFrame::Now(self.core.clock.read()).begin(0, out.frames());
             }
         }
         // Send pauses before acknowledgements, because each acknowledgement allows the peer to send more
@@ -143,7 +144,7 @@ impl LinkEnd for ReceivingEnd {
             state.paused.send_changes(&self.handlers, cx.waker(), |change| change.write(out.frames()));
         self.flow_control_due = flow_control_due.map(Instant::from_std);
         let answers = state.answers.next(cx.waker(), out);
-        let is_due = self.requests_ack.take(&self.node.config, answers || self.ack_now);
+        let is_due = self.requests_ack.take(&self.core.config, answers || self.ack_now);
         if std::mem::take(&mut self.ack_now) || is_due {
             for lane in Carrier::Main.lanes() {
                 if let Some(ack) = state.incoming.ack(*lane) {
@@ -200,7 +201,7 @@ impl ReceivingEnd {
     pub(super) fn new(node: &LinkNode, inbound: Arc<Inbound>, place: InboundConnection) -> Self {
         let is_sated = is_sated(&inbound.lock());
         Self {
-            node: node.core.clone(),
+            core: node.core.clone(),
             handlers: node.local_messaging.handlers.table.clone(),
             capacity: node.capacity.clone(),
             inbound,
@@ -216,9 +217,9 @@ impl ReceivingEnd {
     }
 
     /// Applies the pending registrations after a message has found no handler.
-    pub(super) fn register_pending(&mut self, node: &LinkNode) {
+    pub(super) fn register_pending(&mut self, local_messaging: &MessagingLocal) {
         if let MissingHandler::Unchecked(at) = self.missing_handler {
-            node.local_messaging.register_pending(at);
+            local_messaging.register_pending(at);
         }
         self.missing_handler = MissingHandler::Checked;
     }

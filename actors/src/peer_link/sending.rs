@@ -33,7 +33,7 @@ const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The sending end of a link's main connection, which carries all messages except bulk messages.
 pub(super) struct SendingEnd {
-    node: Arc<Core>,
+    core: Arc<Core>,
     capacity: Arc<LinkCapacity>,
     link: Arc<Link>,
     addr: SocketAddr,
@@ -79,7 +79,7 @@ impl SendingEnd {
         let is_resending = !link.is_acknowledged(Carrier::Main);
         let timeout_factor = if is_resending { link.stalls.timeout_factor() } else { 1 };
         Self {
-            node: node.core.clone(),
+            core: node.core.clone(),
             capacity: node.capacity.clone(),
             link: link.clone(),
             addr,
@@ -108,7 +108,7 @@ impl LinkEnd for SendingEnd {
         match frame {
             Frame::Ack { lane, next, refused } if lane.carrier() == Carrier::Main => {
                 let refused = frames::refused(refused)?;
-                if self.link.acknowledged(&self.node, lane, next, &refused)? {
+                if self.link.acknowledged(&self.core, lane, next, &refused)? {
                     if let Some(since) = self.resending_since.take() {
                         self.watch.resent_in(at - since);
                     }
@@ -117,7 +117,7 @@ impl LinkEnd for SendingEnd {
                 }
             }
             Frame::Answer { number, lane, question, how, payload } => {
-                self.answers = self.link.answered(&self.node, number, (lane, question), how, payload)?;
+                self.answers = self.link.answered(&self.core, number, (lane, question), how, payload)?;
                 self.idle = None;
                 self.answers_ack.add(1, payload.len());
             }
@@ -139,7 +139,7 @@ impl LinkEnd for SendingEnd {
 
     fn after_frames(&mut self) -> Result<(), StreamError> {
         let Some(at) = self.frames_read_at.take() else { return Ok(()) };
-        let stalled = self.node.config.link_window.max(KEEPALIVE_INTERVAL * MAX_SILENCES);
+        let stalled = self.core.config.link_window.max(KEEPALIVE_INTERVAL * MAX_SILENCES);
         if at.saturating_duration_since(self.acknowledged) >= stalled {
             // The peer sends frames but does not acknowledge any messages.
             if !self.link.is_acknowledged(Carrier::Main) {
@@ -154,7 +154,7 @@ impl LinkEnd for SendingEnd {
         match frame {
             FlowControl::Pause(kind) => self.link.pause(kind, now()),
             FlowControl::Resume(kind) => {
-                self.link.shed_paused(&self.node, kind);
+                self.link.shed_paused(&self.core, kind);
                 self.link.resume(kind);
             }
             _ => return Err(WireError::Kind.into()),
@@ -164,7 +164,7 @@ impl LinkEnd for SendingEnd {
 
     fn type_frame(&mut self, frame: TypeFrame<'_>) -> Result<(), StreamError> {
         match frame {
-            TypeFrame::Served(name, served) => self.link.differs(&self.node, &self.types, name, served),
+            TypeFrame::Served(name, served) => self.link.differs(&self.core, &self.types, name, served),
             _ => return Err(WireError::Kind.into()),
         }
         Ok(())
@@ -219,7 +219,7 @@ impl LinkEnd for SendingEnd {
             self.watch.start();
         }
 
-        if self.answers_ack.take(&self.node.config, !out.is_empty()) {
+        if self.answers_ack.take(&self.core.config, !out.is_empty()) {
             begin(&Frame::Answered(self.answers), 0, out.frames());
         }
         Ok(())
@@ -272,7 +272,7 @@ impl LinkEnd for SendingEnd {
             return Err(StreamError::Timeout);
         }
         // The peer may have changed its address or left the cluster.
-        if self.node.present(&self.link.peer).is_none_or(|member| member.addr != self.addr) {
+        if self.core.present(&self.link.peer).is_none_or(|member| member.addr != self.addr) {
             return Err(StreamError::Unserved);
         }
         // At the `max_links` limit, close idle connections early.
@@ -293,15 +293,15 @@ impl SendingEnd {
     /// Removes expired requests, and fails the messages that flow control has held back for too long.
     fn purge(&mut self, at: Instant) {
         self.purge_due = at + KEEPALIVE_INTERVAL;
-        self.link.purge(&self.node, at);
-        self.link.end_pauses(&self.node, at);
+        self.link.purge(&self.core, at);
+        self.link.end_pauses(&self.core, at);
         if self.link.is_acknowledged(Carrier::Main) {
             self.acknowledged = at;
         }
     }
 
     fn ping(&mut self, out: &mut WriteBuffer) {
-        let token = self.node.number();
+        let token = self.core.number();
         let at = now();
         (self.ping, self.pinged) = (Some((token, at)), Some(at));
         begin(&Frame::Ping(token), 0, out.frames());

@@ -17,7 +17,7 @@ use crate::user_messages::dispatch::without_handler;
 
 /// A series of messages whose first sequence number has been checked.
 pub(super) struct Series<'a> {
-    pub(super) node: &'a Core,
+    pub(super) core: &'a Core,
     pub(super) place: &'a InboundConnection,
     pub(super) state: &'a mut InboundState,
     pub(super) user: &'a mut MainUser,
@@ -46,7 +46,7 @@ impl Series<'_> {
         frames: &mut BufferedFrames<'f>,
     ) -> Option<DeliveredSeries> {
         let Self {
-            node,
+            core,
             place,
             state: InboundState { incoming, answers, paused, .. },
             user,
@@ -56,17 +56,17 @@ impl Series<'_> {
         let mut delivered =
             DeliveredSeries { count: 1, bytes: first.payload.len(), last: Receipt::Undecodable };
         let Some(arrived) =
-            &mut place.message(node, (answers, paused), first, name, Payload::Read(first.payload))
+            &mut place.message(core, (answers, paused), first, name, Payload::Read(first.payload))
         else {
             // Broadcasts use the bulk connection.
-            node.counters.drop(DropReason::Undecodable);
+            core.counters.drop(DropReason::Undecodable);
             incoming.settle(first.lane, delivered.last);
             frames.advance();
             return Some(delivered);
         };
 
         handler.note_use(user, first.payload.len());
-        delivered.last = deliver_first(node, handler, arrived, is_checked)?;
+        delivered.last = deliver_first(core, handler, arrived, is_checked)?;
         incoming.settle(first.lane, delivered.last);
         frames.advance();
 
@@ -78,13 +78,13 @@ impl Series<'_> {
             && is_alike(first, &next)
         {
             arrived.bytes = Payload::Read(next.payload);
-            if let Some((answer, until)) = answers.begin_request(node, &next) {
+            if let Some((answer, until)) = answers.begin_request(core, &next) {
                 arrived.answer = Some(answer);
                 arrived.until = Some(until);
             }
 
             handler.note_use(user, next.payload.len());
-            let Some(receipt) = handler.deliver_next(node, arrived) else {
+            let Some(receipt) = handler.deliver_next(core, arrived) else {
                 postpone(arrived);
                 break;
             };
@@ -100,16 +100,16 @@ impl Series<'_> {
 }
 
 fn deliver_first(
-    node: &Core,
+    core: &Core,
     handler: &FoundHandler<'_>,
     arrived: &mut IncomingMessage<'_>,
     is_checked: bool,
 ) -> Option<Receipt> {
-    if let Some(receipt) = handler.deliver(node, arrived) {
+    if let Some(receipt) = handler.deliver(core, arrived) {
         return Some(receipt);
     }
     if is_checked {
-        return Some(without_handler(node, arrived));
+        return Some(without_handler(core, arrived));
     }
     postpone(arrived);
     None

@@ -76,7 +76,7 @@ pub(crate) async fn serve(
     let (opened, place, _) = match admitted {
         Ok(admitted) => admitted,
         Err(refusal) => {
-            if refusal == Refusal::Stranger && is_on_probation(node, &hello) {
+            if refusal == Refusal::Stranger && is_on_probation(&node.core, &hello) {
                 // The member is reported as flapping, and nothing is wrong with its settings.
                 node.core.counters.drop(DropReason::refused(&refusal));
             } else {
@@ -97,7 +97,8 @@ pub(crate) async fn serve(
             Carrier::Main => {
                 let max = Limits::of(&node.core.config).over(Carrier::Main).max(MAX_SCHEMA) + MAX_AROUND;
                 let end = ReceivingEnd::new(node, inbound.clone(), place);
-                lending::run(node, stream, end, (max, max), |end| end.register_pending(node)).await
+                lending::run(node, stream, end, (max, max), |end| end.register_pending(&node.local_messaging))
+                    .await
             }
             Carrier::Bulk => large_messages::serve(node, permit, stream, inbound, &place).await,
         }
@@ -111,8 +112,8 @@ pub(crate) async fn serve(
     }
 }
 
-fn is_on_probation(node: &LinkNode, hello: &Hello) -> bool {
-    let (view, name) = (node.core.view.borrow(), hello.from.name());
+fn is_on_probation(core: &Core, hello: &Hello) -> bool {
+    let (view, name) = (core.view.borrow(), hello.from.name());
     view.is_on_probation(name) && view.get(name).is_some_and(|member| member.id == hello.from)
 }
 

@@ -237,7 +237,7 @@ impl Replication {
     }
 
     fn pick_holder(&self, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
-        self.holders.borrow().pick(&self.node.shared, is_wanted)
+        self.holders.borrow().pick(&self.node.shared.core, is_wanted)
     }
 }
 

@@ -12,6 +12,7 @@ use rand::seq::IteratorRandom;
 use super::job::{Job, Turn};
 use crate::node_context::NodeShared;
 use crate::public_types::MissingReason;
+use crate::runtime::Core;
 use crate::runtime::now;
 
 /// Maximum number of peers to which a map's writes are sent directly. If more peers have the map open, writes
@@ -212,9 +213,9 @@ impl Holders {
     /// - `id` is this node.
     /// - The peer has left or is dead.
     /// - The peer cannot be tracked.
-    pub(super) fn learn(&mut self, node: &NodeShared, id: &NodeId, log_end: u64) -> Option<&mut Holder> {
+    pub(super) fn learn(&mut self, shared: &NodeShared, id: &NodeId, log_end: u64) -> Option<&mut Holder> {
         if !self.all.contains_key(id) {
-            let view = node.core.view();
+            let view = shared.core.view();
             if id.name() == view.local().name()
                 || check_name(id.name()).is_err()
                 || self.all.len() >= view.alive_count() + MAX_UNKNOWN
@@ -222,7 +223,7 @@ impl Holders {
                 return None;
             }
             let mut holder = Holder::new(log_end);
-            if !update_presence(node, &view, id, &mut holder) {
+            if !update_presence(shared, &view, id, &mut holder) {
                 return None;
             }
             self.all.insert(id.clone(), holder);
@@ -232,10 +233,10 @@ impl Holders {
 
     /// Updates the reachability of each tracked peer from the membership view, and removes peers that have
     /// left or are dead.
-    pub(super) fn follow_view(&mut self, node: &NodeShared, turn: &mut Turn) {
-        if self.view_rev != Some(node.core.view.borrow().rev()) {
-            let view = node.core.view();
-            self.all.retain(|id, holder| update_presence(node, &view, id, holder));
+    pub(super) fn follow_view(&mut self, shared: &NodeShared, turn: &mut Turn) {
+        if self.view_rev != Some(shared.core.view.borrow().rev()) {
+            let view = shared.core.view();
+            self.all.retain(|id, holder| update_presence(shared, &view, id, holder));
             self.view_rev = Some(view.rev());
         }
         self.all.retain(|_, holder| match holder.presence {
@@ -250,18 +251,14 @@ impl Holders {
 
     /// Decides at random whether this node should react to an event. This limits the reaction to a sample of
     /// the nodes that have the map open. On average, `count` of those nodes get `true`.
-    pub(super) fn is_one_of(&self, count: usize, node: &NodeShared) -> bool {
-        self.all.len() <= count || lock(&node.core.shared_rng).random_range(0..self.all.len()) < count
+    pub(super) fn is_one_of(&self, count: usize, core: &Core) -> bool {
+        self.all.len() <= count || lock(&core.shared_rng).random_range(0..self.all.len()) < count
     }
 
     /// Returns a random reachable peer that has the map open and satisfies `is_wanted`.
-    pub(super) fn pick(&self, node: &NodeShared, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
+    pub(super) fn pick(&self, core: &Core, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let reachable = self.all.iter().filter(|(_, holder)| holder.presence == Presence::Reachable);
-        reachable
-            .map(|(id, _)| id)
-            .filter(|id| is_wanted(id))
-            .choose(&mut *lock(&node.core.shared_rng))
-            .cloned()
+        reachable.map(|(id, _)| id).filter(|id| is_wanted(id)).choose(&mut *lock(&core.shared_rng)).cloned()
     }
 
     /// Returns whether a peer's key and value types, identified by `fingerprint`, are compatible with this
@@ -280,14 +277,14 @@ impl Holders {
 
 /// Updates `holder.presence` from the membership view. Returns false if the peer has left, is dead, or was
 /// replaced by a restarted instance.
-fn update_presence(node: &NodeShared, view: &View, id: &NodeId, holder: &mut Holder) -> bool {
+fn update_presence(shared: &NodeShared, view: &View, id: &NodeId, holder: &mut Holder) -> bool {
     match view.get(id.name()).filter(|member| member.id == *id) {
         Some(member) if member.state.is_present() => {
             let is_unreachable = view.is_unreachable(id.name());
             holder.presence = if is_unreachable { Presence::Unreachable } else { Presence::Reachable };
             holder.is_suspect = member.state == MemberState::Suspect;
-            holder.is_legacy = !node.both_have_version_4(member);
-            holder.reports_sync = node.both_have_version_5(member);
+            holder.is_legacy = !shared.both_have_version_4(member);
+            holder.reports_sync = shared.both_have_version_5(member);
             true
         }
         Some(_) => false,

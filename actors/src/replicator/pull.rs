@@ -63,7 +63,7 @@ impl Replication {
             self.next_repair.set(after(interval));
             turn.has_reached(self.next_repair.get());
             if let Some(holder) =
-                holders.pick(&self.node.shared, |_| true).and_then(|id| holders.all.get_mut(&id))
+                holders.pick(&self.node.shared.core, |_| true).and_then(|id| holders.all.get_mut(&id))
             {
                 holder.is_pull_due = true;
             }

@@ -262,7 +262,7 @@ impl Replication {
                 let wants_holder =
                     !has_source || holders_asked < MAX_DIRECT && !self.holders.borrow().are_many();
                 let holder = wants_holder
-                    .then(|| self.holders.borrow().pick(&self.node.shared, |id| !asked.contains(id)));
+                    .then(|| self.holders.borrow().pick(&self.node.shared.core, |id| !asked.contains(id)));
                 let id = match holder.flatten() {
                     Some(holder) => {
                         holders_asked += 1;
@@ -372,7 +372,7 @@ impl Replication {
         let greetings = futures_util::stream::iter(members).map(async |id| {
             // With many holders, only a few need to greet the member. Those few tell the member about the
             // remaining holders.
-            let is_greeter = self.holders.borrow().is_one_of(MAX_DIRECT, &self.node.shared);
+            let is_greeter = self.holders.borrow().is_one_of(MAX_DIRECT, &self.node.shared.core);
             if is_greeter { drop(self.greet(&id).await) } else { self.member_gone(&id) }
         });
         greetings.buffer_unordered(MAX_CONCURRENT).count().await;

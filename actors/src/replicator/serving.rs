@@ -72,7 +72,7 @@ impl Replicator {
         if let Some(mut holder) = map.learn(from) {
             holder.set_opening(msg.opening, map.log_end());
         }
-        let is_greeter = map.holders.borrow().is_one_of(GREETER_COUNT, &self.node.shared);
+        let is_greeter = map.holders.borrow().is_one_of(GREETER_COUNT, &self.node.shared.core);
         if is_greeter {
             map.pull_later(from);
         }

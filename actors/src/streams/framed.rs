@@ -3,7 +3,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,7 +43,7 @@ const IDLE_TIMEOUT_DIVISOR: u32 = 40;
 
 /// One stream to or from a peer.
 pub(crate) struct FramedStream<'a> {
-    pub(crate) node: &'a Rc<NodeLocal>,
+    pub(crate) local: &'a NodeLocal,
     channel: Channel,
     /// The timeout for each phase of the stream, such as the handshake or the transfer of one frame.
     pub(crate) limit: Duration,
@@ -80,10 +79,10 @@ pub(crate) struct FramedStream<'a> {
 }
 
 impl<'a> FramedStream<'a> {
-    pub(crate) fn new(node: &'a Rc<NodeLocal>, connection: Box<dyn Connection>) -> Self {
-        let (channel, limit) = (Channel::new(connection), node.core.config.tcp_timeout);
+    pub(crate) fn new(local: &'a NodeLocal, connection: Box<dyn Connection>) -> Self {
+        let (channel, limit) = (Channel::new(connection), local.core.config.tcp_timeout);
         Self {
-            node,
+            local,
             channel,
             limit,
             pace: None,
@@ -116,7 +115,7 @@ impl<'a> FramedStream<'a> {
     /// Tells the test fault injector which peer this stream belongs to. Then waits until no injected fault
     /// blocks that peer. `seen` is the stream's remote address, and `addr` is the peer's advertised address.
     pub(crate) async fn met(&self, seen: SocketAddr, addr: SocketAddr) -> Result<(), StreamError> {
-        timeout(self.limit, self.node.shared.pass_injected_faults(seen, addr))
+        timeout(self.limit, self.local.shared.pass_injected_faults(seen, addr))
             .await
             .map_err(|_| StreamError::Timeout)
     }
@@ -124,7 +123,7 @@ impl<'a> FramedStream<'a> {
     /// Waits until no injected test fault blocks the member `id`. If that member is known, this calls
     /// [`met`](Self::met) with the member's address.
     pub(crate) async fn await_member_faults(&self, seen: SocketAddr, id: &NodeId) -> Result<(), StreamError> {
-        let addr = self.node.core.view.borrow().get(id.name()).map(|member| member.addr);
+        let addr = self.local.core.view.borrow().get(id.name()).map(|member| member.addr);
         match addr {
             Some(addr) => self.met(seen, addr).await,
             None => Ok(()),
@@ -155,7 +154,7 @@ impl<'a> FramedStream<'a> {
 
     /// Returns whether the stream uses HashiCorp's protocol instead of frames.
     pub(crate) fn is_hashicorp(&self) -> bool {
-        !self.node.core.config.wire.has_framed_streams()
+        !self.local.core.config.wire.has_framed_streams()
     }
 
     /// Returns whether the peer closed the stream without sending anything. This happens when `nc -z`, a load

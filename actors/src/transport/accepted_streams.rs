@@ -37,7 +37,7 @@ pub(crate) async fn serve(
     if let Err(failure) = served
         && !stream.was_port_check()
     {
-        count(&node.local, &failure);
+        count(&node.local.core, &failure);
         match failure {
             StreamError::Wire(WireError::WireVersion | WireError::Tls) if !stream.is_hashicorp() => {
                 stream.refuse(&OTHER_WIRE).await

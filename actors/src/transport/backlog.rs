@@ -22,8 +22,8 @@ use super::{Transport, TransportState};
 use crate::handlers::UnlinkedMessage;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
-use crate::runtime::{LogLine, log, now};
-use crate::transport::TransportNode;
+use crate::runtime::{Core, LogLine, log, now};
+use crate::user_messages::local::MessagingLocal;
 
 /// The size limit of the backlog, in bytes.
 const MAX_BYTES: usize = 32 << 20;
@@ -95,25 +95,26 @@ pub(crate) struct Backlog {
 impl Backlog {
     /// Returns true if the packet at the front of the backlog can be delivered. Also returns true if a
     /// delivery retry is due.
-    pub(super) fn is_ready(&self, node: &TransportNode) -> bool {
+    pub(super) fn is_ready(&self, local_messaging: &MessagingLocal) -> bool {
         let Some(WaitingPacket { message, count, .. }) = self.packets.front() else { return false };
-        self.has_room(node, message, *count) || self.until.is_some_and(|until| until <= Instant::now())
+        self.has_room(local_messaging, message, *count)
+            || self.until.is_some_and(|until| until <= Instant::now())
     }
 
-    fn has_room(&self, node: &TransportNode, message: &Direct, count: usize) -> bool {
+    fn has_room(&self, local_messaging: &MessagingLocal, message: &Direct, count: usize) -> bool {
         let waker = self.waker.as_ref().unwrap_or(Waker::noop());
-        message.parts.kinds().all(|kind| node.local_messaging.handlers.table.takes(kind, count, waker))
+        message.parts.kinds().all(|kind| local_messaging.handlers.table.takes(kind, count, waker))
     }
 
     /// If the backlog is too large, schedules a request that asks the member `from` to pause sending.
-    fn ask(&mut self, node: &TransportNode, from: &NodeId) {
+    fn ask(&mut self, core: &Core, from: &NodeId) {
         if self.bytes < PAUSE_THRESHOLD {
             self.asked.clear();
             return;
         }
         let now = Instant::now();
         if self.asked.get(from).is_none_or(|asked| now >= *asked + PAUSE_REQUEST_INTERVAL)
-            && let Some(member) = node.core.present(from)
+            && let Some(member) = core.present(from)
         {
             self.asked.insert(from.clone(), now);
             self.asking.push(member);
@@ -121,12 +122,12 @@ impl Backlog {
     }
 
     /// Adds a packet. If the backlog is full, the packet is dropped and counted.
-    fn put(&mut self, node: &TransportNode, message: Direct, senders: SenderPair) {
+    fn put(&mut self, core: &Core, message: Direct, senders: SenderPair) {
         let (count, size) = (message.parts.count(), message.parts.as_bytes().len() + PACKET_OVERHEAD);
         if self.bytes + size > MAX_BYTES {
-            node.core.counters.drop_many(DropReason::HandlerBusy, count);
+            core.counters.drop_many(DropReason::HandlerBusy, count);
             log!(
-                node.core,
+                core,
                 LogLine::HandlerBusy,
                 warn,
                 "datagram dropped: backlog is full because handlers are too slow"
@@ -134,14 +135,14 @@ impl Backlog {
             return;
         }
         self.bytes += size;
-        self.ask(node, &message.from);
+        self.ask(core, &message.from);
         self.packets.push_back(WaitingPacket { message, senders, count });
     }
 
     /// Takes the next packet that is ready for delivery.
-    fn next(&mut self, node: &TransportNode) -> Option<WaitingPacket> {
+    fn next(&mut self, local_messaging: &MessagingLocal) -> Option<WaitingPacket> {
         let WaitingPacket { message, count, .. } = self.packets.front()?;
-        if !self.has_room(node, message, *count) {
+        if !self.has_room(local_messaging, message, *count) {
             let now = Instant::now();
             if self.until.is_none() {
                 self.retries = RETRIES;
@@ -153,10 +154,7 @@ impl Backlog {
             if self.until.is_some_and(|until| now < until) {
                 return None;
             }
-            message
-                .parts
-                .kinds()
-                .for_each(|kind| node.local_messaging.handlers.table.stop_waiting(kind, *count));
+            message.parts.kinds().for_each(|kind| local_messaging.handlers.table.stop_waiting(kind, *count));
         }
         self.until = None;
         let next = self.packets.pop_front()?;
@@ -192,7 +190,7 @@ impl Transport {
             }
             Some(_) => unverified_senders(addr),
         };
-        backlog.put(node, message, senders);
+        backlog.put(&node.core, message, senders);
     }
 
     /// Pings `member` to verify that the packet's source address `addr` belongs to that member, and then
@@ -203,7 +201,7 @@ impl Transport {
             let turn = proofs.lock().await;
             let proven = node.local_messaging.senders.proves(&node.shared, &member, addr.ip()).await;
             let backlog = &mut state.borrow_mut().backlog;
-            backlog.put(&node, message, if proven { named(&member) } else { unverified_senders(addr) });
+            backlog.put(&node.core, message, if proven { named(&member) } else { unverified_senders(addr) });
             backlog.waker.iter().for_each(Waker::wake_by_ref);
             drop(turn);
         });
@@ -221,7 +219,7 @@ impl Transport {
         }
         let mut given = 0;
         while given < MESSAGES_PER_TURN {
-            let next = self.state.borrow_mut().backlog.next(&self.node);
+            let next = self.state.borrow_mut().backlog.next(&self.node.local_messaging);
             let Some(packet) = next else { return };
             self.deliver(&packet);
             given += packet.count;

@@ -67,7 +67,7 @@ pub(crate) async fn send(
         Ok(status) => Err(format!("a different node answered: {}", logs::node(&status.id))),
         Err(failure) => {
             if matches!(failure, StreamError::Tls(_)) {
-                count(&node.local, &failure);
+                count(&node.local.core, &failure);
             }
             Err(failure.to_string())
         }

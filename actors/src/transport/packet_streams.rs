@@ -147,7 +147,7 @@ impl<'a> Running<'a> {
         // its goodbye. This is safe, because each packet is also encrypted and checked by itself.
         let revocation = std::mem::take(&mut connection.channel().revocation);
         let revoked = async {
-            count(&node.local, &revocation.await.into());
+            count(&node.local.core, &revocation.await.into());
             node.local.packet_streams.borrow_mut().close(&self.stream);
             sleep(REVOKED_GOODBYE_TIMEOUT).await;
         };

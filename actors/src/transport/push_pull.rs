@@ -42,8 +42,9 @@ use crate::actor_messages::{JoinFailure, PushPull, ToDelegates, ToState};
 use crate::joining::advertise::route;
 use crate::metrics::{DropReason, up};
 use crate::network::fault::{TlsFault, TlsFaultKind};
+use crate::node_context::NodeLocal;
 use crate::public_types::JoinError;
-use crate::runtime::{InboxRefusal, LogLine, Subject, log, now};
+use crate::runtime::{Core, InboxRefusal, LogLine, Subject, log, now};
 use crate::security::mismatch::{labelled, refused};
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, count, dial};
@@ -70,7 +71,7 @@ pub(super) async fn push_pull(
     up(&node.core.counters.states_dialled);
     let connection = dial(&node.local, addr, node.core.config.tcp_timeout).await;
     let mut stream =
-        FramedStream::new(&node.local, connection.map_err(|failure| dial_error(node, addr, failure))?);
+        FramedStream::new(&node.local, connection.map_err(|failure| dial_error(&node.local, addr, failure))?);
     // Choose the address only after connecting, so that an unreachable seed has no influence.
     let mut chosen = route::follow(&node.joining, addr, join).await;
     // Take the state only after connecting. A busy peer may be slow to accept, and the state would be stale
@@ -106,7 +107,7 @@ pub(super) async fn push_pull(
     if tentative && let Some((stream, _)) = &mut open {
         confirm(stream, merged.as_ref().err()).await;
     }
-    merged.map_err(|refusal| refusal_error(node, refusal, &id, addr, versions))?;
+    merged.map_err(|refusal| refusal_error(&node.core, refusal, &id, addr, versions))?;
     merge_shared(node, id.clone(), join, user);
     if join && chosen.is_none() {
         route::warn_of_ipv6_seed(&node.joining, addr).await;
@@ -126,7 +127,7 @@ async fn confirm(stream: &mut FramedStream<'_>, refusal: Option<&Refusal>) {
     let confirmation = refusal.map(|refusal| State::refuse(refusal.clone()));
     let sent = stream.write(&[confirmation.as_deref().unwrap_or_default()]).await;
     if let Err(failure) = sent {
-        count(stream.node, &failure);
+        count(&stream.local.core, &failure);
     }
 }
 
@@ -140,9 +141,9 @@ async fn own_part(
     let is_alone = !node.core.view.borrow().has_met_peers();
     let mut own = match why {
         // The peer already knows all or nearly all members.
-        PushPull::FollowUp { .. } | PushPull::Differences => introduction(node, join),
+        PushPull::FollowUp { .. } | PushPull::Differences => introduction(&node.core, join),
         // Send the first frame without delay, because a busy seed drops slow streams.
-        PushPull::Join | PushPull::Rejoin if is_alone => introduction(node, join),
+        PushPull::Join | PushPull::Rejoin if is_alone => introduction(&node.core, join),
         _ => ask(node, |reply| ToState::OwnState { join, reply }).await.map_err(|_| JoinError::Lost)?,
     };
     let tentative = (join && node.membership.gated || why == PushPull::Rejoin)
@@ -226,7 +227,7 @@ async fn merge(
     start: Instant,
 ) -> Result<Result<NodeId, Refusal>, JoinError> {
     let admitted = match why {
-        PushPull::Rejoin if !is_of_former_cluster(node, &peer).await => Err(Refusal::NotMe),
+        PushPull::Rejoin if !is_of_former_cluster(&node.joining, &peer).await => Err(Refusal::NotMe),
         _ => admit(node, &peer, addr).await,
     };
     match admitted {
@@ -241,29 +242,29 @@ async fn merge(
 
 /// Records that this node has refused the state of the dialled `peer`, and returns the join error.
 fn refusal_error(
-    node: &TransportNode,
+    core: &Core,
     refusal: Refusal,
     peer: &NodeId,
     addr: SocketAddr,
     versions: Versions,
 ) -> JoinError {
     // A lone seed with this node's name has already recorded the refusal; see `serving::encode_refusal`.
-    let is_namesake = refusal == Refusal::NameTaken && peer.name() == node.core.view.borrow().local().name();
-    if !(is_namesake && node.core.config.wire.has_instances()) {
-        refused(&node.core, &refusal, peer, addr, Some(versions));
+    let is_namesake = refusal == Refusal::NameTaken && peer.name() == core.view.borrow().local().name();
+    if !(is_namesake && core.config.wire.has_instances()) {
+        refused(core, &refusal, peer, addr, Some(versions));
     }
     JoinError::Refused(refusal)
 }
 
 /// Converts a failure to connect into a join error.
-fn dial_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinFailure {
+fn dial_error(local: &NodeLocal, addr: SocketAddr, failure: StreamError) -> JoinFailure {
     let is_absent =
         matches!(&failure, StreamError::Broken(error) if error.kind() == ErrorKind::ConnectionRefused);
     let error = match failure {
         _ if is_absent => JoinError::Unreachable(addr, "connection refused".to_owned()),
         StreamError::Timeout => JoinError::Timeout,
         StreamError::Tls(ref fault) => {
-            count(&node.local, &failure);
+            count(&local.core, &failure);
             tls_error(addr, fault)
         }
         failure => JoinError::Unreachable(addr, failure.to_string()),
@@ -273,7 +274,7 @@ fn dial_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) 
 
 /// Converts a failure on an established connection into a join error.
 fn exchange_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinError {
-    count(&node.local, &failure);
+    count(&node.local.core, &failure);
     if let StreamError::Refused(refusal) = &failure {
         log_refused_by_peer(node, addr, refusal);
     }
@@ -302,13 +303,13 @@ fn tls_error(addr: SocketAddr, fault: &TlsFault) -> JoinError {
 
 /// Returns a membership state that contains only this node's own member record. Used for push/pulls in which
 /// this node only needs to receive the peer's state.
-fn introduction(node: &TransportNode, join: bool) -> OwnBytes {
-    let local = node.core.view.borrow().local().clone();
+fn introduction(core: &Core, join: bool) -> OwnBytes {
+    let local = core.view.borrow().local().clone();
     let (from, versions) = (local.id.clone(), local.versions);
     let header = StateHeader { from, versions, join, tentative: false, members: 1, user_len: 0 };
     let mut members = Vec::new();
     let own = Remembered { alive: Alive::of(&local), state: local.state };
-    node.core.config.wire.append_remembered(&own, &mut members);
+    core.config.wire.append_remembered(&own, &mut members);
     OwnBytes { header, members: members.into() }
 }
 
@@ -321,7 +322,7 @@ pub(crate) async fn unknown_dead(
     _permit: &StreamPermit,
     addr: SocketAddr,
 ) -> Result<Vec<Arc<Member>>, StreamError> {
-    let own = introduction(node, false);
+    let own = introduction(&node.core, false);
     let mut stream =
         FramedStream::new(&node.local, dial(&node.local, addr, node.core.config.tcp_timeout).await?);
     stream.open(StreamKind::PushPull).await?;

@@ -38,13 +38,13 @@ impl SeenBroadcasts {
 
 /// Returns whether a broadcast is small enough to be relayed or gossiped in datagrams. Its payload must not
 /// exceed `gossiped_broadcast_size`, and the encoded message must fit into one packet.
-pub(crate) fn is_gossiped(node: &NodeShared, message: &UserBroadcast) -> bool {
-    message.bytes.len() <= node.core.config.gossiped_broadcast_size
-        && node
+pub(crate) fn is_gossiped(shared: &NodeShared, message: &UserBroadcast) -> bool {
+    message.bytes.len() <= shared.core.config.gossiped_broadcast_size
+        && shared
             .core
             .config
             .wire
-            .encoded(&Message::User(message.clone()), node.max_broadcast.load(Relaxed))
+            .encoded(&Message::User(message.clone()), shared.max_broadcast.load(Relaxed))
             .is_ok()
 }
 

@@ -47,7 +47,7 @@ impl Senders {
     }
 
     /// Returns whether `from` belongs to the member. If the address is not known yet, pings the member first.
-    pub(crate) async fn proves(&self, node: &NodeShared, member: &Member, from: IpAddr) -> bool {
+    pub(crate) async fn proves(&self, shared: &NodeShared, member: &Member, from: IpAddr) -> bool {
         if self.is_known_address(member, from) {
             return true;
         }
@@ -55,17 +55,17 @@ impl Senders {
             let (reply, answer) = oneshot::channel();
             let (target, then) = ((member.id.clone(), member.addr), AfterPing::Report(reply));
             let ask = ToDetector::Ping { target: Box::new(target), then: Box::new(then) };
-            node.push_update(ask);
+            shared.push_update(ask);
             if let Ok(Ok(_)) = answer.await {
                 break;
             }
         }
         let proven = self.is_known_address(member, from);
         if !proven {
-            node.core.rewritten.note_unverified(member.id.shared_name().clone(), from);
+            shared.core.rewritten.note_unverified(member.id.shared_name().clone(), from);
             let member = logs::node(&member.id);
             log!(
-                node.core,
+                shared.core,
                 LogLine::UnverifiedSender,
                 warn[RewrittenSource],
                 %member,

@@ -15,6 +15,7 @@ use super::{RETRY_INTERVAL, Rollout, others, send};
 use crate::actor_messages::{Answer, MemberCommand};
 use crate::joining::JoiningNode;
 use crate::joining::absent;
+use crate::runtime::Core;
 use crate::runtime::logs;
 use crate::send_queues::answers::{PendingAnswer, poll_first};
 
@@ -54,7 +55,7 @@ impl<'a> Search<'a> {
                 return Ok(());
             }
             if !wait_for_retry(deadline).await {
-                let members = 1 + others(self.node).len() + failed.len();
+                let members = 1 + others(&self.node.core).len() + failed.len();
                 return Err(Rollout { step: Rollout::NOT_STARTED, members, acknowledged: 0, failed });
             }
         }
@@ -70,7 +71,7 @@ impl<'a> Search<'a> {
                 return Ok(());
             }
             if !wait_for_retry(deadline).await {
-                let members = 1 + others(self.node).len() + failed.len();
+                let members = 1 + others(&self.node.core).len() + failed.len();
                 failed.extend(std::mem::take(&mut self.unresponsive));
                 let acknowledged = members.saturating_sub(failed.len());
                 return Err(Rollout { step, members, acknowledged, failed });
@@ -82,7 +83,7 @@ impl<'a> Search<'a> {
     /// the last attempt before a deadline may be too short even for a healthy peer.
     async fn ask(&mut self, deadline: Instant) {
         let node = self.node;
-        let mut peers = oldest_peers(node);
+        let mut peers = oldest_peers(&node.core);
         peers.retain(|peer| !self.done.contains(&peer.id));
         self.reported.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
         self.unresponsive.clear();
@@ -137,8 +138,8 @@ pub(crate) async fn ask_once(node: Arc<JoiningNode>) {
 
 /// Returns the longest-running peers, oldest first. Peers with an unknown start time sort first. The start
 /// time is unknown if the peer runs an older release, or if the peer's member record has no space for it.
-fn oldest_peers(node: &JoiningNode) -> Vec<Arc<Member>> {
-    let mut oldest_peers = others(node);
+fn oldest_peers(core: &Core) -> Vec<Arc<Member>> {
+    let mut oldest_peers = others(core);
     oldest_peers.retain(|member| member.state.is_present());
     sort_by_key(&mut oldest_peers, |member| (member.started(), member.id.clone()));
     oldest_peers.truncate(MAX_QUERIED_PEERS);

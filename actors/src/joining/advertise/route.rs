@@ -17,7 +17,7 @@ use super::{AddressChoice, is_routable};
 use crate::actor_messages::{OwnUpdate, ToState};
 use crate::joining::JoiningNode;
 use crate::network::Network;
-use crate::runtime::{LogLine, log};
+use crate::runtime::{Core, LogLine, log};
 
 /// The delay before dialling a seed that would change the address. If seeds are reachable over several
 /// networks, the delay makes the node keep its address, so that the result does not depend on a race.
@@ -60,8 +60,8 @@ impl AutoAddress {
     }
 
     /// Returns whether the route to a member on another host, other than `peer`, uses the current address.
-    fn is_in_use(&self, node: &JoiningNode, peer: SocketAddr) -> bool {
-        let view = node.core.view.borrow().clone();
+    fn is_in_use(&self, core: &Core, peer: SocketAddr) -> bool {
+        let view = core.view.borrow().clone();
         let own = view.local().addr.ip();
         let others = view.alive().filter(|member| member.addr.ip() != own && member.addr != peer);
         others.take(MAX_CHECKED_MEMBERS).any(|member| self.source(member.addr.ip()) == Some(own))
@@ -115,7 +115,7 @@ pub(crate) async fn follow(node: &JoiningNode, peer: SocketAddr, is_seed: bool) 
     if !can_listen || is_local || !node.core.config.allows(ip) {
         return None;
     }
-    if ip != own.ip() && !is_seed && address.is_in_use(node, peer) {
+    if ip != own.ip() && !is_seed && address.is_in_use(&node.core, peer) {
         return None;
     }
     let choice = state.choice.towards(peer.ip(), ip, || address.network.host())?;

@@ -61,7 +61,7 @@ impl Attempts {
     }
 
     /// Reports the changes of the join state to subscribers and to the log.
-    pub(crate) fn publish(&self, node: &NodeShared, view: &View) {
+    pub(crate) fn publish(&self, shared: &NodeShared, view: &View) {
         let mut state = lock(&self.state);
         let has_peers = view.alive_count() > 1 && !view.local().state.is_gone();
         // Fast path, because this function runs after every membership event, even in a large cluster.
@@ -70,7 +70,7 @@ impl Attempts {
         }
         // The first peer is a contact, even if the decision takes longer.
         if has_peers && !std::mem::replace(&mut state.reported.had_peers, true) {
-            node.core.record_contact(view.alive_count());
+            shared.core.record_contact(view.alive_count());
         }
         // Without seeds, any peer makes up for a failed explicit join.
         if has_peers && !state.has_seeds() {
@@ -78,13 +78,13 @@ impl Attempts {
         }
         drop(state);
 
-        self.update_withdrawal(node);
-        self.publish_reachability(&node.core);
-        self.log_notice(&node.core, view);
-        self.publish_join_state(&node.core, view);
+        self.update_withdrawal(shared);
+        self.publish_reachability(&shared.core);
+        self.log_notice(&shared.core, view);
+        self.publish_join_state(&shared.core, view);
     }
 
-    fn update_withdrawal(&self, node: &NodeShared) {
+    fn update_withdrawal(&self, shared: &NodeShared) {
         let state = self.current();
         let withdraws = state.decision == Decision::Refused
             && state.known.is_undialable()
@@ -95,7 +95,7 @@ impl Attempts {
         if was_withdrawn && !withdraws {
             // An update raises the incarnation. If the inbox is full, the next push/pull leads to a refutation.
             let (reply, _) = oneshot::channel();
-            let _ = node.mailboxes.state.command(ToState::Update { update: Box::default(), reply });
+            let _ = shared.mailboxes.state.command(ToState::Update { update: Box::default(), reply });
         }
     }
 

@@ -25,7 +25,7 @@ use crate::metrics::{DropReason, up};
 use crate::node_context::NodeLocal;
 use crate::public_types::errors::Refusal;
 use crate::public_types::{JoinError, Joined};
-use crate::runtime::{LogLine, Subject, ThreadError, log, logs};
+use crate::runtime::{Core, LogLine, Subject, ThreadError, log, logs};
 
 /// The minimum timeout of one attempt to reconnect to a seed that has left or failed. The timeout is short,
 /// so that an unresponsive host does not delay the next attempt. If a seed needs more time than this, the
@@ -126,33 +126,35 @@ fn is_name_taken(failed: &[(String, JoinError)]) -> bool {
 
 /// Spawns the discovery task for one source.
 pub(crate) fn spawn_search(
-    node: &NodeLocal,
+    local: &NodeLocal,
     joining: Arc<JoiningNode>,
     source: RunningSource,
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
 ) {
-    node.spawn_restarting("seeds", async move || {
+    local.spawn_restarting("seeds", async move || {
         let retries = async {
             if joining.core.config.discover_interval.is_zero() {
                 return;
             }
             let join_peer = async |addr: SocketAddr| {
                 // `Changing` prevents the address from being remembered as a seed.
-                let (seeds, limit) = ([addr.to_string()], retry_timeout(&joining));
+                let (seeds, limit) = ([addr.to_string()], retry_timeout(&joining.core));
                 join::retry_seeds(joining.clone(), &seeds, JoinRequester::Changing(0), limit).await;
             };
             tokio::join!(
                 source.watch.join_former_peers(&joining, join_peer),
-                source.watch.run(&joining, rng.clone(), async || retry(&joining, &source, requester).await),
+                source
+                    .watch
+                    .run(&joining.core, rng.clone(), async || retry(&joining, &source, requester).await),
             );
         };
         tokio::join!(search(&joining, &source, requester, rng.clone()), retries);
     });
 }
 
-fn retry_timeout(node: &JoiningNode) -> Duration {
-    MIN_RETRY_TIMEOUT.max(node.core.config.probe_timeout * 2)
+fn retry_timeout(core: &Core) -> Duration {
+    MIN_RETRY_TIMEOUT.max(core.config.probe_timeout * 2)
 }
 
 /// Makes one attempt to reconnect to the seeds of `source` that have left or failed. Returns true if a seed
@@ -160,12 +162,13 @@ fn retry_timeout(node: &JoiningNode) -> Duration {
 async fn retry(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.core.counters.discoveries);
     // Query the source again, because an address that it has stopped listing may belong to another cluster.
-    let Ok(seeds) = seeds_of(node, source).await else {
+    let Ok(seeds) = seeds_of(&node.core, source).await else {
         up(&node.core.counters.discoveries_failed);
         return false;
     };
-    let seeds = limited(node, source, each(seeds));
-    let (reached, addrs) = join::retry_seeds(node.clone(), &seeds, requester, retry_timeout(node)).await;
+    let seeds = limited(&node.core, source, each(seeds));
+    let (reached, addrs) =
+        join::retry_seeds(node.clone(), &seeds, requester, retry_timeout(&node.core)).await;
     source.watch.update(&node.core.view.borrow(), &addrs, &reached);
     !reached.is_empty()
 }
@@ -215,8 +218,8 @@ async fn search(
 /// this node because the node's name is in use.
 async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.core.counters.discoveries);
-    let seeds = match seeds_of(node, source).await {
-        Ok(seeds) => limited(node, source, each(seeds)),
+    let seeds = match seeds_of(&node.core, source).await {
+        Ok(seeds) => limited(&node.core, source, each(seeds)),
         Err(trouble) => {
             report_source_error(node, source, requester, trouble);
             return false;
@@ -240,7 +243,7 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
         }
     };
     match joined {
-        Ok(joined) => report_partial_join(node, source, &joined),
+        Ok(joined) => report_partial_join(&node.core, source, &joined),
         Err(JoinError::Stopped) => false,
         Err(error) => report_failed_join(node, source, requester, &error),
     }
@@ -248,7 +251,7 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
 
 /// Queries a source for its seeds. If the source blocks, logs a warning and keeps waiting, so that queries
 /// never overlap.
-async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> SourceResult {
+async fn seeds_of(core: &Core, source: &RunningSource) -> SourceResult {
     match &source.seeds {
         SourceSeeds::Fixed(seeds) => Ok(seeds.clone()),
         // `search_once` joins these members by name and address, not as seed strings.
@@ -262,7 +265,7 @@ async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> SourceResult {
                 answer = &mut ask => answer,
                 () = sleep(source.limit * 2) => {
                     log!(
-                        node.core,
+                        core,
                         LogLine::SourceSilent.of(source.subject()),
                         warn,
                         source = %source.name,
@@ -276,12 +279,12 @@ async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> SourceResult {
     }
 }
 
-fn limited(node: &JoiningNode, source: &RunningSource, mut seeds: Vec<String>) -> Vec<String> {
+fn limited(core: &Core, source: &RunningSource, mut seeds: Vec<String>) -> Vec<String> {
     if seeds.len() > MAX_SEEDS {
-        node.core.counters.drop_many(DropReason::TooManySeeds, seeds.len() - MAX_SEEDS);
+        core.counters.drop_many(DropReason::TooManySeeds, seeds.len() - MAX_SEEDS);
         let (n, max) = (seeds.len(), MAX_SEEDS);
         log!(
-            node.core,
+            core,
             LogLine::TooManySeeds.of(source.subject()),
             warn,
             source = %source.name,
@@ -318,15 +321,15 @@ fn report_source_error(
 
 /// Logs the individual seeds that failed during an otherwise successful search. Returns true if a seed
 /// rejected this node because the node's name is in use.
-fn report_partial_join(node: &JoiningNode, source: &RunningSource, joined: &Joined) -> bool {
+fn report_partial_join(core: &Core, source: &RunningSource, joined: &Joined) -> bool {
     if joined.reached.is_empty() && joined.failed.is_empty() && !source.warned.get() {
-        let view = node.core.view.borrow().clone();
+        let view = core.view.borrow().clone();
         // The node is alone although no seed failed, so there was no other node to try.
         if Progress::of(&view) == Progress::Alone {
             source.warned.set(true);
             let addr = view.local().addr;
             log!(
-                node.core, LogLine::OnlySelf, info, source = %source.name, %addr,
+                core, LogLine::OnlySelf, info, source = %source.name, %addr,
                 "all seeds point to this node; it is the first node of its cluster, or the seeds are \
                     wrong"
             );
@@ -334,7 +337,7 @@ fn report_partial_join(node: &JoiningNode, source: &RunningSource, joined: &Join
     }
     for (seed, error) in &joined.failed {
         let (seed, error) = (logs::name(seed), logs::text(error));
-        log!(node.core, LogLine::SeedNotJoined, debug, source = %source.name, %seed, %error, "failed to join seed");
+        log!(core, LogLine::SeedNotJoined, debug, source = %source.name, %seed, %error, "failed to join seed");
     }
     is_name_taken(&joined.failed)
 }

@@ -30,6 +30,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::joining::JoiningNode;
+use crate::runtime::Core;
 
 /// The base interval between attempts to reconnect to a seed that has left or failed. The three members whose
 /// names sort first use this interval. All other members use a multiple of it.
@@ -121,13 +122,8 @@ impl SeedWatch {
 
     /// Calls `retry` repeatedly while none of the source's seeds is alive. For each outage, the calls stop
     /// after at most `RETRY_PERIOD`. `retry` must return true if it reached a seed.
-    pub(super) async fn run(
-        &self,
-        node: &JoiningNode,
-        mut rng: Xoshiro256PlusPlus,
-        retry: impl AsyncFn() -> bool,
-    ) {
-        let mut view = node.core.view.follow();
+    pub(super) async fn run(&self, core: &Core, mut rng: Xoshiro256PlusPlus, retry: impl AsyncFn() -> bool) {
+        let mut view = core.view.follow();
         while view.until(|view| self.are_all_missing(view)).await.is_ok() {
             let (end, mut futile_exchanges) = (Instant::now() + RETRY_PERIOD, 0);
             let mut next = Instant::now() + self.first_delay(&view.see(), &mut rng);

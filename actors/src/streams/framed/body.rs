@@ -45,7 +45,7 @@ impl FramedStream<'_> {
         let mut head = std::mem::take(&mut self.first);
         let mut blocks = Blocks::of(body);
         let mut packed = Vec::new();
-        let compress = self.node.core.config.compress_streams && len >= WORTHWHILE;
+        let compress = self.local.core.config.compress_streams && len >= WORTHWHILE;
         if !(compress && blocks.next(&mut packed)) {
             drop(packed);
             head.extend_from_slice(&len_bytes.to_le_bytes());
@@ -69,7 +69,7 @@ impl FramedStream<'_> {
             channel.flush().await
         })
         .await?;
-        self.node.core.counters.stream_bytes_sent.fetch_add(sent as u64, Relaxed);
+        self.local.core.counters.stream_bytes_sent.fetch_add(sent as u64, Relaxed);
         Ok(())
     }
 
@@ -80,14 +80,14 @@ impl FramedStream<'_> {
         let mut frame = Vec::with_capacity(size_of::<u32>() + BLOCK_HEAD + body.len());
         frame.extend_from_slice(&(len | COMPRESSED_FLAG).to_le_bytes());
 
-        let compress = self.node.core.config.compress_streams && body.len() >= WORTHWHILE;
+        let compress = self.local.core.config.compress_streams && body.len() >= WORTHWHILE;
         if !(compress && pack_block(body, &mut frame)) {
             frame.clear();
             frame.extend_from_slice(&len.to_le_bytes());
             frame.extend_from_slice(body);
         }
 
-        self.node.core.counters.stream_bytes_sent.fetch_add(frame.len() as u64, Relaxed);
+        self.local.core.counters.stream_bytes_sent.fetch_add(frame.len() as u64, Relaxed);
         frame.into()
     }
 
@@ -113,7 +113,7 @@ impl FramedStream<'_> {
             channel.flush().await
         })
         .await?;
-        self.node.core.counters.stream_bytes_sent.fetch_add((head.len() + len) as u64, Relaxed);
+        self.local.core.counters.stream_bytes_sent.fetch_add((head.len() + len) as u64, Relaxed);
         Ok(())
     }
 
@@ -133,7 +133,7 @@ impl FramedStream<'_> {
             self.bytes(len, deadline, &mut body).await
         };
         let received = read?;
-        self.node.core.counters.stream_bytes_received.fetch_add((4 + received) as u64, Relaxed);
+        self.local.core.counters.stream_bytes_received.fetch_add((4 + received) as u64, Relaxed);
         Ok(body.into())
     }
 
@@ -227,11 +227,11 @@ impl FramedStream<'_> {
     async fn reserve_shared_memory(&mut self, kib: u32, is_large: bool) -> Result<(), AcquireError> {
         tokio::select! {
             biased;
-            room = self.node.stream_memory.acquire_many(kib) => match &mut self.held {
+            room = self.local.stream_memory.acquire_many(kib) => match &mut self.held {
                 Some(held) => held.merge(room?),
                 none => *none = Some(room?),
             },
-            spare = self.node.spare_body.acquire(), if is_large => {
+            spare = self.local.spare_body.acquire(), if is_large => {
                 self.spare_body = Some(spare?);
                 self.held = None;
             }

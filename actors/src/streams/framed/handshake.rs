@@ -32,8 +32,8 @@ impl FramedStream<'_> {
     /// Performs the handshake, including key agreement, on a stream that this node opened. `kind` states the
     /// stream's purpose and is sent with the first frame.
     pub(crate) async fn open(&mut self, kind: StreamKind) -> Result<(), StreamError> {
-        let run = self.node.run();
-        let opened = self.node.codec().open_stream(run);
+        let run = self.local.run();
+        let opened = self.local.codec().open_stream(run);
         self.handshake(kind, opened).await
     }
 
@@ -45,8 +45,8 @@ impl FramedStream<'_> {
         key: KeyId,
         label: Option<&Envelope>,
     ) -> Result<(), StreamError> {
-        let run = self.node.run();
-        let opened = self.node.codec().open_sealed(run, key, label);
+        let run = self.local.run();
+        let opened = self.local.codec().open_sealed(run, key, label);
         self.handshake(kind, opened).await
     }
 
@@ -61,7 +61,7 @@ impl FramedStream<'_> {
         match opened {
             StreamPreamble::Plain(head) => {
                 self.first.extend_from_slice(&head);
-                self.channel.revocation = self.node.shared.credentials.revocation(None);
+                self.channel.revocation = self.local.shared.credentials.revocation(None);
             }
             StreamPreamble::HashiCorp => {
                 self.begin_hashicorp();
@@ -72,7 +72,7 @@ impl FramedStream<'_> {
                 let limit = self.limit;
                 let channel = &mut self.channel;
                 Self::within(limit, channel.write_all(&head)).await?;
-                self.node.core.counters.stream_bytes_sent.fetch_add(head.len() as u64, Relaxed);
+                self.local.core.counters.stream_bytes_sent.fetch_add(head.len() as u64, Relaxed);
                 let half = self.answer(KeyShare::LEN).await?;
                 let half = half.first_chunk().ok_or(WireError::Truncated)?;
                 self.encrypt(opening, KeyShare::read(*half), StreamEnd::Dialled)?;
@@ -85,13 +85,13 @@ impl FramedStream<'_> {
     fn encrypt(&mut self, opening: Opening, accepted: KeyShare, end: StreamEnd) -> Result<(), StreamError> {
         let seals = match &self.other_key {
             Some(encryption) => encryption.stream(&self.label, opening, accepted, end),
-            None => self.node.codec().seals().stream(&self.label, opening, accepted, end),
+            None => self.local.codec().seals().stream(&self.label, opening, accepted, end),
         };
         self.key = Some(opening.key);
         self.channel.encrypt(seals.ok_or(WireError::Sealed)?);
         // An explicitly chosen key need not be in the keyring, and serves only for one ping.
         if self.other_key.is_none() {
-            self.channel.revocation = self.node.shared.credentials.revocation(self.key);
+            self.channel.revocation = self.local.shared.credentials.revocation(self.key);
         }
         Ok(())
     }
@@ -125,7 +125,7 @@ impl FramedStream<'_> {
         }
         let head = PacketHeader::of(&head)?;
         self.label = SmallVec::from_slice(head.label);
-        let sealed = self.node.codec().admit_stream(head)?;
+        let sealed = self.local.codec().admit_stream(head)?;
         let mut kind = SmallVec::<[u8; 32]>::new();
         if sealed {
             let mut opening = SmallVec::<[u8; 32]>::new();
@@ -133,20 +133,20 @@ impl FramedStream<'_> {
             let opening =
                 opening.first_chunk().map(|bytes| Opening::read(*bytes)).ok_or(WireError::Truncated)?;
             self.key = Some(opening.key);
-            if !self.node.codec().seals().has(opening.key) {
+            if !self.local.codec().seals().has(opening.key) {
                 return Err(WireError::Sealed.into());
             }
-            let run = self.node.run();
-            let half = self.node.codec().seals().half(run);
+            let run = self.local.run();
+            let half = self.local.codec().seals().half(run);
             let answer = [&(KeyShare::LEN as u32).to_le_bytes()[..], &half.to_bytes()].concat();
             let channel = &mut self.channel;
             Self::within(self.limit, channel.write_all(&answer)).await?;
-            self.node.core.counters.stream_bytes_sent.fetch_add(answer.len() as u64, Relaxed);
+            self.local.core.counters.stream_bytes_sent.fetch_add(answer.len() as u64, Relaxed);
             self.encrypt(opening, half, StreamEnd::Accepted)?;
         } else {
-            self.channel.revocation = self.node.shared.credentials.revocation(None);
-            if self.node.codec().is_open() {
-                up(&self.node.core.counters.streams_unsealed);
+            self.channel.revocation = self.local.shared.credentials.revocation(None);
+            if self.local.codec().is_open() {
+                up(&self.local.core.counters.streams_unsealed);
             }
         }
         self.read_head(1, &mut kind, deadline).await?;
@@ -173,7 +173,7 @@ impl FramedStream<'_> {
         self.channel.stop_encryption();
         let missing = if answer.is_empty() { 0 } else { MAX_REFUSAL.saturating_sub(self.received) };
         let channel = &mut self.channel;
-        let sent = &self.node.core.counters.stream_bytes_sent;
+        let sent = &self.local.core.counters.stream_bytes_sent;
         let refusal = async {
             let mut rest = [0; MAX_REFUSAL];
             channel.read_exact(&mut rest[..missing]).await?;

@@ -28,7 +28,7 @@ impl FramedStream<'_> {
     /// Prepares an outgoing stream in HashiCorp's protocol, so that the cluster label is sent before the
     /// first message.
     pub(super) fn begin_hashicorp(&mut self) {
-        let label = self.node.codec().label().to_owned();
+        let label = self.local.codec().label().to_owned();
         let mut first = Vec::new();
         put_label(label.as_bytes(), &mut first);
         (self.first, self.label) = (SmallVec::from_vec(first), SmallVec::from_slice(label.as_bytes()));
@@ -36,8 +36,8 @@ impl FramedStream<'_> {
 
     /// Writes one message from the slices in `body`, which must start with the message kind.
     pub(super) async fn write_hashicorp(&mut self, body: &[&[u8]]) -> Result<(), StreamError> {
-        let compress = self.node.core.config.compress_streams;
-        let message = self.node.codec().wrap_message(&self.label, compress, body.concat())?;
+        let compress = self.local.core.config.compress_streams;
+        let message = self.local.codec().wrap_message(&self.label, compress, body.concat())?;
         let first = std::mem::take(&mut self.first);
         self.write_parts(&first, &[&message], message.len()).await
     }
@@ -58,12 +58,12 @@ impl FramedStream<'_> {
         } else {
             self.early = vec![head[0]];
         }
-        if self.node.codec().hears(&self.label) { Ok(()) } else { Err(WireError::Label.into()) }
+        if self.local.codec().hears(&self.label) { Ok(()) } else { Err(WireError::Label.into()) }
     }
 
     /// Reads the first message of an accepted stream to determine the stream's purpose.
     pub(super) async fn hashicorp_kind(&mut self) -> Result<StreamKind, StreamError> {
-        let config = &self.node.core.config;
+        let config = &self.local.core.config;
         // `MAX_PING` leaves space for the header before a user payload.
         let max = config.max_state_size.max(config.max_message_size) + MAX_PING;
         let message = self.read_hashicorp(max).await?;
@@ -107,11 +107,11 @@ impl FramedStream<'_> {
                 yield_now().await;
             }
         };
-        self.node.core.counters.stream_bytes_received.fetch_add(body.len() as u64, Relaxed);
+        self.local.core.counters.stream_bytes_received.fetch_add(body.len() as u64, Relaxed);
         body.truncate(len);
-        let (message, sealed) = self.node.codec().unwrap_message(&self.label, body, max)?;
-        if !sealed && self.node.codec().is_open() {
-            crate::metrics::up(&self.node.core.counters.streams_unsealed);
+        let (message, sealed) = self.local.codec().unwrap_message(&self.label, body, max)?;
+        if !sealed && self.local.codec().is_open() {
+            crate::metrics::up(&self.local.core.counters.streams_unsealed);
         }
         Ok(message.into())
     }

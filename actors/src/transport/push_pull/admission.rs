@@ -14,6 +14,8 @@ use tokio::task::yield_now;
 
 use super::READ_PER_TURN;
 use crate::actor_messages::{AdmissionOrigin, ToDelegates};
+use crate::joining::JoiningNode;
+use crate::node_context::NodeShared;
 use crate::public_types::Admit;
 use crate::runtime::now;
 use crate::transport::TransportNode;
@@ -23,8 +25,8 @@ use crate::transport::TransportNode;
 ///
 /// The peer passes the check if this node knew the peer before the restart. It also passes if this node knew
 /// any live member that the peer lists.
-pub(super) async fn is_of_former_cluster(node: &Rc<TransportNode>, peer: &State) -> bool {
-    let Some(known) = node.joining.last_run.get() else { return false };
+pub(super) async fn is_of_former_cluster(joining: &JoiningNode, peer: &State) -> bool {
+    let Some(known) = joining.last_run.get() else { return false };
     if known.contains(peer.header.from.name()) {
         return true;
     }
@@ -57,7 +59,7 @@ pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAd
                 yield_now().await;
             }
         }
-        veto(node, Admit::Merge { from: addr, members }).await?;
+        veto(&node.shared, Admit::Merge { from: addr, members }).await?;
     }
     let Some(sender) = peer.sender().map_err(|_| Refusal::Wire)? else { return Ok(false) };
     let known = {
@@ -71,7 +73,7 @@ pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAd
     if known || !peer.header.join {
         return Ok(false);
     }
-    veto(node, Admit::Member(Arc::new(member(sender, now())))).await?;
+    veto(&node.shared, Admit::Member(Arc::new(member(sender, now())))).await?;
     Ok(true)
 }
 
@@ -82,9 +84,9 @@ pub(super) fn member(Remembered { alive, state }: Remembered, now: Instant) -> M
     member
 }
 
-async fn veto(node: &Rc<TransportNode>, question: Admit) -> Result<(), Refusal> {
+async fn veto(shared: &NodeShared, question: Admit) -> Result<(), Refusal> {
     let (reply, verdict) = oneshot::channel();
-    node.shared.command(ToDelegates::Admit { question, asker: AdmissionOrigin::Stream(reply) });
+    shared.command(ToDelegates::Admit { question, asker: AdmissionOrigin::Stream(reply) });
     let lost = || Err("the admission request was lost".to_owned());
     verdict.await.unwrap_or_else(|_| lost()).map_err(Refusal::Vetoed)
 }

@@ -17,7 +17,7 @@ use super::{ask, export, introduction, merge_shared, named, read};
 use crate::actor_messages::ToState;
 use crate::joining::advertise::route::{self, Route};
 use crate::metrics::DropReason;
-use crate::runtime::{LogLine, Subject, log, logs};
+use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::security::mismatch::refused;
 use crate::streams::{FramedStream, StreamCredentials, StreamError};
 use crate::transport::TransportNode;
@@ -109,7 +109,7 @@ async fn answer(
                 chosen = route::follow_caller(&node.joining, at, from).await;
             }
             if is_whole {
-                room = Some(reserve_memory(node, state_size(node)).await?);
+                room = Some(reserve_memory(node, state_size(&node.core)).await?);
             }
             let peer = Box::new(peer.clone());
             ask(node, |reply| ToState::PushPull { peer, admitted, reply }).await?.map(|own| (own, admitted))
@@ -120,7 +120,7 @@ async fn answer(
         Ok(answer) => answer,
         Err(refusal) => {
             refused(&node.core, &refusal, &named(&peer, from), at, Some(peer.header.versions));
-            stream.write(&[&encode_refusal(node, refusal, &peer)]).await?;
+            stream.write(&[&encode_refusal(&node.core, refusal, &peer)]).await?;
             return Ok(None);
         }
     };
@@ -133,7 +133,11 @@ async fn answer(
         _ => (export(node, peer.header.join).await, own.members.len()),
     };
     if room.is_none() && len > SHORT_ANSWER {
-        room = Some(node.state_reply_memory.try_acquire_many(kib(node, len)).map_err(|_| no_room(node))?);
+        room = Some(
+            node.state_reply_memory
+                .try_acquire_many(kib(&node.core, len))
+                .map_err(|_| no_room(&node.core))?,
+        );
     }
     stream
         .write(&[&State::head_on(node.core.config.wire, &own.header, rest.len()), &own.members, &rest])
@@ -147,9 +151,9 @@ async fn answer(
 /// If a lone node is joined by its namesake, neither has the better right to the name, so both should report the
 /// conflict. A refusal does not identify the name's holder. The lone node therefore replies with its own record,
 /// which the joining node refuses for the same reason.
-fn encode_refusal(node: &TransportNode, refusal: Refusal, peer: &State) -> Bytes {
-    let view = node.core.view();
-    let wire = node.core.config.wire;
+fn encode_refusal(core: &Core, refusal: Refusal, peer: &State) -> Bytes {
+    let view = core.view();
+    let wire = core.config.wire;
     let is_alone = !view.has_met_peers() && view.local().state.is_present();
     let is_namesake = refusal == Refusal::NameTaken && peer.header.from.name() == view.local().name();
     // In a tentative join, the peer applies other checks first, and could report another reason.
@@ -158,15 +162,14 @@ fn encode_refusal(node: &TransportNode, refusal: Refusal, peer: &State) -> Bytes
         return State::refuse_on(wire, refusal);
     }
 
-    let own = introduction(node, true);
+    let own = introduction(core, true);
     [&State::head_on(wire, &own.header, 0)[..], &own.members].concat().into()
 }
 
 /// Estimates the size of this node's full state, in bytes.
-fn state_size(node: &TransportNode) -> usize {
+fn state_size(core: &Core) -> usize {
     // The table may have grown since the state was last encoded, for example through a join.
-    (node.core.counters.size_local.load(Relaxed) as usize)
-        .max(SHORT_RECORD * node.core.view.borrow().members().len())
+    (core.counters.size_local.load(Relaxed) as usize).max(SHORT_RECORD * core.view.borrow().members().len())
 }
 
 /// Waits until `len` bytes can be reserved from the memory budget for push/pull replies.
@@ -176,17 +179,18 @@ fn state_size(node: &TransportNode) -> usize {
 async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
     // Time out before the peer does.
     let room =
-        timeout(node.core.config.tcp_timeout / 2, node.state_reply_memory.acquire_many(kib(node, len))).await;
-    room.ok().and_then(Result::ok).ok_or_else(|| no_room(node))
+        timeout(node.core.config.tcp_timeout / 2, node.state_reply_memory.acquire_many(kib(&node.core, len)))
+            .await;
+    room.ok().and_then(Result::ok).ok_or_else(|| no_room(&node.core))
 }
 
 /// Returns how many KiB to reserve from the memory budget for a reply of `len` bytes. The result is capped so
 /// that any single reply fits into the budget.
-fn kib(node: &TransportNode, len: usize) -> u32 {
-    len.min(node.core.config.max_state_size).div_ceil(1024) as u32
+fn kib(core: &Core, len: usize) -> u32 {
+    len.min(core.config.max_state_size).div_ceil(1024) as u32
 }
 
-fn no_room(node: &TransportNode) -> StreamError {
-    node.core.counters.drop(DropReason::TooManyStates);
+fn no_room(core: &Core) -> StreamError {
+    core.counters.drop(DropReason::TooManyStates);
     StreamError::Unserved
 }

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use super::pace::UploadPace;
 use super::{HAS_SCHEMA, IDLE_TIMEOUT, report_too_many};
 use crate::public_types::upload::{Body, BodyPiece, MAX_BUFFERED_CHUNKS};
+use crate::runtime::Core;
 use crate::send_queues::answers::HandlerResult;
 use crate::streams::limits::{StreamPermit, StreamUse};
 use crate::streams::{FramedStream, StreamError};
@@ -51,7 +52,7 @@ pub(crate) async fn serve(
     let Ok(mut upload) = begun else { return Ok(()) };
 
     stream.limit = IDLE_TIMEOUT;
-    let answer = receive_until_answered(node, stream, pieces, &mut upload).await?;
+    let answer = receive_until_answered(&node.core, stream, pieces, &mut upload).await?;
 
     answer.report_if_unfit(&node.core, &upload.sender);
     let (how, bytes) = answer.split();
@@ -105,7 +106,7 @@ async fn begin(
 
 /// Passes the body to the handler piece by piece, and returns the response, which may come before the body ends.
 async fn receive_until_answered(
-    node: &Rc<MessagingLocal>,
+    core: &Core,
     stream: &mut FramedStream<'_>,
     pieces: mpsc::Sender<BodyPiece>,
     upload: &mut AcceptedUpload,
@@ -121,7 +122,7 @@ async fn receive_until_answered(
             answer = &mut upload.answered => return Ok(answer.unwrap_or(HandlerResult::HandlerGone)),
             () = &mut keepalive => {
                 // A quiet source and a lost host look the same on this connection.
-                node.core.present(&upload.sender).ok_or(StreamError::Timeout)?;
+                core.present(&upload.sender).ok_or(StreamError::Timeout)?;
                 stream.write(&[]).await?;
                 keepalive.as_mut().reset(Instant::now() + KEEPALIVE_INTERVAL);
             }
@@ -131,7 +132,7 @@ async fn receive_until_answered(
                 let len = piece.len();
                 has_ended = len == 0;
                 room.send(if has_ended { BodyPiece::End } else { BodyPiece::Bytes(piece) });
-                pace.step(&node.core, len).await;
+                pace.step(core, len).await;
             }
         }
     }

@@ -21,6 +21,7 @@ use crate::metrics::DropReason;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::upload::BodyPiece;
 use crate::public_types::{AskError, Cause, NotSent};
+use crate::runtime::Core;
 use crate::send_queues::answers;
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, count, dial};
@@ -42,7 +43,7 @@ pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upl
         () = upload.reply.closed() => return,
         () = gone => Err(Cause::PeerDead),
         sent = transfer(&node, &upload.to, (upload.handler, &upload.of), &upload.head, &mut upload.pieces, &mut may_have_arrived) => {
-            sent.inspect_err(|failure| count(&node.local, failure)).map_err(|_| Cause::LinkLost)
+            sent.inspect_err(|failure| count(&node.local.core, failure)).map_err(|_| Cause::LinkLost)
         }
     };
     let not_sent = if may_have_arrived { NotSent::Unknown } else { NotSent::Never };
@@ -99,7 +100,7 @@ async fn transfer(
         Receipt::Undecodable => return never(Cause::Undecodable),
     }
 
-    let answer = send_body(node, &mut stream, pieces).await?;
+    let answer = send_body(&node.core, &mut stream, pieces).await?;
     let how = AnswerKind::of(answer[0]).ok_or(WireError::Kind)?;
     Ok(answers::decode(how, answer.slice(1..).into()).map(|bytes| bytes.to_bytes()))
 }
@@ -107,12 +108,12 @@ async fn transfer(
 /// Sends an upload's body piece by piece until the handler's response arrives. The response may arrive before
 /// the whole body has been sent.
 async fn send_body(
-    node: &Rc<MessagingLocal>,
+    core: &Core,
     stream: &mut FramedStream<'_>,
     pieces: &mut mpsc::Receiver<BodyPiece>,
 ) -> Result<Bytes, StreamError> {
     stream.limit = IDLE_TIMEOUT;
-    let max = node.core.config.max_message_size + 1;
+    let max = core.config.max_message_size + 1;
     let mut pace = UploadPace::default();
     let mut is_open = true;
     // The rest of the current frame. Keepalives must be read while that frame waits for the handler.
@@ -139,7 +140,7 @@ async fn send_body(
             }
             piece = pieces.recv(), if is_open && !is_writing => match piece {
                 Some(BodyPiece::Bytes(bytes)) => {
-                    pace.step(&node.core, bytes.len()).await;
+                    pace.step(core, bytes.len()).await;
                     unsent = Some(stream.encode(&bytes));
                 }
                 Some(BodyPiece::End) => unsent = Some(stream.encode(&[])),
