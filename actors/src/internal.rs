@@ -167,7 +167,7 @@ pub fn recipient<M: PeerMessage<Result: Send>>(
 
 /// Makes a leave wait for a message that is not queued yet.
 pub fn begin_transfer(node: &Cluster) -> Transfer {
-    Transfer::begin(&node.node().messaging)
+    node.node().messaging.transfers.begin(&node.node().core)
 }
 
 /// Counts and logs a result that could not be sent to its `caller`.

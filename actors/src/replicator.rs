@@ -39,6 +39,7 @@ mod broadcasts;
 mod budget;
 mod clocks;
 mod contents;
+mod context;
 mod eviction;
 mod file_state;
 mod fill;
@@ -47,6 +48,7 @@ mod health;
 mod history;
 mod holders;
 mod job;
+mod journal;
 pub(crate) mod legacy;
 mod loading;
 mod options;
@@ -67,13 +69,13 @@ mod writes;
 
 use self::broadcasts::Broadcasts;
 use self::contents::Phase;
+pub(crate) use self::context::MapsNode;
 use self::flush::Ending;
 use self::job::Turn;
 pub use self::options::MapOptions;
 pub(crate) use self::replica::{Replica, Status};
 pub(crate) use self::replicas::Replicas;
 use self::replication::Replication;
-pub(crate) use self::replication::ReplicatorNode;
 
 /// The state of Replicator, which survives a restart of the actor.
 #[derive(Default)]
@@ -87,7 +89,7 @@ pub(crate) struct ReplicatorState {
 
 /// The actor that schedules replication for all maps.
 pub(crate) struct Replicator {
-    node: Rc<ReplicatorNode>,
+    node: Rc<MapsNode>,
     state: Rc<RefCell<ReplicatorState>>,
     timer: Timer,
     /// A lock that ensures that only one page of map entries is built at a time. A page is a batch of entries
@@ -96,7 +98,7 @@ pub(crate) struct Replicator {
 }
 
 impl Replicator {
-    pub(crate) fn new(node: Rc<ReplicatorNode>, state: Rc<RefCell<ReplicatorState>>) -> Self {
+    pub(crate) fn new(node: Rc<MapsNode>, state: Rc<RefCell<ReplicatorState>>) -> Self {
         Self { node, state, timer: Timer::default(), pages: Rc::default() }
     }
 

@@ -9,20 +9,21 @@ use std::time::Duration;
 use memberlist_protocol::wire::packet::packing::Packer;
 
 use crate::api::handle::HandleNode;
+use crate::delegates::DelegatesState;
 use crate::handlers::Handlers;
 use crate::joining::snapshot::SnapshotWriter;
 use crate::node_context::NodeLocal;
+use crate::node_state::MembershipState;
 use crate::public_types::NodeEvent;
 use crate::runtime::logs;
 use crate::supervisor::{Ended, Supervisor};
-use crate::{delegates, node_state};
 
 /// How long a stopping node waits for its final events to reach subscribers.
 const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends this node's leave message directly to a few members. The internal actors are bypassed, because the
 /// node may be stopping after those actors have failed.
-pub(crate) fn announce_leave(local: &Rc<NodeLocal>, state: &Rc<RefCell<node_state::MembershipState>>) {
+pub(crate) fn announce_leave(local: &Rc<NodeLocal>, state: &Rc<RefCell<MembershipState>>) {
     let Ok(state) = state.try_borrow() else { return };
     let mut buf = vec![0; local.core.config.udp_buffer_size];
     let mut packer = Packer::body(&mut buf).speaking(local.core.config.wire);
@@ -43,7 +44,7 @@ pub(crate) fn announce_leave(local: &Rc<NodeLocal>, state: &Rc<RefCell<node_stat
 /// regardless of why the node stopped.
 pub(crate) struct CloseGuard {
     node: Arc<HandleNode>,
-    delegates: Rc<RefCell<delegates::DelegatesState>>,
+    delegates: Rc<RefCell<DelegatesState>>,
     handlers: Rc<Handlers>,
     /// Whether the reason why the node stopped has already been logged.
     is_reason_logged: bool,
@@ -52,7 +53,7 @@ pub(crate) struct CloseGuard {
 impl CloseGuard {
     pub(crate) fn new(
         node: Arc<HandleNode>,
-        delegates: Rc<RefCell<delegates::DelegatesState>>,
+        delegates: Rc<RefCell<DelegatesState>>,
         handlers: Rc<Handlers>,
     ) -> Self {
         Self { node, delegates, handlers, is_reason_logged: false }

@@ -23,7 +23,7 @@ use crate::node_context::NodeLocal;
 use crate::node_state::{MembershipState, NodeState};
 use crate::peer_link::LinkNode;
 use crate::public_types::NodeEvent;
-use crate::replicator::{Replicator, ReplicatorNode};
+use crate::replicator::{MapsNode, Replicator};
 use crate::runtime::{Core, LogLine, log, logs};
 use crate::supervisor;
 use crate::supervisor::watchdog::Heartbeat;
@@ -81,7 +81,7 @@ pub(super) fn start_actors(
     supervise_actor(&supervisor, TRANSPORT, &transport_node, transport, Transport::new);
     supervise_actor(&supervisor, DELEGATES, &node, delegates, Delegates::new);
 
-    let maps = Rc::new(ReplicatorNode {
+    let maps = Rc::new(MapsNode {
         core: node.core.clone(),
         shared: node.shared.clone(),
         local: node.local.clone(),

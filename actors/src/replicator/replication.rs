@@ -11,17 +11,14 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
+use super::context::MapsNode;
 use super::file_state::FileState;
 use super::holders::{Holder, Holders};
 use super::job::{Attempt, Job, Turn};
 use super::replica::Replica;
-use super::replicas::Replicas;
 use super::wire::{Instance, Profile};
 use super::writes::Merged;
-use crate::joining::JoiningNode;
-use crate::node_context::{NodeLocal, NodeShared};
-use crate::runtime::{Core, after, now};
-use crate::user_messages::node::MessagingNode;
+use crate::runtime::{after, now};
 
 /// Maximum number of peers from which one map's entries are fetched concurrently.
 pub(super) const MAX_PULLS: u32 = 3;
@@ -51,19 +48,9 @@ const TURN_INTERVAL_PER_HOLDER: Duration = Duration::from_micros(20);
 const BURST_INTERVAL: Duration = Duration::from_millis(1);
 const BURST_WRITES: u64 = 256;
 
-/// The parts of the node that Replicator uses.
-pub(crate) struct ReplicatorNode {
-    pub(crate) core: Arc<Core>,
-    pub(crate) shared: Arc<NodeShared>,
-    pub(crate) local: Rc<NodeLocal>,
-    pub(crate) messaging: Arc<MessagingNode>,
-    pub(crate) joining: Arc<JoiningNode>,
-    pub(crate) replicas: Arc<Replicas>,
-}
-
 /// The state of one map on the node's thread. It survives a restart of the actor.
 pub(super) struct Replication {
-    pub(super) node: Rc<ReplicatorNode>,
+    pub(super) node: Rc<MapsNode>,
     pub(super) replica: Arc<Replica>,
     pub(super) holders: RefCell<Holders>,
     pub(super) search: RefCell<Search>,
@@ -154,7 +141,7 @@ impl Drop for RunningTask {
 }
 
 impl Replication {
-    pub(super) fn new(node: Rc<ReplicatorNode>, replica: Arc<Replica>) -> Self {
+    pub(super) fn new(node: Rc<MapsNode>, replica: Arc<Replica>) -> Self {
         let mut holders = Holders::default();
         holders.remember_types(replica.fingerprint, true);
         Self {

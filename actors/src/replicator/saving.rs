@@ -1,20 +1,19 @@
 //! Keeps a map's files up to date.
 //!
-//! A small map rewrites its file for each change. A large map appends its changes to a
-//! [journal](memberlist_protocol::sync::map_file::journal). A *compaction* writes a new base in the background,
-//! and shortens the journal. A power failure at any step leaves files that have every saved change.
+//! A small map rewrites its file for each change. A large map appends its changes to a [journal](super::journal).
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::sync::lww_map::{Digest, Key, Write};
+use memberlist_protocol::sync::lww_map::{Digest, Write};
 use memberlist_protocol::sync::map_file::{MapFile, journal};
 use tokio::task::yield_now;
 use tokio::time::timeout_at;
 
-use super::file_state::{FileState, Files, SavedState};
+use super::file_state::{FileState, SavedState};
 use super::job::Turn;
+use super::journal::append;
 use super::options::DEFAULT_JOURNAL_FROM;
 use super::replication::Replication;
 use crate::runtime::slices::drop_in_background;
@@ -33,10 +32,6 @@ const MAX_COMPACTION_BACKOFF: Duration = Duration::from_secs(60);
 /// clamped between this value and `MAX_REFRESH_INTERVAL`.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
-
-/// The limits for one record of the journal, which the node's thread encodes in a few milliseconds.
-const MAX_RECORD_KEYS: usize = 8192;
-const MAX_RECORD_BYTES: usize = 2 << 20;
 
 impl Replication {
     pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
@@ -79,17 +74,6 @@ impl Replication {
         file.error(revision)
     }
 
-    /// Moves the journal's changes into the base, where a release without journals finds them too.
-    pub(super) async fn wait_until_compacted(&self, deadline: Instant) {
-        let Some(file) = self.file.get().filter(|file| file.may_have_journal()) else { return };
-        file.is_compaction_due.set(true);
-        file.compaction.borrow_mut().reset_backoff();
-        self.replica.schedule();
-        while (file.is_compaction_due.get() || file.compaction.borrow().is_running())
-            && timeout_at(deadline.into(), self.progress.notified()).await.is_ok()
-        {}
-    }
-
     fn state_to_save(&self, file: &FileState, revision: u64) -> SavedState {
         let is_synced = self.replica.sync_state().is_synced();
         SavedState { revision, is_synced, absent_since: file.absences.borrow().earliest() }
@@ -114,17 +98,7 @@ impl Replication {
         }
     }
 
-    async fn compact_and_report(&self) {
-        let Some(file) = self.file.get() else { return };
-        let result = self.compact(file).await;
-        file.files.lock().await.tail = None;
-        match result {
-            Ok(()) => file.compaction.borrow_mut().reset_backoff(),
-            Err(error) => self.report_failure(file, &error.to_string()),
-        }
-    }
-
-    fn report_failure(&self, file: &FileState, error: &str) {
+    pub(super) fn report_failure(&self, file: &FileState, error: &str) {
         lock(&self.replica.health).save_failures += 1;
         let (name, path, line) =
             (&*self.replica.name, file.store.place(), LogLine::MapNotSaved.of(self.subject()));
@@ -178,40 +152,8 @@ impl Replication {
         Ok(())
     }
 
-    async fn compact(&self, file: &FileState) -> Result<(), ThreadError> {
-        {
-            let files = &mut *file.files.lock().await;
-            if files.journal_len == 0 {
-                return Ok(());
-            }
-            files.tail = Some(Vec::new());
-        }
-        let (_, mut contents) = self.describe(file);
-        contents.writes = self.all_writes().await;
-        let base = file.store.prepare_base(contents).await?;
-
-        let files = &mut *file.files.lock().await;
-        // Otherwise a save has failed or has rewritten the base in the meantime.
-        let Some(tail) = files.tail.take().filter(|_| files.is_intact) else { return Ok(()) };
-        files.is_intact = false;
-        // Until the journal is replaced, it is valid for both bases.
-        append(file, files, journal::base_record(base.checksum)).await?;
-        file.store.change(FileChange::SwitchBase).await?;
-        (files.base, files.journal_len) = if tail.is_empty() {
-            file.store.change(FileChange::RemoveJournal).await?;
-            (base, 0)
-        } else {
-            let rest = [journal::start(base.checksum), tail].concat();
-            let len = rest.len();
-            file.store.change(FileChange::ReplaceJournal(rest)).await?;
-            (base, len)
-        };
-        files.is_intact = true;
-        Ok(())
-    }
-
     /// Returns the map's current state, and a file with everything except the entries.
-    fn describe(&self, file: &FileState) -> (SavedState, MapFile) {
+    pub(super) fn describe(&self, file: &FileState) -> (SavedState, MapFile) {
         let replica = &self.replica;
         let (label, types) = (self.node.shared.credentials.read().labels.own, replica.types.to_bytes());
         replica.update(|contents, now| {
@@ -235,26 +177,9 @@ impl Replication {
         })
     }
 
-    /// Removes some of the `keys`, and returns their writes for one record of the journal.
-    fn take_record(&self, keys: &mut Vec<Key>) -> Vec<Write> {
-        let mut taken = keys.split_off(keys.len().saturating_sub(MAX_RECORD_KEYS));
-        taken.sort_unstable();
-        taken.dedup();
-        let (mut taken, mut writes, mut bytes) = (taken.into_iter(), Vec::new(), 0);
-        self.replica.peek(|map| {
-            while bytes < MAX_RECORD_BYTES
-                && let Some(key) = taken.next()
-            {
-                writes.extend(map.get(&key).inspect(|write| bytes += write.size()));
-            }
-        });
-        keys.extend(taken);
-        writes
-    }
-
     /// Collects the entries page by page, so that the node's thread stays responsive. The next save covers the
     /// changes in the meantime. A map without a journal fits into one page.
-    async fn all_writes(&self) -> Vec<Write> {
+    pub(super) async fn all_writes(&self) -> Vec<Write> {
         let (mut writes, mut after) = (Vec::new(), None);
         loop {
             let mut page =
@@ -267,16 +192,4 @@ impl Replication {
             yield_now().await;
         }
     }
-}
-
-async fn append(file: &FileState, files: &mut Files, mut record: Vec<u8>) -> Result<(), ThreadError> {
-    files.tail.iter_mut().for_each(|tail| tail.extend(&record));
-    let is_first = files.journal_len == 0;
-    if is_first {
-        record = [journal::start(files.base.checksum), record].concat();
-    }
-    files.journal_len += record.len();
-    file.store
-        .change(if is_first { FileChange::ReplaceJournal(record) } else { FileChange::Append(record) })
-        .await
 }

@@ -22,7 +22,7 @@ pub(crate) struct MessagingNode {
     pub(crate) relays: Arc<Relays>,
     pub(crate) exposed: Arc<ExposedActors>,
     pub(crate) watched: WatchedAddresses,
-    pub(crate) transfers: Transfers,
+    pub(crate) transfers: Arc<Transfers>,
     /// Counts this node's own broadcasts that are queued for gossip. Each of them holds a clone of this `Arc`.
     pub(crate) broadcasts: Arc<()>,
 }
@@ -35,7 +35,7 @@ impl MessagingNode {
             relays: Arc::default(),
             exposed: Arc::default(),
             watched: WatchedAddresses::default(),
-            transfers: Transfers::default(),
+            transfers: Arc::default(),
             broadcasts: Arc::default(),
             shared,
         }

@@ -4,13 +4,19 @@ use std::sync::{Arc, Mutex};
 
 use memberlist_protocol::internal::{SortedSet, lock};
 
-use super::node::MessagingNode;
+use crate::runtime::Core;
 
-/// The transfers in progress, by their numbers from [`Core::number`](crate::runtime::Core::number).
+/// The transfers in progress, by their numbers from [`Core::number`].
 #[derive(Default)]
 pub(crate) struct Transfers(Mutex<SortedSet<u64>>);
 
 impl Transfers {
+    pub(crate) fn begin(self: &Arc<Self>, core: &Core) -> Transfer {
+        let number = core.number();
+        lock(&self.0).insert(number);
+        Transfer { transfers: self.clone(), number }
+    }
+
     pub(crate) fn count(&self) -> u64 {
         lock(&self.0).len() as u64
     }
@@ -22,16 +28,8 @@ impl Transfers {
 
 /// A guard that makes a leave wait for an outgoing transfer.
 pub struct Transfer {
-    node: Arc<MessagingNode>,
+    transfers: Arc<Transfers>,
     number: u64,
-}
-
-impl Transfer {
-    pub(crate) fn begin(node: &Arc<MessagingNode>) -> Self {
-        let number = node.core.number();
-        lock(&node.transfers.0).insert(number);
-        Self { node: node.clone(), number }
-    }
 }
 
 impl std::fmt::Debug for Transfer {
@@ -42,6 +40,6 @@ impl std::fmt::Debug for Transfer {
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        lock(&self.node.transfers.0).remove(&self.number);
+        lock(&self.transfers.0).remove(&self.number);
     }
 }

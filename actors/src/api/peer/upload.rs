@@ -15,7 +15,6 @@ use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTE
 use crate::public_types::{AskError, SendError, peer_message};
 use crate::send_queues::link::losses;
 use crate::user_messages::requests::lost;
-use crate::user_messages::transfers::Transfer;
 
 impl Peer {
     /// Streams a body of any length to the peer's [upload handler](crate::Cluster::serve_upload), and waits
@@ -43,7 +42,7 @@ impl Peer {
         head: &M,
         body: impl Stream<Item = io::Result<Bytes>> + 'static,
     ) -> Result<M::Result, AskError> {
-        let _delays_leave = Transfer::begin(&self.node);
+        let _delays_leave = self.node.transfers.begin(&self.node.core);
         self.upload_to(0, head, body).await
     }
 
