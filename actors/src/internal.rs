@@ -13,28 +13,31 @@ pub use memberlist_protocol::internal::{
 pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
-use crate::actor_messages::Backlog;
-use crate::actor_messages::{ToDelegates, WhenAlone};
-pub use crate::api::checked_open::open_with_check;
-pub use crate::api::join_hooks::{
-    absent_seeds, is_barred_from_work, is_new, is_only_seed, is_presumed_alone, is_probed, join_decision,
-    join_health, lacks_seeds,
-};
-use crate::api::leave::time_before_leave;
-pub use crate::api::library_handlers::LibraryHandlers;
-pub use crate::api::probes::{Probe, ProbeResponse, liveness};
-pub use crate::api::readiness::{eligibility, is_stopping, peek_eligibility, phase_changed, readiness};
-use crate::api::registration::Registration;
-pub use crate::api::relay::{Forwarder, Relayed, Waiting};
-pub use crate::api::shared_types::LocalCopy;
-pub use crate::api::shutdown::requested::{RequestedShutdown, request_shutdown};
 pub use crate::assembly::agent::{for_agent, keyring_error, start_errors};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::assembly::environment::{builder_from_variables, parse_dead_retention};
-pub use crate::handlers::FlowGate;
+pub use crate::cluster::checked_open::open_with_check;
+pub use crate::cluster::join_hooks::{
+    absent_seeds, is_barred_from_work, is_new, is_only_seed, is_presumed_alone, is_probed, join_decision,
+    join_health, lacks_seeds,
+};
+use crate::cluster::leave::time_before_leave;
+pub use crate::cluster::library_handlers::LibraryHandlers;
+pub use crate::cluster::probes::{Probe, ProbeResponse, liveness};
+pub use crate::cluster::readiness::{eligibility, is_stopping, peek_eligibility, phase_changed, readiness};
+use crate::cluster::registration::Registration;
+pub use crate::cluster::shutdown::requested::{RequestedShutdown, request_shutdown};
+use crate::context::actor_messages::Backlog;
+use crate::context::actor_messages::{ToDelegates, WhenAlone};
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{JoinHealth, OddSide, START_PERIOD};
+pub use crate::maps::handles::LocalCopy;
+use crate::messaging::answers;
+pub use crate::messaging::handlers::FlowGate;
+pub use crate::messaging::relay::{Forwarder, Relayed, Waiting};
+use crate::messaging::send_queues::losses;
+pub use crate::messaging::transfers::Transfer;
 pub use crate::metrics::topics::TopicCounters;
 use crate::metrics::{DropReason, RateLimitMetrics, RegistryMetrics};
 pub use crate::public_types::embedded::{Embedded, Encoding};
@@ -54,11 +57,8 @@ use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::type_mismatches;
 pub use crate::runtime::type_mismatches::{Direction, TypeMismatch};
 pub use crate::runtime::waits::Wait;
-use crate::send_queues::answers;
-use crate::send_queues::link::losses;
 pub use crate::supervisor::spawn::can_run_actors;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
-pub use crate::user_messages::transfers::Transfer;
 use crate::{
     AskError, BroadcastSent, Cluster, FromPeer, MapOptions, NodeId, Peer, PeerMessage, SendError, Stopped,
     Subscription, UpdateError,
@@ -318,7 +318,12 @@ pub fn report_undecodable<M: PeerMessage>(peer: &Peer) {
 /// Counts and logs that the `bytes`, which `from` has sent in pieces, are not a valid `M`.
 pub fn report_unreadable<M: PeerMessage>(node: &Cluster, from: &crate::NodeId, bytes: &[u8]) {
     let from = crate::Sender::Member(from.clone());
-    crate::handlers::report_unreadable::<M>(&node.node().core, &crate::MessageType::of::<M>(), &from, bytes);
+    crate::messaging::handlers::report_unreadable::<M>(
+        &node.node().core,
+        &crate::MessageType::of::<M>(),
+        &from,
+        bytes,
+    );
 }
 
 /// Records that a request has failed because the keyed actors on `peer` do not handle its `kind`.

@@ -95,63 +95,56 @@
 //! implementations of [`PeerMessage`](trait@PeerMessage) types, and the [`TraceHook`]. The node calls the
 //! application by sending messages to its actors, and every request to the application has a deadline.
 
-mod actor_messages;
-mod api;
 mod assembly;
-mod broadcast_queue;
+mod cluster;
 mod compat;
-mod delegates;
-mod failure_detector;
-mod handlers;
+mod context;
 #[doc(hidden)]
 pub mod internal;
 mod joining;
-mod membership_node;
+mod maps;
+mod membership;
+mod messaging;
 pub mod metrics;
 pub mod network;
-mod node_context;
-mod node_state;
-mod peer_link;
 pub mod prelude;
 mod public_types;
 #[cfg(test)]
 mod released;
-mod replicator;
 mod runtime;
 mod security;
-mod send_queues;
-mod streams;
 pub mod supervisor;
 mod test_hooks;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod transport;
-mod user_messages;
 
-pub use self::api::address::{Exposed, Remote};
-pub use self::api::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
-pub use self::api::cluster::{Cluster, WeakCluster};
-pub use self::api::fanout::{Fanout, Select};
-pub use self::api::node::{
+pub use self::cluster::fanout::{Fanout, Select};
+pub use self::cluster::node_actor::{
     ForceLeave, Join, Leave, Members, Node, Ping, SetMeta, SetPingPayload, SetTags, Shutdown, Subscribe,
 };
-pub use self::api::peer::{Peer, Sent};
-pub use self::api::shared_types::{
-    MapEvents, Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher,
-};
-pub use self::api::shared_value::{Shared, SharedValue};
+pub use self::cluster::shared_value::{Shared, SharedValue};
 #[cfg(any(feature = "actix-web", feature = "axum"))]
-pub use self::api::shutdown::listener::HttpListener;
-pub use self::api::shutdown::{GracefulShutdown, ShutdownError};
-pub use self::api::subscription::Subscription;
-pub use self::api::traced_addr::{TracedAddr, TracedMailbox};
-#[doc(hidden)]
-pub use self::api::traced_response::instrument_response;
+pub use self::cluster::shutdown::listener::HttpListener;
+pub use self::cluster::shutdown::{GracefulShutdown, ShutdownError};
+pub use self::cluster::{Cluster, WeakCluster};
 #[doc(hidden)]
 pub use self::compat::*;
 pub use self::joining::discover;
 pub use self::joining::discover::Discover;
 pub use self::joining::resolve::{Resolver, Resolving, SystemResolver};
+pub use self::maps::handles::{
+    MapEvents, Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher,
+};
+pub use self::maps::replicator::MapOptions;
+pub use self::messaging::address::{Exposed, Remote};
+pub use self::messaging::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
+pub use self::messaging::own_broadcasts::{Broadcast, BroadcastSent};
+pub use self::messaging::peer::{Peer, Sent};
+pub use self::messaging::send_queues::LinkStatus;
+pub use self::messaging::subscription::Subscription;
+pub use self::messaging::traced_addr::{TracedAddr, TracedMailbox};
+#[doc(hidden)]
+pub use self::messaging::traced_response::instrument_response;
 pub use self::metrics::{Histogram, InboxMetrics, LaneMetrics, Metrics};
 pub use self::public_types::address::Address;
 pub use self::public_types::errors::{
@@ -166,18 +159,15 @@ pub use self::public_types::leave_report::LeaveReport;
 pub use self::public_types::questions::{Admit, Export, Merge, SharedState};
 pub use self::public_types::readiness::{Readiness, ReadinessCheck};
 pub use self::public_types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
-pub use self::replicator::MapOptions;
 #[doc(hidden)]
 pub use self::runtime::logs::LogCause;
 pub use self::runtime::refused_peers::RefusedPeer;
 #[doc(hidden)]
 pub use self::runtime::rewritten_sources::SourceProblems;
 pub use self::security::keyring::Keyring;
-pub use self::send_queues::link::LinkStatus;
-pub use self::user_messages::own_broadcasts::{Broadcast, BroadcastSent};
-pub use crate::api::rotation::Rollout;
 pub use crate::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
 pub use crate::assembly::environment::EnvError;
+pub use crate::cluster::rotation::Rollout;
 pub use crate::public_types::json::Json;
 pub use crate::public_types::message_type::MessageType;
 pub use crate::public_types::peer_message::{

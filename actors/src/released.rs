@@ -5,12 +5,12 @@ use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::shared_state;
 use serde::{Deserialize, Serialize};
 
-use crate::api::address::watch::FindEnded;
-use crate::api::shared_value::Change;
-use crate::delegates::shared_states::SCHEMAS;
-use crate::replicator::{Replicator, legacy, wire};
-use crate::user_messages::established::IsEstablished;
-use crate::user_messages::fingerprints::DESCRIBE;
+use crate::cluster::shared_value::Change;
+use crate::maps::replicator::{Replicator, legacy, wire};
+use crate::membership::delegates::shared_states::SCHEMAS;
+use crate::messaging::address::watch::FindEnded;
+use crate::messaging::dispatch::established::IsEstablished;
+use crate::messaging::dispatch::fingerprints::DESCRIBE;
 use crate::{MessageType, PeerMessage, SharedState, SharedValue};
 
 /// A value of an application, whose description has each kind of shape.

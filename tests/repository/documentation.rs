@@ -54,8 +54,8 @@ fn from_env_and_the_guide_have_the_agents_variables() {
     };
     let [mut agent, library, shutdown, guide] = [
         "admin/src/bin/memberlist/settings.rs",
-        "actors/src/assembly/environment.rs",
-        "actors/src/api/shutdown/variables.rs",
+        "actors/src/assembly/environment/mod.rs",
+        "actors/src/cluster/shutdown/variables.rs",
         "docs/guide.md",
     ]
     .map(|path| variables(&read(&root().join(path))));

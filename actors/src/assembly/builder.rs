@@ -14,13 +14,13 @@ use memberlist_protocol::membership::Tags;
 use memberlist_protocol::wire::packet::Labels;
 use tokio::sync::oneshot;
 
-use crate::api::cluster::Cluster;
-use crate::api::registration::Registration;
-use crate::api::shared_value::{Shared, SharedValue};
-use crate::api::simulation::NetworkKind;
-use crate::api::state_settings::StateSettings;
 use crate::assembly::plan::StartPlan;
 use crate::assembly::{environment, start};
+use crate::cluster::Cluster;
+use crate::cluster::registration::Registration;
+use crate::cluster::shared_value::{Shared, SharedValue};
+use crate::cluster::simulation::NetworkKind;
+use crate::cluster::state_settings::StateSettings;
 use crate::joining::discover::{Discover, SeedSource};
 use crate::joining::resolve;
 use crate::joining::resolve::Resolver;

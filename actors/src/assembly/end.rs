@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use memberlist_protocol::wire::packet::packing::Packer;
 
-use crate::api::handle::HandleNode;
-use crate::delegates::DelegatesState;
-use crate::handlers::Handlers;
+use crate::cluster::handle::HandleNode;
+use crate::context::NodeLocal;
 use crate::joining::snapshot::SnapshotWriter;
-use crate::node_context::NodeLocal;
-use crate::node_state::MembershipState;
+use crate::membership::delegates::DelegatesState;
+use crate::membership::node_state::MembershipState;
+use crate::messaging::handlers::Handlers;
 use crate::public_types::NodeEvent;
 use crate::runtime::logs;
 use crate::supervisor::{Ended, Supervisor};

@@ -15,10 +15,10 @@ use memberlist_protocol::wire::packet::Labels;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 
-use crate::api::handle::HandleNode;
-use crate::api::registration::Registration;
-use crate::api::simulation::NetworkKind;
-use crate::api::state_settings::StateSettings;
+use crate::cluster::handle::HandleNode;
+use crate::cluster::registration::Registration;
+use crate::cluster::simulation::NetworkKind;
+use crate::cluster::state_settings::StateSettings;
 use crate::joining::advertise::Advertised;
 use crate::joining::discover::{MAX_SOURCES, SeedSource};
 use crate::joining::drain::{self, DrainFile};

@@ -19,29 +19,29 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::oneshot;
 
-use crate::api::handle::HandleNode;
-use crate::api::node::Node;
-use crate::api::registration::Registration;
-use crate::api::simulation::SimulationRng;
 use crate::assembly::end::{CloseGuard, run_until_end};
 use crate::assembly::plan::{Attach, StartPlan};
 use crate::assembly::supervised::{ActorStates, start_actors};
-use crate::delegates::DelegatesState;
+use crate::cluster::handle::HandleNode;
+use crate::cluster::node_actor::Node;
+use crate::cluster::registration::Registration;
+use crate::cluster::simulation::SimulationRng;
+use crate::context::{NodeLocal, NodeShared};
 use crate::joining::advertise::Advertised;
 use crate::joining::advertise::route::AutoAddress;
 use crate::joining::discover::SeedSource;
 use crate::joining::snapshot::RestoredSnapshot;
 use crate::joining::{JoiningNode, advertise, discover, snapshot};
-use crate::membership_node::MembershipNode;
+use crate::membership::context::MembershipNode;
+use crate::membership::delegates::DelegatesState;
+use crate::membership::node_state::MembershipState;
+use crate::messaging::local::MessagingLocal;
 #[cfg(feature = "tls")]
 use crate::network::secured::Secured;
-use crate::node_context::{NodeLocal, NodeShared};
-use crate::node_state::MembershipState;
 use crate::public_types::StartError;
 use crate::runtime::timers::Timers;
 use crate::runtime::{Core, logs, now, store};
 use crate::security::{Credentials, Keyring, keyring};
-use crate::user_messages::local::MessagingLocal;
 
 /// A guard for a newly started node. It stops the node if it is dropped before `take` is called.
 pub(crate) struct StartedNode(Option<(Arc<HandleNode>, Addr<Node>)>);
@@ -155,7 +155,7 @@ pub(crate) async fn start(
     let joining =
         Arc::new(JoiningNode::new(shared.clone(), plan.network.clone(), plan.resolver, seed_port, address));
     #[cfg(feature = "testing")]
-    if plan.network_kind == crate::api::simulation::NetworkKind::TestCluster {
+    if plan.network_kind == crate::cluster::simulation::NetworkKind::TestCluster {
         joining.attempts.trust_names();
     }
     if lacks_seeds {

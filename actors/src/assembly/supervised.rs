@@ -9,28 +9,28 @@ use std::time::Instant;
 use actix::Addr;
 use memberlist_protocol::internal::lock;
 
-use crate::api::handle::HandleNode;
-use crate::api::node::Node;
-use crate::api::registration::Registration;
 use crate::assembly::end::announce_leave;
-use crate::broadcast_queue::{BroadcastQueue, QueueState};
-use crate::delegates::{Delegates, DelegatesState};
-use crate::failure_detector::FailureDetector;
-use crate::membership_node::MembershipNode;
+use crate::cluster::handle::HandleNode;
+use crate::cluster::node_actor::Node;
+use crate::cluster::registration::Registration;
+use crate::context::NodeLocal;
+use crate::maps::replicator::{MapsNode, Replicator};
+use crate::membership::broadcast_queue::{BroadcastQueue, QueueState};
+use crate::membership::context::MembershipNode;
+use crate::membership::delegates::{Delegates, DelegatesState};
+use crate::membership::failure_detector::FailureDetector;
+use crate::membership::node_state::{MembershipState, NodeState};
+use crate::membership::transport::former_instances::FormerInstances;
+use crate::membership::transport::packet_streams::ReceivedPackets;
+use crate::membership::transport::{Transport, TransportNode, TransportState};
+use crate::messaging::peer_link::LinkNode;
 use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, REPLICATOR, STATE, TRANSPORT};
 use crate::metrics::{DropReason, up};
-use crate::node_context::NodeLocal;
-use crate::node_state::{MembershipState, NodeState};
-use crate::peer_link::LinkNode;
 use crate::public_types::NodeEvent;
-use crate::replicator::{MapsNode, Replicator};
 use crate::runtime::{Core, LogLine, log, logs};
 use crate::supervisor;
 use crate::supervisor::watchdog::Heartbeat;
 use crate::supervisor::{Child, Supervisor};
-use crate::transport::former_instances::FormerInstances;
-use crate::transport::packet_streams::ReceivedPackets;
-use crate::transport::{Transport, TransportNode, TransportState};
 
 /// The contexts and the state of the node's actors, as far as the startup has created them.
 pub(super) struct ActorStates {

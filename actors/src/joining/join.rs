@@ -15,7 +15,8 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::actor_messages::{JoinFailure, PushPull, ToState, ToTransport};
+use crate::context::NodeShared;
+use crate::context::actor_messages::{JoinFailure, PushPull, ToState, ToTransport};
 use crate::joining::JoiningNode;
 use crate::joining::advertise::route;
 use crate::joining::attempts::JoinRequester;
@@ -23,7 +24,6 @@ use crate::joining::lookup::look_up;
 use crate::joining::search_result::SearchResult;
 use crate::joining::seed::{Seed, names_no_port, parse};
 use crate::metrics::DropReason;
-use crate::node_context::NodeShared;
 use crate::public_types::{Awaited, Condition, JoinError, Joined};
 use crate::runtime::{InboxRefusal, join_all};
 

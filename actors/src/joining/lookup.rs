@@ -10,7 +10,7 @@ use memberlist_protocol::sync::reconnect::SeedIdentity;
 use rand::seq::IndexedRandom;
 use tokio::time::timeout;
 
-use crate::actor_messages::JoinFailure;
+use crate::context::actor_messages::JoinFailure;
 use crate::joining::JoiningNode;
 use crate::joining::resolve::NO_ADDRESS;
 use crate::joining::seed::MAX_QUOTED_CHARS;

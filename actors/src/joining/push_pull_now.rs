@@ -7,8 +7,8 @@ use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::{Member, MemberState};
 use tokio::sync::oneshot;
 
-use crate::actor_messages::{PushPull, ToTransport};
-use crate::node_context::NodeShared;
+use crate::context::NodeShared;
+use crate::context::actor_messages::{PushPull, ToTransport};
 use crate::runtime::Core;
 use crate::runtime::join_all;
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use memberlist_protocol::internal::{SortedMap, SortedSet};
 
-use crate::actor_messages::JoinFailure;
+use crate::context::actor_messages::JoinFailure;
 use crate::joining::decision::Contact;
 use crate::public_types::{JoinError, Refusal};
 use crate::runtime::now;

@@ -18,11 +18,11 @@ use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use tokio::time::{sleep, timeout};
 
+use crate::context::NodeLocal;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::peer_file::{self, PeerFile};
 use crate::joining::{JoiningNode, discover};
 use crate::metrics::up;
-use crate::node_context::NodeLocal;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{LogLine, ThreadError, log, logs};
 

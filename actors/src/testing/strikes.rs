@@ -1,9 +1,9 @@
 //! Lists the places at which a test can inject a panic.
 
-use crate::actor_messages::{ToDelegates, ToDetector, ToQueue, ToReplicator, ToState, ToTransport};
+use crate::context::actor_messages::{ToDelegates, ToDetector, ToQueue, ToReplicator, ToState, ToTransport};
+use crate::messaging::send_queues::ToLink;
 use crate::metrics::actor_names::{DELEGATES, DETECTOR, LINK, QUEUE, REPLICATOR, STATE, TRANSPORT};
 use crate::runtime::inbox::Named;
-use crate::send_queues::link::ToLink;
 use crate::test_hooks::fail_points::testing::{Pair, Strikes};
 
 impl Strikes {

@@ -139,7 +139,7 @@ fn blocking_handler_logs_a_warning_but_a_slow_handler_does_not() {
     // The log lines come from other threads.
     let log = Log::default();
     // Other tests in this process measure their allocations, so their log lines must not be stored.
-    let about_handlers = filter_fn(|line| line.target().starts_with("actix_memberlist::handlers"));
+    let about_handlers = filter_fn(|line| line.target().starts_with("actix_memberlist::messaging::handlers"));
     tracing::subscriber::set_global_default(about_handlers.with_subscriber(log.clone()))
         .expect("no other test sets it");
     System::new().block_on(async {

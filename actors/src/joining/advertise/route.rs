@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, MutexGuard, oneshot};
 use tokio::time::sleep;
 
 use super::{AddressChoice, is_routable};
-use crate::actor_messages::{OwnUpdate, ToState};
+use crate::context::actor_messages::{OwnUpdate, ToState};
 use crate::joining::JoiningNode;
 use crate::network::Network;
 use crate::runtime::{Core, LogLine, log};

@@ -9,10 +9,10 @@ use tokio::sync::oneshot;
 
 use super::notices::Notice;
 use super::{Attempts, AttemptsState, JoinRequester, SLOW_START_THRESHOLD};
-use crate::actor_messages::ToState;
+use crate::context::NodeShared;
+use crate::context::actor_messages::ToState;
 use crate::joining::decision::{Basis, Contact, Decision, PeerStatus};
 use crate::joining::discover::pace::pause_alone;
-use crate::node_context::NodeShared;
 use crate::public_types::display::Unreachable;
 use crate::public_types::{JoinState, NodeEvent};
 use crate::runtime::{Core, LogLine, log};

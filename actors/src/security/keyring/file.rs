@@ -4,7 +4,7 @@
 //! configuration. For the same reason, a node refuses to start if it cannot read the file.
 //!
 //! A second file lists the ids of replaced keys. If the configured key is listed there, the node never tries
-//! it as a [fallback key](crate::transport::other_keys).
+//! it as a [fallback key](crate::membership::transport::other_keys).
 
 use std::io;
 use std::path::PathBuf;

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::environment::{Dns, Identity, WallClock};
 use super::tasks::TaskSet;
-use crate::api::shutdown::simulated;
+use crate::cluster::shutdown::simulated;
 use crate::{Cluster, LeaveReport};
 
 /// How long a replica may take to become ready before the test fails instead of hanging. The timeout is

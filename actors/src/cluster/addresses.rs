@@ -1,0 +1,82 @@
+//! Gives local actors addresses, and resolves the addresses of other actors.
+
+use actix::Recipient;
+use memberlist_protocol::wire::handler_name::ADDRESS_NUMBERS;
+use rand::RngExt;
+use rand::rand_core::UnwrapErr;
+use rand::rngs::SysRng;
+
+use super::Cluster;
+use crate::cluster::handle::HandleNode;
+use crate::cluster::registration::Registration;
+use crate::messaging::address::watch::FindEnded;
+use crate::messaging::address::{Exposed, Remote};
+use crate::messaging::subscription::Subscription;
+use crate::public_types::Stopped;
+use crate::public_types::address::Address;
+use crate::public_types::peer_message::{PeerMessage, check_numbered};
+
+impl Cluster {
+    /// Gives an actor, a [handler function](crate::handler_fn) or a [channel](crate::channel()) an [`Address`] that
+    /// can travel in messages. Any node can [`resolve`](Self::resolve) the address immediately.
+    ///
+    /// Each call creates a new address, and causes no network traffic. See [`serve`](Self::serve) for ordering and
+    /// backpressure.
+    ///
+    /// ```
+    /// # use actix_memberlist::{Address, Cluster, Peer, PeerMessage, handler_fn};
+    /// # use serde::{Deserialize, Serialize};
+    /// # use std::time::Duration;
+    /// #[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
+    /// #[rtype(result = "()")]
+    /// struct Line(String);
+    ///
+    /// #[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
+    /// #[rtype(result = "()")]
+    /// struct Build {
+    ///     log: Address<Line>,
+    /// }
+    ///
+    /// # async fn example(node: &Cluster, worker: &Peer) -> Result<(), Box<dyn std::error::Error>> {
+    /// let log = node.expose(handler_fn(async |Line(line)| println!("{line}")))?;
+    /// worker.ask(&Build { log: log.address() }, Duration::from_secs(60)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`Stopped`] if the node has stopped.
+    ///
+    /// # Panics
+    /// Panics if the operating system provides no random numbers.
+    pub fn expose<M: PeerMessage>(&self, to: Recipient<M>) -> Result<Exposed<M>, Stopped> {
+        check_numbered::<M>();
+        let node = self.node();
+        node.messaging.exposed.responder.get_or_init(|| answer_polls(node));
+
+        let actor = to.clone();
+        let number = node.messaging.exposed.insert(Box::new(move || actor.connected()), || draw_number(node));
+        let serving = node.register(Registration::messages(number, None, to));
+        let serving = serving.inspect_err(|_| node.messaging.exposed.remove(number))?;
+        Ok(Exposed::new(node.messaging.clone(), number, serving))
+    }
+
+    /// Returns a handle to the actor at `address`, which may be on this node. This causes no network traffic.
+    ///
+    /// If the address has ended or is malformed, the handle's calls fail.
+    pub fn resolve<M: PeerMessage>(&self, address: &Address<M>) -> Remote<M> {
+        Remote::new(self.node().messaging.clone(), address)
+    }
+}
+
+fn answer_polls(node: &HandleNode) -> Result<Subscription, Stopped> {
+    let exposed = node.messaging.exposed.clone();
+    node.register(Registration::responder(0, move |poll: FindEnded| poll.answer(&exposed)))
+}
+
+fn draw_number(node: &HandleNode) -> u64 {
+    match &node.simulation_rng {
+        Some(seeded) => seeded.next_generator().random_range(ADDRESS_NUMBERS),
+        None => UnwrapErr(SysRng).random_range(ADDRESS_NUMBERS),
+    }
+}

@@ -1,0 +1,135 @@
+//! Sends a message or a request to several peers, using each peer's own link.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_core::Stream;
+use memberlist_protocol::membership::{Member, NodeId};
+
+use crate::cluster::Cluster;
+use crate::messaging::answers::{PendingAnswer, poll_first};
+use crate::messaging::peer::Peer;
+use crate::public_types::peer_message::PeerMessage;
+use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
+
+/// Selects the members that receive a message. The local node is never selected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Select {
+    /// All other members.
+    Others,
+    /// The members that have this tag with this value.
+    Tagged(String, String),
+    /// The listed members. Members that are dead, have left or are unknown are skipped.
+    Only(Vec<NodeId>),
+}
+
+impl Select {
+    pub(crate) fn names(&self, member: &Member) -> bool {
+        match self {
+            Self::Others => true,
+            Self::Tagged(key, value) => member.tags.get(key) == Some(value),
+            Self::Only(ids) => ids.contains(&member.id),
+        }
+    }
+}
+
+/// The result of [`Cluster::send_all`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fanout {
+    /// The number of members for which the message was queued.
+    pub queued: usize,
+    /// The members for which the message could not be queued, each with its error.
+    pub refused: Vec<(NodeId, SendError)>,
+}
+
+impl Cluster {
+    /// Sends a message to each selected member, with the guarantees of [`Peer::send`].
+    ///
+    /// The usual way to publish to many nodes is `Topic::publish` in `actix-memberlist-services`. Prefer
+    /// `send_all` if the sender chooses the receivers, for example by tag.
+    ///
+    /// Each member has its own queue, so a slow or dead member does not delay the rest. The result reports
+    /// only whether the message was queued.
+    pub fn send_all<M: PeerMessage>(&self, to: Select, msg: &M) -> Fanout {
+        let mut fanout = Fanout::default();
+        // All links share the encoded bytes.
+        let bytes = peer_message::encode(msg);
+        for peer in self.peers_of(&to) {
+            match bytes.clone().and_then(|bytes| peer.queue::<M>(bytes)) {
+                Ok(_) => fanout.queued += 1,
+                Err(error) => fanout.refused.push((peer.id().clone(), error)),
+            }
+        }
+        fanout
+    }
+
+    /// Sends a request to each selected member concurrently, and returns a stream of the responses in order
+    /// of arrival. This is the usual way to query the cluster (scatter-gather).
+    ///
+    /// The stream yields one item per member. A member that does not respond before the timeout `within`
+    /// yields [`AskError::Timeout`].
+    ///
+    /// The stream does not wait for [unreachable](crate::View::is_unreachable) members. A member that is
+    /// already unreachable is skipped, and yields `NotSent::Never(Cause::Unreachable)`. A member that becomes
+    /// unreachable later yields `NotSent::Unknown(Cause::Unreachable)` as soon as this node detects that.
+    #[doc(alias = "scatter_gather", alias = "query")]
+    pub fn ask_all<M: PeerMessage>(
+        &self,
+        to: Select,
+        msg: &M,
+        within: Duration,
+    ) -> impl Stream<Item = (NodeId, Result<M::Result, AskError>)> + Send + Unpin + use<M> {
+        let bytes = peer_message::encode(msg);
+        // Send the requests now, not when the stream is first polled.
+        let ask = |peer: Peer| {
+            (peer.id().clone(), Box::pin(peer.request_if_reachable::<M>(bytes.clone(), within)) as _)
+        };
+        PendingAnswers(self.peers_of(&to).into_iter().map(ask).collect())
+    }
+
+    /// Returns a `Peer` for each selected member.
+    pub(super) fn peers_of(&self, to: &Select) -> Vec<Peer> {
+        let view = self.view();
+        let others = view.alive().filter(|member| member.id != view.local().id && to.names(member));
+        others.map(|member| Peer::new(member.id.clone(), self.node().messaging.clone())).collect()
+    }
+}
+
+impl Peer {
+    /// Sends a [`request`](Peer::request) that fails as soon as the member is unreachable. Nothing is sent if
+    /// the member is already unreachable.
+    fn request_if_reachable<M: PeerMessage>(
+        &self,
+        bytes: Result<Bytes, SendError>,
+        within: Duration,
+    ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
+        let (mut view, name) = (self.node.core.view.follow(), self.id().shared_name().clone());
+        let is_reachable = !view.borrow().is_unreachable(&name);
+        let response = is_reachable.then(|| self.request::<M>(bytes, within));
+        async move {
+            let unreachable = Cause::Unreachable;
+            let Some(response) = response else { return Err(AskError::NotSent(NotSent::Never(unreachable))) };
+            tokio::select! {
+                biased;
+                response = response => response,
+                Ok(()) = view.until(|view| view.is_unreachable(&name)) => {
+                    Err(AskError::NotSent(NotSent::Unknown(unreachable)))
+                }
+            }
+        }
+    }
+}
+
+/// A stream of the responses to pending requests.
+struct PendingAnswers<R>(Vec<PendingAnswer<'static, Result<R, AskError>>>);
+
+impl<R> Stream for PendingAnswers<R> {
+    type Item = (NodeId, Result<R, AskError>);
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.0.is_empty() { Poll::Ready(None) } else { poll_first(&mut self.0, cx).map(Some) }
+    }
+}

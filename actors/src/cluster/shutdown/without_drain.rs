@@ -1,0 +1,79 @@
+//! A graceful shutdown in one call, for applications without a load balancer.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::{GracefulShutdown, Kind, begin};
+use crate::cluster::Cluster;
+use crate::public_types::Stopped;
+use crate::public_types::leave_report::LeaveReport;
+use crate::runtime::{now, thread};
+
+impl Cluster {
+    /// Waits for SIGTERM or SIGINT (Ctrl-C), and then shuts the service down gracefully.
+    ///
+    /// Behind a load balancer, use [`GracefulShutdown`] instead, which keeps serving
+    /// until the balancer has removed the replica.
+    ///
+    /// After the signal, this method awaits `stop_serving`, which should complete when all requests have
+    /// finished. The node then [leaves](Cluster::leave) and [shuts down](Cluster::shutdown). This order
+    /// ensures that changes made by the last requests are still replicated.
+    ///
+    /// The shutdown lasts at most `within`. Open requests are abandoned after three quarters of that time, or
+    /// on a second signal. A signal within one second of the first is ignored, because `timeout` and process
+    /// groups deliver duplicates. Once the future has been polled, these signals no longer terminate the
+    /// process.
+    ///
+    /// ```
+    /// # use {actix_memberlist::Cluster, std::time::Duration};
+    /// # async fn example(node: Cluster) -> std::io::Result<()> {
+    /// # struct Server; impl Server { async fn stop(&self, graceful: bool) {} }
+    /// # let server = Server;
+    /// // `server` is the handle of an actix-web server with `disable_signals`.
+    /// node.shutdown_on_signal(Duration::from_secs(10), || server.stop(true)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns an error if the node stops before it can leave, or the signal handlers cannot be installed.
+    /// `stop_serving` is called only after a signal.
+    pub async fn shutdown_on_signal<F: Future>(
+        &self,
+        within: Duration,
+        stop_serving: impl FnOnce() -> F,
+    ) -> io::Result<LeaveReport> {
+        let shutdown = GracefulShutdown::new(self, Kind::WithoutDrain).listen()?;
+        let mut controls = shutdown.controls.follow();
+        tokio::select! {
+            biased;
+            _ = controls.until(|controls| controls.was_asked_to_stop) => {}
+            () = shutdown.node_stopped() => return Err(io::Error::other(Stopped)),
+        }
+
+        // The time counts from the signal, even if another shutdown began earlier.
+        let began = begin(self);
+        let shutdown = shutdown.deadline(within.saturating_add(now() - began));
+        shutdown.publish_deadline();
+        self.node().client_streams.close_all();
+
+        // The caller may not have a runtime with timers, and the node's runtime ends with the node.
+        let (mut timer, expired) = oneshot::channel::<()>();
+        let timed = shutdown.clone();
+        thread::start("shutdown", async move || {
+            tokio::select! {
+                () = timer.closed() => {}
+                () = timed.requests_timeout(began) => {}
+            }
+        })?;
+        let requests_abandoned = tokio::select! {
+            biased;
+            _ = stop_serving() => false,
+            _ = expired => true,
+        };
+
+        shutdown.leave_and_stop(requests_abandoned).await.map_err(|_| io::Error::other(Stopped))
+    }
+}

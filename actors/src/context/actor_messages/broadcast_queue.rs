@@ -1,0 +1,105 @@
+//! Messages for the BroadcastQueue actor.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use memberlist_protocol::gossip::ring::Segment;
+use memberlist_protocol::membership::member::meta_len;
+use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::wire::message::UserBroadcast;
+use memberlist_protocol::wire::relay::BroadcastId;
+
+use crate::context::delivery::QueuedBroadcast;
+use crate::public_types::NotSent;
+use crate::runtime::inbox::{Item, Named, messages};
+use crate::runtime::{Inbox, Reply};
+
+use super::{Addressed, Mailboxes};
+
+messages! {
+    /// A message to BroadcastQueue.
+    ToQueue => queue;
+
+    /// Queues a member's latest alive message for gossip, replacing any queued update about the same instance
+    /// of that member. Sent by `NodeState`.
+    "record" Record(Arc<Member>),
+    /// Queues an encoded membership update other than an alive message, replacing any queued update about the
+    /// same instance of the member. Sent by `NodeState`.
+    "written" Written(Box<(NodeId, Box<[u8]>)>),
+    /// Queues a broadcast from the application. Sent by the `Cluster` handle.
+    "broadcast" Broadcast(Box<BroadcastRequest>),
+    /// Asks the queue to forward a broadcast that originated on another node. Sent by `Delegates`.
+    "forward" Forward(Box<UserBroadcast>),
+    /// Asks the queue to relay a broadcast to the next group of members. Broadcasts are relayed along a ring
+    /// of all members, and the relay header specifies the segment of the ring that this node must cover.
+    /// `is_new` is false if this node has received the broadcast before. Sent by `Delegates`.
+    "relay" Relay { relayed: Box<(UserBroadcast, RelayHeader)>, is_new: bool },
+    /// Asks the queue to spread a broadcast that this node received from another node over a stream. Sent by
+    /// `Delegates`.
+    "adopt" Adopt(Box<UserBroadcast>),
+    /// Reports that peers have acknowledged every relay message for a broadcast that originated on this node.
+    /// Sent by `Transport`.
+    "relayed" Relayed(Box<QueuedBroadcast>),
+    /// Reports that datagrams to or from the given member are not getting through. Sent by `FailureDetector`.
+    "stream_only" StreamOnly(Box<NodeId>),
+    /// Reports that a member has broadcasts that this node has not received. Sent by `Transport`.
+    "missing" Missing(Box<(NodeId, Vec<BroadcastId>)>),
+    /// Reports that a member has missed the listed broadcasts and is requesting them from this node. Sent by
+    /// `Transport`.
+    "graft" Graft(Box<(Arc<Member>, Vec<BroadcastId>)>),
+    /// Asks the queue to gossip at a faster rate, and to reply once all of this node's broadcasts have been
+    /// sent. Sent while the node is leaving the cluster.
+    "flush" Flush(Reply<()>),
+    /// Asks the queue to send the given leave message directly to randomly chosen members, and to reply with
+    /// the number of recipients. Sent by the `Cluster` handle.
+    "farewell" SendLeave(Box<(Bytes, Reply<usize>)>),
+}
+
+/// The relay header that accompanies a relayed broadcast.
+#[derive(Clone, Copy)]
+pub(crate) struct RelayHeader {
+    /// The sequence number that the recipient of the relayed broadcast must acknowledge, or 0 if no
+    /// acknowledgement is expected.
+    pub(crate) seq: u32,
+    pub(crate) segment: Segment,
+    /// The source address of the relayed packet, and the ID of the node instance that encrypted the packet.
+    pub(crate) sender: (SocketAddr, u64),
+}
+
+/// The handling of a broadcast if the node knows no other member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WhenAlone {
+    /// The broadcast is sent when the node has a peer.
+    Hold,
+    /// The broadcast is discarded, because a joining node receives the full state instead.
+    Discard,
+}
+
+/// A request to queue a user broadcast.
+pub(crate) struct BroadcastRequest {
+    pub(crate) name: Option<Arc<str>>,
+    pub(crate) replaces: Vec<String>,
+    pub(crate) message: UserBroadcast,
+    /// Whether the broadcast is small enough for gossip. Larger broadcasts are sent over streams.
+    pub(crate) gossiped: bool,
+    pub(crate) when_alone: WhenAlone,
+    pub(crate) spread: Reply<Result<(), NotSent>>,
+    /// A reference-counted token that is held until the broadcast has been sent. A leaving node checks the
+    /// token's reference count to find out whether any of its own broadcasts are still unsent.
+    pub(crate) own: Arc<()>,
+}
+
+impl Item for ToQueue {
+    fn weight(&self) -> usize {
+        match self {
+            Self::Record(member) => meta_len(&member.meta, &member.tags),
+            Self::Written(update) => update.1.len(),
+            Self::Forward(m) | Self::Adopt(m) => m.kind.len() + m.bytes.len(),
+            Self::Relay { relayed, .. } => relayed.0.kind.len() + relayed.0.bytes.len(),
+            Self::Missing(missing) => missing.1.len() * size_of::<BroadcastId>(),
+            Self::Graft(graft) => graft.1.len() * size_of::<BroadcastId>(),
+            _ => 0,
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Messages for the Delegates actor.
+
+use std::sync::Arc;
+
+use actix::Recipient;
+use bytes::Bytes;
+use memberlist_protocol::membership::table::Change;
+use memberlist_protocol::membership::{Name, NodeId, View};
+use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
+
+use crate::messaging::handlers::HandlerRegistration;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::{Admit, Export, MemberEvent, Merge};
+use crate::runtime::inbox::{Item, Named, messages};
+use crate::runtime::{Inbox, NewSubscription, Pump, Reply, SubscriberQueue};
+
+use super::{Addressed, Mailboxes, RelayHeader};
+
+/// The component that asked the application whether to admit a node. The application's decision is sent back
+/// to this component.
+pub(crate) enum AdmissionOrigin {
+    /// The `NodeState` actor asked whether to admit the new member with this name.
+    State { name: Name, number: u64 },
+    /// The request came from a task that handles a push/pull stream. The decision is sent through the reply
+    /// channel.
+    Stream(Reply<Result<(), String>>),
+}
+
+/// The treatment of the queued messages of a handler that is removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Backlog {
+    Deliver,
+    Discard,
+}
+
+/// The registration of an application actor whose state is exchanged with peers during push/pull.
+pub(crate) struct SharedStateRegistration {
+    pub(crate) number: u64,
+    pub(crate) key: &'static str,
+    /// The message type of the state, or `None` if the application encodes the state itself.
+    pub(crate) of: Option<MessageType>,
+    pub(crate) export: Recipient<Export>,
+    pub(crate) merges: Arc<SubscriberQueue<Merge>>,
+    pub(crate) pump: Option<Pump>,
+    /// Whether this shared state was omitted from the last push/pull because it did not fit within the size
+    /// limit for shared states.
+    pub(crate) left_out: bool,
+}
+
+impl Drop for SharedStateRegistration {
+    /// Ends the background task that waits for peers' copies of this shared state.
+    fn drop(&mut self) {
+        self.merges.close();
+    }
+}
+
+messages! {
+    /// A message to Delegates.
+    ToDelegates => delegates;
+
+    /// Delivers a batch of membership changes, together with the view that results from them. Sent by
+    /// `NodeState`.
+    "events" Events { changes: Vec<(u64, Change)>, view: View },
+    /// Delivers an application broadcast received from a peer, with the relay header if the broadcast was
+    /// relayed. Sent by `Transport`.
+    "user" User { message: UserBroadcast, relay_header: Option<RelayHeader> },
+    /// Delivers a broadcast that arrived over a peer link. A link is used if the broadcast is too large for
+    /// gossip, or if datagrams do not reach this node.
+    "deliver" Deliver { broadcast: UserBroadcast, reply: Reply<Receipt> },
+    /// Asks the application whether to admit a node to the cluster. Sent by `NodeState` and by the tasks that
+    /// handle push/pull streams.
+    "admit" Admit { question: Admit, asker: AdmissionOrigin },
+    /// Requests the application's shared states, encoded for a peer. Sent by a task that handles a push/pull
+    /// stream.
+    "export" Export { joining: bool, reply: Reply<Bytes> },
+    /// Delivers the shared states received from a peer, so that the application can merge them. Sent by a
+    /// task that handles a push/pull stream.
+    "merge_shared" MergeShared { from: NodeId, joining: bool, shared: Bytes },
+    /// Registers an application actor whose state is shared with peers. Sent by the `Cluster` handle.
+    "share" Share(SharedStateRegistration),
+    /// Registers a subscriber to membership events. Sent by the `Cluster` handle.
+    "subscribe" Subscribe(NewSubscription<MemberEvent>),
+    /// Registers a handler for application messages. Sent by the `Cluster` handle.
+    "serve" Serve(HandlerRegistration),
+    /// Starts a task that forwards node events or link events to a subscriber. Sent by the `Cluster` handle.
+    "run" Run(Pump),
+    /// Starts a task on the node's thread. The task runs until it completes or the node stops. Sent by the
+    /// `Cluster` handle.
+    "work" Work(Pump),
+    /// Removes the subscription whose registration ID is `number`. Sent when a `Subscription` is dropped.
+    "unsubscribe" Unsubscribe { number: u64, backlog: Backlog },
+}
+
+impl Item for ToDelegates {
+    fn weight(&self) -> usize {
+        match self {
+            Self::User { message, .. } => message.kind.len() + message.bytes.len(),
+            _ => 0,
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! The per-node state that actors and callers share.
+//!
+//! [`shared::NodeShared`] holds the parts that any thread may use. [`local::NodeLocal`] holds the parts that
+//! stay on the node's thread and therefore need no locks. [`packets`] sends packets, and [`held_packets`]
+//! stores packets for a retry.
+
+pub(crate) mod actor_messages;
+pub(crate) mod datagrams;
+pub(crate) mod delivery;
+pub(crate) mod held_packets;
+pub(crate) mod local;
+pub(crate) mod packet_streams;
+pub(crate) mod packets;
+mod ping;
+mod probation;
+mod routes;
+pub(crate) mod shared;
+pub(crate) mod streams;
+
+pub(crate) use self::local::NodeLocal;
+pub(crate) use self::shared::NodeShared;

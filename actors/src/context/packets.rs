@@ -1,0 +1,217 @@
+//! Sends packets.
+//!
+//! Each actor writes to the socket directly, because an intermediate actor would cost a task switch per
+//! packet. When the socket would block, user messages stay in their queue, and a few membership packets are
+//! stored for a retry. Transport sends the stored membership packets before any user messages.
+
+use memberlist_protocol::wire::message::Message;
+
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use memberlist_protocol::gossip::{Gossip, Piggyback};
+use memberlist_protocol::membership::NodeId;
+
+use crate::context::NodeLocal;
+use crate::context::actor_messages::ToDetector;
+use crate::context::delivery::QueuedBroadcast;
+use crate::context::held_packets::HeldPacket;
+use crate::metrics::DropReason;
+use crate::runtime::{LogLine, log};
+
+thread_local! {
+    /// Scratch buffer for encoding packets. All nodes on a thread can share it, because it is used only
+    /// within one call.
+    pub(crate) static OUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
+/// How a packet travels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Via {
+    /// Over UDP or a packet stream, whichever the [route](super::routes) to the destination uses.
+    Route,
+    /// Over UDP in any case, to find out whether UDP works.
+    Udp,
+}
+
+impl NodeLocal {
+    /// Sends messages to one node, with piggybacked gossip.
+    ///
+    /// `run` is the instance number of the target node, if known. If the packet contains a ping, `report` is
+    /// the ping's sequence number, so that FailureDetector can be notified if the send fails.
+    pub(crate) fn send_messages(
+        &self,
+        to: SocketAddr,
+        run: u64,
+        messages: &[Message],
+        piggyback: Piggyback,
+        report: Option<u32>,
+    ) {
+        self.send_messages_via(Via::Route, (to, run), messages, piggyback, report);
+    }
+
+    /// Like [`send_messages`](Self::send_messages), but lets the caller insist on UDP.
+    pub(crate) fn send_messages_via(
+        &self,
+        via: Via,
+        (to, run): (SocketAddr, u64),
+        messages: &[Message],
+        piggyback: Piggyback,
+        report: Option<u32>,
+    ) {
+        // Gossip would be wasted on a datagram that probably does not arrive.
+        let piggyback = if via == Via::Udp && self.uses_stream(to) { Piggyback::No } else { piggyback };
+        let mut gossip = self.gossip.borrow_mut();
+        let waits = !gossip.is_empty();
+        let limit = if waits { self.core.retransmit_limit() } else { 0 };
+        let ended = |ticket, end| QueuedBroadcast::sent(&self.core.counters, ticket, end);
+        match gossip.packet_with(messages, piggyback, limit, ended) {
+            Some(body) => {
+                messages.iter().for_each(|message| self.core.counters.sent(message));
+                self.send_via(via, to, run, body, report);
+            }
+            None => self.no_room(),
+        }
+        if waits {
+            self.update_queue_metrics(&gossip);
+        }
+    }
+
+    /// Updates the metrics for the length of the broadcast queue.
+    pub(crate) fn update_queue_metrics(&self, gossip: &Gossip<QueuedBroadcast>) {
+        let (news, users) = gossip.len();
+        self.core.counters.broadcasts_queued.store((news + users) as u64, Relaxed);
+        self.core.counters.news_queued.store(news as u64, Relaxed);
+    }
+
+    /// Counts and logs a message that is too large for a packet.
+    pub(crate) fn no_room(&self) {
+        self.core.counters.drop(DropReason::NoRoom);
+        log!(
+            self.core,
+            LogLine::NoRoom,
+            warn,
+            "message dropped: too large for a packet; check udp_buffer_size"
+        );
+    }
+
+    /// Sends `body` in a packet. `run` is the instance number of the target node, if known. If the socket
+    /// would block, the packet is queued for a retry, unless the retry queue is full.
+    pub(crate) fn send(&self, to: SocketAddr, run: u64, body: &[u8], report: Option<u32>) {
+        self.send_via(Via::Route, to, run, body, report);
+    }
+
+    fn send_via(&self, via: Via, to: SocketAddr, run: u64, body: &[u8], report: Option<u32>) {
+        OUT.with_borrow_mut(|out| {
+            if !self.wrap(run, body, out) {
+                return;
+            }
+            if via == Via::Route && self.uses_stream(to) {
+                self.send_on_stream(to, out);
+                return;
+            }
+            let blocked = self.held_packets.borrow().is_blocked();
+            let sent = if blocked { Err(io::ErrorKind::WouldBlock.into()) } else { self.hand_over(to, out) };
+            let Err(error) = sent else { return };
+            if error.kind() == io::ErrorKind::WouldBlock {
+                let held = HeldPacket { to, bytes: Bytes::copy_from_slice(out), report };
+                if self.held_packets.borrow_mut().hold(held) {
+                    return;
+                }
+            }
+            self.not_sent(to, out, report, &error);
+        });
+    }
+
+    /// Sends `body` in a packet, without retrying. Returns whether the packet was sent.
+    pub(crate) fn send_now(&self, to: SocketAddr, run: u64, body: &[u8]) -> bool {
+        OUT.with_borrow_mut(|out| {
+            if !self.wrap(run, body, out) {
+                return false;
+            }
+            if self.uses_stream(to) {
+                return self.send_on_stream(to, out);
+            }
+            self.hand_over(to, out).inspect_err(|error| self.not_sent(to, out, None, error)).is_ok()
+        })
+    }
+
+    /// Sends an encoded packet over the packet stream to `to`. Returns whether the packet was queued.
+    pub(crate) fn send_on_stream(&self, to: SocketAddr, packet: &[u8]) -> bool {
+        let is_queued = self.queue_on_stream(to, packet);
+        if is_queued {
+            self.core.counters.packets_sent.fetch_add(1, Relaxed);
+            self.core.counters.stream_bytes_sent.fetch_add(packet.len() as u64, Relaxed);
+        }
+        is_queued
+    }
+
+    /// Wraps `body` in a packet, applying the label, encryption and checksum. Returns whether that succeeded.
+    pub(crate) fn wrap(&self, run: u64, body: &[u8], out: &mut Vec<u8>) -> bool {
+        let run = (run != NodeId::ANY_RUN).then_some(run);
+        let wrapped = self.codec().wrap(self.run(), run, body, out);
+        if let Err(error) = wrapped {
+            self.core.counters.drop(error);
+        }
+        wrapped.is_ok()
+    }
+
+    /// Writes an encoded packet to the socket.
+    fn hand_over(&self, to: SocketAddr, bytes: &[u8]) -> io::Result<()> {
+        self.write_packets(to, bytes, bytes.len()).map(drop)
+    }
+
+    /// Writes consecutive encoded packets to the socket, and returns how many were sent. Each packet is `len`
+    /// bytes long, but the last may be shorter.
+    pub(crate) fn write_packets(&self, to: SocketAddr, bytes: &[u8], len: usize) -> io::Result<usize> {
+        let mut sent = self.endpoint.try_send_many(bytes, len, to);
+        if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset) {
+            // On Windows, this error refers to an earlier packet to a different host, so retry.
+            sent = self.endpoint.try_send_many(bytes, len, to);
+        }
+        match &sent {
+            Ok(taken) => {
+                self.core.counters.packets_sent.fetch_add(*taken as u64, Relaxed);
+                self.core.counters.bytes_sent.fetch_add(bytes.len().min(taken * len) as u64, Relaxed);
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.held_packets.borrow_mut().block();
+            }
+            Err(_) => {}
+        }
+        sent
+    }
+
+    /// Counts, logs and reports a packet that was not sent.
+    fn not_sent(&self, to: SocketAddr, bytes: &[u8], report: Option<u32>, error: &io::Error) {
+        let len = bytes.len();
+        if error.kind() == io::ErrorKind::WouldBlock {
+            self.core.counters.drop(DropReason::WouldBlock);
+            log!(self.core, LogLine::WouldBlock, debug, %to, "packet dropped: send buffer is full");
+        } else {
+            self.core.counters.drop(DropReason::SendFailed);
+            log!(self.core, LogLine::NotSent, warn[DatagramNotSent], %to, %error, len, "failed to send packet");
+        }
+        if let Some(seq) = report {
+            self.shared.command(ToDetector::SendFailed { seq });
+        }
+    }
+
+    /// Sends the packets in the retry queue until the queue is empty or the socket would block.
+    pub(crate) fn send_held(&self) {
+        loop {
+            let next = self.held_packets.borrow_mut().next();
+            let Some(held) = next else { return };
+            match self.hand_over(held.to, &held.bytes) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.held_packets.borrow_mut().put_back(held);
+                }
+                Err(error) => self.not_sent(held.to, &held.bytes, held.report, &error),
+                Ok(()) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The handle of a shared cell.
+
+use std::sync::Arc;
+
+use super::encoding::Shareable;
+use super::map::SharedMap;
+use super::replication::replication_methods;
+use crate::maps::replicator::Replica;
+use crate::public_types::ShareError;
+
+/// A single value that is replicated across nodes. If writes conflict, the last write wins. Open a cell with
+/// [`Cluster::shared_cell_with`](crate::Cluster::shared_cell_with).
+///
+/// A cell behaves like a [`SharedMap`] with one key.
+pub struct SharedCell<T>(pub(crate) SharedMap<(), T>);
+
+impl<T: Shareable> SharedCell<T> {
+    /// Returns the current value, or `None` if the cell is empty.
+    pub fn get(&self) -> Option<T> {
+        self.0.get(&())
+    }
+
+    /// Sets the value, and restarts its TTL.
+    ///
+    /// # Errors
+    /// The same errors as [`SharedMap::insert`].
+    pub fn set(&self, value: T) -> Result<(), ShareError> {
+        self.0.insert((), value)
+    }
+
+    /// Gives the cell a default value, which loses against every [`set`](Self::set) and [`clear`](Self::clear). See
+    /// [`SharedMap::insert_default`].
+    ///
+    /// # Errors
+    /// The same errors as [`SharedMap::insert_default`].
+    pub fn set_default(&self, value: T) -> Result<(), ShareError> {
+        self.0.insert_default((), value)
+    }
+
+    /// Removes the value.
+    ///
+    /// # Errors
+    /// The same errors as [`SharedMap::remove`].
+    pub fn clear(&self) -> Result<(), ShareError> {
+        self.0.remove(&())
+    }
+}
+
+impl<T> SharedCell<T> {
+    fn replica(&self) -> &Arc<Replica> {
+        self.0.replica()
+    }
+}
+
+replication_methods!(SharedCell<T>);
+
+impl<T> Clone for SharedCell<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}

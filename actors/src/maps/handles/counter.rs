@@ -1,0 +1,92 @@
+//! The handle of a shared counter.
+
+use std::sync::Arc;
+
+use memberlist_protocol::sync::lww_map::Write;
+use memberlist_protocol::wire::native;
+
+use super::encoding::{decode, encode};
+use super::map::SharedMap;
+use super::replication::replication_methods;
+use crate::maps::replicator::{MapOptions, Replica};
+use crate::public_types::ShareError;
+
+/// A replicated counter that every node can add to. Open it with
+/// [`Cluster::shared_counter_with`](crate::Cluster::shared_counter_with).
+///
+/// Concurrent additions are all counted, even on both sides of a partition.
+///
+/// The counter is a [`SharedMap`] with one subtotal for each process that has added to it. A subtotal remains
+/// after its process exits, so memory use grows with every restart.
+///
+/// A counter stores about 30 encoded bytes for each process that has ever added to it. To free that memory
+/// immediately, `close` the counter on each node, and add its total to a new counter. `clear` frees the
+/// memory only when the tombstones expire.
+#[derive(Clone)]
+pub struct SharedCounter {
+    shares: SharedMap<u64, i64>,
+    /// The encoded map key under which this node stores its own subtotal of the counter.
+    own_share: Arc<[u8]>,
+}
+
+impl SharedCounter {
+    pub(crate) fn check_options(options: &MapOptions) -> Result<(), ShareError> {
+        match options.ttl {
+            Some(_) => Err(ShareError::Options(
+                "a counter cannot have a TTL, because its per-node subtotals would expire separately",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn new(shares: SharedMap<u64, i64>) -> Result<Self, ShareError> {
+        let replica = shares.replica();
+        Self::check_options(&replica.options)?;
+        let own_share = encode(&replica.writer_id)?.into();
+        Ok(Self { shares, own_share })
+    }
+
+    fn replica(&self) -> &Arc<Replica> {
+        self.shares.replica()
+    }
+
+    /// Returns the sum of all additions that this node has seen. The sum saturates at the limits of `i64`.
+    pub fn get(&self) -> i64 {
+        let shares: Vec<_> = self.replica().read(|map| map.entries().collect());
+        let sum: i128 = shares
+            .iter()
+            .filter_map(|share| decode::<i64>(self.replica(), share.value()?))
+            .map(i128::from)
+            .sum();
+        i64::try_from(sum).unwrap_or(if sum < 0 { i64::MIN } else { i64::MAX })
+    }
+
+    /// Adds a number, which may be negative.
+    ///
+    /// # Errors
+    /// The same errors as [`SharedMap::insert`].
+    pub fn add(&self, number: i64) -> Result<(), ShareError> {
+        self.replica().write(&self.own_share, |map| {
+            let share = map.get(&self.own_share);
+            let share = share
+                .as_ref()
+                .and_then(Write::value)
+                .and_then(|share| native::decode_payload::<i64>(share).ok());
+            encode(&share.unwrap_or_default().saturating_add(number)).ok()
+        })
+    }
+
+    /// Resets the counter to zero on every node that has it open. Several nodes may reset the counter
+    /// concurrently.
+    ///
+    /// If a node adds to the counter before it receives the reset, all of that node's earlier additions
+    /// survive the reset.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`SharedMap::remove`].
+    pub fn clear(&self) -> Result<(), ShareError> {
+        self.shares.clear()
+    }
+}
+
+replication_methods!(SharedCounter);

@@ -1,0 +1,118 @@
+//! Encodes the keys and values of shared maps. This module also performs two checks: a key must always encode
+//! to the same bytes, and a value must be decodable.
+
+use memberlist_protocol::wire::native;
+use memberlist_protocol::wire::schema::{Scalar, Shape};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::maps::replicator::Replica;
+use crate::metrics::DropReason;
+use crate::public_types::{SendError, readable};
+use crate::runtime::{LogLine, Subject, log};
+use crate::supervisor::catch;
+
+/// The number of times that a map key is decoded and re-encoded. These round trips test whether the key's
+/// encoding is deterministic. Each `HashMap` iterates in a different order, so a few round trips are very
+/// likely to detect a `HashMap` inside a key.
+const ROUND_TRIPS: usize = 4;
+
+/// A type that can be a key or a value of a [`SharedMap`](crate::SharedMap). It is implemented for every
+/// serde type, and has the same encoding limits as a [`PeerMessage`](trait@crate::PeerMessage).
+///
+/// Wrap values in [`Json`](crate::Json) if their type may change between releases.
+pub trait Shareable: Serialize + DeserializeOwned + 'static {}
+
+impl<T: Serialize + DeserializeOwned + 'static> Shareable for T {}
+
+pub(super) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, SendError> {
+    // This capacity saves several reallocations for a typical key or value.
+    let mut bytes = Vec::with_capacity(256);
+    native::encode_payload(&value, &mut bytes).map_err(SendError::Encode)?;
+    Ok(bytes)
+}
+
+/// Encodes a value, and checks that the result can be decoded. Every value of a recursive type is checked,
+/// because any of them could be nested too deeply. For other types, only a sample of the values is checked.
+pub(super) fn encode_readable<T: Shareable>(value: &T, is_recursive: bool) -> Result<Vec<u8>, SendError> {
+    let bytes = encode(value)?;
+    // Check `(T,)` rather than `T`, because `T` may also be a message type. The send path registers a message
+    // type for links on its first check, so that check must not happen here.
+    readable::check::<(T,)>(&bytes).map_err(SendError::Encode)?;
+    if is_recursive
+        && matches!(catch(|| native::diagnose::<T>(&bytes)), Ok(Err(why)) if why.contains("nested too deep"))
+    {
+        let why = format!("the value is nested more than 128 levels deep ({})", std::any::type_name::<T>());
+        return Err(SendError::Encode(why));
+    }
+    Ok(bytes)
+}
+
+/// Decodes a key or a value. A failure is counted and logged.
+pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Option<T> {
+    let decoded = native::decode_payload(bytes).ok();
+    if decoded.is_none() {
+        let (node, name, read) = (replica.node(), &*replica.name, std::any::type_name::<T>());
+        node.core.counters.drop(DropReason::Undecodable);
+        log!(
+            node.core,
+            LogLine::Undecodable,
+            warn,
+            name,
+            read,
+            why = readable::why_not::<T>(bytes),
+            "cannot decode an entry of a shared value"
+        );
+    }
+    decoded
+}
+
+/// Returns whether a type may be recursive. Schema inference cannot follow recursive types. So if a type's
+/// `Shape` has an unknown part, the type is assumed to be recursive.
+pub(super) fn may_be_recursive(shape: &Shape) -> bool {
+    has_part(shape, &|part| *part == Shape::Unknown)
+}
+
+/// Returns whether a type may contain a collection with no defined iteration order, such as a `HashSet`.
+/// Lists of bytes are assumed to be ordered, because they are so common.
+pub(super) fn may_be_unordered(shape: &Shape) -> bool {
+    has_part(shape, &|part| match part {
+        Shape::List(element) => **element != Shape::Scalar(Scalar::U8),
+        part => *part == Shape::Unknown,
+    })
+}
+
+fn has_part(shape: &Shape, is_wanted: &impl Fn(&Shape) -> bool) -> bool {
+    is_wanted(shape)
+        || match shape {
+            Shape::Unknown | Shape::Scalar(_) => false,
+            Shape::Optional(inner) | Shape::List(inner) => has_part(inner, is_wanted),
+            Shape::Fields(parts) | Shape::Variants(parts) => {
+                parts.iter().any(|(_, part)| has_part(part, is_wanted))
+            }
+        }
+}
+
+/// Returns whether the type name of `K` contains `HashMap` or `HashSet`. This detects such a collection in
+/// generic arguments, but not in the fields of a struct.
+pub(crate) fn names_unordered_collection<K>() -> bool {
+    ["::HashMap<", "::HashSet<"].iter().any(|collection| std::any::type_name::<K>().contains(collection))
+}
+
+/// Logs a warning if decoding and re-encoding `key` produces different bytes. Keys are compared by their
+/// encoding, so a lookup could fail to find such a key.
+pub(super) fn warn_if_unordered<K: Shareable>(replica: &Replica, key: &[u8]) {
+    let round_trip = || encode(&native::decode_payload::<K>(key).ok()?).ok();
+    if (0..ROUND_TRIPS).any(|_| round_trip().is_some_and(|again| again != key)) {
+        let (name, key_type) = (&*replica.name, std::any::type_name::<K>());
+        log!(
+            replica.node().core,
+            LogLine::MapKeys.of(Subject::Map(replica.name.clone(), None)),
+            warn,
+            name,
+            key_type,
+            "equal keys have different encodings, so lookups will miss; replace HashMap and HashSet in the key by BTreeMap \
+             and BTreeSet"
+        );
+    }
+}

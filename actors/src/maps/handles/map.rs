@@ -1,0 +1,192 @@
+//! The handle of a shared map.
+
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use memberlist_protocol::sync::lww_map::LwwMap;
+use serde::Serialize;
+
+use super::encoding::{self, Shareable, decode, encode, encode_readable};
+use super::replication::replication_methods;
+use super::watch::MapEvents;
+use crate::maps::replicator::Replica;
+use crate::public_types::ShareError;
+
+/// An eventually consistent map that is replicated to every node that opens it. Open it with
+/// [`Cluster::shared_map_with`](crate::Cluster::shared_map_with). Clones refer to the same map.
+///
+/// Reads and writes use the local copy, and never wait for the network. Writes reach the other *holders*
+/// (nodes that have the map open) in the background, or after a partition heals. Use [`flush`](Self::flush)
+/// to wait for replication.
+///
+/// If two nodes write a key concurrently, the last write wins according to the hosts' clocks. A new write
+/// always overrides any write that the writing node has already seen.
+///
+/// Removing a key leaves a tombstone, which is kept for the duration of the map's TTL. If the map has no TTL,
+/// the tombstone is kept for [`Config::dead_retention`](crate::Config::dead_retention). Tombstones count
+/// towards the map's size limit. Clock skew between nodes shortens a tombstone's lifetime.
+///
+/// Keys are compared by their encoding, so they must not contain a `HashMap` or a `HashSet`.
+///
+/// # Handoff
+///
+/// `Cluster::leave` rejects further writes to shared values. It then waits for one of the remaining holders
+/// to confirm receipt of all of this node's entries. Actors hand off their work first, and the handlers of
+/// accepted messages finish. The handoff of shared values may then use half of the remaining time. The
+/// leaving node may be the last holder of a value. If the cluster has other members, the node then spends
+/// that time waiting for one of them to open the value.
+///
+/// A non-empty value is lost if no other holder confirms the handoff and the value is not saved to a file.
+/// The node then logs a warning, counts a `lost_map` event, and lists the value's name in
+/// `LeaveReport::lost_maps`. Such a loss has these possible causes:
+///
+/// - All holders stop at the same time.
+/// - The new replicas have not opened the value.
+/// - The memory limits of the new replicas are too low for the value.
+pub struct SharedMap<K, V> {
+    pub(crate) replica: Arc<Replica>,
+    checks: Checks,
+    types: PhantomData<fn() -> (K, V)>,
+}
+
+/// Records which extra checks each insertion must perform, based on the map's key and value types.
+#[derive(Clone, Copy)]
+struct Checks {
+    is_key_recursive: bool,
+    is_value_recursive: bool,
+    may_key_be_unordered: bool,
+}
+
+impl<K, V> SharedMap<K, V> {
+    pub(crate) fn new(replica: Arc<Replica>) -> Self {
+        let (key, value) = (&replica.types.message, &replica.types.result);
+        let checks = Checks {
+            is_key_recursive: encoding::may_be_recursive(key),
+            is_value_recursive: encoding::may_be_recursive(value),
+            may_key_be_unordered: encoding::may_be_unordered(key),
+        };
+        Self { replica, checks, types: PhantomData }
+    }
+
+    pub(crate) fn replica(&self) -> &Arc<Replica> {
+        &self.replica
+    }
+}
+
+impl<K: Shareable, V: Shareable> SharedMap<K, V> {
+    /// Returns the value of a key. Expired entries are never returned.
+    ///
+    /// If this node cannot decode the value, it logs the failure and returns `None`. That can happen if the
+    /// value is an enum variant that a newer release added. [`to_vec`](Self::to_vec) also omits such an
+    /// entry, but `len` and `contains_key` include it.
+    pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
+        let key = encode(key).ok()?;
+        decode(&self.replica, self.replica.read(|map| map.get(&key))?.value()?)
+    }
+
+    /// Returns whether the map contains a value for the key.
+    pub fn contains_key<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
+        let write = encode(key).ok().and_then(|key| self.replica.read(|map| map.get(&key)));
+        write.is_some_and(|write| write.value().is_some())
+    }
+
+    /// Sets the value of a key, and restarts its TTL.
+    ///
+    /// # Errors
+    /// The map is unchanged if the call fails.
+    /// - [`ShareError::Full`] if the write would exceed the map's size limit.
+    /// - [`ShareError::TooLarge`] if the entry exceeds 1 MiB, or a quarter of `max_message_size`.
+    /// - [`ShareError::Send`] if the value cannot be encoded or decoded, or the node is leaving or has
+    ///   stopped. A key or value can be nested at most 128 levels deep.
+    /// - [`ShareError::Closed`] after [`close`](Self::close).
+    pub fn insert(&self, key: K, value: V) -> Result<(), ShareError> {
+        let (key, value) = self.encode_entry(&key, &value)?;
+        self.replica.write(&key, |_| Some(value))
+    }
+
+    /// Gives a key a default value, unless the key has a value or a tombstone.
+    ///
+    /// A default loses against every [`insert`](Self::insert) and [`remove`](Self::remove) on any node, even an
+    /// earlier one that this node has not received yet. Every replica can therefore call this at startup, whether or
+    /// not its copy is synced. If nodes write different defaults concurrently, the same one wins on all nodes.
+    ///
+    /// A default does not replace an existing default. Use `insert` to change the value. A removed key can
+    /// get a default again once its tombstone has expired.
+    ///
+    /// # Errors
+    /// Returns the errors of [`insert`](Self::insert). Returns [`ShareError::Options`] if the map has a TTL, because
+    /// a default counts as older than any other write, and would expire immediately.
+    #[doc(alias = "or_insert", alias = "insert_if_absent")]
+    pub fn insert_default(&self, key: K, value: V) -> Result<(), ShareError> {
+        let (key, value) = self.encode_entry(&key, &value)?;
+        self.replica.write_default(&key, &value)
+    }
+
+    fn encode_entry(&self, key: &K, value: &V) -> Result<(Vec<u8>, Vec<u8>), ShareError> {
+        let key = encode_readable(key, self.checks.is_key_recursive)?;
+        let value = encode_readable(value, self.checks.is_value_recursive)?;
+        if self.checks.may_key_be_unordered && self.replica.should_check_key() {
+            encoding::warn_if_unordered::<K>(&self.replica, &key);
+        }
+        Ok((key, value))
+    }
+
+    /// Removes a key. The removal also overrides earlier writes to the key that this node has not seen yet.
+    ///
+    /// # Errors
+    /// The same errors as [`insert`](Self::insert). Existing keys can be removed even if the map is full.
+    pub fn remove<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Result<(), ShareError> {
+        self.replica.write(&encode(key)?, |_| None)
+    }
+
+    /// Removes all keys that are currently in the local copy, and replicates the removals to the other nodes.
+    /// Each removed key leaves a tombstone. Keys that this node has not received yet are not removed.
+    ///
+    /// A map of more than 256 KiB is cleared in several steps, between which other threads can read and write.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`remove`](Self::remove).
+    pub fn clear(&self) -> Result<(), ShareError> {
+        self.replica.clear()
+    }
+
+    /// Returns all entries. Their order is unspecified, but the same on all nodes.
+    ///
+    /// A map of more than 1 MiB is read in several steps, so the result may include only some concurrent changes.
+    pub fn to_vec(&self) -> Vec<(K, V)> {
+        self.replica
+            .entries()
+            .iter()
+            .filter_map(|write| {
+                Some((decode(&self.replica, write.key())?, decode(&self.replica, write.value()?)?))
+            })
+            .collect()
+    }
+
+    /// Returns the number of entries.
+    pub fn len(&self) -> usize {
+        self.replica.read(LwwMap::len)
+    }
+
+    /// Returns whether there are no entries.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Subscribes to future changes of the local copy. Each event contains the changed key.
+    ///
+    /// A write that changes nothing produces no event. If you do not need the key, use
+    /// [`watch`](Self::watch).
+    #[doc(alias = "subscribe")]
+    pub fn events(&self) -> MapEvents<K> {
+        MapEvents::new(self.replica.clone())
+    }
+}
+
+replication_methods!(SharedMap<K, V>);
+
+impl<K, V> Clone for SharedMap<K, V> {
+    fn clone(&self) -> Self {
+        Self { replica: self.replica.clone(), checks: self.checks, types: PhantomData }
+    }
+}

@@ -1,0 +1,117 @@
+//! Change notifications for shared values.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use memberlist_protocol::sync::lww_map::Key;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
+
+use super::encoding::{Shareable, decode};
+use crate::maps::replicator::{Replica, Status};
+use crate::metrics::DropReason;
+use crate::public_types::{MapEvent, Stopped};
+use crate::runtime::Follower;
+
+/// Reports that a shared value has changed. Created by [`SharedMap::watch`](crate::SharedMap::watch).
+pub struct Watcher {
+    changed: Follower<()>,
+    status: Follower<Status>,
+    closing: Follower<bool>,
+}
+
+impl Watcher {
+    pub(super) fn new(replica: &Replica) -> Self {
+        Self {
+            changed: replica.watch(),
+            status: replica.status.follow(),
+            closing: replica.node().core.closing.follow(),
+        }
+    }
+
+    /// Waits for a change to the shared value since the last call. A change is the write, removal or expiry
+    /// of an entry.
+    ///
+    /// Several changes may be coalesced into one notification. Writes that change nothing are not reported.
+    /// This method is cancel safe.
+    ///
+    /// # Errors
+    /// Returns [`Stopped`] once the node has stopped or the value is closed.
+    pub async fn changed(&mut self) -> Result<(), Stopped> {
+        tokio::select! {
+            biased;
+            changed = self.changed.changed() => changed.map_err(|_| Stopped),
+            _ = self.status.until(|status| status.is_closed) => Err(Stopped),
+            _ = self.closing.until(|closing| *closing) => Err(Stopped),
+        }
+    }
+}
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watcher").finish_non_exhaustive()
+    }
+}
+
+/// A receiver of change events for a shared map or set. Each event contains the changed key. Created by
+/// [`SharedMap::events`](crate::SharedMap::events).
+///
+/// Events describe the local copy, so several writes to a key on another node may arrive as one event. Up to
+/// 1,024 events are buffered. Beyond that, the oldest events are replaced by [`MapEvent::Lagged`].
+pub struct MapEvents<K> {
+    replica: Arc<Replica>,
+    events: Receiver<MapEvent<Key>>,
+    closing: Follower<bool>,
+    /// Whether the metrics count missed events as a loss.
+    pub(crate) counts_lag: bool,
+    key: PhantomData<fn() -> K>,
+}
+
+impl<K: Shareable> MapEvents<K> {
+    pub(super) fn new(replica: Arc<Replica>) -> Self {
+        Self {
+            events: replica.subscribe(),
+            closing: replica.node().core.closing.follow(),
+            replica,
+            counts_lag: true,
+            key: PhantomData,
+        }
+    }
+
+    /// Returns the next event, or `None` once the node has stopped or the value is closed. This is cancel safe.
+    pub async fn recv(&mut self) -> Option<MapEvent<K>> {
+        loop {
+            let received = tokio::select! {
+                biased;
+                received = self.events.recv() => received,
+                _ = self.closing.until(|closing| *closing) => return None,
+            };
+            let event = match received {
+                Ok(MapEvent::Written(key)) => decode(&self.replica, &key).map(MapEvent::Written),
+                Ok(MapEvent::Removed(key)) => decode(&self.replica, &key).map(MapEvent::Removed),
+                Ok(MapEvent::Expired(key)) => decode(&self.replica, &key).map(MapEvent::Expired),
+                Ok(MapEvent::Lagged { missed }) | Err(RecvError::Lagged(missed)) => {
+                    if self.counts_lag {
+                        self.replica
+                            .node()
+                            .core
+                            .counters
+                            .drop_many(DropReason::SubscriberLagged, missed as usize);
+                    }
+                    Some(MapEvent::Lagged { missed })
+                }
+                Err(RecvError::Closed) => return None,
+            };
+            if event.is_some() {
+                return event;
+            }
+        }
+    }
+}
+
+impl<K> fmt::Debug for MapEvents<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("MapEvents").field(&&*self.replica.name).finish()
+    }
+}

@@ -1,0 +1,21 @@
+//! The context of the shared maps on the node's thread.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::replicas::Replicas;
+use crate::context::{NodeLocal, NodeShared};
+use crate::joining::JoiningNode;
+use crate::messaging::context::MessagingNode;
+use crate::runtime::Core;
+
+/// What Replicator and its tasks use.
+pub(crate) struct MapsNode {
+    pub(crate) core: Arc<Core>,
+    pub(crate) shared: Arc<NodeShared>,
+    pub(crate) local: Rc<NodeLocal>,
+    pub(crate) messaging: Arc<MessagingNode>,
+    pub(crate) joining: Arc<JoiningNode>,
+    /// The open maps, which Replicator shares with the handles of the application.
+    pub(crate) replicas: Arc<Replicas>,
+}

@@ -1,0 +1,398 @@
+//! This node's copy of one shared map. The application's threads read and write the copy directly, and the
+//! Replicator actor merges writes from peers into it.
+
+use std::hash::Hasher;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
+use std::time::{Duration, SystemTime};
+
+use memberlist_protocol::internal::{ignore_poison, lock};
+use memberlist_protocol::membership::Name;
+use memberlist_protocol::sync::lww_map::{Key, LwwMap};
+use memberlist_protocol::wire::schema::Schema;
+use memberlist_protocol::wire::schema::compare::compare;
+use siphasher::sip::SipHasher13;
+use tokio::sync::broadcast;
+
+use super::contents::{Contents, Phase};
+use super::options::MapOptions;
+use crate::context::actor_messages::ToReplicator;
+use crate::messaging::context::MessagingNode;
+use crate::metrics::MapMetrics;
+use crate::network::Network;
+use crate::public_types::{MapEvent, ShareError, Stopped, SyncState};
+use crate::runtime::slices::let_waiters_lock;
+use crate::runtime::{Follower, Latest, LogLine, log};
+
+/// Maximum tolerated difference between two nodes' clocks, in microseconds. A timestamp further in the future
+/// indicates a wrong clock.
+pub(super) const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
+
+/// The minimum tolerance for the difference between two nodes' clocks, in microseconds. It applies even if
+/// the map's TTL is shorter.
+pub(super) const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
+
+/// The number of entries that are expired or removed before the lock is released. This takes about a millisecond.
+pub(super) const MAX_CHANGED_PER_LOCK: usize = 1024;
+
+/// Controls how many inserted keys are checked for a stable encoding. The first `KEY_SAMPLE` keys are all
+/// checked. After that, one in every `KEY_SAMPLE` keys is checked.
+const KEY_SAMPLE: usize = 64;
+
+/// The state that is shared by all maps that are open on one node.
+pub(super) struct Common {
+    pub(super) node: Arc<MessagingNode>,
+    pub(super) clock: Arc<dyn Network>,
+    /// The total size, in bytes, of the maps that share the `max_shared_state` budget. `pooled_tombstones`
+    /// counts their tombstones.
+    pub(super) pooled_bytes: AtomicUsize,
+    pub(super) pooled_tombstones: AtomicUsize,
+    /// The number of in-progress calls to leave the cluster. Local writes are rejected while this is not
+    /// zero.
+    pub(super) leaves: AtomicUsize,
+    /// Whether a graceful shutdown has begun.
+    pub(super) is_shutting_down: AtomicBool,
+}
+
+/// The lifecycle and sync status of this node's copy of a map. Map handles wait for changes to this status.
+pub(crate) struct Status {
+    /// The result of opening the map, or `None` while the map is still being opened.
+    pub(crate) opened: Option<Result<(), ShareError>>,
+    sync_state: SyncState,
+    pub(crate) is_closed: bool,
+}
+
+pub(crate) struct Replica {
+    /// The id of this copy within the node. A map that is closed and reopened gets a new id.
+    pub(super) number: u64,
+    pub(crate) name: Name,
+    pub(crate) options: MapOptions,
+    /// The map's key and value types. A `Schema` normally describes a message and its result. Here, the
+    /// message part describes the keys, and the result part describes the values.
+    pub(crate) types: Schema,
+    pub(super) fingerprint: u32,
+    pub(crate) status: Latest<Status>,
+    /// The metrics that Replicator maintains.
+    pub(super) health: Mutex<MapMetrics>,
+    /// When the copy was created, in microseconds since 1970.
+    pub(super) created: u64,
+    /// An id that distinguishes this copy of the map from every other copy, including earlier copies on this
+    /// node.
+    pub(crate) writer_id: u64,
+    /// The number of keys inserted so far. It determines which keys are checked for a stable encoding.
+    inserted_keys: AtomicUsize,
+    /// Whether a holder of this evicting map has a larger budget.
+    pub(crate) has_larger_holder: AtomicBool,
+    /// Whether this copy was filled from a copy that had evicted entries, and is still fetching from other holders.
+    pub(crate) has_unread_holder: AtomicBool,
+    /// The highest expiry cutoff that this copy or a peer had during a pull, in microseconds since 1970.
+    pub(crate) highest_cutoff: AtomicU64,
+    pub(super) common: Arc<Common>,
+    contents: RwLock<Contents>,
+    /// Mirrors [`Contents::visible_changes`]. The session store reads this and `sync_state` of several maps for each
+    /// request, and even a read lock would make its threads contend.
+    visible_changes: AtomicU64,
+    /// Mirrors [`Status::sync_state`].
+    sync_state: AtomicU8,
+    changed: Latest<()>,
+    /// Whether Replicator's inbox already contains an `Advance` message, which asks Replicator to process
+    /// this map.
+    is_scheduled: AtomicBool,
+}
+
+impl Replica {
+    pub(super) fn new(common: Arc<Common>, name: &str, types: Schema, options: MapOptions) -> Self {
+        let mut hasher = SipHasher13::new();
+        hasher.write(&types.to_bytes());
+        let map = match options.eviction {
+            Some(policy) => LwwMap::evicting(policy),
+            None if options.ttl.is_some() => LwwMap::expiring(),
+            None => LwwMap::default(),
+        };
+        let (number, created, local) =
+            (common.node.core.number(), common.now(), common.node.core.view().local().id.clone());
+        // Hash more than the instance id, because nodes with the same `rng_seed` get the same id.
+        let mut writer = SipHasher13::new();
+        writer.write(local.name().as_bytes());
+        [local.run(), number, created].into_iter().for_each(|part| writer.write_u64(part));
+        Self {
+            number,
+            writer_id: writer.finish(),
+            inserted_keys: AtomicUsize::new(0),
+            name: name.into(),
+            options,
+            types,
+            fingerprint: hasher.finish() as u32,
+            status: Latest::new(Status { opened: None, sync_state: SyncState::Unsynced, is_closed: false }),
+            health: Mutex::default(),
+            created,
+            highest_cutoff: AtomicU64::new(0),
+            has_larger_holder: AtomicBool::new(false),
+            has_unread_holder: AtomicBool::new(false),
+            common,
+            contents: RwLock::new(Contents::new(map, created)),
+            visible_changes: AtomicU64::new(0),
+            sync_state: AtomicU8::new(SyncState::Unsynced as u8),
+            changed: Latest::new(()),
+            is_scheduled: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn node(&self) -> &Arc<MessagingNode> {
+        &self.common.node
+    }
+
+    /// Returns the wall-clock time, in microseconds since 1970.
+    pub(crate) fn now(&self) -> u64 {
+        self.common.now()
+    }
+
+    /// Returns the TTL, in microseconds.
+    pub(super) fn ttl(&self) -> Option<u64> {
+        self.options.ttl.map(microseconds)
+    }
+
+    /// Returns how long tombstones are kept if the map has no TTL, in microseconds.
+    pub(crate) fn retention(&self) -> u64 {
+        microseconds(self.node().core.config.dead_retention)
+    }
+
+    pub(crate) fn sync_state(&self) -> SyncState {
+        match self.sync_state.load(Acquire) {
+            state if state == SyncState::Synced as u8 => SyncState::Synced,
+            state if state == SyncState::First as u8 => SyncState::First,
+            _ => SyncState::Unsynced,
+        }
+    }
+
+    pub(super) fn set_sync_state(&self, state: SyncState) {
+        self.modify_status(|status| status.sync_state = state);
+    }
+
+    fn modify_status(&self, change: impl FnOnce(&mut Status)) {
+        self.status.modify(|status| {
+            change(status);
+            self.sync_state.store(status.sync_state as u8, Release);
+        });
+    }
+
+    /// Returns whether the copy is open and has not completed its initial sync.
+    pub(crate) fn awaits_sync(&self) -> bool {
+        let status = self.status.borrow();
+        !status.sync_state.is_synced() && !status.is_closed
+    }
+
+    pub(crate) async fn synced(&self) -> Result<(), Stopped> {
+        let (mut status, mut closing) = (self.status.follow(), self.node().core.closing.follow());
+        tokio::select! {
+            biased;
+            _ = status.until(|status| status.sync_state.is_synced() || status.is_closed) => {}
+            _ = closing.until(|closing| *closing) => {}
+        }
+        if self.sync_state().is_synced() { Ok(()) } else { Err(Stopped) }
+    }
+
+    /// Increments the count of inserted keys. Returns true if the current key is one of the sampled keys that
+    /// are checked for a stable encoding.
+    pub(crate) fn should_check_key(&self) -> bool {
+        let count = self.inserted_keys.fetch_add(1, Relaxed);
+        count < KEY_SAMPLE || count.is_multiple_of(KEY_SAMPLE)
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.status.borrow().opened.is_some()
+    }
+
+    /// Returns true if the node is leaving or the map is being closed.
+    pub(super) fn is_ending(&self) -> bool {
+        self.common.is_leaving() || self.contents().phase != Phase::Running
+    }
+
+    /// Calls `look` with the map, after removing all expired entries.
+    pub(crate) fn read<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
+        loop {
+            if let Some(contents) = self.contents_without_expired() {
+                return look(&contents.map);
+            }
+            if !self.update(|contents, _| contents.has_expiry_backlog) {
+                return look(&self.contents().map);
+            }
+            let_waiters_lock();
+        }
+    }
+
+    /// Replaces [`read`](Self::read) on the node's thread. The map may still have expired entries if thousands have
+    /// expired together.
+    pub(crate) fn peek<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
+        match self.contents_without_expired() {
+            Some(contents) => look(&contents.map),
+            None => self.update(|contents, _| look(&contents.map)),
+        }
+    }
+
+    fn contents_without_expired(&self) -> Option<RwLockReadGuard<'_, Contents>> {
+        let before = self.ttl().map(|ttl| self.now().saturating_sub(ttl));
+        let contents = self.contents();
+        let has_expired =
+            before.is_some_and(|before| contents.map.oldest_indexed().is_some_and(|oldest| oldest < before));
+        (!has_expired).then_some(contents)
+    }
+
+    pub(crate) fn visible_changes(&self) -> u64 {
+        self.visible_changes.load(Acquire)
+    }
+
+    pub(crate) fn origin(&self) -> u64 {
+        self.contents().history.origin
+    }
+
+    pub(crate) fn holders(&self) -> u64 {
+        lock(&self.health).holders
+    }
+
+    pub(crate) fn is_save_failing(&self) -> bool {
+        lock(&self.health).is_save_failing
+    }
+
+    pub(crate) fn watch(&self) -> Follower<()> {
+        self.changed.follow()
+    }
+
+    pub(crate) fn subscribe(&self) -> broadcast::Receiver<MapEvent<Key>> {
+        self.update(|contents, _| contents.subscribe())
+    }
+
+    /// Returns the contents, which may include expired entries.
+    pub(super) fn contents(&self) -> RwLockReadGuard<'_, Contents> {
+        ignore_poison(self.contents.read())
+    }
+
+    /// Removes a limited number of expired writes and then calls `change` with the contents and the current time. If anything
+    /// changed, notifies watchers and Replicator.
+    pub(super) fn update<R>(&self, change: impl FnOnce(&mut Contents, u64) -> R) -> R {
+        let now = self.now();
+        let mut contents = ignore_poison(self.contents.write());
+        let (revision, visible_changes) = (contents.revision, contents.visible_changes);
+        self.account(&mut contents, |contents| self.expire(contents, now));
+        let result = change(&mut contents, now);
+        let (is_revised, is_visible) =
+            (contents.revision != revision, contents.visible_changes != visible_changes);
+        self.visible_changes.store(contents.visible_changes, Release);
+        drop(contents);
+        // A watcher that is created after this check reads the contents afterwards.
+        if is_visible && self.changed.has_followers() {
+            self.changed.replace(());
+        }
+        if is_revised {
+            self.schedule();
+        }
+        result
+    }
+
+    fn expire(&self, contents: &mut Contents, now: u64) {
+        let expired_before = self.ttl().map_or(0, |ttl| now.saturating_sub(ttl));
+        // Lower the expiry cutoff if the clock was set back. Otherwise this copy would reject valid writes
+        // until the clock caught up. The clock is read again, because this thread may have waited for the
+        // lock.
+        let is_ahead_of = |now: u64| contents.map.expired_before().saturating_sub(now) > MIN_CLOCK_TOLERANCE;
+        if is_ahead_of(now) && is_ahead_of(self.now()) {
+            contents.map.reset_expired_before(expired_before);
+            let name = &*self.name;
+            log!(
+                self.node().core,
+                LogLine::MapClock,
+                warn,
+                name,
+                "this node's clock was set back by more than the TTL"
+            );
+        }
+        contents.history.end_gap(now, self.retention());
+        if self.options.ttl.is_some() {
+            let reached = contents.map.limit_expiry(expired_before, MAX_CHANGED_PER_LOCK);
+            contents.has_expiry_backlog = reached < expired_before;
+            contents.expire(reached);
+            if self.options.eviction.is_some() {
+                contents.evict(self.budget(), now);
+            }
+        } else {
+            // Keep a restored copy's tombstones, because other old files may still contain the removed
+            // entries.
+            let last_sync = contents.history.gap.map_or(now, |gap| gap.last_sync);
+            let before = last_sync.saturating_sub(self.retention());
+            let reached = contents.map.limit_expiry(before, MAX_CHANGED_PER_LOCK);
+            contents.has_expiry_backlog = reached < before;
+            contents.map.expire(reached);
+        }
+    }
+
+    /// Frees the map's contents, and stops the map's watchers and background tasks.
+    pub(super) fn free(&self) {
+        self.update(|contents, _| self.account(contents, Contents::close));
+        self.modify_status(|status| (status.is_closed, status.sync_state) = (true, SyncState::Unsynced));
+    }
+
+    /// Asks Replicator to process this map, unless such a request is already pending.
+    pub(super) fn schedule(&self) {
+        if !self.is_scheduled.swap(true, SeqCst) {
+            // This fails only if the node has stopped.
+            let _ = self
+                .node()
+                .shared
+                .mailboxes
+                .replicator
+                .push_unbounded(ToReplicator::Advance { map: self.number });
+        }
+    }
+
+    /// Records that Replicator has started to process this map, so that any later change schedules the map
+    /// again.
+    pub(super) fn begin_turn(&self) {
+        self.is_scheduled.store(false, SeqCst);
+    }
+
+    /// Compares a peer's key and value types, encoded in `types`, with this copy's types. Returns a
+    /// description of the mismatch if they are incompatible.
+    pub(super) fn mismatch(&self, types: &[u8]) -> Option<String> {
+        let Ok(other) = Schema::read(types) else {
+            return Some("the type description is malformed".to_owned());
+        };
+        let differs = |what, own, other| {
+            let why = compare(other, own).refused.or_else(|| compare(own, other).refused)?;
+            Some(format!("in the {what} {why}"))
+        };
+        differs("keys", &self.types.message, &other.message)
+            .or_else(|| differs("values", &self.types.result, &other.result))
+    }
+
+    pub(super) fn metrics(&self) -> MapMetrics {
+        let (health, is_synced) = (lock(&self.health).clone(), self.sync_state().is_synced());
+        let contents = self.contents();
+        let bytes = if self.options.has_own_budget() { contents.map.memory() } else { contents.map.size() };
+        MapMetrics {
+            entries: contents.map.len() as u64,
+            tombstones: contents.map.tombstones() as u64,
+            bytes: bytes as u64,
+            budget: self.budget() as u64,
+            budget_used: self.budget_needed(&contents) as u64,
+            evictions: health.evictions + contents.map.evicted().unprotected,
+            evictions_in_use: contents.map.evicted().protected,
+            is_synced,
+            ..health
+        }
+    }
+}
+
+impl Common {
+    fn now(&self) -> u64 {
+        microseconds(self.clock.time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.leaves.load(SeqCst) > 0 || self.node.links.is_leaving()
+    }
+}
+
+fn microseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,193 @@
+//! The open maps of a node, and the requests that map handles send to Replicator.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use memberlist_protocol::internal::{SortedMap, btree_map, lock};
+use memberlist_protocol::membership::Name;
+use memberlist_protocol::sync::lww_map::Write;
+use memberlist_protocol::wire::schema::Schema;
+use tokio::sync::oneshot;
+
+use super::contents::Phase;
+use super::options::MapOptions;
+use super::replica::{Common, Replica};
+use crate::context::actor_messages::ToReplicator;
+use crate::messaging::context::MessagingNode;
+use crate::metrics::MapMetrics;
+use crate::network::Network;
+use crate::public_types::{FlushReport, SendError, ShareError, SyncState};
+use crate::runtime::Reply;
+
+/// Maximum number of open maps, sets, cells and counters.
+const MAX_REPLICAS: usize = 256;
+
+/// Maximum length of a map's name, in bytes.
+const MAX_NAME: usize = 64;
+
+/// Maximum number of times that a map handle sends one request to Replicator. A request is retried if
+/// Replicator panics before it replies.
+const MAX_ATTEMPTS: usize = 3;
+
+pub(crate) struct Replicas {
+    common: Arc<Common>,
+    by_name: Mutex<SortedMap<Name, Arc<Replica>>>,
+}
+
+/// A guard that makes all maps refuse writes until it is dropped.
+pub(crate) struct WritesRefused<'a>(&'a Common);
+
+impl Drop for WritesRefused<'_> {
+    fn drop(&mut self) {
+        self.0.leaves.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Replicas {
+    pub(crate) fn new(node: Arc<MessagingNode>, clock: Arc<dyn Network>) -> Self {
+        let common = Common {
+            node,
+            clock,
+            pooled_bytes: 0.into(),
+            pooled_tombstones: 0.into(),
+            leaves: 0.into(),
+            is_shutting_down: false.into(),
+        };
+        Self { common: Arc::new(common), by_name: Mutex::default() }
+    }
+
+    /// Opens the named map. If the map is already open, returns the existing copy. In that case, any given
+    /// `options` must equal the options of that copy.
+    pub(crate) async fn open(
+        &self,
+        name: &str,
+        types: Schema,
+        options: Option<MapOptions>,
+    ) -> Result<Arc<Replica>, ShareError> {
+        if name.is_empty() || name.len() > MAX_NAME {
+            return Err(ShareError::Name { len: name.len(), max: MAX_NAME });
+        }
+        let mut closing = self.common.node.core.closing.follow();
+        let open = async {
+            loop {
+                let replica = self.find_or_add(name, &types, options.as_ref())?;
+                let mut status = replica.status.follow();
+                if replica.contents().phase != Phase::Running {
+                    let _ = status.until(|status| status.is_closed).await;
+                    continue;
+                }
+                if replica.types != types {
+                    return Err(ShareError::Taken);
+                }
+                if options.as_ref().is_some_and(|options| *options != replica.options) {
+                    return Err(ShareError::Options(
+                        "the name is already open on this node with different options",
+                    ));
+                }
+                let _ = status.until(|status| status.opened.is_some()).await;
+                let opened = status.borrow().opened.clone();
+                return opened.unwrap_or(Err(ShareError::Closed)).map(|()| replica);
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = closing.until(|closing| *closing) => Err(SendError::Stopped.into()),
+            opened = open => opened,
+        }
+    }
+
+    fn find_or_add(
+        &self,
+        name: &str,
+        types: &Schema,
+        options: Option<&MapOptions>,
+    ) -> Result<Arc<Replica>, ShareError> {
+        let mut by_name = lock(&self.by_name);
+        if let Some(known) = by_name.get(name) {
+            return Ok(known.clone());
+        }
+        if by_name.len() == MAX_REPLICAS {
+            return Err(ShareError::TooMany(MAX_REPLICAS));
+        }
+        let options = options.cloned().unwrap_or_else(MapOptions::pooled);
+        let replica = Arc::new(Replica::new(self.common.clone(), name, types.clone(), options));
+        by_name.insert(replica.name.clone(), replica.clone());
+        replica.schedule();
+        Ok(replica)
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<Replica>> {
+        lock(&self.by_name).values().cloned().collect()
+    }
+
+    /// Shortens the timeout for opening maps, because a graceful shutdown has begun. Otherwise an application
+    /// that is still starting could spend the whole shutdown period waiting for a map to open.
+    pub(crate) fn begin_shutdown(&self) {
+        self.common.is_shutting_down.store(true, SeqCst);
+        self.all().iter().for_each(|replica| replica.schedule());
+    }
+
+    /// Closes this node's copy of a map and frees its memory, so that the name can be opened again.
+    pub(super) fn remove(&self, replica: &Replica) {
+        lock(&self.by_name).retain(|_, known| known.number != replica.number);
+        replica.free();
+        replica.schedule();
+    }
+
+    pub(crate) fn metrics(&self) -> BTreeMap<Name, MapMetrics> {
+        btree_map(self.all().iter().map(|replica| (replica.name.clone(), replica.metrics())))
+    }
+
+    /// Disables local writes, and hands off all maps to other members. Returns a guard and a list of map
+    /// names. The guard keeps writes disabled. The list names the maps whose entries will be lost.
+    pub(crate) async fn hand_over(&self, within: Duration) -> (WritesRefused<'_>, Vec<String>) {
+        self.common.leaves.fetch_add(1, SeqCst);
+        let (refused, all) = (WritesRefused(&self.common), self.all());
+        if all.is_empty() {
+            return (refused, Vec::new());
+        }
+        let lost = request(&self.common.node, |reply| ToReplicator::HandOver { within, reply }).await;
+        (refused, lost.unwrap_or_else(|| all.iter().map(|replica| replica.name.to_string()).collect()))
+    }
+}
+
+impl Replica {
+    pub(crate) async fn flush(&self, within: Duration) -> FlushReport {
+        let report =
+            request(self.node(), |reply| ToReplicator::Flush { map: self.number, within, reply }).await;
+        report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
+    }
+
+    pub(crate) async fn refresh(&self, within: Duration) -> FlushReport {
+        let report =
+            request(self.node(), |reply| ToReplicator::Refresh { map: self.number, within, reply }).await;
+        report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
+    }
+
+    pub(crate) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
+        request(self.node(), |reply| ToReplicator::LookUp { map: self.number, keys: keys.clone(), reply })
+            .await?
+    }
+
+    pub(crate) async fn close(&self, within: Duration) -> FlushReport {
+        let report =
+            request(self.node(), |reply| ToReplicator::Close { map: self.number, within, reply }).await;
+        report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
+    }
+}
+
+/// Sends an idempotent request to Replicator. Returns `None` if the node has stopped, or the map is closed.
+async fn request<T>(node: &MessagingNode, message: impl Fn(Reply<T>) -> ToReplicator) -> Option<T> {
+    for _ in 0..MAX_ATTEMPTS {
+        let (reply, response) = oneshot::channel();
+        node.shared.mailboxes.replicator.push_unbounded(message(reply)).ok()?;
+        match response.await {
+            Ok(response) => return Some(response),
+            Err(_) if node.core.stopped.load(Relaxed) => break,
+            Err(_) => {}
+        }
+    }
+    None
+}

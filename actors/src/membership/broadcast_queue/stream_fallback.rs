@@ -1,0 +1,51 @@
+//! The fallback for members that datagrams, and therefore gossip, do not reach. These members receive user
+//! broadcasts over their links. The rules are in [`memberlist_protocol::gossip::stream_fallback`].
+
+use std::sync::Arc;
+
+use memberlist_protocol::link::Lane;
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::message::UserBroadcast;
+use memberlist_protocol::wire::relay::BroadcastId;
+
+use super::BroadcastQueue;
+use crate::context::delivery::DeliveryReport;
+use crate::messaging::broadcasts::addressed;
+use crate::messaging::send_queues::{MessageKind, OutboundMessage, losses};
+use crate::runtime::now;
+
+impl BroadcastQueue {
+    /// Records that datagrams do not reach `member`, and sends it the recent broadcasts over its link.
+    pub(super) fn add_stream_only(&self, member: NodeId) {
+        self.state.borrow_mut().stream_fallback.add_member(member, now());
+        self.send_missing();
+    }
+
+    /// Keeps a copy of a gossiped broadcast for the members that gossip does not reach.
+    pub(super) fn keep_for_streams(&self, name: Option<Arc<str>>, message: UserBroadcast) {
+        let len = message.kind.len() + message.bytes.len();
+        let id = BroadcastId::of(&message);
+        self.state.borrow_mut().stream_fallback.keep(id, name, message, len, now());
+        self.send_missing();
+    }
+
+    /// Sends the stored broadcasts over a stream to each member that gossip does not reach. A broadcast is not
+    /// sent to the same member twice.
+    fn send_missing(&self) {
+        let node = &self.node;
+        self.state.borrow_mut().stream_fallback.send_missing(now(), |to, message| {
+            if message.origin == *to {
+                return;
+            }
+            // A failure is only logged. The application is told the outcome of gossip, not of this fallback.
+            let outbound =
+                OutboundMessage::new(MessageKind::Broadcast, addressed(message).into(), DeliveryReport::Log);
+            let link = node.messaging.link_to(to);
+            let sent =
+                link.and_then(|link| link.send(&node.core, Lane::Bulk, outbound).map_err(|(error, _)| error));
+            if let Err(error) = sent {
+                losses::not_queued(&node.core, to, &error);
+            }
+        });
+    }
+}

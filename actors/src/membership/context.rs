@@ -1,0 +1,39 @@
+//! The context of the five actors.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use memberlist_protocol::detector::probe::Detector;
+use memberlist_protocol::gossip::relay::Relays;
+
+use crate::context::delivery::QueuedBroadcast;
+use crate::context::{NodeLocal, NodeShared};
+use crate::joining::JoiningNode;
+use crate::messaging::broadcasts::SeenBroadcasts;
+use crate::messaging::context::MessagingNode;
+use crate::messaging::local::MessagingLocal;
+use crate::runtime::Core;
+
+/// The contexts that the five actors use, and the state that they share with each other. The actors need that state
+/// for every packet, so they do not ask each other for it. It survives their restarts.
+pub(crate) struct MembershipNode {
+    pub(crate) core: Arc<Core>,
+    pub(crate) shared: Arc<NodeShared>,
+    pub(crate) local: Rc<NodeLocal>,
+    pub(crate) joining: Arc<JoiningNode>,
+    pub(crate) messaging: Arc<MessagingNode>,
+    pub(crate) local_messaging: Rc<MessagingLocal>,
+    /// The probe state machine of FailureDetector. Transport checks whether an ack is expected, and BroadcastQueue
+    /// reads round-trip times.
+    pub(crate) detector: RefCell<Detector>,
+    /// The broadcasts that BroadcastQueue relays or has missed. Transport checks whether an ack is expected.
+    pub(crate) relays: RefCell<Relays<QueuedBroadcast>>,
+    pub(crate) seen_broadcasts: SeenBroadcasts,
+    /// The number of shared states that Delegates has registered. Without any, a push/pull does not ask Delegates for
+    /// them, and a leave needs no final push/pull.
+    pub(crate) shares: Arc<AtomicUsize>,
+    /// Whether the application controls the admission of joining nodes.
+    pub(crate) gated: bool,
+}

@@ -1,0 +1,158 @@
+//! Serves incoming streams according to their kind, and sends an error to peers whose streams are rejected.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use memberlist_protocol::wire::hashicorp::push_pull::UserMessage;
+use memberlist_protocol::wire::message::{Ack, Message};
+use memberlist_protocol::wire::packet_stream::Greeting;
+use memberlist_protocol::wire::stream::{OTHER_WIRE, StreamKind, StreamRejection};
+use memberlist_protocol::wire::{WireError, hashicorp};
+
+use crate::context::actor_messages::ToDetector;
+use crate::context::streams::limits::StreamPermit;
+use crate::context::streams::{FramedStream, MAX_PING, StreamError, count};
+use crate::membership::transport::TransportNode;
+use crate::membership::transport::push_pull::Joiner;
+use crate::membership::transport::{join_check, key_commands, packet_streams, push_pull};
+use crate::messaging::handlers::{IncomingMessage, Payload};
+use crate::messaging::peer_link;
+use crate::messaging::uploads;
+use crate::network::Connection;
+use crate::public_types::Sender;
+use crate::runtime::{LogLine, Subject, log};
+use crate::security::mismatch::{compared, explained};
+
+/// Serves an incoming stream. If that fails, the error is logged. The error is also reported to the peer if
+/// the peer's protocol allows it.
+pub(crate) async fn serve(
+    node: Rc<TransportNode>,
+    permit: StreamPermit,
+    connection: Box<dyn Connection>,
+    from: SocketAddr,
+) {
+    let mut stream = FramedStream::new(&node.local, connection);
+    stream.source_memory = permit.0.sources.borrow().stream_memory(from);
+    let served = serve_kind(&node, &permit, &mut stream, from).await;
+    if let Err(failure) = served
+        && !stream.was_port_check()
+    {
+        count(&node.local.core, &failure);
+        match failure {
+            StreamError::Wire(WireError::WireVersion | WireError::Tls) if !stream.is_hashicorp() => {
+                stream.refuse(&OTHER_WIRE).await
+            }
+            // HashiCorp's memberlist does not answer a stream with the wrong label either.
+            StreamError::Wire(WireError::Label) if stream.is_hashicorp() => {}
+            StreamError::Wire(error) if stream.is_hashicorp() => {
+                let _ = stream.write(&[&hashicorp::error(&error.to_string())]).await;
+            }
+            StreamError::Wire(error) => {
+                if let Some(rejection) = StreamRejection::of(error) {
+                    stream.refuse(&rejection.answer()).await;
+                }
+            }
+            // The TLS alert carries the reason, and needs time to arrive.
+            StreamError::Tls(ref fault) if fault.linger => stream.refuse(&[]).await,
+            _ => {}
+        }
+        log_failure(&node, &stream, failure, from);
+    }
+    drop(permit);
+}
+
+fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamError, from: SocketAddr) {
+    match failure {
+        StreamError::OtherWire | StreamError::Refused(_) | StreamError::Tls(_) | StreamError::Revoked(_) => {}
+        StreamError::Timeout => {
+            log!(node.core, LogLine::StreamTimeout, debug, %from, "stream dropped: timed out")
+        }
+        StreamError::Broken(error) => {
+            log!(node.core, LogLine::StreamBroken, debug, %from, %error, "stream dropped: I/O error")
+        }
+        StreamError::Unserved => {
+            log!(node.core, LogLine::StreamUnserved, debug, %from, "stream dropped: node is busy or stopping")
+        }
+        // This is not a warning, because the peer has probably just timed out or stopped.
+        StreamError::Wire(WireError::Truncated) if stream.ended => log!(
+            node.core, LogLine::StreamEnded, debug, %from,
+            "stream dropped: closed prematurely by the peer, which may have timed out"
+        ),
+        StreamError::Wire(error) => {
+            let who = Subject::Host(from.ip());
+            node.core.refused.note(&who, || explained(&node.shared.credentials, error, stream.claims()));
+            log!(
+                node.core, LogLine::Stream(error).of(who.clone()), warn[RefusedPeer], %from, member = node.core.logs.member(&who),
+                hint = %compared(&node.shared.credentials, error, stream.claims()),
+                "stream dropped: {error}"
+            );
+        }
+    }
+}
+
+async fn serve_kind(
+    node: &Rc<TransportNode>,
+    permit: &StreamPermit,
+    stream: &mut FramedStream<'_>,
+    from: SocketAddr,
+) -> Result<(), StreamError> {
+    let wire = node.core.config.wire;
+    match stream.kind(permit).await? {
+        StreamKind::PushPull => serve_push_pull(node, permit, stream, from).await,
+        // Boxing keeps the future small for the other kinds of stream.
+        StreamKind::Link => Box::pin(peer_link::serve(&node.peer_links, permit, stream, from)).await,
+        StreamKind::Upload => uploads::serve(&node.local_messaging, permit, stream, from).await,
+        StreamKind::Order => key_commands::serve(node, stream, from).await,
+        StreamKind::Ping => {
+            let bytes = stream.frame(MAX_PING).await?;
+            if Greeting::starts(&bytes) && wire.has_version_4(node.core.view.borrow().local().versions) {
+                return packet_streams::serve(node, permit, stream, &bytes, from).await;
+            }
+            let Message::Ping(ping) = wire.decode(&bytes)? else { return Err(WireError::Kind.into()) };
+            stream.await_member_faults(from, &ping.from).await?;
+            if !node.core.view.borrow().local().id.answers_to(&ping.target) {
+                return Ok(());
+            }
+            node.local.note_probe(&ping.target);
+            let ack = Message::Ack(Ack { seq: ping.seq, payload: Bytes::new(), digest: None });
+            let bytes = wire.encoded(&ack, MAX_PING).map_err(|_| WireError::TooLong)?;
+            stream.write(&[&bytes]).await?;
+            // A peer pings over a stream if its UDP pings were not answered, or if a connection has closed. The
+            // ping of a join check says nothing about UDP.
+            if !node.joining.attempts.awaits_report() {
+                node.shared.push_update(ToDetector::StreamOnly(Box::new(ping.from)));
+            }
+            Ok(())
+        }
+        StreamKind::User => {
+            let bytes = stream.frame(node.core.config.max_message_size + MAX_PING).await?;
+            let payload = UserMessage::read(&bytes[1..])?.bytes;
+            let from = Sender::Address(from);
+            let arrived = IncomingMessage::new(&from, "", Payload::Own(bytes.slice_ref(payload)));
+            node.local_messaging.deliver(arrived);
+            Ok(())
+        }
+    }
+}
+
+async fn serve_push_pull(
+    node: &Rc<TransportNode>,
+    permit: &StreamPermit,
+    stream: &mut FramedStream<'_>,
+    from: SocketAddr,
+) -> Result<(), StreamError> {
+    let Some(Joiner { id, addr, credentials }) = push_pull::serve(node, stream, from).await? else {
+        return Ok(());
+    };
+    if let Some(credentials) = credentials {
+        key_commands::hand_over(node, &permit.0, id.clone(), addr, credentials);
+    }
+
+    let has_checks = node.core.config.wire.has_version_5(node.core.view.borrow().local().versions);
+    if has_checks {
+        // The join has succeeded, and the joiner may close the stream at any time.
+        let _ = join_check::serve(node, permit, stream, id, addr).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,198 @@
+//! The join check, in which a searching node asks a peer whether that peer was ever ready, and whether it can dial
+//! the node. The check continues the stream of the join, so its only new connection is that dial.
+//!
+//! ```text
+//! joiner -> peer:  an empty frame
+//! peer -> joiner:  its status (1 byte)
+//! joiner -> peer:  the time limit for a dial, in milliseconds (4 bytes, big-endian)
+//! peer -> joiner:  the result of a ping over a new connection (1 byte)
+//! ```
+//!
+//! The joiner closes the stream when it has no further question. A peer before 0.1.5 closes it after the push/pull.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use memberlist_protocol::detector::probe::DialOutcome;
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::WireError;
+use rand::RngExt;
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{Instant, timeout};
+
+use crate::context::streams::limits::{StreamPermit, StreamUse};
+use crate::context::streams::{self, FramedStream, StreamError};
+use crate::joining::attempts::peer_reports::DueReport;
+use crate::joining::decision::{Dial, PeerReport, PeerStatus};
+use crate::membership::transport::TransportNode;
+use crate::messaging::dispatch::established::IsEstablished;
+
+/// Maximum size of a frame, in bytes. Later versions may append fields.
+const MAX_FRAME: usize = 256;
+
+/// The share of `tcp_timeout` that a dial may take on a fast network. By default, it allows for a lost SYN packet.
+const DIAL_SHARE: f64 = 0.3;
+
+/// The largest share of `tcp_timeout` for a dial, so that its result arrives before the stream times out.
+const MAX_DIAL_SHARE: f64 = 0.9;
+
+/// The round trips of a dial: the TCP, TLS and stream handshakes, and the ping.
+const DIAL_ROUND_TRIPS: u32 = 4;
+
+/// Lets one peer open a connection at a time, because one success usually spares all others.
+#[derive(Default)]
+pub(crate) struct CheckTurns {
+    ready_peers: Mutex<()>,
+    other_peers: Mutex<()>,
+}
+
+/// The stream of a successful join, on which the peer is still to report.
+pub(super) struct JoinCheck<'a> {
+    node: &'a TransportNode,
+    stream: FramedStream<'a>,
+    peer: NodeId,
+    due: DueReport<'a>,
+    _permit: StreamPermit,
+}
+
+impl<'a> JoinCheck<'a> {
+    /// Returns `None` if the peer at `addr` need not be asked, or cannot be.
+    pub(super) fn begin(
+        node: &'a TransportNode,
+        stream: FramedStream<'a>,
+        permit: StreamPermit,
+        peer: &NodeId,
+        addr: SocketAddr,
+    ) -> Option<Self> {
+        let view = node.core.view();
+        // HashiCorp's memberlist does not send its name.
+        let can_be_asked =
+            node.core.config.wire.has_instances() && node.shared.both_have_version_5(view.get(peer.name())?);
+        let due = DueReport::new(&node.joining, addr)?;
+        let check = Self { node, stream, peer: peer.clone(), due, _permit: permit };
+        if can_be_asked {
+            return Some(check);
+        }
+
+        // A peer that cannot be asked counts as the running cluster.
+        check.finish(PeerReport { status: PeerStatus::WasReady, dial: Dial::Unknown });
+        None
+    }
+
+    /// Asks the peer, and records its report. If that fails, the next search repeats the check.
+    pub(super) async fn run(mut self) {
+        let began = Instant::now();
+        match self.ask(&[]).await {
+            Ok(code) => self.ask_for_dial(decode_status(code), began.elapsed()).await,
+            Err(StreamError::Timeout) => {}
+            Err(_) => self.ask_over_link().await,
+        }
+    }
+
+    async fn ask_for_dial(mut self, status: PeerStatus, round_trip: Duration) {
+        let node = self.node;
+        let _turn = take_turn(node, status, round_trip).await;
+        if !node.joining.attempts.needs_dial(status) {
+            return self.finish(PeerReport { status, dial: Dial::Succeeded });
+        }
+
+        let tcp_timeout = node.core.config.tcp_timeout;
+        let limit = tcp_timeout.mul_f64(DIAL_SHARE) + round_trip * DIAL_ROUND_TRIPS;
+        let millis = limit.min(tcp_timeout.mul_f64(MAX_DIAL_SHARE)).as_millis() as u32;
+        if let Ok(code) = self.ask(&millis.to_be_bytes()).await {
+            self.finish(PeerReport { status, dial: decode_dial(code) });
+        }
+    }
+
+    /// Asks a peer of version 0.1.4 whether it was ever ready.
+    async fn ask_over_link(self) {
+        let node = self.node;
+        let _turn = take_turn(node, PeerStatus::Searching, Duration::ZERO).await;
+        if node.joining.attempts.has_ready_peer() {
+            return;
+        }
+
+        if let Ok(was_ready) =
+            node.messaging.ask(&self.peer, &IsEstablished, node.core.config.tcp_timeout).await
+        {
+            let status = if was_ready { PeerStatus::WasReady } else { PeerStatus::Searching };
+            self.finish(PeerReport { status, dial: Dial::Unknown });
+        }
+    }
+
+    async fn ask(&mut self, question: &[u8]) -> Result<u8, StreamError> {
+        self.stream.write(&[question]).await?;
+        let response = self.stream.answer(MAX_FRAME).await?;
+        Ok(*response.first().ok_or(WireError::Truncated)?)
+    }
+
+    fn finish(self, report: PeerReport) {
+        let port = self.node.local.endpoint.local_addr().port();
+        self.due.receive(self.peer, report, || self.node.joining.unreachable_address(port));
+    }
+}
+
+/// Waits for the peer's turn, but not for long, because a slow or broken peer must not delay the start.
+async fn take_turn(
+    node: &TransportNode,
+    status: PeerStatus,
+    round_trip: Duration,
+) -> Option<MutexGuard<'_, ()>> {
+    let turns = &node.check_turns;
+    let turn = if status == PeerStatus::WasReady { &turns.ready_peers } else { &turns.other_peers };
+    timeout(node.core.config.probe_timeout + round_trip * DIAL_ROUND_TRIPS, turn.lock()).await.ok()
+}
+
+/// Responds to the check of a node that has just joined with the advertised address `addr`. An error usually means
+/// that the node has no further question.
+pub(super) async fn serve(
+    node: &TransportNode,
+    permit: &StreamPermit,
+    stream: &mut FramedStream<'_>,
+    joiner: NodeId,
+    addr: SocketAddr,
+) -> Result<(), StreamError> {
+    stream.frame(MAX_FRAME).await?;
+    stream.write(&[&[node.joining.attempts.own_status() as u8]]).await?;
+
+    let question = stream.frame(MAX_FRAME).await?;
+    let millis = u32::from_be_bytes(*question.first_chunk().ok_or(WireError::Truncated)?);
+    let deadline = Instant::now() + Duration::from_millis(millis.into()).min(node.core.config.tcp_timeout);
+
+    let seq = node.local.rng.borrow_mut().random();
+    let dial = match permit.0.permit(StreamUse::Own, None) {
+        Some(permit) => match streams::ping(&node.local, &permit, seq, joiner, addr, deadline).await {
+            DialOutcome::Answered => Dial::Succeeded,
+            _ => Dial::Failed,
+        },
+        None => Dial::Unknown,
+    };
+    if dial == Dial::Failed {
+        node.joining.attempts.note_undialable_caller(addr);
+    }
+    stream.write(&[&[dial as u8]]).await
+}
+
+fn decode_status(code: u8) -> PeerStatus {
+    let statuses = [PeerStatus::Refused, PeerStatus::WasReady];
+    statuses.into_iter().find(|status| *status as u8 == code).unwrap_or(PeerStatus::Searching)
+}
+
+fn decode_dial(code: u8) -> Dial {
+    [Dial::Failed, Dial::Succeeded].into_iter().find(|dial| *dial as u8 == code).unwrap_or(Dial::Unknown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_are_stable_and_unknown_codes_prove_nothing() {
+        use PeerStatus::{Refused, Searching, WasReady};
+        assert_eq!([0, 1, 2, 3].map(decode_status), [Searching, Refused, WasReady, Searching]);
+        assert_eq!(
+            [0, 1, 2, 3].map(decode_dial),
+            [Dial::Unknown, Dial::Failed, Dial::Succeeded, Dial::Unknown]
+        );
+    }
+}

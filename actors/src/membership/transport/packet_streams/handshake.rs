@@ -1,0 +1,78 @@
+//! The greetings with which a packet stream begins. They identify both nodes, and reveal a proxy between them.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use memberlist_protocol::membership::canonical;
+use memberlist_protocol::wire::packet_stream::Greeting;
+use memberlist_protocol::wire::stream::StreamKind;
+use tokio::sync::oneshot;
+
+use crate::context::packet_streams::{PacketStream, Purpose, Remote};
+use crate::context::streams::limits::{StreamPermit, StreamUse};
+use crate::context::streams::{FramedStream, MAX_PING, StreamError};
+use crate::membership::transport::TransportNode;
+use crate::metrics::{DropReason, up};
+use crate::runtime::{LogLine, log};
+
+/// Timeout for connecting, in probe intervals. It is short because TCP retries less and less often, so that a
+/// new attempt succeeds sooner after an outage.
+const CONNECT_INTERVALS: u32 = 2;
+
+fn own_greeting(node: &TransportNode) -> Greeting {
+    let (view, lacks_udp) = (node.core.view.borrow(), node.local.packet_streams.borrow().lacks_udp());
+    Greeting::new(view.local().id.clone(), view.local().addr, lacks_udp)
+}
+
+/// Connects `stream` to its address, and exchanges greetings.
+pub(super) async fn dial<'a>(
+    node: &'a Rc<TransportNode>,
+    stream: &PacketStream,
+) -> Result<FramedStream<'a>, StreamError> {
+    let (report, mut source) = oneshot::channel();
+    let dialing =
+        node.local.endpoint.dial_and_report_source(stream.addr, Box::new(move |at| _ = report.send(at)));
+    up(&node.core.counters.streams_dialled);
+    // The limit also covers a TLS handshake, which must not fail merely because probes are frequent.
+    let limit = (CONNECT_INTERVALS * node.core.config.suspicion_base()).max(node.core.config.tcp_timeout / 5);
+    let mut connection = FramedStream::new(&node.local, FramedStream::within(limit, dialing).await?);
+    connection.open(StreamKind::Ping).await?;
+    let mut greeting = own_greeting(node);
+    greeting.is_watch = stream.purpose == Purpose::Watch;
+    greeting.source = source.try_recv().ok().map(canonical);
+    connection.write(&[&greeting.encode()]).await?;
+    let reply = Greeting::decode(&connection.answer(MAX_PING).await?)?;
+    stream.set_remote(Remote { id: reply.from, is_proxied: reply.is_proxied }, reply.lacks_udp);
+    Ok(connection)
+}
+
+/// Answers the dialler's greeting, and adds the stream to the table. Returns `None` if this node already
+/// serves too many packet streams.
+pub(super) async fn accept(
+    node: &TransportNode,
+    permit: &StreamPermit,
+    connection: &mut FramedStream<'_>,
+    greeting: &[u8],
+    from: SocketAddr,
+) -> Result<Option<Rc<PacketStream>>, StreamError> {
+    let greeting = Greeting::decode(greeting)?;
+    connection.met(from, greeting.addr).await?;
+    if !permit.promote(StreamUse::Packets) {
+        node.core.counters.drop(DropReason::TooManyPacketStreams);
+        log!(node.core, LogLine::TooManyStreams, warn, %from, "stream refused: too many packet streams are open");
+        return Ok(None);
+    }
+    let is_proxied = greeting.passed_a_proxy(from);
+    let mut reply = own_greeting(node);
+    reply.is_proxied = is_proxied;
+    connection.write(&[&reply.encode()]).await?;
+    // Without encryption, only the source address identifies the dialler. If it does not match, the packets
+    // count as coming from that source, exactly as datagrams would.
+    let is_verified =
+        connection.key().is_some() || node.local_messaging.senders.speaks_for(greeting.addr, from.ip());
+    let addr = if is_verified { greeting.addr } else { from };
+    let purpose = if greeting.is_watch { Purpose::Watch } else { Purpose::Packets };
+    let stream = node.local.packet_streams.borrow_mut().accept(addr, purpose);
+    stream.set_remote(Remote { id: greeting.from, is_proxied }, greeting.lacks_udp || !is_verified);
+    Ok(Some(stream))
+}

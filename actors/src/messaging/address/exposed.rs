@@ -1,0 +1,47 @@
+//! The guard that keeps the address of a local actor usable.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use crate::messaging::context::MessagingNode;
+use crate::messaging::subscription::Subscription;
+use crate::public_types::address::Address;
+
+/// Keeps an [`Address`] usable; see [`Cluster::expose`](crate::Cluster::expose).
+///
+/// The address ends when this guard is dropped, when the actor stops, or when the node leaves or stops. The actor
+/// still receives the messages that the node has accepted for it.
+///
+/// The guard holds a `Recipient`, so an actor that stores its own guard runs until it calls `ctx.stop()`.
+#[must_use = "the address ends when this guard is dropped; keep the guard in a variable or a field"]
+pub struct Exposed<M> {
+    node: Arc<MessagingNode>,
+    number: u64,
+    _serving: Subscription,
+    message: PhantomData<fn(M)>,
+}
+
+impl<M> Exposed<M> {
+    pub(crate) fn new(node: Arc<MessagingNode>, number: u64, serving: Subscription) -> Self {
+        Self { node, number, _serving: serving, message: PhantomData }
+    }
+
+    /// Returns the address. If the node leaves and joins again, the old address stays ended, and this method returns
+    /// a new address.
+    pub fn address(&self) -> Address<M> {
+        Address::new(&self.node.core.view.borrow().local().id, self.number)
+    }
+}
+
+impl<M> Drop for Exposed<M> {
+    fn drop(&mut self) {
+        self.node.exposed.remove(self.number);
+    }
+}
+
+impl<M> fmt::Debug for Exposed<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Exposed").field(&self.address()).finish()
+    }
+}

@@ -1,0 +1,120 @@
+//! The handle for sending messages to an address.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use memberlist_protocol::membership::{NodeId, View};
+
+use super::watch;
+use crate::messaging::context::MessagingNode;
+use crate::messaging::peer::{Peer, Sent};
+use crate::public_types::address::Address;
+use crate::public_types::peer_message::PeerMessage;
+use crate::public_types::{AskError, SendError};
+use crate::runtime::{after, now};
+
+/// The time for which calls wait for an unknown node. An address can arrive before the gossip about its node.
+const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Another instance with the same name proves nothing about a peer, because either instance may be the newer one.
+fn is_known(view: &View, id: &NodeId) -> bool {
+    id.name() == view.local().name() || view.get(id.name()).is_some_and(|member| member.id == *id)
+}
+
+/// A handle for sending messages to the actor at an [`Address`]. Get it from [`Cluster::resolve`](crate::Cluster::resolve).
+///
+/// The calls work like those of a [`Peer`]. Once the address has ended, they fail with
+/// [`Cause::NoHandler`](crate::Cause::NoHandler), or with [`SendError::Gone`] if the actor's node is not a member.
+///
+/// If this node does not know the actor's node yet, all calls except [`send`](Self::send) wait for that node, until
+/// 3 s after `resolve`.
+pub struct Remote<M> {
+    pub(super) peer: Peer,
+    /// Set if the actor's node was unknown when the address was resolved.
+    waits_until: Option<Instant>,
+    message: PhantomData<fn(M)>,
+}
+
+impl<M: PeerMessage> Remote<M> {
+    pub(crate) fn new(node: Arc<MessagingNode>, address: &Address<M>) -> Self {
+        // The wildcard is never a member.
+        let (id, number) = address.parse().unwrap_or_else(|| (NodeId::anybody(), 0));
+        let may_appear = !id.is_anybody() && !is_known(&node.core.view.borrow(), &id);
+
+        Self {
+            peer: Peer::new(id, node).into_numbered(number),
+            waits_until: may_appear.then(|| after(UNKNOWN_NODE_TIMEOUT)),
+            message: PhantomData,
+        }
+    }
+
+    /// Sends a request, and waits for the response until the timeout `within` expires.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Peer::ask`].
+    pub async fn ask(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
+        let waited = self.wait_for_node(within).await;
+        self.peer.ask(msg, within.saturating_sub(waited)).await
+    }
+
+    /// Queues a one-way message. This method never waits.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Peer::send`].
+    pub fn send(&self, msg: &M) -> Result<Sent, SendError> {
+        self.peer.send(msg)
+    }
+
+    /// Queues a one-way message, and waits for capacity if the queue is full.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Peer::send_wait`].
+    pub async fn send_wait(&self, msg: &M) -> Result<Sent, SendError> {
+        self.wait_for_node(UNKNOWN_NODE_TIMEOUT).await;
+        self.peer.send_wait(msg).await
+    }
+
+    /// Waits until the address has ended, or until this node cannot reach it because this node has left or stopped.
+    ///
+    /// The future also completes if the actor's node is declared dead. After a partition, that actor may still be
+    /// running, and its address works again once the partition heals.
+    ///
+    /// While such futures are pending, this node polls the actor's node four times per second, for up to 4,096
+    /// addresses each time. Create the future once, outside of any loop, because it needs a poll to complete. The future
+    /// may complete before the last messages from the actor have been handled.
+    #[doc(alias = "monitor", alias = "watch", alias = "Terminated")]
+    pub fn ended(&self) -> impl Future<Output = ()> + Send + use<M> {
+        let remote = self.clone();
+        async move {
+            remote.wait_for_node(UNKNOWN_NODE_TIMEOUT).await;
+            watch::ended(&remote.peer).await;
+        }
+    }
+
+    /// Waits for at most `timeout` until the actor's node is known. Returns the time that has passed.
+    async fn wait_for_node(&self, timeout: Duration) -> Duration {
+        let Some(until) = self.waits_until.filter(|until| now() < *until) else { return Duration::ZERO };
+        let node = &self.peer.node;
+        let start = now();
+
+        let mut views = node.core.view.follow();
+        let known = views.until(|view| is_known(view, self.peer.id()));
+        // Boxing keeps the future small for the calls that need not wait.
+        let _ = Box::pin(node.core.timers.timeout_at(until.min(after(timeout)).into(), known)).await;
+        now() - start
+    }
+}
+
+impl<M> Clone for Remote<M> {
+    fn clone(&self) -> Self {
+        Self { peer: self.peer.clone(), waits_until: self.waits_until, message: PhantomData }
+    }
+}
+
+impl<M> fmt::Debug for Remote<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Remote").field(self.peer.id()).finish()
+    }
+}

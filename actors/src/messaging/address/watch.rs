@@ -1,0 +1,142 @@
+//! Detects the end of an address by polling its node, with one task for each node.
+//!
+//! The polled node keeps no state for its watchers. Notifications would not be quicker, because actix reveals
+//! that an actor has stopped only through `Recipient::connected`, which also needs polling.
+
+use std::time::Duration;
+
+use actix::Message;
+use memberlist_protocol::internal::{SortedMap, lock};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::context::actor_messages::ToDelegates;
+use crate::messaging::address_tables::ExposedActors;
+use crate::messaging::peer::Peer;
+use crate::public_types::peer_message::{Lane, PeerMessage};
+use crate::public_types::{AskError, Cause, NotSent, SendError};
+use crate::runtime::{Restarts, after};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A poll fails earlier if the peer is declared dead. After a timeout, the addresses are polled again.
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The maximum number of addresses in one poll. This limits the traffic to one peer to about 150 kB/s.
+const MAX_POLLED: usize = 4096;
+
+/// Requests those of the handler numbers whose addresses have ended.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Vec<u64>")]
+pub(crate) struct FindEnded(Vec<u64>);
+
+impl PeerMessage for FindEnded {
+    const KIND: &'static str = "memberlist.ended/1";
+    // A cancellation must not wait behind the messages of the work that it cancels.
+    const LANE: Lane = Lane::Urgent;
+}
+
+impl FindEnded {
+    pub(crate) fn answer(self, exposed: &ExposedActors) -> Vec<u64> {
+        self.0.into_iter().take(MAX_POLLED).filter(|number| exposed.has_ended(*number)).collect()
+    }
+}
+
+/// Waits until the address of the numbered handler `target` has ended.
+pub(super) async fn ended(target: &Peer) {
+    if target.member().is_none() {
+        return;
+    }
+
+    // The guard comes first, so that it is dropped after the channel.
+    let _cleanup = RemoveIfUnwatched(target);
+    let mut channel = subscribe(target);
+    let mut closing = target.node.core.closing.follow();
+    tokio::select! {
+        biased;
+        _ = channel.changed() => {}
+        _ = closing.until(|closing| *closing) => {}
+    }
+}
+
+/// Adds an address to the polls. The returned channel closes when the address has ended.
+fn subscribe(target: &Peer) -> watch::Receiver<()> {
+    let mut watched = lock(&target.node.watched);
+    let addresses = watched.entry(target.id().clone()).or_insert_with(|| {
+        start_polling(Peer::new(target.id().clone(), target.node.clone()));
+        SortedMap::new()
+    });
+    addresses.entry(target.number).or_default().subscribe()
+}
+
+struct RemoveIfUnwatched<'a>(&'a Peer);
+
+impl Drop for RemoveIfUnwatched<'_> {
+    fn drop(&mut self) {
+        let Self(target) = self;
+        if let Some(addresses) = lock(&target.node.watched).get_mut(target.id())
+            && addresses.get(&target.number).is_some_and(watch::Sender::is_closed)
+        {
+            addresses.remove(&target.number);
+        }
+    }
+}
+
+fn start_polling(peer: Peer) {
+    let node = peer.node.clone();
+    let task = Restarts::new(&node.core, "ended").run_send_task(move || Box::pin(poll(peer.clone())));
+    // Each watcher notices by itself that the node has stopped.
+    let _ = node.shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task)));
+}
+
+/// Polls `peer` until none of its addresses is watched.
+async fn poll(peer: Peer) {
+    let mut last_polled = 0;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let Some(numbers) = next_batch(&peer, &mut last_polled) else { return };
+        let response = find_ended(&peer, numbers).await;
+
+        let mut watched = lock(&peer.node.watched);
+        let Some(addresses) = watched.get_mut(peer.id()) else { return };
+        match response {
+            Ok(ended) => {
+                for number in ended {
+                    addresses.remove(&number);
+                }
+            }
+            // The peer has never exposed an address, or one of the two nodes is no longer a member.
+            Err(
+                AskError::NotSent(NotSent::Never(Cause::NoHandler))
+                | AskError::Send(SendError::Gone | SendError::Leaving | SendError::Untyped(_)),
+            ) => addresses.clear(),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Returns the watched numbers that follow `last_polled`, and wraps around. If there are none, removes the peer's
+/// entry, so that the next watcher starts a new task.
+fn next_batch(peer: &Peer, last_polled: &mut u64) -> Option<Vec<u64>> {
+    // A poll must also fit a low `max_message_size`. An encoded number has nine bytes.
+    let max = MAX_POLLED.min(peer.max_message() / 10).max(1);
+    let mut watched = lock(&peer.node.watched);
+    let addresses = watched.get(peer.id())?;
+    let in_turn = addresses.iter_from(&(*last_polled + 1)).chain(addresses.iter());
+    let numbers: Vec<_> = in_turn.map(|(number, _)| *number).take(max.min(addresses.len())).collect();
+
+    let Some(last) = numbers.last() else {
+        watched.remove(peer.id());
+        return None;
+    };
+    *last_polled = *last;
+    Some(numbers)
+}
+
+/// Unlike `Peer::ask`, this does not report a full queue as a loss, because the poll is repeated.
+async fn find_ended(peer: &Peer, numbers: Vec<u64>) -> Result<Vec<u64>, AskError> {
+    let until = after(POLL_TIMEOUT).into();
+    let response = peer.begin_ask(&FindEnded(numbers), until)?;
+    peer.node.response::<FindEnded>(response, until).await
+}

@@ -1,0 +1,62 @@
+//! The state of messaging that any thread may use.
+
+use std::sync::Arc;
+
+use memberlist_protocol::membership::NodeId;
+
+use crate::context::NodeShared;
+use crate::context::actor_messages::ToTransport;
+use crate::messaging::address_tables::{ExposedActors, WatchedAddresses};
+use crate::messaging::relay::Relays;
+use crate::messaging::send_queues::{Link, Links};
+use crate::messaging::transfers::Transfers;
+use crate::public_types::SendError;
+use crate::runtime::Core;
+
+/// What a sender needs. Each `Peer` and each shared map holds this context.
+pub(crate) struct MessagingNode {
+    pub(crate) core: Arc<Core>,
+    pub(crate) shared: Arc<NodeShared>,
+    /// The links to peers, which carry user messages over streams.
+    pub(crate) links: Links,
+    pub(crate) relays: Arc<Relays>,
+    pub(crate) exposed: Arc<ExposedActors>,
+    pub(crate) watched: WatchedAddresses,
+    pub(crate) transfers: Arc<Transfers>,
+    /// Counts this node's own broadcasts that are queued for gossip. Each of them holds a clone of this `Arc`.
+    pub(crate) broadcasts: Arc<()>,
+}
+
+impl MessagingNode {
+    pub(crate) fn new(shared: Arc<NodeShared>) -> Self {
+        Self {
+            core: shared.core.clone(),
+            links: Links::new(shared.core.config.total_queue_bytes),
+            relays: Arc::default(),
+            exposed: Arc::default(),
+            watched: WatchedAddresses::default(),
+            transfers: Arc::default(),
+            broadcasts: Arc::default(),
+            shared,
+        }
+    }
+
+    /// Returns the link to a peer. If the link is new, starts its PeerLink.
+    ///
+    /// # Errors
+    /// Returns [`SendError`] if the peer is gone, or if this node is leaving or has stopped.
+    #[inline]
+    pub(crate) fn link_to(&self, peer: &NodeId) -> Result<Arc<Link>, SendError> {
+        let (link, is_new) = self.links.to(&self.core, peer)?;
+        if is_new {
+            let start = ToTransport::Link { peer: peer.clone() };
+            self.shared.mailboxes.transport.push_unbounded(start).map_err(|_| SendError::Stopped)?;
+        }
+        Ok(link)
+    }
+
+    /// Returns whether BroadcastQueue still has any of this node's own broadcasts.
+    pub(crate) fn has_queued_broadcasts(&self) -> bool {
+        Arc::strong_count(&self.broadcasts) > 1
+    }
+}

@@ -1,0 +1,621 @@
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use actix::{
+    Actor, ActorContext, Arbiter, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture,
+    WrapFuture,
+};
+use memberlist_protocol::config::Config;
+use memberlist_protocol::keyring::EncryptionMode;
+use memberlist_protocol::membership::table::Members;
+use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::wire::packet::{Labels, PacketCodec};
+use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::*;
+use crate::context::actor_messages::ToDelegates;
+use crate::context::{NodeLocal, NodeShared};
+use crate::messaging::answers::{AnswerSink, HandlerResult};
+use crate::messaging::context::MessagingNode;
+use crate::messaging::local::MessagingLocal;
+use crate::network::{Network, SystemNetwork};
+use crate::public_types::peer_message::{FromPeer, PeerMessage};
+use crate::runtime::Core;
+use crate::runtime::timers::Timers;
+use crate::security::Credentials;
+use crate::supervisor::{RestartPolicy, Supervisor};
+use crate::test_hooks::fail_points::Hooks;
+
+mod other_threads;
+
+/// Runs a test in an actix system whose clock is paused.
+pub(crate) fn simulate<F: Future>(test: F) -> F::Output {
+    let runtime =
+        || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    actix_rt::System::with_tokio_rt(runtime).block_on(test)
+}
+
+/// Returns a node that has a handler table but runs no actors.
+pub(crate) async fn node() -> MessagingLocal {
+    let config = Arc::new(Config { max_message_size: 1024, ..Config::local() });
+    let rng = Xoshiro256PlusPlus::seed_from_u64(1);
+    let local = Member::new(NodeId::new("me", 1), ([127, 0, 0, 1], 1).into(), 1, Instant::now());
+    let view = Members::new(config.clone(), local, 1).view();
+    let labels = Labels::new("");
+    let codec = PacketCodec::new(&config, labels.clone(), None, EncryptionMode::Off).unwrap();
+    let credentials = Credentials::new(None, labels, EncryptionMode::Off, 0);
+    let (shared_rng, timers) = (rng.clone(), Timers::new().unwrap());
+    let core =
+        Core::new(config, view, shared_rng, Hooks::default(), timers, Box::new(std::time::SystemTime::now));
+    let shared = Arc::new(NodeShared::new(core, credentials, false));
+    let endpoint = SystemNetwork.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let local = Rc::new(NodeLocal::new(shared.clone(), codec, endpoint, rng));
+    local.supervisor.set(Supervisor::start(RestartPolicy::default(), |_| {})).unwrap();
+    MessagingLocal::new(local, Arc::new(MessagingNode::new(shared)))
+}
+
+/// Records the answers of handlers.
+#[derive(Default)]
+struct RecordedAnswers(Mutex<Vec<(u64, HandlerResult)>>);
+
+impl AnswerSink for RecordedAnswers {
+    fn answer(&self, question: u64, answered: HandlerResult, _: Option<Instant>) -> Option<u64> {
+        self.0.lock().unwrap().push((question, answered));
+        None
+    }
+}
+
+impl RecordedAnswers {
+    fn all(&self) -> Vec<(u64, HandlerResult)> {
+        std::mem::take(&mut self.0.lock().unwrap())
+    }
+}
+
+fn reply(value: impl Serialize) -> HandlerResult {
+    HandlerResult::Reply(encoded(&value).into())
+}
+
+fn encoded(value: &impl Serialize) -> Bytes {
+    let mut out = Vec::new();
+    memberlist_protocol::wire::native::encode_payload(value, &mut out).unwrap();
+    out.into()
+}
+
+fn peer() -> Sender {
+    Sender::Member(NodeId::new("peer", 7))
+}
+
+fn deliver_from<M: PeerMessage>(
+    node: &MessagingLocal,
+    from: &Sender,
+    msg: &M,
+    answer: Option<Answer>,
+) -> Receipt {
+    let bytes = encoded(msg);
+    let arrived = IncomingMessage { answer, ..IncomingMessage::new(from, M::KIND, Payload::Own(bytes)) };
+    node.deliver(arrived)
+}
+
+fn tell<M: PeerMessage>(node: &MessagingLocal, msg: &M) -> Receipt {
+    deliver_from(node, &peer(), msg, None)
+}
+
+fn ask<M: PeerMessage>(
+    node: &MessagingLocal,
+    msg: &M,
+    answers: &Arc<RecordedAnswers>,
+    number: u64,
+) -> Receipt {
+    deliver_from(node, &peer(), msg, Some(Answer::new(answers.clone(), number)))
+}
+
+fn dropped(node: &MessagingLocal, reason: &str) -> u64 {
+    node.core.counters.read().dropped[reason]
+}
+
+/// A test message containing a number, which the handler records.
+#[derive(Message, Serialize, Deserialize, Debug, PartialEq)]
+#[rtype(result = "u32")]
+struct Number(u32);
+
+impl PeerMessage for Number {
+    const KIND: &'static str = "number/1";
+}
+
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct Blob(Bytes);
+
+impl PeerMessage for Blob {
+    const KIND: &'static str = "blob/1";
+}
+
+/// A test request that specifies how many seconds the handler waits before responding.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "u64")]
+struct After(u64);
+
+impl PeerMessage for After {
+    const KIND: &'static str = "after/1";
+}
+
+/// A test message that triggers a failure or panic. Its variant selects the processing step that goes wrong.
+#[derive(Message, Debug, Clone, Copy, PartialEq)]
+#[rtype(result = "Outcome")]
+enum Trouble {
+    Nowhere,
+    Read,
+    Handle,
+    Write,
+    Refuse,
+    Lengthen,
+    Drop,
+}
+
+impl PeerMessage for Trouble {
+    const KIND: &'static str = "trouble/1";
+}
+
+impl Serialize for Trouble {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u8(*self as u8)
+    }
+}
+
+impl<'de> Deserialize<'de> for Trouble {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        use Trouble::*;
+        let all = [Nowhere, Read, Handle, Write, Refuse, Lengthen, Drop];
+        let trouble = all[usize::from(u8::deserialize(deserializer)?)];
+        assert_ne!(trouble, Read, "trouble in Deserialize");
+        Ok(trouble)
+    }
+}
+
+/// The result of a [`Trouble`].
+struct Outcome(Trouble);
+
+impl Serialize for Outcome {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Trouble::Write => panic!("trouble in Serialize"),
+            Trouble::Refuse => Err(serde::ser::Error::custom("refused by Serialize")),
+            Trouble::Lengthen => serializer.serialize_bytes(&[0; 1024]),
+            trouble => trouble.serialize(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Outcome {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Trouble::deserialize(deserializer).map(Self)
+    }
+}
+
+impl Drop for Outcome {
+    fn drop(&mut self) {
+        assert_ne!(self.0, Trouble::Drop, "trouble in Drop");
+    }
+}
+
+/// The actor that handles all test messages.
+#[derive(Default)]
+struct TestActor {
+    seen: Rc<RefCell<Vec<u32>>>,
+    senders: Rc<RefCell<Vec<NodeId>>>,
+    pause: Duration,
+}
+
+impl Actor for TestActor {
+    type Context = Context<Self>;
+}
+
+impl actix::Supervised for TestActor {}
+
+impl crate::supervisor::Child for TestActor {}
+
+impl Handler<Number> for TestActor {
+    type Result = u32;
+    fn handle(&mut self, Number(n): Number, ctx: &mut Context<Self>) -> u32 {
+        self.seen.borrow_mut().push(n);
+        if !self.pause.is_zero() {
+            ctx.wait(sleep(self.pause).into_actor(self));
+        }
+        n + 1
+    }
+}
+
+impl Handler<FromPeer<Number>> for TestActor {
+    type Result = u32;
+    fn handle(&mut self, m: FromPeer<Number>, _: &mut Context<Self>) -> u32 {
+        self.senders.borrow_mut().push(m.from);
+        m.msg.0
+    }
+}
+
+impl Handler<Blob> for TestActor {
+    type Result = ();
+    fn handle(&mut self, Blob(bytes): Blob, ctx: &mut Context<Self>) {
+        self.seen.borrow_mut().push(bytes.len() as u32);
+        if !self.pause.is_zero() {
+            ctx.wait(sleep(self.pause).into_actor(self));
+        }
+    }
+}
+
+impl Handler<After> for TestActor {
+    type Result = ResponseFuture<u64>;
+    fn handle(&mut self, After(seconds): After, _: &mut Context<Self>) -> Self::Result {
+        Box::pin(async move {
+            sleep(Duration::from_secs(seconds)).await;
+            seconds
+        })
+    }
+}
+
+impl Handler<Trouble> for TestActor {
+    type Result = MessageResult<Trouble>;
+    fn handle(&mut self, trouble: Trouble, _: &mut Context<Self>) -> Self::Result {
+        assert_ne!(trouble, Trouble::Handle, "trouble in a handler");
+        self.seen.borrow_mut().push(trouble as u32);
+        MessageResult(Outcome(trouble))
+    }
+}
+
+#[derive(Message)]
+#[rtype(result = "()")]
+struct Stop;
+
+impl Handler<Stop> for TestActor {
+    type Result = ();
+    fn handle(&mut self, _: Stop, ctx: &mut Context<Self>) {
+        ctx.stop();
+    }
+}
+
+/// Waits until all tasks are idle.
+async fn settle() {
+    sleep(Duration::from_millis(1)).await;
+}
+
+fn seen(actor: &Rc<RefCell<Vec<u32>>>) -> Vec<u32> {
+    std::mem::take(&mut *actor.borrow_mut())
+}
+
+/// Adds a [`Number`] handler that pauses after each message.
+fn slow(node: &MessagingLocal, number: u64, pause: Duration) -> Rc<RefCell<Vec<u32>>> {
+    let actor = TestActor { pause, ..TestActor::default() };
+    let received = actor.seen.clone();
+    node.register(HandlerRegistration::typed::<Number>(number, 0, None, actor.start().recipient()));
+    received
+}
+
+#[test]
+fn request_is_answered_with_the_result_and_a_message_is_not_answered() {
+    simulate(async {
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let received = slow(&node, 1, Duration::ZERO);
+        assert_eq!(tell(&node, &Number(1)), Receipt::Taken);
+        assert_eq!(ask(&node, &Number(2), &answers, 20), Receipt::Taken);
+        assert_eq!(answers.all(), [], "no answer should precede the receipt");
+        settle().await;
+        assert_eq!((answers.all(), seen(&received)), (vec![(20, reply(3u32))], vec![1, 2]));
+    });
+}
+
+#[test]
+fn handler_receives_messages_before_delegates_processes_its_registration() {
+    simulate(async {
+        let (node, actor) = (self::node().await, TestActor::default());
+        let (seen, addr) = (actor.seen.clone(), actor.start());
+        assert_eq!(tell(&node, &Number(1)), Receipt::NoHandler);
+        let registered = HandlerRegistration::typed::<Number>(1, 0, None, addr.recipient());
+        let delegates = &node.shared.mailboxes.delegates;
+        assert!(delegates.command(ToDelegates::Serve(registered)).is_ok());
+        assert!(delegates.command(ToDelegates::Unsubscribe { number: 2, backlog: Backlog::Deliver }).is_ok());
+        assert_eq!(tell(&node, &Number(2)), Receipt::Taken);
+        assert_eq!(delegates.len(), 1, "other messages should stay in the inbox");
+        settle().await;
+        assert_eq!(*seen.borrow(), [2]);
+    });
+}
+
+#[test]
+fn handler_queue_holds_1024_messages_besides_64_in_the_mailbox() {
+    simulate(async {
+        let node = self::node().await;
+        // The actor's mailbox has a capacity of only 16.
+        let received = slow(&node, 1, Duration::from_secs(10));
+        let other = TestActor::default();
+        let blobs = other.seen.clone();
+        node.register(HandlerRegistration::typed::<Blob>(2, 0, None, other.start().recipient()));
+        let taken = |from: u32| {
+            let receipts = (from..).map(|n| tell(&node, &Number(n)));
+            receipts.take_while(|receipt| *receipt == Receipt::Taken).count()
+        };
+        assert_eq!(taken(0), 1024);
+        settle().await;
+        assert_eq!(taken(1024), 65, "1 message should be handled and 64 in flight");
+        settle().await;
+        assert_eq!(taken(1089), 0);
+        assert_eq!(tell(&node, &Number(0)), Receipt::Busy);
+        assert_eq!(dropped(&node, "handler_busy"), 4, "three refusals from `taken`, and one from `tell`");
+        assert_eq!(tell(&node, &Blob(Bytes::new())), Receipt::Taken, "other KINDs should not be blocked");
+        settle().await;
+        assert_eq!(seen(&blobs), [0]);
+        sleep(Duration::from_secs(100)).await;
+        assert_eq!(taken(1089), 10, "ten more messages should be handled");
+        sleep(Duration::from_secs(20_000)).await;
+        assert_eq!(seen(&received), (0..1099).collect::<Vec<_>>());
+    });
+}
+
+#[test]
+fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
+    simulate(async {
+        let node = self::node().await;
+        let actor = TestActor { pause: Duration::from_secs(10), ..TestActor::default() };
+        let received = actor.seen.clone();
+        node.register(HandlerRegistration::typed::<Blob>(1, 0, None, actor.start().recipient()));
+        let taken = |len: usize| {
+            let receipts = (0..10).map(|_| tell(&node, &Blob(vec![0; len].into())));
+            receipts.take_while(|receipt| *receipt == Receipt::Taken).count()
+        };
+        const MIB: usize = (1 << 20) - 8;
+        let mut all = Vec::new();
+        for _ in 0..4 {
+            all.push(taken(MIB));
+            settle().await;
+        }
+        assert_eq!(all, [4, 4, 1, 0], "expected 1 handled, 4 in flight and 4 queued");
+        sleep(Duration::from_secs(1000)).await;
+        assert_eq!(seen(&received), [MIB as u32; 9]);
+        let mut all = Vec::new();
+        for _ in 0..4 {
+            all.push(taken(8 * MIB));
+            settle().await;
+        }
+        assert_eq!(all, [1, 1, 1, 0]);
+        assert_eq!(taken(1), 0);
+        sleep(Duration::from_secs(1000)).await;
+        assert_eq!(seen(&received), [8 * MIB as u32; 3]);
+    });
+}
+
+#[test]
+fn slow_request_does_not_delay_other_requests() {
+    simulate(async {
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        node.register(HandlerRegistration::typed::<After>(
+            1,
+            0,
+            None,
+            TestActor::default().start().recipient(),
+        ));
+        for seconds in [1000, 3, 2] {
+            assert_eq!(ask(&node, &After(seconds), &answers, seconds), Receipt::Taken);
+        }
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(answers.all(), [(2, reply(2u64)), (3, reply(3u64))]);
+        for n in 0..200 {
+            assert_eq!(ask(&node, &After(0), &answers, n), Receipt::Taken);
+        }
+        settle().await;
+        assert_eq!(answers.all().len(), 200, "one slow request should leave 63 slots free");
+        sleep(Duration::from_secs(1000)).await;
+        assert_eq!(answers.all(), [(1000, reply(1000u64))]);
+    });
+}
+
+#[test]
+fn expired_request_is_not_handled() {
+    simulate(async {
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let received = slow(&node, 1, Duration::from_secs(10));
+        let ask = |n: u32, within: Option<u64>| {
+            let until = within.map(|within| crate::runtime::clock::now() + Duration::from_secs(within));
+            let (bytes, answer) = (encoded(&Number(n)), Some(Answer::new(answers.clone(), n.into())));
+            let from = peer();
+            let arrived = IncomingMessage {
+                answer,
+                until,
+                ..IncomingMessage::new(&from, Number::KIND, Payload::Own(bytes))
+            };
+            assert_eq!(node.deliver(arrived), Receipt::Taken);
+        };
+        // One request is being handled and 64 are in the mailbox, so the next requests stay in the queue.
+        (0..65).for_each(|n| ask(n, None));
+        settle().await;
+        ask(65, Some(5));
+        ask(66, Some(5000));
+        sleep(Duration::from_secs(2000)).await;
+        assert_eq!(seen(&received), (0..65).chain([66]).collect::<Vec<_>>());
+        assert_eq!(dropped(&node, "expired"), 1);
+    });
+}
+
+#[test]
+fn message_without_handler_or_unreadable_is_refused_and_counted() {
+    simulate(async {
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
+        let received = slow(&node, 1, Duration::ZERO);
+        let give = |bytes: &'static [u8]| {
+            let (bytes, answer) = (Bytes::from_static(bytes), Some(Answer::new(answers.clone(), 2)));
+            let from = &peer();
+            let arrived =
+                IncomingMessage { answer, ..IncomingMessage::new(from, Number::KIND, Payload::Own(bytes)) };
+            node.deliver(arrived)
+        };
+        assert_eq!([give(b""), give(b"\x01\x02"), give(b"\xfb")], [Receipt::Undecodable; 3]);
+        let from = &peer();
+        for kind in ["", "number/2", "numbe"] {
+            let answer = Some(Answer::new(answers.clone(), 3));
+            let arrived = IncomingMessage {
+                reliable: false,
+                answer,
+                ..IncomingMessage::new(from, kind, Payload::Read(b"\x05"))
+            };
+            assert_eq!(node.deliver(arrived), Receipt::NoHandler, "{kind:?}");
+        }
+        assert_eq!((dropped(&node, "undecodable"), dropped(&node, "no_handler")), (3, 4));
+        assert_eq!(give(b"\x05"), Receipt::Taken);
+        settle().await;
+        assert_eq!((seen(&received), answers.all()), (vec![5], vec![(2, reply(6u32))]));
+    });
+}
+
+#[test]
+fn panic_loses_only_the_message_that_caused_it() {
+    simulate(async {
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let supervisor = node.local.supervisor.get().unwrap();
+        let received = Rc::new(RefCell::new(Vec::new()));
+        let kept = received.clone();
+        let actor = supervisor
+            .supervise("desk", 16, move || TestActor { seen: kept.clone(), ..TestActor::default() });
+        node.register(HandlerRegistration::typed::<Trouble>(1, 0, None, actor.recipient()));
+        use Trouble::*;
+        for trouble in [Read, Handle, Write, Refuse, Lengthen, Drop] {
+            let receipt = if trouble == Read { Receipt::Undecodable } else { Receipt::Taken };
+            assert_eq!(ask(&node, &trouble, &answers, 1), receipt);
+            assert_eq!(tell(&node, &trouble), receipt);
+            assert_eq!(ask(&node, &Nowhere, &answers, 2), Receipt::Taken);
+            settle().await;
+            let mut all = answers.all();
+            assert_eq!(all.pop(), Some((2, reply(Nowhere))), "{trouble:?}");
+            let report = all.pop().map(|(_, report)| report);
+            match trouble {
+                Read => assert_eq!(report, None),
+                Handle => assert_eq!(report, Some(HandlerResult::HandlerGone)),
+                Refuse => assert_eq!(report, Some(HandlerResult::Unfit("refused by Serialize".into()))),
+                _ => assert!(matches!(report, Some(HandlerResult::Unfit(_))), "{trouble:?}: {report:?}"),
+            }
+            assert_eq!(all, []);
+        }
+        assert_eq!(received.borrow().len(), 4 * 2 + 6);
+        assert_eq!(dropped(&node, "handler_gone"), 2);
+    });
+}
+
+#[test]
+fn stopped_handler_fails_all_waiting_requests() {
+    simulate(async {
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let actor = TestActor { pause: Duration::from_secs(1), ..TestActor::default() }.start();
+        node.register(HandlerRegistration::typed::<Number>(1, 0, None, actor.clone().recipient()));
+        for n in 0..100 {
+            assert_eq!(ask(&node, &Number(n), &answers, u64::from(n)), Receipt::Taken);
+        }
+        settle().await;
+        actor.do_send(Stop);
+        sleep(Duration::from_secs(200)).await;
+        let all = answers.all();
+        let answered = all.iter().filter(|(_, answered)| *answered != HandlerResult::HandlerGone).count();
+        let mut questions: Vec<_> = all.iter().map(|(question, _)| *question).collect();
+        questions.sort_unstable();
+        assert_eq!(questions, (0..100).collect::<Vec<_>>());
+        assert_eq!((answered, dropped(&node, "handler_gone")), (65, 35));
+        assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
+        assert!(node.handlers.table.read().typed.is_empty(), "the stopped handler should be removed");
+        assert_eq!(*node.local.pumps.borrow(), 0);
+        assert_eq!(answers.all(), []);
+        let idle = TestActor::default().start();
+        node.register(HandlerRegistration::typed::<Number>(2, 0, None, idle.clone().recipient()));
+        settle().await;
+        idle.send(Stop).await.unwrap();
+        settle().await;
+        assert_eq!(
+            tell(&node, &Number(1)),
+            Receipt::NoHandler,
+            "the first message after the stop should be refused"
+        );
+    });
+}
+
+#[test]
+fn replaced_handler_gets_only_its_queued_messages() {
+    simulate(async {
+        let node = self::node().await;
+        let first = slow(&node, 1, Duration::from_millis(10));
+        for n in 0..100 {
+            tell(&node, &Number(n));
+        }
+        let actor = TestActor::default();
+        let senders = actor.senders.clone();
+        node.register(HandlerRegistration::from_peer::<Number>(2, 0, actor.start().recipient()));
+        assert_eq!(tell(&node, &Number(100)), Receipt::Taken);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(seen(&first), (0..100).collect::<Vec<_>>());
+        assert_eq!(*senders.borrow(), [NodeId::new("peer", 7)]);
+        assert_eq!(*node.local.pumps.borrow(), 1, "the first handler's pump should have ended");
+        let third = slow(&node, 3, Duration::ZERO);
+        // Removing the replaced handlers must not affect the third handler.
+        node.handlers.remove(1, Backlog::Deliver);
+        node.handlers.remove(2, Backlog::Deliver);
+        assert_eq!(tell(&node, &Number(101)), Receipt::Taken);
+        settle().await;
+        assert_eq!((seen(&third), senders.borrow().len()), (vec![101], 1));
+        node.handlers.remove(3, Backlog::Deliver);
+        assert_eq!(tell(&node, &Number(102)), Receipt::NoHandler);
+    });
+}
+
+#[test]
+fn cancelled_handler_still_gets_the_messages_in_its_mailbox() {
+    simulate(async {
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let received = slow(&node, 1, Duration::from_millis(10));
+        for n in 0..100 {
+            ask(&node, &Number(n), &answers, u64::from(n));
+        }
+        settle().await;
+        node.handlers.remove(1, Backlog::Discard);
+        let gone: Vec<_> = (65..100).map(|n| (n, HandlerResult::HandlerGone)).collect();
+        assert_eq!(answers.all().split_off(1), gone);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!((seen(&received).len(), answers.all().len(), *node.local.pumps.borrow()), (65, 64, 0));
+    });
+}
+
+#[test]
+fn queued_messages_are_delivered_after_close() {
+    simulate(async {
+        let node = self::node().await;
+        let received = slow(&node, 1, Duration::from_millis(10));
+        for n in 0..100 {
+            tell(&node, &Number(n));
+        }
+        node.handlers.close();
+        assert_eq!(tell(&node, &Number(100)), Receipt::NoHandler);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!((seen(&received).len(), *node.local.pumps.borrow()), (100, 0));
+    });
+}
+
+#[test]
+fn from_peer_handler_refuses_senders_without_a_name() {
+    simulate(async {
+        let node = self::node().await;
+        let actor = TestActor::default();
+        let senders = actor.senders.clone();
+        node.register(HandlerRegistration::from_peer::<Number>(1, 0, actor.start().recipient()));
+        let nobody = Sender::Address(([127, 0, 0, 1], 9).into());
+        let stranger = NodeId::new("stranger", 3);
+        assert_eq!(deliver_from(&node, &nobody, &Number(1), None), Receipt::NoHandler);
+        assert_eq!(
+            deliver_from(&node, &Sender::Stranger(stranger.clone()), &Number(1), None),
+            Receipt::Taken
+        );
+        settle().await;
+        assert_eq!(*senders.borrow(), [stranger]);
+        let received = slow(&node, 2, Duration::ZERO);
+        assert_eq!(deliver_from(&node, &nobody, &Number(7), None), Receipt::Taken);
+        settle().await;
+        assert_eq!(seen(&received), [7]);
+    });
+}

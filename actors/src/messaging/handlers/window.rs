@@ -1,0 +1,372 @@
+//! Tracks and limits the in-flight requests to one actor.
+//!
+//! A request's future is polled only after it has been woken. The cost of a wakeup therefore depends on the
+//! number of completed requests, not on the number of pending requests.
+//!
+//! actix skips a message if nobody awaits its result. So when a request reaches its deadline, this module
+//! cancels the request by dropping its future.
+//!
+//! If the handler has already started the request, the handler keeps running, and its completion cannot be
+//! observed. Its place is freed nevertheless, because a few calls that hang would otherwise fill the window.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::{AcqRel, Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, ThreadId};
+use std::time::{Duration, Instant};
+use std::vec::Drain;
+
+use actix::dev::RecipientRequest;
+use actix::{Arbiter, MailboxError, Message, Recipient};
+use actix_rt::ArbiterHandle;
+use memberlist_protocol::internal::lock;
+use tokio::sync::Notify;
+use tokio::time::timeout_at;
+
+use crate::messaging::answers::Handled;
+use crate::runtime::{self, now};
+use crate::supervisor::catch;
+
+/// Maximum number of requests in flight to one actor. It is 64 because each request is tracked by one bit of
+/// a `u64`.
+pub(super) const WINDOW_SIZE: usize = u64::BITS as usize;
+
+/// The resolution of the timer. A request is cancelled this long before its deadline, so that the
+/// cancellation is never late.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
+
+thread_local! {
+    /// Whether the current thread is running a handler that is not tied to one thread. Such a handler may
+    /// process its next message on a different thread.
+    static IS_THREAD_UNBOUND: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Calls the closure `wake`, which completes requests for a handler that is not tied to one thread.
+///
+/// Normally, the task that feeds a handler moves to the arbiter on which the requests complete. For this kind
+/// of handler, that arbiter may stop before the handler does. So this function prevents the move.
+pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
+    struct RestoreGuard(bool);
+    impl Drop for RestoreGuard {
+        fn drop(&mut self) {
+            IS_THREAD_UNBOUND.set(self.0);
+        }
+    }
+    let _guard = RestoreGuard(IS_THREAD_UNBOUND.replace(true));
+    wake()
+}
+
+/// The thread on which an actor runs, and its arbiter if it has one.
+pub(super) type ActorThread = (ThreadId, Option<ArbiterHandle>);
+
+/// Records which in-flight requests have been woken, and stores the waker of the task that polls them.
+pub(super) struct Woken {
+    bits: AtomicU64,
+    task: Waker,
+    /// Detected the first time that the actor wakes a request.
+    actor_thread: OnceLock<ActorThread>,
+    /// Whether a request was woken by a panicking thread since the last check.
+    panicked: AtomicBool,
+}
+
+impl Woken {
+    /// Returns the number of requests that have ended, and that the feed has not collected yet.
+    pub(super) fn count(&self) -> u32 {
+        self.bits.load(Relaxed).count_ones()
+    }
+
+    #[inline]
+    fn add(&self, bits: u64) {
+        // If any bit was already set, the task has already been woken.
+        if bits != 0 && self.bits.fetch_or(bits, AcqRel) == 0 {
+            self.task.wake_by_ref();
+        }
+    }
+}
+
+/// The waker for a request.
+struct RequestWaker {
+    woken: Arc<Woken>,
+    bit: u64,
+}
+
+impl Wake for RequestWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        let arbiter = || Arbiter::try_current().filter(|_| !IS_THREAD_UNBOUND.get());
+        self.woken.actor_thread.get_or_init(|| (runtime::thread::id(), arbiter()));
+        if thread::panicking() {
+            self.woken.panicked.store(true, Relaxed);
+        }
+        self.woken.add(self.bit);
+    }
+}
+
+/// The state of a `RequestSlot`, which tracks one in-flight request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SlotState {
+    Free,
+    /// The request is pending.
+    Pending,
+    /// The request was cancelled, and the feed has not collected it yet.
+    Cancelled,
+}
+
+/// Storage for one in-flight request. It is reused after the request completes.
+struct RequestSlot<T: Handled, C> {
+    /// A clone of the actor's `Recipient`, used only by this slot. A full actix mailbox still accepts one
+    /// message from a `Recipient`, provided that this `Recipient` has no message queued. If the slots shared
+    /// one `Recipient`, most messages would need a new clone.
+    to: Recipient<T>,
+    state: SlotState,
+    request: Pin<Box<Option<RecipientRequest<T>>>>,
+    /// The deadline for starting the request.
+    until: Option<Instant>,
+    context: Option<C>,
+    waker: Waker,
+}
+
+impl<T: Handled, C> RequestSlot<T, C> {
+    /// Returns the request's result once the request has completed or has been cancelled.
+    #[inline(always)]
+    fn poll(&mut self) -> Option<Result<T::Result, MailboxError>> {
+        let result = match self.state {
+            SlotState::Free => return None,
+            SlotState::Cancelled => Err(MailboxError::Timeout),
+            SlotState::Pending => {
+                let request = self.request.as_mut().as_pin_mut()?;
+                let Poll::Ready(result) = request.poll(&mut Context::from_waker(&self.waker)) else {
+                    return None;
+                };
+                // The finished future owns nothing, and the next request overwrites it.
+                result
+            }
+        };
+        self.state = SlotState::Free;
+        Some(result)
+    }
+}
+
+/// The storage for all in-flight requests to one actor.
+pub(super) struct Slots<T: Handled, C> {
+    all: Vec<RequestSlot<T, C>>,
+    /// The time of the next check for expired requests.
+    next_check: Option<Instant>,
+}
+
+/// The state that is shared between a `RequestWindow` and the task that cancels its expired requests.
+pub(super) struct WindowShared<T: Handled, C> {
+    slots: Mutex<Slots<T, C>>,
+    woken: Arc<Woken>,
+    /// Notified when the task that cancels expired requests must run earlier than scheduled.
+    earlier: Notify,
+}
+
+impl<T: Handled, C> WindowShared<T, C> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Slots<T, C>> {
+        lock(&self.slots)
+    }
+
+    /// Cancels expired requests. Returns the time of the next check.
+    fn cancel_expired(&self) -> Option<Instant> {
+        let at = now();
+        let mut guard = self.lock();
+        let slots = &mut *guard;
+
+        let mut results = Vec::new();
+        let mut cancelled = 0;
+        let mut next_deadline: Option<Instant> = None;
+        for (index, slot) in slots.all.iter_mut().enumerate() {
+            let Some(until) = slot.until.filter(|_| slot.state == SlotState::Pending) else { continue };
+            if is_late(until, at) {
+                results.push(std::mem::replace(&mut slot.request, Box::pin(None)));
+                slot.state = SlotState::Cancelled;
+                cancelled |= 1 << index;
+            } else {
+                next_deadline = Some(next_deadline.map_or(until, |next| next.min(until)));
+            }
+        }
+        let next_check = next_deadline.map(|deadline| deadline - TIMER_RESOLUTION);
+        slots.next_check = next_check;
+        drop(guard);
+
+        self.woken.add(cancelled);
+        // A future may hold a result, whose `Drop` is application code.
+        let _ = catch(|| drop(results));
+        next_check
+    }
+}
+
+/// Returns whether it is too late to start a request with the deadline `until`.
+pub(super) fn is_late(until: Instant, at: Instant) -> bool {
+    until <= last_late_deadline(at)
+}
+
+/// Returns the latest deadline for which a request must not start at the time `at`.
+pub(super) fn last_late_deadline(at: Instant) -> Instant {
+    at + TIMER_RESOLUTION
+}
+
+/// The requests that are in flight to one actor. Each request is stored with a context of type `C`, which is
+/// returned when the request completes.
+pub(super) struct RequestWindow<T: Handled, C> {
+    shared: Arc<WindowShared<T, C>>,
+    busy: u64,
+    woken: Arc<Woken>,
+    /// A reusable buffer for completed requests.
+    ended: Vec<Ended<T, C>>,
+    /// Whether any request so far has had a deadline.
+    has_deadlines: bool,
+}
+
+/// A completed request with its result. A cancelled request has the result [`MailboxError::Timeout`].
+pub(super) type Ended<T, C> = (C, Result<<T as Message>::Result, MailboxError>);
+
+impl<T: Handled, C> RequestWindow<T, C> {
+    /// Creates a window that wakes `task` when a request completes.
+    pub(super) fn new(task: Waker) -> Self {
+        let slots = Slots { all: Vec::new(), next_check: None };
+        let woken =
+            Arc::new(Woken { bits: 0.into(), task, actor_thread: OnceLock::new(), panicked: false.into() });
+        let shared = WindowShared { slots: Mutex::new(slots), woken: woken.clone(), earlier: Notify::new() };
+        Self { shared: Arc::new(shared), busy: 0, woken, ended: Vec::new(), has_deadlines: false }
+    }
+
+    /// Returns the state that this window shares with the task that cancels expired requests. Lock this state
+    /// to obtain the `slots` argument for [`push`](Self::push).
+    pub(super) fn shared(&self) -> Arc<WindowShared<T, C>> {
+        self.shared.clone()
+    }
+
+    pub(super) fn woken(&self) -> Arc<Woken> {
+        self.woken.clone()
+    }
+
+    /// Returns how many more requests can be sent before the in-flight limit is reached.
+    pub(super) fn free(&self) -> usize {
+        self.busy.count_zeros() as usize
+    }
+
+    /// Returns the number of requests in flight.
+    pub(super) fn pending(&self) -> usize {
+        self.busy.count_ones() as usize
+    }
+
+    /// Returns whether any request so far has had a deadline. If so, the owner of this window must poll the
+    /// task that cancels expired requests.
+    pub(super) fn has_deadlines(&self) -> bool {
+        self.has_deadlines
+    }
+
+    pub(super) fn actor_thread(&self) -> Option<&ActorThread> {
+        self.woken.actor_thread.get()
+    }
+
+    /// Returns whether a panic in the actor has failed a request since the last call.
+    pub(super) fn take_panicked(&self) -> bool {
+        self.woken.panicked.load(Relaxed) && self.woken.panicked.swap(false, Relaxed)
+    }
+
+    /// Sends a request to the actor, unless the in-flight limit has been reached. The handler will not start
+    /// the request after `until`. `slots` must be this window's slots, which the caller locks once per batch.
+    ///
+    /// The request's future is polled immediately. If the mailbox is full, actix queues the request only on
+    /// its first poll, so a later request could otherwise overtake it.
+    #[inline]
+    pub(super) fn push(
+        &mut self,
+        slots: &mut Slots<T, C>,
+        to: &Recipient<T>,
+        message: T,
+        until: Option<Instant>,
+        context: C,
+    ) -> Option<Ended<T, C>> {
+        let at = (!self.busy).trailing_zeros() as usize;
+        if at == slots.all.len() && at < WINDOW_SIZE {
+            let waker = Arc::new(RequestWaker { woken: self.woken.clone(), bit: 1 << at });
+            slots.all.push(RequestSlot {
+                to: to.clone(),
+                state: SlotState::Free,
+                request: Box::pin(None),
+                until: None,
+                context: None,
+                waker: waker.into(),
+            });
+        }
+        let slot = slots.all.get_mut(at)?;
+        slot.context = Some(context);
+        slot.until = until;
+        self.has_deadlines |= until.is_some();
+
+        let request = slot.to.send(message);
+        slot.request.as_mut().set(Some(request));
+        slot.state = SlotState::Pending;
+        if let Some(result) = slot.poll() {
+            return Some((slot.context.take()?, result));
+        }
+
+        self.busy |= 1 << at;
+        if let Some(until) = until
+            && slots.next_check.is_none_or(|next_check| until < next_check)
+        {
+            slots.next_check = Some(until);
+            self.shared.earlier.notify_one();
+        }
+        None
+    }
+
+    /// Passes each request that has completed since the last call to `select`, and returns those for which it is true.
+    /// `select` runs under a lock. The context of any other request stays in its slot, so it must not own anything.
+    pub(super) fn poll_woken(
+        &mut self,
+        mut select: impl FnMut(&C, &Result<T::Result, MailboxError>) -> bool,
+    ) -> Drain<'_, Ended<T, C>> {
+        let mut bits = self.woken.bits.swap(0, AcqRel) & self.busy;
+        if bits == 0 {
+            return self.ended.drain(..);
+        }
+
+        let mut slots = self.shared.lock();
+        while bits != 0 {
+            let at = bits.trailing_zeros() as usize;
+            bits &= bits - 1;
+            let Some(slot) = slots.all.get_mut(at) else { continue };
+            let Some(result) = slot.poll() else { continue };
+            self.busy &= !(1 << at);
+            if let Some(context) = slot.context.take_if(|context| select(context, &result)) {
+                self.ended.push((context, result));
+            }
+        }
+        drop(slots);
+        self.ended.drain(..)
+    }
+
+    /// Returns a function with which another thread can check whether requests are in flight.
+    pub(super) fn is_busy(&self) -> impl Fn() -> bool + Send + use<T, C>
+    where
+        C: Send,
+    {
+        let shared = self.shared.clone();
+        move || shared.lock().all.iter().any(|slot| slot.state != SlotState::Free)
+    }
+
+    /// Returns the task that cancels expired requests. The task may run on any thread, and never completes.
+    pub(super) fn expiry_task(&self) -> impl Future<Output = ()> + use<T, C> {
+        let shared = self.shared.clone();
+        async move {
+            loop {
+                let earlier = shared.earlier.notified();
+                match shared.cancel_expired() {
+                    Some(next_check) => _ = timeout_at(next_check.into(), earlier).await,
+                    None => earlier.await,
+                }
+            }
+        }
+    }
+}

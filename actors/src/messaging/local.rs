@@ -1,0 +1,33 @@
+//! The state of messaging that stays on the node's thread.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use crate::context::{NodeLocal, NodeShared};
+use crate::messaging::context::MessagingNode;
+use crate::messaging::handlers::Handlers;
+use crate::messaging::senders::Senders;
+use crate::runtime::Core;
+
+/// What links, uploads, Transport and Delegates need to pass a message to its handler.
+pub(crate) struct MessagingLocal {
+    pub(crate) core: Arc<Core>,
+    pub(crate) shared: Arc<NodeShared>,
+    pub(crate) local: Rc<NodeLocal>,
+    pub(crate) messaging: Arc<MessagingNode>,
+    pub(crate) handlers: Rc<Handlers>,
+    pub(crate) senders: Senders,
+}
+
+impl MessagingLocal {
+    pub(crate) fn new(local: Rc<NodeLocal>, messaging: Arc<MessagingNode>) -> Self {
+        Self {
+            core: local.core.clone(),
+            shared: local.shared.clone(),
+            local,
+            messaging,
+            handlers: Rc::default(),
+            senders: Senders::default(),
+        }
+    }
+}

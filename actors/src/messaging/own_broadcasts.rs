@@ -1,0 +1,169 @@
+//! Validates this node's broadcasts and passes them to BroadcastQueue.
+
+use std::borrow::Cow;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use memberlist_protocol::wire::message::UserBroadcast;
+use tokio::sync::oneshot;
+
+use crate::context::actor_messages::{BroadcastRequest, ToQueue, WhenAlone};
+use crate::messaging::broadcasts::{address, is_gossiped};
+use crate::messaging::context::MessagingNode;
+use crate::messaging::requests::Outcome;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::peer_message::{self, PeerMessage};
+use crate::public_types::{NotSent, SendError};
+
+/// Maximum combined length of a broadcast's name and the names in its `replaces` list, in bytes. One extra
+/// byte is counted for each name.
+const MAX_NAMES_LEN: usize = 4096;
+
+/// A broadcast of untyped bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "Invalidates", alias = "NamedBroadcast", alias = "UniqueBroadcast")]
+pub struct Broadcast {
+    /// The payload, of at most [`Config::max_message_size`](crate::Config::max_message_size) bytes.
+    ///
+    /// A payload of up to [`Config::gossiped_broadcast_size`](crate::Config::gossiped_broadcast_size) bytes
+    /// spreads from member to member in datagrams. A payload that is larger, or does not fit into a packet,
+    /// is sent to each member over a stream.
+    pub bytes: Bytes,
+    /// An optional name. A broadcast replaces any older broadcast with the same name that is still queued on
+    /// this node.
+    ///
+    /// This name and the names in `replaces` may total at most 4,096 bytes, counting one extra byte per name.
+    pub name: Option<String>,
+    /// The names of other queued broadcasts that this broadcast replaces. This corresponds to `Invalidates`
+    /// in HashiCorp's memberlist.
+    pub replaces: Vec<String>,
+}
+
+impl Broadcast {
+    /// Creates an unnamed broadcast, which later broadcasts cannot replace.
+    pub fn new(bytes: impl Into<Bytes>) -> Self {
+        Self { bytes: bytes.into(), ..Self::default() }
+    }
+}
+
+/// A future for the outcome of a broadcast.
+///
+/// The future resolves when this node has finished sending the broadcast, or has given up. Dropping the
+/// future does not cancel the broadcast.
+///
+/// Completion depends on how the broadcast is sent:
+///
+/// - A relayed broadcast is finished when the relaying members have acknowledged it, or after one second
+///   without their acknowledgements.
+/// - A broadcast over streams is finished when every member has received it or has proved unreachable. Each
+///   unreachable member is counted in the metrics as `undelivered`.
+/// - A gossiped broadcast is finished when it reaches the retransmit limit. If gossip and probes are
+///   disabled, the broadcast stays queued until peers contact this node.
+/// - If the node knows no other member, the future resolves to `Ok` by the next gossip round. The node still
+///   [holds the broadcast](crate::Cluster::broadcast) for its first peers.
+///
+/// Members can reject a broadcast that is sent over streams. If at least one member does so, the error is
+/// `Never` with the cause `TooLarge`, `Undecodable` or `Busy`. Other members may still have received the
+/// broadcast. The log names the member that rejected it.
+///
+/// The error `Never(NoHandler)` means that no member has a handler for the broadcast. If a broadcast is sent
+/// in datagrams, rejections are not reported.
+///
+/// Retry a failed broadcast only if it is idempotent, even if `is_outcome_unknown()` returns `false`.
+#[derive(Debug)]
+#[doc(alias = "Spread", alias = "Finished")]
+pub struct BroadcastSent(pub(crate) Outcome);
+
+impl Future for BroadcastSent {
+    type Output = Result<(), NotSent>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx)
+    }
+}
+
+impl MessagingNode {
+    /// Queues a broadcast to all peers. See [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
+    pub(crate) fn broadcast(&self, kind: &'static str, b: Broadcast) -> Result<BroadcastSent, SendError> {
+        self.shared.check_kind(kind)?;
+        self.queue_broadcast(kind.into(), b, WhenAlone::Discard)
+    }
+
+    /// Like [`broadcast`](Self::broadcast), but a node that has not joined yet holds the broadcast until it has.
+    pub(crate) fn broadcast_or_hold(
+        &self,
+        kind: &'static str,
+        b: Broadcast,
+    ) -> Result<BroadcastSent, SendError> {
+        self.shared.check_kind(kind)?;
+        self.queue_broadcast(kind.into(), b, WhenAlone::Hold)
+    }
+
+    /// Queues a typed broadcast. See [`Cluster::broadcast`](crate::Cluster::broadcast).
+    pub(crate) fn broadcast_message<M: PeerMessage>(
+        &self,
+        msg: &M,
+        when_alone: WhenAlone,
+    ) -> Result<BroadcastSent, SendError> {
+        let bytes = peer_message::encode(msg)?;
+        if self.core.view.borrow().alive_count() > 1 {
+            return self.broadcast_checked(&MessageType::of::<M>(), bytes);
+        }
+
+        // The broadcast will be delivered to members that are not known yet. Those members may not support type
+        // fingerprints.
+        self.shared.check_kind(M::KIND)?;
+        self.queue_broadcast(M::KIND.into(), Broadcast::new(bytes), when_alone)
+    }
+
+    /// Queues a broadcast, tagged with the fingerprint of its type. A member would drop a tagged broadcast if
+    /// it did not support version 4 of the wire protocol. So the fingerprint is included only if all members
+    /// support that version.
+    pub(crate) fn broadcast_checked(
+        &self,
+        of: &MessageType,
+        bytes: Bytes,
+    ) -> Result<BroadcastSent, SendError> {
+        match of.tagged_kind().filter(|_| self.shared.all_have_version_4()) {
+            Some(tagged) => {
+                self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes), WhenAlone::Discard)
+            }
+            None => self.broadcast(of.kind(), Broadcast::new(bytes)),
+        }
+    }
+
+    fn queue_broadcast(
+        &self,
+        kind: Cow<'static, str>,
+        b: Broadcast,
+        when_alone: WhenAlone,
+    ) -> Result<BroadcastSent, SendError> {
+        let origin = self.core.view().local().id.clone();
+        let message = UserBroadcast { origin, id: self.core.number(), kind, bytes: b.bytes };
+        let names = b.name.iter().chain(&b.replaces).map(|name| name.len() + 1).sum();
+        if names > MAX_NAMES_LEN {
+            return Err(SendError::TooLarge { len: names, max: MAX_NAMES_LEN });
+        }
+        // The address prefix counts towards the size limit.
+        let (len, max) =
+            (message.bytes.len(), self.shared.max_message().saturating_sub(address(&message).len()));
+        if len > max {
+            return Err(SendError::TooLarge { len, max });
+        }
+        let gossiped = is_gossiped(&self.shared, &message);
+        let (spread, report) = oneshot::channel();
+        let request = BroadcastRequest {
+            name: b.name.map(Arc::from),
+            replaces: b.replaces,
+            message,
+            gossiped,
+            when_alone,
+            spread,
+            own: self.broadcasts.clone(),
+        };
+        self.shared.mailboxes.queue.command(ToQueue::Broadcast(Box::new(request)))?;
+        Ok(BroadcastSent(Outcome::new(report, &self.core)))
+    }
+}

@@ -1,0 +1,506 @@
+//! The handle for sending messages, requests, uploads and datagrams to another member.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use memberlist_protocol::link::Lane;
+use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::trace_context::TraceContext;
+use memberlist_protocol::wire::handler_name::HandlerName;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::context::datagrams::Target;
+use crate::context::delivery::DeliveryReport;
+use crate::messaging::context::MessagingNode;
+use crate::messaging::requests::{Outcome, Response};
+use crate::messaging::send_queues::{LinkStatus, MessageKind, OutboundMessage, WhenFull, losses};
+use crate::public_types::message_bytes::MessageBytes;
+use crate::public_types::message_type::{FindType, MessageType};
+use crate::public_types::peer_message::PeerMessage;
+use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
+use crate::runtime::{Core, after};
+
+mod recipient;
+mod upload;
+
+/// A handle for sending messages to one member. Get it from [`Cluster::peer`](crate::Cluster::peer) or
+/// [`Cluster::peers`](crate::Cluster::peers).
+///
+/// Use [`ask`](Self::ask) for requests, [`send`](Self::send) for reliable one-way messages,
+/// [`cast`](Self::cast) for messages that may be lost, and [`upload`](Self::upload) for streams.
+///
+/// The handle does not keep the node running. It refers to one instance of the member, so sending fails after
+/// that instance has left, died or restarted.
+#[derive(Clone)]
+pub struct Peer {
+    id: NodeId,
+    /// The ID of the remote handler that receives the messages. A peer can register several handlers for one
+    /// message type under different IDs. ID 0 selects the default handler.
+    pub(super) number: u64,
+    datagrams: bool,
+    /// False for the library's one-way messages, whose losses it repairs or reports elsewhere.
+    logs_losses: bool,
+    pub(super) trace: TraceSource,
+    pub(crate) node: Arc<MessagingNode>,
+}
+
+/// The source of the trace context that is attached to messages sent to a peer.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum TraceSource {
+    Hook,
+    Fixed(Option<TraceContext>),
+}
+
+impl std::fmt::Debug for Peer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Peer").field(&self.id).finish()
+    }
+}
+
+impl Peer {
+    pub(crate) fn new(id: NodeId, node: Arc<MessagingNode>) -> Self {
+        Self { id, number: 0, datagrams: true, logs_losses: true, trace: TraceSource::Hook, node }
+    }
+
+    pub(crate) fn into_numbered(self, number: u64) -> Self {
+        Self { number, datagrams: false, ..self }
+    }
+
+    pub(crate) fn into_unlogged(self) -> Self {
+        Self { logs_losses: false, ..self }
+    }
+
+    /// Returns a handle whose messages carry `context` instead of the context of the current span.
+    ///
+    /// Use [`Cluster::trace_context`](crate::Cluster::trace_context) to save a context for a message that is
+    /// sent later, or pass `None` to keep messages out of the trace.
+    #[must_use]
+    pub fn with_trace_context(&self, context: Option<TraceContext>) -> Self {
+        Self { trace: TraceSource::Fixed(context), ..self.clone() }
+    }
+
+    #[inline]
+    fn trace_context(&self) -> Option<TraceContext> {
+        match self.trace {
+            TraceSource::Hook => self.node.core.inject_trace(),
+            TraceSource::Fixed(context) => context,
+        }
+    }
+
+    /// Returns the name that identifies the peer's handler for messages of the given `kind`.
+    pub(crate) fn handler(&self, kind: &'static str) -> HandlerName<'static> {
+        // Handlers of untyped bytes are not numbered.
+        HandlerName { kind, number: if kind.is_empty() { 0 } else { self.number } }
+    }
+
+    /// Returns the member's name and instance. A restarted node is a new instance, and needs a new `Peer`.
+    pub fn id(&self) -> &NodeId {
+        &self.id
+    }
+
+    /// Returns the peer's node name.
+    pub fn name(&self) -> &str {
+        self.id.name()
+    }
+
+    /// Returns the member's current record, or `None` if this instance is no longer alive or suspect.
+    pub fn member(&self) -> Option<Arc<Member>> {
+        self.node.core.present(&self.id)
+    }
+
+    /// Sends untyped bytes in a datagram, like `SendBestEffort` in HashiCorp memberlist. Prefer
+    /// [`cast`](Self::cast).
+    ///
+    /// The peer's [`Cluster::serve_bytes`](crate::Cluster::serve_bytes) handlers receive the bytes. Delivery
+    /// is at most once and unordered. A payload that may exceed the path MTU is sent over the link instead.
+    ///
+    /// # Errors
+    /// - [`SendError::TooLarge`] if the bytes do not fit into a packet of
+    ///   [`Config::udp_buffer_size`](crate::Config::udp_buffer_size).
+    /// - [`SendError::Gone`] if the peer is no longer a member.
+    /// - [`SendError::Full`] if the send queue is full.
+    /// - [`SendError::Stopped`] if the node has stopped.
+    #[doc(alias = "SendBestEffort")]
+    pub fn cast_bytes(&self, bytes: Bytes) -> Result<(), SendError> {
+        match self.send_datagram(None, &bytes) {
+            Err(SendError::TooLarge { .. }) => {
+                let node = &self.node;
+                node.shared.datagrams.check(
+                    &self.target()?.0,
+                    "",
+                    bytes.len(),
+                    node.shared.longest_datagram(),
+                )?;
+                self.send_bytes(bytes).map(drop)
+            }
+            sent => sent,
+        }
+    }
+
+    /// Sends a best-effort message in a datagram. This method never blocks.
+    ///
+    /// Delivery is at most once and unordered, and the sender is not notified of a loss. Small messages that
+    /// are sent in quick succession share a packet. A message that may exceed the path MTU is sent over the
+    /// link instead.
+    ///
+    /// On a network without UDP, the message travels over TCP, and can still be lost.
+    ///
+    /// # Errors
+    /// The message is not sent if the call fails.
+    /// - [`SendError::TooLarge`] if the message exceeds
+    ///   [`Config::max_message_size`](crate::Config::max_message_size).
+    /// - [`SendError::Encode`] if the message cannot be encoded.
+    /// - [`SendError::Gone`] if the peer is no longer a member.
+    /// - [`SendError::Full`] if the send queue is full.
+    /// - [`SendError::Stopped`] if the node has stopped.
+    #[doc(alias = "datagram", alias = "udp")]
+    pub fn cast<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
+        peer_message::encode_in(msg, |bytes| {
+            match self.send_datagram(Some(&MessageType::of::<M>()), bytes) {
+                Err(SendError::TooLarge { .. }) => self.queue::<M>(Bytes::copy_from_slice(bytes)).map(drop),
+                sent => sent,
+            }
+        })?
+    }
+
+    fn send_datagram(&self, of: Option<&MessageType>, bytes: &[u8]) -> Result<(), SendError> {
+        let node = &self.node;
+        if !self.datagrams {
+            return Err(SendError::TooLarge { len: bytes.len(), max: 0 });
+        }
+        let kind = of.map_or("", MessageType::kind);
+        node.shared.check_kind(kind)?;
+        let (target, member) = self.target()?;
+        let tagged =
+            of.and_then(MessageType::tagged_kind).filter(|_| node.shared.both_have_version_4(&member));
+        node.shared.datagrams.push(
+            &target,
+            tagged.unwrap_or(kind),
+            bytes,
+            node.shared.max_broadcast.load(Relaxed),
+        )
+    }
+
+    fn target(&self) -> Result<(Target, Arc<Member>), SendError> {
+        let node = &self.node;
+        let member = self.member().ok_or_else(|| gone(&node.core))?;
+        let addr = member.addr;
+        if !node.core.config.allows(addr.ip()) {
+            return Err(SendError::NotAllowed(addr));
+        }
+        Ok((Target { addr, id: Some(self.id.clone()), run: self.id.run() }, member))
+    }
+
+    /// Queues a one-way message for the peer's [handler](crate::Cluster::serve). This method never blocks.
+    ///
+    /// Messages arrive [in order](crate::Cluster::serve) and without duplicates, even across reconnections.
+    /// Await the returned [`Sent`] to learn whether the message was delivered. Use [`ask`](Self::ask) if you need
+    /// to know that the handler ran.
+    ///
+    /// # Queue limits
+    /// The queue for one peer holds [`Config::peer_queue_depth`](crate::Config::peer_queue_depth) messages or
+    /// [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes).
+    ///
+    /// A full queue still accepts messages for a handler that has little in it, up to an eighth of the
+    /// remaining reserve. The reserve is as large as the queue, so the queues can hold up to twice their
+    /// configured sizes. Each topic and each registered actor counts as one handler.
+    ///
+    /// The same rules apply to `total_queue_bytes`, which all peers share, and to the 4,096 requests to one
+    /// peer that may wait for responses.
+    ///
+    /// # Errors
+    /// The message is not queued if the call fails.
+    /// - [`SendError::TooLarge`] if the message exceeds
+    ///   [`Config::max_message_size`](crate::Config::max_message_size).
+    /// - [`SendError::Encode`] if the message cannot be encoded.
+    /// - [`SendError::Gone`] if the peer is no longer a member.
+    /// - [`SendError::Full`] if the queue for this peer is full. [`send_wait`](Self::send_wait) waits for
+    ///   capacity instead.
+    /// - [`SendError::Stopped`] if the node has stopped.
+    pub fn send<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
+        self.queue_typed::<M>(peer_message::encode_message(msg)?, WhenFull::Fail)
+    }
+
+    /// Queues a one-way message like [`send`](Self::send), but waits for capacity if the queue is full.
+    ///
+    /// A sender that waits fills only half of the queue, so a bulk transfer leaves capacity for other messages.
+    /// Senders that wait for the same handler take turns. If the future is dropped, the message is not sent.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`send`](Self::send), except [`SendError::Full`].
+    pub async fn send_wait<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
+        let bytes = peer_message::encode_message(msg)?;
+        let queue = || self.queue_typed::<M>(bytes.clone(), WhenFull::Wait);
+        self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue).await
+    }
+
+    /// Sends a request to the peer's handler, and waits for the response until the timeout `within` expires.
+    ///
+    /// The request is handled at most once, and is never retried automatically. If the call fails,
+    /// [`AskError::is_outcome_unknown`] reports whether the handler may have run.
+    ///
+    /// # Deadlines
+    /// A handler is not started after the deadline. [`handler_fn`](crate::handler_fn),
+    /// [`concurrent_handler_fn`](crate::concurrent_handler_fn) and [`channel`](crate::channel) check the
+    /// deadline immediately before each call.
+    ///
+    /// This check is not possible for an actor, because actix calls the actor's handler. A timer cancels an
+    /// actor's expired requests instead. After a process pause, an actor can wake up before that timer and
+    /// start a request late. If that matters, register the actor with
+    /// [`serve_requests`](crate::Cluster::serve_requests), and check
+    /// [`Request::deadline`](crate::Request::deadline) at the start of the handler.
+    ///
+    /// A request can also start late if the peer's machine was suspended, or if a handler blocks the node's
+    /// own thread. Your actors run on that thread only if you use `ClusterBuilder::arbiter`.
+    ///
+    /// The deadline does not cancel a handler that has already started. Dropping the future does not cancel the
+    /// request either. [`serve`](crate::Cluster::serve) describes which requests an overloaded handler skips.
+    ///
+    /// # Errors
+    /// - [`AskError::Send`] if the request could not be queued.
+    /// - [`AskError::NotSent`] if delivery failed or could not be confirmed.
+    /// - [`AskError::Timeout`] if no response arrived in time.
+    /// - [`AskError::HandlerGone`] if the handler stopped or panicked.
+    /// - [`AskError::Reply`] if the response could not be encoded or decoded.
+    #[doc(alias = "request", alias = "rpc")]
+    pub async fn ask<M: PeerMessage>(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
+        let until = Instant::from_std(after(within));
+        let report = |error: &AskError| self.report_failed(M::KIND, within, error);
+        let response = self.begin_ask(msg, until).inspect_err(report)?;
+        self.node.response::<M>(response, until).await.inspect_err(report)
+    }
+
+    #[cold]
+    fn report_failed(&self, kind: &'static str, timeout: Duration, error: &AskError) {
+        match (error, self.node.links.get(&self.id)) {
+            (AskError::Send(error), _) => losses::report_refused(&self.node.core, &self.id, kind, error),
+            (AskError::Timeout, Some(link)) => link.note_timeout(self.handler(kind), timeout),
+            _ => {}
+        }
+    }
+
+    /// Encodes and queues a request.
+    #[inline]
+    pub(crate) fn begin_ask<M: PeerMessage>(&self, msg: &M, until: Instant) -> Result<Response, AskError> {
+        let bytes = peer_message::encode_message(msg).map_err(AskError::Send)?;
+        self.queue_request::<M>(bytes, until, WhenFull::Fail).map_err(AskError::Send)
+    }
+
+    /// Queues a request like [`ask`](Self::ask), but waits for capacity if the queue is full.
+    ///
+    /// The outer future completes when the request is queued, and returns a second future for the response.
+    /// Time spent waiting for capacity counts towards the timeout `within`. If the timeout expires during
+    /// that wait, the outer future completes, and the response future fails with `NotSent::Never(Expired)`.
+    ///
+    /// Use this for bulk work, and `ask` otherwise. Like [`send_wait`](Self::send_wait), it fills only half
+    /// of the queue.
+    ///
+    /// # Errors
+    /// The outer future returns any [`SendError`] except `Full`. The response future returns the same errors
+    /// as [`ask`](Self::ask).
+    pub async fn ask_wait<M: PeerMessage>(
+        &self,
+        msg: &M,
+        within: Duration,
+    ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
+        let bytes = peer_message::encode_message(msg)?;
+        let until = Instant::from_std(after(within));
+
+        let queue = || {
+            // Once queued, even an expired request would have an unknown outcome.
+            if Instant::now() >= until {
+                return Err(SendError::Full);
+            }
+            self.queue_request::<M>(bytes.clone(), until, WhenFull::Wait)
+        };
+        let queued = self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue);
+        let response = self.node.core.timers.timeout_at(until, queued).await.ok().transpose();
+        let report_refused =
+            |error: &SendError| losses::report_refused(&self.node.core, &self.id, M::KIND, error);
+        let response = response.inspect_err(report_refused)?;
+        if response.is_none() {
+            report_refused(&SendError::Full);
+        }
+
+        let peer = self.clone();
+        Ok(async move {
+            let response = response.ok_or(AskError::NotSent(NotSent::Never(Cause::Expired)))?;
+            let result = peer.node.response::<M>(response, until).await;
+            result.inspect_err(|error| peer.report_failed(M::KIND, within, error))
+        })
+    }
+
+    /// Queues an encoded request immediately, and returns a future for the response.
+    pub(crate) fn request<M: PeerMessage>(
+        &self,
+        bytes: Result<Bytes, SendError>,
+        within: Duration,
+    ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
+        let until = Instant::from_std(after(within));
+        let asked = bytes.and_then(|bytes| self.queue_request::<M>(bytes.into(), until, WhenFull::Fail));
+        let peer = self.clone();
+        async move {
+            let report = |error: &AskError| peer.report_failed(M::KIND, within, error);
+            let response = asked.map_err(AskError::Send).inspect_err(report)?;
+            peer.node.response::<M>(response, until).await.inspect_err(report)
+        }
+    }
+
+    fn queue_request<M: PeerMessage>(
+        &self,
+        bytes: MessageBytes,
+        until: Instant,
+        when_full: WhenFull,
+    ) -> Result<Response, SendError> {
+        self.node.queue_request::<M>(
+            &self.id,
+            self.handler(M::KIND),
+            bytes,
+            (until, when_full),
+            self.trace_context(),
+        )
+    }
+
+    /// Sends untyped bytes over the link, like `SendReliable` in HashiCorp memberlist. Prefer
+    /// [`send`](Self::send), which has the same guarantees.
+    ///
+    /// The peer's [`Cluster::serve_bytes`](crate::Cluster::serve_bytes) handlers receive the bytes.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`send`](Self::send).
+    #[doc(alias = "SendReliable")]
+    pub fn send_bytes(&self, bytes: Bytes) -> Result<Sent, SendError> {
+        self.queue_reported("", Lane::Ordered, None, bytes.into(), WhenFull::Fail)
+    }
+
+    /// Returns the size of the largest message or response that this node sends or accepts, in bytes; see
+    /// [`Config::max_message_size`](crate::Config::max_message_size). The peer's limit may be lower.
+    pub fn max_message(&self) -> usize {
+        self.node.shared.max_message()
+    }
+
+    /// Returns the status of the link to this member, or the default status if nothing has been sent yet.
+    pub fn status(&self) -> LinkStatus {
+        self.node.links.get(&self.id).map(|link| link.status()).unwrap_or_default()
+    }
+
+    /// Queues an encoded message of type `M`.
+    pub(crate) fn queue<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
+        self.queue_typed::<M>(bytes.into(), WhenFull::Fail)
+    }
+
+    fn queue_typed<M: PeerMessage>(
+        &self,
+        bytes: MessageBytes,
+        when_full: WhenFull,
+    ) -> Result<Sent, SendError> {
+        self.queue_reported(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes, when_full)
+    }
+
+    fn queue_reported(
+        &self,
+        kind: &'static str,
+        lane: Lane,
+        of: Option<FindType>,
+        bytes: MessageBytes,
+        when_full: WhenFull,
+    ) -> Result<Sent, SendError> {
+        let (reply, report) = oneshot::channel();
+        let reply =
+            if self.logs_losses { DeliveryReport::One(reply) } else { DeliveryReport::Unlogged(reply) };
+        self.queue_one_way(kind, lane, of, bytes, reply, when_full).inspect_err(|error| {
+            if self.logs_losses && (when_full == WhenFull::Fail || *error != SendError::Full) {
+                losses::report_refused(&self.node.core, &self.id, kind, error);
+            }
+        })?;
+        Ok(Sent(Outcome::new(report, &self.node.core)))
+    }
+
+    #[inline(always)]
+    fn queue_one_way(
+        &self,
+        kind: &'static str,
+        lane: Lane,
+        of: Option<FindType>,
+        bytes: MessageBytes,
+        report: DeliveryReport,
+        when_full: WhenFull,
+    ) -> Result<(), SendError> {
+        let handler = self.handler(kind);
+        // Handlers of untyped bytes get no span.
+        let trace = of.and_then(|_| self.trace_context()).map(Box::new);
+        let (link, lane) = self.node.link_for(&self.id, handler, lane, bytes.len())?;
+
+        let what = MessageKind::Tell(handler);
+        let outbound = OutboundMessage { what, of, bytes, report, trace, paused: None, when_full };
+        link.send(&self.node.core, lane, outbound).map_err(|(error, _)| error)
+    }
+
+    /// Queues a one-way message for the peer without returning a future for the delivery result. A failed
+    /// delivery is logged instead.
+    pub(super) fn forward<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
+        let bytes = peer_message::encode_message(msg)?;
+        let of: FindType = MessageType::find::<M>;
+        self.queue_one_way(M::KIND, M::LANE, Some(of), bytes, DeliveryReport::Log, WhenFull::Fail)
+    }
+
+    /// Pings the member and returns the round-trip time; see [`Cluster::ping`](crate::Cluster::ping).
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Cluster::ping`](crate::Cluster::ping), or [`AskError::Send`] with
+    /// [`SendError::Gone`] if the peer is no longer a member.
+    pub async fn ping(&self) -> Result<Duration, AskError> {
+        let member = self.member().ok_or_else(|| AskError::Send(gone(&self.node.core)))?;
+        self.node.shared.ping(member.name(), member.addr).await
+    }
+}
+
+fn gone(core: &Core) -> SendError {
+    if *core.closing.borrow() { SendError::Stopped } else { SendError::Gone }
+}
+
+/// A future for the delivery result of [`Peer::send`]. Dropping it does not cancel the message, and a later
+/// failure is then logged.
+///
+/// `Ok` means that the message has reached the queue of the peer's handler. The message is still lost if that
+/// handler stops before processing it. [`NotSent::Never`] means that no handler will receive the message.
+///
+/// # If the peer dies
+/// While a peer is unreachable but still a member, messages to it stay queued for up to `link_window` (30 s).
+/// Once the peer is declared dead, the pending messages fail, even if the peer recovers later:
+///
+/// | State of the message | Result |
+/// |---|---|
+/// | Still queued on the sender | `NotSent::Never(PeerDead)`. The message was not executed. |
+/// | Sent, but not acknowledged | `NotSent::Unknown(PeerDead)` or `Unknown(LinkLost)`. The outcome is unknown. |
+///
+/// A pending `ask` fails with the error from the table, wrapped in `AskError::NotSent`. If the request's
+/// deadline expires before the peer is declared dead, the `ask` fails with `Timeout` instead. New calls to
+/// `send` fail immediately with `SendError::Gone`.
+///
+/// If the peer has left or restarted, pending messages fail in the same way, but the reported cause is
+/// `PeerLeft` or `Replaced`.
+#[derive(Debug)]
+pub struct Sent(Outcome);
+
+impl Future for Sent {
+    type Output = Result<(), NotSent>;
+
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx)
+    }
+}
+
+/// Lets tests use the peer as the target of an injected fault.
+#[cfg(feature = "testing")]
+impl crate::network::faulty::Whom for Peer {
+    fn place(&self) -> crate::network::faulty::Place {
+        crate::network::faulty::Place::Of(self.id().clone())
+    }
+}

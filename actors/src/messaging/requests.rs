@@ -1,0 +1,183 @@
+//! Queues messages and requests on the link to a peer, and waits for their results.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::select;
+use memberlist_protocol::link::{Carrier, Lane, Limits};
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::trace_context::TraceContext;
+use memberlist_protocol::wire::handler_name::{HandlerName, MAX_NUMBERED_KIND};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::context::delivery::DeliveryReport;
+use crate::messaging::context::MessagingNode;
+use crate::messaging::send_queues::waiters::RETRY_INTERVAL;
+use crate::messaging::send_queues::{Link, MessageKind, OutboundMessage, WhenFull};
+use crate::public_types::message_bytes::MessageBytes;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::peer_message::{self, PeerMessage};
+use crate::public_types::{AskError, Cause, NotSent, SendError};
+use crate::runtime::{Core, after};
+
+/// The pending response to a request.
+pub(crate) type Response = oneshot::Receiver<Result<MessageBytes, AskError>>;
+
+impl MessagingNode {
+    /// Sends a request to a peer's default handler, and waits for the response.
+    pub(crate) async fn ask<M: PeerMessage>(
+        &self,
+        peer: &NodeId,
+        request: &M,
+        within: Duration,
+    ) -> Result<M::Result, AskError> {
+        self.ask_encoded::<M>(peer, peer_message::encode(request).map_err(AskError::Send)?, within).await
+    }
+
+    /// Sends an already encoded request to a peer's default handler, and waits for the response. This lets
+    /// the same encoded bytes be sent to several peers.
+    pub(crate) async fn ask_encoded<M: PeerMessage>(
+        &self,
+        peer: &NodeId,
+        request: Bytes,
+        within: Duration,
+    ) -> Result<M::Result, AskError> {
+        let (handler, until) = (HandlerName { kind: M::KIND, number: 0 }, after(within).into());
+        let response = self
+            .queue_request::<M>(peer, handler, request.into(), (until, WhenFull::Fail), None)
+            .map_err(AskError::Send)?;
+        self.response::<M>(response, until).await
+    }
+
+    pub(crate) fn queue_request<M: PeerMessage>(
+        &self,
+        peer: &NodeId,
+        handler: HandlerName<'static>,
+        bytes: MessageBytes,
+        (until, when_full): (Instant, WhenFull),
+        trace: Option<TraceContext>,
+    ) -> Result<Response, SendError> {
+        let (link, lane) = self.link_for(peer, handler, M::LANE, bytes.len())?;
+        let (reply, response) = oneshot::channel();
+        let request = OutboundMessage {
+            trace: trace.map(Box::new),
+            what: MessageKind::Ask(handler, until.into_std()),
+            of: Some(MessageType::find::<M>),
+            bytes,
+            report: DeliveryReport::Ask(Some(reply)),
+            paused: None,
+            when_full,
+        };
+        link.send(&self.core, lane, request).map_err(|(error, _)| error)?;
+        Ok(response)
+    }
+
+    pub(crate) async fn response<M: PeerMessage>(
+        &self,
+        response: Response,
+        until: Instant,
+    ) -> Result<M::Result, AskError> {
+        let response = self.core.timers.response_until(until, response).await.ok_or(AskError::Timeout)?;
+        let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.core.stopped))))?;
+        peer_message::decode_result::<M>(&bytes)
+    }
+
+    /// Calls `queue` until it no longer returns [`SendError::Full`], in turn with the other senders that wait.
+    pub(crate) async fn queue_in_turn<T>(
+        &self,
+        peer: &NodeId,
+        handler: HandlerName<'static>,
+        mut queue: impl FnMut() -> Result<T, SendError>,
+    ) -> Result<T, SendError> {
+        let link = self.link_to(peer)?;
+        if !link.waiters.has_line(&self.core, handler) {
+            match queue() {
+                Err(SendError::Full) => {}
+                queued => return queued,
+            }
+        }
+
+        // Boxing keeps the future small for the senders that need not wait.
+        let wait = Box::pin(async {
+            let turn = link.waiters.turn(&self.core, handler).await;
+            loop {
+                // These futures see all notifications from their creation onwards.
+                let room = pin!(link.room.notified());
+                let room_in_budget = pin!(self.links.budget.room.notified());
+                match queue() {
+                    Err(SendError::Full) => turn.found_queue_full(),
+                    queued => return queued,
+                }
+                let _ = self
+                    .core
+                    .timers
+                    .timeout_at(after(RETRY_INTERVAL).into(), select(room, room_in_budget))
+                    .await;
+            }
+        });
+        wait.await
+    }
+
+    /// Checks that a message of `len` bytes can be sent to `handler`. Returns the link and the lane for it.
+    #[inline(always)]
+    pub(crate) fn link_for(
+        &self,
+        peer: &NodeId,
+        handler: HandlerName<'static>,
+        lane: Lane,
+        len: usize,
+    ) -> Result<(Arc<Link>, Lane), SendError> {
+        // A node can send typed messages to itself with any wire protocol.
+        if let Err(error) = self.shared.check_kind(handler.kind)
+            && self.core.view.borrow().local().id != *peer
+        {
+            return Err(error);
+        }
+        if handler.number > 0 && handler.kind.len() > MAX_NUMBERED_KIND {
+            let why = format!("KIND too long for a numbered handler (max {MAX_NUMBERED_KIND} bytes)");
+            return Err(SendError::Encode(why));
+        }
+        let max = self.shared.max_message();
+        if len > max {
+            return Err(SendError::TooLarge { len, max });
+        }
+
+        let lane = if len > Limits::of(&self.core.config).over(Carrier::Main) { Lane::Bulk } else { lane };
+        Ok((self.link_to(peer)?, lane))
+    }
+}
+
+/// Returns the error to report when a message's reply channel was dropped inside this node. The error states
+/// that the delivery outcome is unknown.
+pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
+    NotSent::Unknown(if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost })
+}
+
+/// A future for the delivery outcome of a queued message or broadcast.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    result: oneshot::Receiver<Result<(), NotSent>>,
+    stopped: Arc<AtomicBool>,
+}
+
+impl Outcome {
+    pub(crate) fn new(result: oneshot::Receiver<Result<(), NotSent>>, core: &Core) -> Self {
+        Self { result, stopped: core.stopped.clone() }
+    }
+}
+
+impl Future for Outcome {
+    type Output = Result<(), NotSent>;
+
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = std::task::ready!(Pin::new(&mut self.result).poll(cx));
+        Poll::Ready(result.unwrap_or_else(|_| Err(lost(&self.stopped))))
+    }
+}

@@ -1,0 +1,149 @@
+//! A link's outbound messages and their outcomes.
+
+use std::time::Instant;
+
+use memberlist_protocol::config::Config;
+use memberlist_protocol::link::{DeliveryOutcome, Hello, Lane, Limits, ReceivedRange, Welcome};
+use memberlist_protocol::trace_context::TraceContext;
+use memberlist_protocol::wire::handler_name::{HandlerName, NameRoom};
+use memberlist_protocol::wire::link::{DeliveryMode, MessageFrame};
+use memberlist_protocol::wire::message::Receipt;
+
+use super::peer_clock::PeerClock;
+use super::shares::WhenFull;
+use crate::context::delivery::DeliveryReport;
+use crate::public_types::message_bytes::MessageBytes;
+use crate::public_types::message_type::FindType;
+use crate::public_types::{Cause, NotSent};
+
+/// The kind of an outgoing message: one-way message, request or broadcast.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MessageKind {
+    /// A one-way message for the named handler. If the KIND in the handler name is empty, the message
+    /// consists of untyped bytes.
+    Tell(HandlerName<'static>),
+    /// A request for the named handler, with the deadline for the response.
+    Ask(HandlerName<'static>, Instant),
+    /// A broadcast. Its payload begins with a header that identifies the origin, the broadcast ID and the
+    /// KIND.
+    Broadcast,
+}
+
+impl MessageKind {
+    /// Returns the handler whose share of the queue the message uses. All broadcasts have one share.
+    pub(super) fn handler(self) -> HandlerName<'static> {
+        match self {
+            Self::Tell(name) | Self::Ask(name, _) => name,
+            Self::Broadcast => HandlerName { kind: "", number: u64::MAX },
+        }
+    }
+
+    /// Appends the frame header for a message. `len` is the payload size in bytes, `at` is the send time, and
+    /// `room` is scratch space for the handler's name.
+    ///
+    /// The header of a request includes the request's deadline. If the peer's clock is known, the deadline is
+    /// a time on that clock. Otherwise, it is a relative timeout.
+    #[inline]
+    pub(crate) fn begin_frame(
+        self,
+        (lane, number): (Lane, u64),
+        len: usize,
+        at: Instant,
+        clock: Option<&PeerClock>,
+        room: &mut NameRoom,
+        out: &mut Vec<u8>,
+    ) {
+        let mode = match (self, clock) {
+            (Self::Tell(_), _) => DeliveryMode::OneWay,
+            (Self::Ask(_, until), Some(clock)) => DeliveryMode::RequestUntil(clock.at(until)),
+            (Self::Ask(_, until), None) => {
+                let within = until.saturating_duration_since(at).as_millis();
+                DeliveryMode::RequestWithin(u32::try_from(within).unwrap_or(u32::MAX))
+            }
+            (Self::Broadcast, _) => DeliveryMode::Broadcast,
+        };
+        let name = match self {
+            Self::Tell(name) | Self::Ask(name, _) => name.write_bytes(room),
+            Self::Broadcast => &[],
+        };
+        MessageFrame { lane, number, mode, name, payload: &[] }.begin(len, out);
+    }
+}
+
+/// An outgoing message that is queued in a link, together with the destination for its delivery outcome.
+pub(crate) struct OutboundMessage {
+    pub(crate) what: MessageKind,
+    /// The message's type. `None` for untyped messages.
+    pub(crate) of: Option<FindType>,
+    pub(crate) bytes: MessageBytes,
+    pub(crate) report: DeliveryReport,
+    /// The message's trace context. It is boxed so that queue entries stay small when tracing is off.
+    pub(crate) trace: Option<Box<TraceContext>>,
+    /// The time at which flow control started holding back this message, as a timestamp of its link.
+    pub(crate) paused: Option<u32>,
+    pub(crate) when_full: WhenFull,
+}
+
+impl OutboundMessage {
+    #[inline]
+    pub(crate) fn new(what: MessageKind, bytes: MessageBytes, report: DeliveryReport) -> Self {
+        Self { what, of: None, bytes, report, trace: None, paused: None, when_full: WhenFull::Fail }
+    }
+
+    pub(crate) fn trace(&self) -> Option<TraceContext> {
+        self.trace.as_deref().copied()
+    }
+
+    #[inline(always)]
+    pub(super) fn ended(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
+        let Self { what, of, bytes, report, when_full, paused, .. } = self;
+        let outcome =
+            outcome.map_err(|why| Box::new(LostMessage { what, of, why, was_paused: paused.is_some() }));
+        EndedMessage { lane, handler: what.handler(), bytes: bytes.len(), when_full, report, outcome }
+    }
+}
+
+/// An outgoing message that has left the link's queue, together with its delivery outcome.
+pub(super) struct EndedMessage {
+    pub(super) lane: Lane,
+    pub(super) handler: HandlerName<'static>,
+    pub(super) bytes: usize,
+    pub(super) when_full: WhenFull,
+    pub(super) report: DeliveryReport,
+    pub(super) outcome: Result<(), Box<LostMessage>>,
+}
+
+/// The reason why a message was not delivered, together with the details needed to log the loss.
+pub(super) struct LostMessage {
+    pub(super) why: NotSent,
+    pub(super) was_paused: bool,
+    pub(super) what: MessageKind,
+    pub(super) of: Option<FindType>,
+}
+
+/// Completed messages, collected so that their outcomes can be reported after the link's lock is released.
+pub(super) type EndedMessages = Vec<EndedMessage>;
+
+/// Converts a delivery outcome into the result that the sender receives.
+#[inline]
+pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
+    let never = |cause| Err(NotSent::Never(cause));
+    match settled {
+        DeliveryOutcome::Receipt(Receipt::Taken) => Ok(()),
+        DeliveryOutcome::Receipt(Receipt::NoHandler) => never(Cause::NoHandler),
+        DeliveryOutcome::Receipt(Receipt::Busy) => never(Cause::Busy),
+        DeliveryOutcome::Receipt(Receipt::NotMe) => never(Cause::PeerDead),
+        DeliveryOutcome::Receipt(Receipt::Undecodable) => never(Cause::Undecodable),
+        DeliveryOutcome::InDoubt => Err(NotSent::Unknown(Cause::LinkLost)),
+        DeliveryOutcome::Unsent => never(Cause::LinkLost),
+    }
+}
+
+/// Creates a substitute handshake reply for a peer that supports neither the link handshake nor
+/// acknowledgements. If any message was still in flight, this reply causes its outcome to be reported as
+/// unknown.
+pub(crate) fn assumed_welcome(hello: &Hello, config: &Config) -> Welcome {
+    let heard = |next| ReceivedRange { next, refused: Vec::new() };
+    let lanes = hello.lanes.iter().map(|sent| heard((sent.first == sent.next).then_some(sent.next)));
+    Welcome { lanes: lanes.collect(), limits: Limits::of(config) }
+}

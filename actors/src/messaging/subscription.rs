@@ -1,0 +1,48 @@
+//! The guard that keeps a subscription or a handler registered.
+
+use std::sync::{Arc, Weak};
+
+use crate::context::actor_messages::Backlog;
+use crate::context::actor_messages::ToDelegates;
+use crate::runtime::Inbox;
+
+/// Keeps a subscriber or a handler registered. Dropping this value cancels the registration, unless it was
+/// [detached](Subscription::detach). A handler still receives the messages that the node has accepted for it.
+///
+/// The node holds the actor's address while the subscription exists, so an actor that stores its own
+/// subscription keeps itself alive. To avoid that, detach the subscription or store it outside the actor.
+#[must_use = "a subscription is cancelled when it is dropped, including by `let _ =`; keep it in a variable, or \
+    call `.detach()`"]
+pub struct Subscription {
+    number: u64,
+    node: Option<Weak<Inbox<ToDelegates>>>,
+}
+
+impl std::fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Subscription").field("number", &self.number).finish_non_exhaustive()
+    }
+}
+
+impl Subscription {
+    pub(crate) fn new(number: u64, node: &Arc<Inbox<ToDelegates>>) -> Self {
+        Self { number, node: Some(Arc::downgrade(node)) }
+    }
+
+    /// Keeps the registration until the node or the subscriber stops.
+    pub fn detach(mut self) {
+        self.node = None;
+    }
+
+    pub(crate) fn end(&mut self, backlog: Backlog) {
+        if let Some(delegates) = self.node.take().and_then(|node| node.upgrade()) {
+            let _ = delegates.push_unbounded(ToDelegates::Unsubscribe { number: self.number, backlog });
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.end(Backlog::Deliver);
+    }
+}

@@ -1,0 +1,45 @@
+//! Uploads, which are messages followed by a streamed body of any length.
+//!
+//! Each upload has a dedicated connection, and the TCP window provides backpressure. A handler that reads
+//! slowly slows down only its own sender.
+//!
+//! ```text
+//!   sender:    address, KIND, head | schema | piece | piece | .. | empty frame (end)
+//!   receiver:                           receipt |                  answer, at any time
+//! ```
+//!
+//! The schema is sent only between nodes that support version 4 of the wire protocol.
+//!
+//! The receiver sends empty frames as keepalives, so an upload can wait for its handler or its source for any time. The
+//! sender has no keepalive, because its empty frame ends the body.
+
+use std::time::Duration;
+
+use crate::metrics::DropReason;
+use crate::runtime::{Core, LogLine, log};
+
+mod pace;
+mod receiving;
+mod sending;
+
+pub(crate) use receiving::serve;
+pub(crate) use sending::send;
+
+/// A flag bit in the byte that stores the length of the message KIND. If the bit is set, the next frame
+/// contains a schema. That schema describes the upload's head message and the handler's result type.
+const HAS_SCHEMA: u8 = 0x80;
+
+/// The time after which the sender gives up a connection that neither accepts nor delivers any data.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn report_too_many(core: &Core) {
+    core.counters.drop(DropReason::TooManyStreams);
+    let max = core.config.max_streams;
+    log!(
+        core,
+        LogLine::TooManyStreams,
+        warn,
+        max,
+        "upload refused: the number of uploads has reached max_streams"
+    );
+}
