@@ -8,7 +8,7 @@
 //!
 //! Then kill the leader.
 //!
-//! `Services::while_claimed` runs the job as a cluster singleton on the node that holds the name, while the
+//! `Services::while_claimed` runs the work as a cluster singleton on the node that holds the name, while the
 //! other nodes stand by.
 //!
 //! **This does not guarantee a single leader.** Two leaders can exist briefly while updates propagate, and
@@ -100,7 +100,7 @@ async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
     let services = Services::start(&node).await?;
     services.watch(LEADER, Screen(node.clone()).start())?.detach();
     let services = if conditions.majority { services.by_majority() } else { services };
-    let job = async || {
+    let singleton = async || {
         sleep(conditions.stable_after).await;
         loop {
             work(&node, conditions.quorum);
@@ -108,7 +108,7 @@ async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
         }
     };
     let leading = async {
-        match services.while_claimed(LEADER, job).await {
+        match services.while_claimed(LEADER, singleton).await {
             // The node has stopped, so the other branch of the `select!` is about to finish.
             Err(ServicesError::Stopped(_)) => std::future::pending().await,
             ended => ended,
