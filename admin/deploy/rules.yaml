@@ -1,4 +1,4 @@
-# Prometheus alerts. They assume one job per cluster, and that every node is scraped at least once a minute.
+# Prometheus alerts. They assume one scrape job per cluster, and that every node is scraped at least once a minute.
 #
 # Most alerts use memberlist_member_state, which is 1 while a node sees a member in a given state. A running node reports
 # its own state as "joined" or "cut_off".
@@ -90,7 +90,7 @@ groups:
           )
       - record: memberlist:running:nodes
         expr: count by (job) (memberlist_member_state{state="joined"})
-      # The jobs without a ready replica. A node without the gauge, such as one of version 0.1.4, may be ready. If all
+      # The clusters without a ready replica. A node without the gauge, such as one of version 0.1.4, may be ready. If all
       # replicas are isolated, the alert about that cause is enough.
       - record: memberlist:no_ready_replica
         expr: |
@@ -111,7 +111,7 @@ groups:
           ), "reason", "lost_slot", "", "") > 0
 
       - alert: MemberlistAllDown
-        # Service discovery removes stopped targets, so a job without targets counts as down for an hour.
+        # Service discovery removes stopped targets, so a cluster without targets counts as down for an hour.
         expr: |
           (
             max_over_time(memberlist:running:nodes[1h])

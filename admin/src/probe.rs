@@ -33,7 +33,7 @@ pub(crate) struct ProbeReport {
     pub(crate) is_starting: bool,
 }
 
-/// Returns why the node gets no keyed actors and no jobs, or `None` if it is eligible.
+/// Returns why the node gets no keyed actors, singletons or jobs, or `None` if it is eligible.
 pub(crate) fn why_no_work(node: &Cluster) -> Option<String> {
     match eligibility(node) {
         Eligibility::Eligible => None,

@@ -100,8 +100,8 @@ pub(crate) struct Report {
     pub(crate) tls: Option<String>,
     /// When the keys, the label and the clock last changed. Releases up to 0.1.2 do not report it.
     pub(crate) ages: Option<SettingAges>,
-    /// Why the node gets no keyed actors and no jobs, or `None` if it is eligible. Releases up to 0.1.3 do not
-    /// report it.
+    /// Why the node gets no keyed actors, singletons or jobs, or `None` if it is eligible. Releases up to
+    /// 0.1.3 do not report it.
     pub(crate) no_work: Option<String>,
     /// The result of the readiness probe. Releases up to 0.1.4 do not report it.
     pub(crate) probe: Option<ProbeReport>,

@@ -100,7 +100,8 @@ impl RaftLeaseStore {
     /// changes nothing if the version is already at least `number`.
     ///
     /// Use this after the lease store has lost writes, so that it never issues the same fencing token twice.
-    /// Row names have the form `keyed/NAME` or `job/NAME`.
+    /// Row names have the form `keyed/NAME` for keyed actors, and `job/NAME` for a singleton or a scheduled
+    /// job.
     ///
     /// # Errors
     /// Fails if [`write`](Self::write) fails or the lease store is full.

@@ -1,4 +1,4 @@
-//! The one rule that decides which replicas get keys, scheduled jobs and singleton jobs.
+//! The one rule that decides which replicas get keys, scheduled jobs and singletons.
 //!
 //! Eligible replicas always compete for work. An ineligible replica competes only while no competitor has a
 //! better [`Eligibility`], so a first start, a single replica and a stop of all replicas still work. The order

@@ -41,8 +41,8 @@ impl Services {
     /// The size of an entry is 256 bytes plus the lengths of its name, KIND and label. Use the same limit on
     /// all nodes. If the registry is already running, its limit does not change.
     ///
-    /// Claims can always use an eighth of the limit in addition, and so can the hosts of keyed actors and
-    /// jobs. A replica therefore starts even if subscribers have filled the registry.
+    /// Claims can always use an eighth of the limit in addition, and so can the hosts of keyed actors,
+    /// singletons and jobs. A replica therefore starts even if subscribers have filled the registry.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.

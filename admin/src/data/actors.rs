@@ -11,7 +11,8 @@ use super::error::DataError;
 use super::handle::ClusterData;
 use super::survey::{Status, Survey, own_name, survey};
 
-/// The lease of a fenced job has the metrics of keyed actors, under a name with this prefix.
+/// The lease of a fenced singleton or scheduled job has the metrics of keyed actors, under a name with this
+/// prefix.
 const JOB_PREFIX: &str = "job/";
 
 /// The keys are spread evenly over this many slots, in every release.

@@ -37,9 +37,9 @@ fn directories() -> Vec<PathBuf> {
 
 /// Returns the socket directories for a user.
 ///
-/// The directories must be the same in all of the user's shells and jobs. That rules out `/run/user`, which
-/// systemd removes when the last session ends. The paths must also be short, because socket paths have a
-/// length limit and `$TMPDIR` would use half of it on macOS.
+/// The directories must be the same in all of the user's shells and background processes. That rules out
+/// `/run/user`, which systemd removes when the last session ends. The paths must also be short, because
+/// socket paths have a length limit and `$TMPDIR` would use half of it on macOS.
 fn directories_of(user: Uid, caller: Option<Uid>, runtime_dir: Option<OsString>) -> Vec<PathBuf> {
     let given = runtime_dir.map(PathBuf::from);
     if let Some(dir) = given.filter(|dir| !dir.as_os_str().is_empty() && !dir.starts_with("/run/user")) {

@@ -1,4 +1,4 @@
-//! Keyed actors and jobs with fenced placement, backed by a Raft lease store.
+//! Keyed actors and singletons with fenced placement, backed by a Raft lease store.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -105,7 +105,7 @@ impl Keyed {
 /// host is known.
 ///
 /// With `keep_state`, the check does not pass while a new host cannot read most of the states that it samples from its
-/// peers. The replica then leaves all keys and jobs to its peers.
+/// peers. The replica then leaves all keys, singletons and jobs to its peers.
 /// [`accept_unreadable_states`](actix_memberlist::ClusterBuilder::accept_unreadable_states) overrides that.
 impl From<&Keyed> for ReadinessCheck {
     fn from(keyed: &Keyed) -> Self {

@@ -4,7 +4,7 @@
 //! name. Best-effort placement ("by view") derives the owners from each node's membership view. Fenced
 //! placement derives them from a lease store.
 //!
-//! | part | job |
+//! | part | purpose |
 //! |---|---|
 //! | `routing` | carries a request to its key's host: redirects, retries and queues |
 //! | `fencing` | decides whether a host may run actors: leases, tokens and permits |

@@ -28,10 +28,10 @@ pub(crate) struct Throttled {
 }
 
 /// A compare-and-swap store for [fencing](crate::Services::fenced). It records which nodes run each group of
-/// keyed actors and each job, and the progress of fenced scheduled jobs.
+/// keyed actors, each singleton and each scheduled job, and the progress of the jobs.
 ///
-/// The names in the store are `keyed/NAME` for keyed actors, `job/NAME` for the owner of a job, and
-/// `schedule/NAME` for the progress of a scheduled job.
+/// The names in the store are `keyed/NAME` for keyed actors, `job/NAME` for the owner of a singleton or a
+/// scheduled job, and `schedule/NAME` for the progress of a scheduled job.
 ///
 /// For each name, the store holds a value and a version number. The value takes about 30 bytes per
 /// host. The version number increases by one with each write.

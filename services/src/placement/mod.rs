@@ -1,4 +1,5 @@
-//! Decides which node owns a key or a job. Keyed actors, fenced jobs and rate limiters share these rules.
+//! Decides which node owns a key or a singleton. Keyed actors, fenced singletons and rate limiters share
+//! these rules.
 //!
 //! No central coordinator assigns keys. Each host publishes an offer in the registry, and slots are assigned
 //! to the hosts by rendezvous hashing of their node names. If a request reaches the wrong host, that host

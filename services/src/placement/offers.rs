@@ -16,7 +16,7 @@ use crate::registry::entry::{Entry, HOST, OFFER, Record, Role};
 use crate::registry::state::State;
 
 /// The type of a host. A host runs one of three things: keyed actors with best-effort placement, keyed actors
-/// with fenced placement, or a fenced job.
+/// with fenced placement, or a fenced singleton (`Job`), which may in turn run a scheduled job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hosting {
     ByView,

@@ -21,8 +21,7 @@ pub(crate) const MAX_LEASE: Duration = Duration::from_secs(86_400);
 pub(crate) enum Rule {
     /// Spreads [`SLOTS`] slots over all hosts by hashing. Used for keyed actors.
     Hashed,
-    /// Uses a single slot, and assigns it to the first host in the placement's host list. Used for singleton
-    /// jobs.
+    /// Uses a single slot, and assigns it to the first host in the placement's host list. Used for singletons.
     Seniority,
 }
 
@@ -70,15 +69,15 @@ pub(crate) struct OwnershipPeriod {
     pub(crate) until: u64,
 }
 
-/// The hosts that currently share a group of keyed actors or a job, plus the hosts that did so recently. In
-/// fenced placement, this is the value stored in the lease store.
+/// The hosts that currently share a group of keyed actors or a singleton, plus the hosts that did so
+/// recently. In fenced placement, this is the value stored in the lease store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Placement {
     /// The oldest placement version that may still be in use. All leases granted under earlier versions have
     /// expired.
     pub(crate) oldest: u64,
-    /// The hosts, in the order in which they were added. For a job, new hosts are instead inserted directly
-    /// after the job's current owner.
+    /// The hosts, in the order in which they were added. For a singleton, new hosts are instead inserted
+    /// directly after the singleton's current owner.
     hosts: Vec<Listed>,
 }
 
@@ -154,13 +153,13 @@ impl Placement {
         Self { oldest, hosts }
     }
 
-    /// Reorders a job's host list so that new hosts take over the job first. The hosts added in placement
-    /// version `number` are moved directly behind the job's current or most recent owner. During a rolling
-    /// deploy, the job then moves only once, to a new replica. Otherwise it would move to each old replica in
-    /// turn.
+    /// Reorders a singleton's host list so that new hosts take over the singleton first. The hosts added in
+    /// placement version `number` are moved directly behind the singleton's current or most recent owner.
+    /// During a rolling deploy, the singleton then moves only once, to a new replica. Otherwise it would move
+    /// to each old replica in turn.
     ///
-    /// The reordering does not change who owned the job in earlier placement versions. Nodes that run version
-    /// 0.1.2 of this library interpret the list in the same way.
+    /// The reordering does not change who owned the singleton in earlier placement versions. Nodes that run
+    /// version 0.1.2 of this library interpret the list in the same way.
     pub(crate) fn prefer_new_hosts(&mut self, number: u64) {
         let new = self.hosts.iter().filter(|listed| listed.from == number).count();
         if let Some(owner) = self.hosts.iter().position(|listed| listed.is_at(number - 1)) {

@@ -2,8 +2,8 @@
 //!
 //! The node publishes one registry entry, called its mark. The entry has the KIND of the marks in
 //! [`eligibility`](crate::eligibility), which 0.1.4 accepts even in a full registry. It has its own name, because a
-//! node that stops during its startup must keep its rank for keys and jobs. Version 0.1.5 ignores the label, and
-//! treats every marked node as stopping.
+//! node that stops during its startup must keep its rank for keys, singletons and jobs. Version 0.1.5 ignores
+//! the label, and treats every marked node as stopping.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

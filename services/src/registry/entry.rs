@@ -22,10 +22,11 @@ pub(crate) const HOST: &str = "services.host/1";
 /// milliseconds.
 pub(crate) const OFFER: &str = "services.offer/1";
 
-/// The KIND of the claim of a job that runs on one node.
+/// The KIND of the claim of `while_claimed` and of a scheduled job.
 pub(crate) const JOB: &str = "services.job/1";
 
-/// The name and KIND of the entry that marks a replica that should get no keys or jobs. Its label is the reason.
+/// The name and KIND of the entry that marks a replica that should get no keys, singletons or jobs. Its label
+/// is the reason.
 pub(crate) const INELIGIBLE: &str = "services.ineligible/1";
 
 /// The name and KIND of the entry that marks a node that retains messages for some topic.

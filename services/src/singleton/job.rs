@@ -1,4 +1,4 @@
-//! Singleton jobs: application futures that run only on the node that has claimed the job's name.
+//! Singletons: application futures that run only on the node that has claimed their name.
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
@@ -22,40 +22,41 @@ use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::services::Services;
 
-/// The initial and maximum backoff after a job has panicked. The node waits this long before it tries to
-/// claim the job's name again.
+/// The initial and maximum backoff after a singleton has panicked. The node waits this long before it tries
+/// to claim the singleton's name again.
 const PANIC_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// This node's claim to the name of a job.
+/// This node's claim to the name of a singleton or a scheduled job.
 pub(crate) struct JobClaim {
     registration: Registration,
     watchdog: Arc<Watchdog>,
 }
 
 impl Services {
-    /// Runs a job as a cluster singleton, on one node at a time.
+    /// Runs the async closure `job` as a cluster singleton, on one node at a time.
     ///
-    /// The node that has claimed `name` runs the job, and the other nodes that call this method wait as
-    /// standbys. When the job returns, this method logs a warning, releases the name and returns the job's result. That
-    /// includes an `Err`, so a continuous job must retry after its own errors.
+    /// The node that has claimed `name` runs the singleton, and the other nodes that call this method wait as
+    /// standbys. When the singleton returns, this method logs a warning, releases the name and returns the
+    /// singleton's result. That includes an `Err`, so a continuous singleton must retry after its own errors.
     ///
-    /// - If the node loses the name, the job is dropped at its next `await`. `job` is called again when the
-    ///   node regains the name.
-    /// - [`Cluster::leave`] drops the job before another node starts it, and does not wait for the job to
-    ///   finish.
-    /// - The job is also dropped if this replica is starting, drained or shutting down, and a replica in a
-    ///   better state can take over.
+    /// - If the node loses the name, the singleton is dropped at its next `await`. `job` is called again when
+    ///   the node regains the name.
+    /// - [`Cluster::leave`] drops the singleton before another node starts it, and does not wait for the
+    ///   singleton to finish.
+    /// - The singleton is also dropped if this replica is starting, drained or shutting down, and a replica
+    ///   in a better state can take over.
     /// - If other code blocks the thread for 30 s, and this node has peers, the node loses the name.
-    /// - If the job panics, the panic is logged and the name is released. The node becomes a standby again
-    ///   after one second. That delay doubles with each further panic, up to a minute.
-    /// - The job does not start until the node has [found its cluster](actix_memberlist::ClusterBuilder::seeds). If
-    ///   the seeds are merely unreachable and nothing checks the readiness, it starts after 15 s, with a warning.
-    /// - After a pause of the whole process, the job does not continue until peers have responded.
+    /// - If the singleton panics, the panic is logged and the name is released. The node becomes a standby
+    ///   again after one second. That delay doubles with each further panic, up to a minute.
+    /// - The singleton does not start until the node has
+    ///   [found its cluster](actix_memberlist::ClusterBuilder::seeds). If the seeds are merely unreachable
+    ///   and nothing checks the readiness, it starts after 15 s, with a warning.
+    /// - After a pause of the whole process, the singleton does not continue until peers have responded.
     ///
-    /// Two instances of the job can run concurrently, either briefly after a failure or on both sides of a
-    /// partition; see [`claim`](Services::claim) and [`by_majority`](Services::by_majority). A job that
-    /// blocks its own thread keeps the name. [`Fenced::while_claimed`](crate::Fenced::while_claimed) has neither
-    /// limitation, and provides a fencing token.
+    /// Two instances of the singleton can run concurrently, either briefly after a failure or on both sides
+    /// of a partition; see [`claim`](Services::claim) and [`by_majority`](Services::by_majority). A singleton
+    /// that blocks its own thread keeps the name. [`Fenced::while_claimed`](crate::Fenced::while_claimed) has
+    /// neither limitation, and provides a fencing token.
     ///
     /// This is the usual way to run continuous work on one node, such as a queue consumer. For work at fixed
     /// times or intervals, use [`schedule`](Services::schedule), because this method calls `job` again
@@ -93,10 +94,10 @@ impl Services {
         loop {
             let mut leave = NodeJobs::of(&self.inner).leave.subscribe();
             let claim = self.wait_for_job(name, std::mem::take(&mut delay)).await?;
-            // A graceful leave waits until this guard is dropped, which happens after the job is dropped.
+            // A graceful leave waits until this guard is dropped, which happens after the future is dropped.
             let _running = NodeJobs::of(&self.inner).running.subscribe();
 
-            // Without the box, the layers around the job would multiply its size and overflow the stack.
+            // Without the box, the layers around the future would multiply its size and overflow the stack.
             let work = async { Box::pin(job()).await };
             tokio::select! {
                 biased;
@@ -111,7 +112,7 @@ impl Services {
         }
     }
 
-    /// Sleeps for `delay`, and then waits as a standby until this node has claimed the job's name.
+    /// Sleeps for `delay`, and then waits as a standby until this node has claimed `name`.
     pub(crate) async fn wait_for_job(&self, name: &str, delay: Duration) -> Result<JobClaim, ServicesError> {
         let watchdog = Arc::new(Watchdog::new(&self.inner, name));
         NodeJobs::of(&self.inner).add_watchdog(&watchdog);
@@ -126,8 +127,8 @@ impl Services {
         Ok(JobClaim { registration, watchdog })
     }
 
-    /// Runs a job for as long as this node holds the claim to the job's name. Returns `None` if the job was
-    /// cancelled before it finished.
+    /// Runs `job` for as long as this node holds the claim. Returns `None` if `job` was cancelled
+    /// before it finished.
     pub(crate) async fn while_held<T>(
         &self,
         JobClaim { registration: claim, watchdog }: &JobClaim,
@@ -142,8 +143,8 @@ impl Services {
         }
     }
 
-    /// Polls a job only while this node's registry is up to date. After a process pause, the local registry
-    /// is stale, and another node may have taken over the job's name.
+    /// Polls `job` only while this node's registry is up to date. After a process pause, the local registry
+    /// is stale, and another node may have taken over the name.
     async fn while_up_to_date<T>(&self, job: impl Future<Output = T>) -> T {
         let mut job = pin!(job);
         poll_fn(|cx| {
@@ -157,7 +158,7 @@ impl Services {
     }
 }
 
-/// Runs the job passed to `while_claimed`, and tracks the restart backoff after panics.
+/// Runs the closure passed to `while_claimed`, and tracks the restart backoff after panics.
 pub(crate) struct JobRuns {
     node: NodeId,
     name: Box<str>,
@@ -174,8 +175,8 @@ impl JobRuns {
         Ok(Self { node: node.view().local().id.clone(), name: name.into(), metrics, backoff })
     }
 
-    /// Runs the job once. If the job panics, returns how long the node must wait before it tries to claim the
-    /// job's name again.
+    /// Runs the singleton once. If the singleton panics, returns how long the node must wait before it tries
+    /// to claim the singleton's name again.
     pub(crate) async fn run<T>(&mut self, job: impl Future<Output = T>) -> Result<T, Duration> {
         let began = now();
         let outcome = self.metrics.run(job).await;
@@ -200,7 +201,7 @@ impl JobRuns {
     }
 }
 
-/// Counts the executions of one job in the metrics, and catches the job's panics.
+/// Counts the executions of one singleton or scheduled job in the metrics, and catches their panics.
 pub(crate) struct RunCounter(Arc<Mutex<JobMetrics>>);
 
 impl RunCounter {
@@ -212,7 +213,7 @@ impl RunCounter {
         Self(metrics)
     }
 
-    /// Runs the job once. If the job panics, returns the panic message as the error.
+    /// Runs `job` once. If it panics, returns the panic message as the error.
     pub(crate) async fn run<T>(&self, job: impl Future<Output = T>) -> Result<T, String> {
         let mut run = CountedRun::start(&self.0);
         let outcome = AssertUnwindSafe(job).catch_unwind().await;
@@ -221,7 +222,7 @@ impl RunCounter {
     }
 }
 
-/// A guard that records the end of a job execution in the metrics when dropped.
+/// A guard that records the end of an execution in the metrics when dropped.
 struct CountedRun<'m> {
     metrics: &'m Mutex<JobMetrics>,
     end: &'static str,

@@ -1,5 +1,5 @@
-//! Delays jobs and keyed actors until the node has joined the cluster. Before it has joined, the node cannot
-//! know whether a peer does the same work.
+//! Delays singletons, scheduled jobs and keyed actors until the node has joined the cluster. Before it has
+//! joined, the node cannot know whether a peer does the same work.
 
 use actix_memberlist::internal::{Decision, is_barred_from_work, join_decision};
 use actix_memberlist::{Cluster, JoinState, LogCause};

@@ -1,8 +1,10 @@
-//! Cluster singletons (leader election): an actor or a job that runs on the one node that has claimed its
+//! Cluster singletons (leader election): an actor or a future that runs on the one node that has claimed its
 //! name.
 //!
-//! The registry decides which of two claims wins. The fenced variant of a job is a keyed actor with a single
-//! key; see `keyed::builder::fenced_singleton`.
+//! The registry decides which of two claims wins. The fenced variant of `while_claimed` is a keyed actor with
+//! a single key; see `keyed::builder::fenced_singleton`.
+//!
+//! A scheduled job runs inside a singleton. In the identifiers of this module, `job` stands for both.
 
 mod claim;
 pub(crate) mod job;

@@ -1,4 +1,4 @@
-//! Stops and pauses all jobs of one node.
+//! Stops and pauses all singletons and scheduled jobs of one node.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -20,31 +20,31 @@ use crate::singleton::watchdog::{RunInProgress, Watchdog};
 #[derive(Clone)]
 pub(crate) struct Leave {
     node: NodeId,
-    /// The time at which the leaving node stops waiting for its jobs to finish.
+    /// The time at which the leaving node stops waiting for its singletons and scheduled jobs to finish.
     pub(crate) deadline: Instant,
     /// The time at which the graceful leave expires. If the node is still running with the same instance ID
     /// after this time, the leave is assumed to have been cancelled.
     cancelled_at: Instant,
 }
 
-/// Tracks the singleton jobs and scheduled jobs of a node. Jobs started with `Fenced::while_claimed` are
-/// not included, because each has a host that stops it.
+/// Tracks the singletons of a node, including those that run scheduled jobs. Singletons started with
+/// `Fenced::while_claimed` are not included, because each has a host that stops it.
 #[derive(Default)]
 pub(crate) struct NodeJobs {
     /// The most recent graceful leave that this node started, if any.
     pub(crate) leave: watch::Sender<Option<Leave>>,
-    /// Signalled when a seed rejects this node's join request. Jobs that have claimed their name are then
-    /// dropped.
+    /// Signalled when a seed rejects this node's join request. Singletons that have claimed their name are
+    /// then dropped.
     pub(super) refusal: watch::Sender<()>,
-    /// Tracks the running jobs, each of which holds a receiver. A graceful leave waits until all receivers
-    /// are dropped.
+    /// Tracks the running singletons, each of which holds a receiver. A graceful leave waits until all
+    /// receivers are dropped.
     pub(crate) running: watch::Sender<()>,
-    /// The names of the jobs that are scheduled on this node.
+    /// The names of the scheduled jobs of this node.
     scheduled: Mutex<SortedSet<Arc<str>>>,
-    /// The wakers of jobs that are paused until this node has caught up with its peers. Each tick wakes the
-    /// jobs so that they check again.
+    /// The wakers of singletons that are paused until this node has caught up with its peers. Each tick wakes
+    /// the singletons so that they check again.
     paused: Mutex<Vec<Waker>>,
-    /// The arbiter of the jobs that were scheduled outside an actix system.
+    /// The arbiter of the scheduled jobs that were started outside an actix system.
     arbiter: Mutex<Option<ArbiterHandle>>,
     watchdogs: Mutex<Vec<Weak<Watchdog>>>,
 }
@@ -54,7 +54,8 @@ impl NodeJobs {
         inner.extensions.get()
     }
 
-    /// Returns the arbiter for jobs that are scheduled outside an actix system. Its thread ends with the node.
+    /// Returns the arbiter for scheduled jobs that are started outside an actix system. Its thread ends with
+    /// the node.
     pub(crate) fn arbiter(&self, node: &Cluster) -> io::Result<ArbiterHandle> {
         let mut arbiter = lock(&self.arbiter);
         if let Some(arbiter) = &*arbiter {
@@ -64,7 +65,7 @@ impl NodeJobs {
         Ok(arbiter.insert(start_system("jobs", || (Arbiter::current(), stopped))?).clone())
     }
 
-    /// Stops all jobs, and waits until they have ended.
+    /// Stops all singletons, and waits until they have ended.
     async fn stop_for_leave(&self, node: NodeId, BeforeLeave { deadline, .. }: BeforeLeave) {
         let cancelled_at = deadline + deadline.saturating_duration_since(now()) + Duration::from_secs(1);
         self.leave.send_replace(Some(Leave { node: node.clone(), deadline, cancelled_at }));
@@ -78,8 +79,8 @@ impl NodeJobs {
         }
     }
 
-    /// Stops the running jobs if the node may no longer work. A job may start while no seed is reachable, so it can
-    /// already be running when a refusal or the first readiness probe arrives.
+    /// Stops the running singletons if the node may no longer work. A singleton may start while no seed is
+    /// reachable, so it can already be running when a refusal or the first readiness probe arrives.
     fn stop_if_refused(&self, node: &Cluster) {
         if !self.refusal.is_closed() && !join_decision(node).allows_work() {
             self.refusal.send_replace(());
@@ -109,12 +110,13 @@ impl NodeJobs {
         self.watchdogs().iter().find_map(|watchdog| watchdog.begin_run(name))
     }
 
-    /// Returns the names of the jobs that this node has claimed, and whose threads other code is blocking.
+    /// Returns the names of the singletons that this node has claimed, and whose threads other code is
+    /// blocking.
     pub(crate) fn blocked(&self) -> Vec<Box<str>> {
         self.watchdogs().iter().filter_map(|watchdog| watchdog.blocked_job()).collect()
     }
 
-    /// Wakes a paused job at the next tick.
+    /// Wakes a paused singleton at the next tick.
     pub(super) fn wake_later(&self, job: &Waker) {
         let mut paused = lock(&self.paused);
         paused.retain(|waker| !waker.will_wake(job));

@@ -3,8 +3,8 @@
 //! Each standby has a registry entry under the name, labelled with the KIND of the claim. The standby on the
 //! most recently started node is first in line, so a rolling restart moves the claim once or twice instead of
 //! once per node. If the first standby does not claim the name, the next standby does so after a short delay.
-//! The standby of a job leaves the line while its replica is [outranked](crate::eligibility), or while the
-//! thread that would run the job is blocked.
+//! The standby of `while_claimed` or of a scheduled job leaves the line while its replica is
+//! [outranked](crate::eligibility), or while the thread that would run that work is blocked.
 
 use std::cmp::Reverse;
 use std::pin::pin;
@@ -37,7 +37,7 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the thread of a job may take to respond before its standby leaves the line.
+/// How long the thread of a singleton or job may take to respond before its standby leaves the line.
 const CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The task that waits for a claim. The standby itself runs on the node's thread.
@@ -221,7 +221,7 @@ fn position_in_line(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option
     Ok(state.holder(key).is_none().then_some(first as u32))
 }
 
-/// Returns the other nodes that run the job `name`, or wait to run it.
+/// Returns the other nodes that run the singleton or job `name`, or wait to run it.
 pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
     let standbys = waiting(state, name).filter(|entry| entry.label() == JOB);
     let nodes = standbys.chain(state.registry.claim(name, JOB)).map(|entry| &entry.node);

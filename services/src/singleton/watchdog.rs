@@ -1,8 +1,10 @@
-//! Ends the claim of a job whose thread is blocked, so that another node takes over.
+//! Ends the claim of a singleton whose thread is blocked, so that another node takes over. A scheduled job
+//! runs inside a singleton, so it has a watchdog too.
 //!
-//! The job is then suspended at an `await`, and is never polled again. If the job's own code blocks the thread, the
-//! claim stays, because a second instance would overlap with this one, and would probably block its thread too.
-//! A run of a scheduled job may also be waiting for the blocking code, so it moves only from a drained node.
+//! The singleton is then suspended at an `await`, and is never polled again. If the singleton's own code
+//! blocks the thread, the claim stays, because a second instance would overlap with this one, and would
+//! probably block its thread too. A run of a scheduled job may also be waiting for the blocking code, so it
+//! moves only from a drained node.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -22,8 +24,9 @@ const TICKS_PER_SECOND: u32 = 4;
 /// How long the thread may be blocked before operators see that.
 const REPORT_AFTER_TICKS: u32 = 5 * TICKS_PER_SECOND;
 
-/// How long the thread may be blocked before the job moves. A move interrupts the job, so the limit is that of keyed
-/// actors that would lose their states. It is below the delay after which a scheduled job skips occurrences.
+/// How long the thread may be blocked before the singleton moves. A move interrupts the singleton, so the
+/// limit is that of keyed actors that would lose their states. It is below the delay after which a scheduled
+/// job skips occurrences.
 const MOVE_AFTER_TICKS: u32 = 30 * TICKS_PER_SECOND;
 
 pub(super) struct Watchdog {
@@ -60,7 +63,7 @@ impl Watchdog {
         lock(&self.state).claim = Some(number);
     }
 
-    /// Returns `None` unless this watchdog has the claim to the job `name`.
+    /// Returns `None` unless this watchdog has the claim to `name`.
     pub(super) fn begin_run(self: &Arc<Self>, name: &str) -> Option<RunInProgress> {
         let mut state = lock(&self.state);
         if *self.name != *name || state.claim.is_none() {
@@ -110,7 +113,7 @@ impl Watchdog {
         let ended = state.claim.take_if(|_| ticks >= MOVE_AFTER_TICKS && may_move && view.alive_count() > 1);
         drop(state);
 
-        // An idle job has no other reason to be polled.
+        // An idle singleton has no other reason to be polled.
         if let Some(waker) = waker {
             waker.wake();
         }

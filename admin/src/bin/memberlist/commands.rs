@@ -120,7 +120,7 @@ pub(crate) enum NodeCommand {
     /// Change the node's tags
     #[command(subcommand)]
     Tags(Tags),
-    /// Mark the node as drained: it remains a member, but is not ready, and its keyed actors and jobs move away
+    /// Mark the node as drained: it remains a member, but is not ready, and its keyed actors, singletons and jobs move away
     Drain {
         /// Remove the drain mark
         #[arg(long)]

@@ -1,5 +1,5 @@
-//! Runs one instance of a keyed actor or job, from start to stop, in its own task. Such an instance is called
-//! an activation.
+//! Runs one instance of a keyed actor or singleton, from start to stop, in its own task. Such an instance is
+//! called an activation.
 //!
 //! The task owns the actor's context, and polls it only while the host is permitted to run actors. An actor
 //! therefore never runs after its lease has expired, even after a process pause. An actor that does not stop
@@ -72,10 +72,10 @@ const FINAL_POLLS: u8 = 3;
 const STOPPED_WITH_STATE: &str =
     "the actor stopped before its first message; its state stays unless it calls `delete_and_stop`";
 
-/// The future that starts and runs an actor or job. An error describes a failed start or a panic.
+/// The future that starts and runs an actor or singleton. An error describes a failed start or a panic.
 pub(crate) type Body = LocalBoxFuture<'static, Result<(), String>>;
 
-/// The reason why the task of a keyed actor or job finished.
+/// The reason why the task of a keyed actor or singleton finished.
 #[derive(Debug)]
 pub(crate) enum Ending {
     Stopped,

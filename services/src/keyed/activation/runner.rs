@@ -22,7 +22,7 @@ pub(super) fn poll_time() -> Reading {
     HOST_TIME.take().unwrap_or_else(clock::read)
 }
 
-/// Creates the future that runs one instance (activation) of a keyed actor or job.
+/// Creates the future that runs one instance (activation) of a keyed actor or singleton.
 pub(crate) type NewBody = Box<dyn Fn(Arc<Activation>) -> Body>;
 
 /// Determines where the actors of a host run.

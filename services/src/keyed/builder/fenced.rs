@@ -1,4 +1,4 @@
-//! The handle for keyed actors and jobs with fenced placement.
+//! The handle for keyed actors, singletons and scheduled jobs with fenced placement.
 
 use std::error::Error;
 use std::fmt;
@@ -24,14 +24,14 @@ const MIN_LEASE: Duration = Duration::from_millis(500);
 
 /// A handle for fenced placement. Create it with [`Services::fenced`].
 ///
-/// Fenced placement runs at most one actor per key, and at most one instance of a job. This holds even during
-/// a partition.
+/// Fenced placement runs at most one actor per key, and at most one instance of a singleton or a scheduled
+/// job. This holds even during a partition.
 ///
 /// A [`LeaseStore`] records which nodes own which keys. A node that cannot read the lease store stops its
 /// actors before other nodes start their successors.
 ///
 /// A lease alone cannot prevent stale writes: a write may already be in flight, and no clock runs in a paused
-/// virtual machine. Each actor and job therefore receives a [`FencingToken`]. Your storage
+/// virtual machine. Each actor, singleton and job therefore receives a [`FencingToken`]. Your storage
 /// can use the token to reject the writes of a predecessor.
 #[derive(Clone)]
 #[doc(alias = "fenced placement")]
@@ -47,7 +47,7 @@ impl fmt::Debug for Fenced {
 }
 
 impl Services {
-    /// Returns a handle for keyed actors and jobs with fenced, lease-based placement.
+    /// Returns a handle for keyed actors, singletons and scheduled jobs with fenced, lease-based placement.
     ///
     /// This is the usual choice when two concurrent owners would corrupt data. All hosts of a name must use
     /// the same lease store, and no other cluster may use that name in the lease store.

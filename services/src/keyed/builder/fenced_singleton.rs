@@ -1,5 +1,6 @@
-//! Singleton jobs with fenced placement. A job is hosted like a group of keyed actors that has only one key.
-//! The job's future may run only while that key is active on this node.
+//! Singletons with fenced placement. A singleton is hosted like a group of keyed actors that has only one
+//! key. The singleton's future may run only while that key is active on this node. A fenced scheduled job
+//! runs inside such a singleton.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -26,16 +27,16 @@ use crate::registry::error::ServicesError;
 use crate::registry::state::State;
 use crate::singleton::job::JobRuns;
 
-/// A period during which this node owns the job.
+/// A period during which this node owns the singleton.
 struct JobTurn {
     activation: Arc<Activation>,
-    /// A channel that closes when this node must stop running the job.
+    /// A channel that closes when this node must stop running the singleton.
     is_over: oneshot::Receiver<()>,
-    /// Dropping this sender tells the host that the job's future has been dropped.
+    /// Dropping this sender tells the host that the singleton's future has been dropped.
     _has_ended: oneshot::Sender<()>,
 }
 
-/// Keeps this node registered as a candidate to run a singleton job. Dropping this value stops the job's
+/// Keeps this node registered as a candidate to run a singleton. Dropping this value stops the singleton's
 /// host, so that another node can take over.
 pub(crate) struct FencedCandidate {
     host: HostHandle,
@@ -43,15 +44,15 @@ pub(crate) struct FencedCandidate {
 }
 
 impl FencedCandidate {
-    /// Registers this node as a candidate to run the job `name`.
+    /// Registers this node as a candidate to run the singleton `name`.
     pub(crate) fn start(fenced: &Fenced, name: &str, on_leave: OnLeave) -> Result<Self, ServicesError> {
         let (sender, turns) = mpsc::unbounded_channel();
         let settings = HostSettings {
             name: name.into(),
             hosting: Hosting::Job,
             fencing: Some(fenced.fencing.clone()),
-            // A short timeout is enough, because the job's future is dropped the next time that `take_turn`
-            // is polled, and does not run until then.
+            // A short timeout is enough, because the singleton's future is dropped the next time that
+            // `take_turn` is polled, and does not run until then.
             limits: Limits { idle: MAX_DURATION, keep_for: None, stop_within: Some(Duration::from_secs(1)) },
             served: Vec::new(),
             state_types: Rc::default(),
@@ -67,7 +68,7 @@ impl FencedCandidate {
         Ok(Self { host: start_host(&fenced.inner, settings)?, turns })
     }
 
-    /// Returns the other nodes that run the job `name`, or offer to run it.
+    /// Returns the other nodes that run the singleton `name`, or offer to run it.
     pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
         Hosts::read(state, name, &[Hosting::Job]).competitors(&state.id)
     }
@@ -78,8 +79,8 @@ impl FencedCandidate {
         move || host.stats().register_errors
     }
 
-    /// Waits until this node owns the job, and then runs `job`. Returns `None` if the node loses ownership
-    /// before `job` completes.
+    /// Waits until this node owns the singleton, and then runs `job`. Returns `None` if the node loses
+    /// ownership before `job` completes.
     pub(crate) async fn take_turn<T>(
         &mut self,
         job: impl AsyncFnOnce(FencingToken) -> T,
@@ -97,7 +98,7 @@ impl FencedCandidate {
         Ok(outcome.await)
     }
 
-    /// Withdraws this node as a candidate for the job. Returns once another node can take over without
+    /// Withdraws this node as a candidate for the singleton. Returns once another node can take over without
     /// waiting for this node's lease to expire.
     pub(crate) async fn resign(self) {
         let host = self.host.clone();
@@ -113,21 +114,22 @@ impl Drop for FencedCandidate {
 }
 
 impl Fenced {
-    /// Runs a job as a cluster singleton with a fencing token.
+    /// Runs the async closure `job` as a cluster singleton with a fencing token.
     ///
     /// Unlike [`Services::while_claimed`](crate::Services::while_claimed), this method uses the lease store,
-    /// so the job runs on one node at a time even during a partition. The job receives a [`FencingToken`]
-    /// with which to fence its writes.
+    /// so the singleton runs on one node at a time even during a partition. The singleton receives a
+    /// [`FencingToken`] with which to fence its writes.
     ///
-    /// The job stays on its node until the node leaves, dies or loses its lease, and is then dropped at its
-    /// next `await`. If the job's thread hangs for the duration of a lease, the job moves to another node.
-    /// Panics, joins, leaves and ineligible replicas are handled as in `Services::while_claimed`.
+    /// The singleton stays on its node until the node leaves, dies or loses its lease, and is then dropped at
+    /// its next `await`. If the singleton's thread hangs for the duration of a lease, the singleton moves to
+    /// another node. Panics, joins, leaves and ineligible replicas are handled as in
+    /// `Services::while_claimed`.
     ///
-    /// A job of the same name that runs without the lease store is independent of this job, and is not
-    /// excluded.
+    /// A singleton of the same name that runs without the lease store is independent of this singleton, and
+    /// is not excluded.
     ///
     /// The future is not `Send`. On plain tokio, await it in `main`, beside the server. If it is dropped there,
-    /// the job moves only after its lease has expired.
+    /// the singleton moves only after its lease has expired.
     ///
     /// ```
     /// # use actix_memberlist_services::{MemoryLeaseStore, ServicesError, Services, FencingToken};
@@ -163,7 +165,7 @@ impl Fenced {
         LocalSet::new().run_until(run).await
     }
 
-    /// Runs `job` whenever this node owns it, until the job completes.
+    /// Runs `job` whenever this node owns the singleton, until `job` completes.
     async fn compete<T>(
         &self,
         name: &str,
@@ -172,7 +174,7 @@ impl Fenced {
         let mut runs = JobRuns::new(&self.inner, name)?;
         let mut candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
         loop {
-            // Without the box, the layers around the job would multiply its size and overflow the stack.
+            // Without the box, the layers around the future would multiply its size and overflow the stack.
             let turn = async |token| runs.run(async { Box::pin(job(token)).await }).await;
             match candidate.take_turn(turn).await? {
                 Some(Ok(result)) => return Ok((result, candidate)),
@@ -187,8 +189,8 @@ impl Fenced {
     }
 }
 
-/// Notifies the caller of `take_turn` that this node now owns the job. Completes after ownership has ended
-/// and the caller has dropped the job's future.
+/// Notifies the caller of `take_turn` that this node now owns the singleton. Completes after ownership has
+/// ended and the caller has dropped the singleton's future.
 async fn offer_turn(
     activation: Arc<Activation>,
     turns: mpsc::UnboundedSender<JobTurn>,

@@ -1,4 +1,5 @@
-//! Reads and writes the lease store entry that stores the placement of a job or of a group of keyed actors.
+//! Reads and writes the lease store entry that stores the placement of a singleton or of a group of keyed
+//! actors.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -96,7 +97,7 @@ impl Fencing {
 /// read or written. `Ok(None)` means that a write failed because another host won the compare-and-swap.
 pub(crate) type LeaseStoreResponse = Result<Option<(u64, Placement)>, String>;
 
-/// The lease store entry that stores the placement of one group of keyed actors or one job.
+/// The lease store entry that stores the placement of one group of keyed actors or one singleton.
 #[derive(Clone)]
 pub(crate) struct PlacementRow {
     fencing: Fencing,

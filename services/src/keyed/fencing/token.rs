@@ -1,15 +1,15 @@
-//! The token with which storage rejects the writes of an outdated actor or job.
+//! The token with which storage rejects the writes of an outdated actor, singleton or scheduled job.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The fencing token of a [fenced](crate::Fenced) actor or job.
+/// The fencing token of a [fenced](crate::Fenced) actor, singleton or scheduled job.
 ///
-/// Each later actor for the same key, and each later owner of the same job, has a higher token, regardless of
-/// the node on which it runs. Store one token *for each key*. Raise the stored token when an actor starts,
-/// and then reject writes whose token differs from the stored token. A token fits in an `i64` (`BIGINT` in
-/// SQL).
+/// Each later actor for the same key, and each later owner of the same singleton or job, has a higher token,
+/// regardless of the node on which it runs. Store one token *for each key*. Raise the stored token when an
+/// actor starts, and then reject writes whose token differs from the stored token. A token fits in an `i64`
+/// (`BIGINT` in SQL).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "i64", into = "i64")]
 #[doc(alias = "Term")]

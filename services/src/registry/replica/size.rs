@@ -12,7 +12,7 @@ const RESERVE_DIVISOR: usize = 8;
 pub(super) struct Size {
     pub(super) total: usize,
     claims: usize,
-    /// The part for the hosts of keyed actors, for jobs, and for other entries of the library.
+    /// The part for the hosts of keyed actors, for singletons and jobs, and for other entries of the library.
     library: usize,
 }
 
