@@ -3,14 +3,12 @@
 
 mod backoff;
 mod collections;
-mod log_limiter;
 mod panics;
 mod sorted_map;
 mod sorted_set;
 
 pub use self::backoff::Backoff;
 pub use self::collections::{btree_map, sort_by_key};
-pub use self::log_limiter::LogLimiter;
 pub use self::panics::{ignore_poison, lock, panic_error, panic_message};
 pub use self::sorted_map::SortedMap;
 pub use self::sorted_set::SortedSet;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub use memberlist_protocol::internal::{
-    Backoff, LogLimiter, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
+    Backoff, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
 };
 pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
@@ -50,6 +50,7 @@ pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
 use crate::public_types::trace_hook::SpanRelation;
 use crate::runtime::Restarts;
 pub use crate::runtime::clock::{after, now};
+pub use crate::runtime::logs::limiter::LogLimiter;
 pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
 pub use crate::runtime::text_file::{decode_text, read_text_file};
 pub use crate::runtime::thread::start_system;

@@ -23,6 +23,7 @@ use tracing::Level;
 use tracing::field::{DisplayValue, display};
 
 mod cause;
+pub(crate) mod limiter;
 mod subjects;
 
 pub use cause::LogCause;

@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::lock;
-use crate::util::rate_limit::LogRateLimit;
+use memberlist_protocol::internal::lock;
+use memberlist_protocol::util::rate_limit::LogRateLimit;
 
 /// A [`LogRateLimit`] that threads can share, and whose categories have names instead of numbers.
 pub struct LogLimiter {
