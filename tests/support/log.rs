@@ -3,6 +3,7 @@
 use std::fmt::{Debug, Write};
 use std::sync::{Arc, LazyLock, Mutex};
 
+use actix_memberlist::LogCause;
 use tracing::field::{Field, Visit};
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber, span};
 
@@ -18,6 +19,8 @@ pub struct Line {
     pub text: String,
     /// The fields, as `name=value `.
     pub fields: String,
+    /// The problem as which `doctor` recognizes the line.
+    pub cause: Option<LogCause>,
 }
 
 /// The lines logged on this thread.
@@ -96,7 +99,9 @@ impl Subscriber for Log {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let mut line = Line { level: *event.metadata().level(), text: String::new(), fields: String::new() };
+        let level = *event.metadata().level();
+        let cause = LogCause::of(event.metadata());
+        let mut line = Line { level, text: String::new(), fields: String::new(), cause };
         event.record(&mut line);
         narrate(|| format!("{} {} {}", line.level, line.text, line.fields));
 

@@ -4,9 +4,13 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use actix_memberlist::{Cluster, Config, JoinError, MemberEvent, MemberState, Refusal, Replay, Until};
+use actix_memberlist::{
+    Cluster, Config, JoinError, LogCause, MemberEvent, MemberState, Refusal, Replay, Until,
+};
+use memberlist_tests::log::Log;
 use memberlist_tests::{IMMEDIATE, World, addr, drain, events, ms, paused, secs, seed, silent};
 use tokio::time::{Instant, sleep, timeout};
+use tracing::Level;
 
 /// Returns the state, instance ID and address of each known member, by name.
 fn table(node: &Cluster) -> BTreeMap<String, (MemberState, u64, SocketAddr)> {
@@ -278,5 +282,20 @@ fn invalid_seed_is_reported_and_valid_seeds_are_joined() {
             panic!("{:?}", joined.failed)
         };
         assert!(seed.len() <= 300 && reason.contains("port must not be 0"));
+    });
+}
+
+/// The cause follows from the module that logs the line. Without it, `doctor` would report a failing seed twice.
+#[test]
+fn warning_about_failing_seeds_has_the_cause_joining() {
+    Log::of(async |log| {
+        let world = World::new(1, Config::lan());
+        let _node = world.builder(1).seeds(seed(0)).start().await.unwrap();
+        sleep(secs(60)).await;
+
+        let lines = log.with("failed to join any seed of the source");
+        let warning = lines.iter().find(|line| line.level == Level::WARN).expect("a warning about the seeds");
+        assert_eq!(warning.cause, Some(LogCause::Joining));
+        assert_eq!(log.with("the node has started")[0].cause, None);
     });
 }
