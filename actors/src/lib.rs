@@ -1,4 +1,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
+// With a `mod.rs` in each directory, the listing has one entry for each module.
+#![warn(clippy::self_named_module_files)]
 //! [`Cluster::builder`]: Cluster::builder
 //! [`Cluster`]: Cluster
 #![doc = include_str!("../README.md")]
@@ -84,7 +86,7 @@
 //!                       │                        │  ▼   │
 //!                       ├─ ping acks ────────────┼► FailureDetector ── pings ──────────────────────► sockets
 //!                       │                        ▼ events
-//!                       └─ user messages ──────► Delegates ─► the application's actors
+//!                       └─ user broadcasts ────► Delegates ─► the application's actors
 //! ```
 //!
 //! These five actors run on one thread, together with a Replicator for shared maps and a PeerLink for each
@@ -118,10 +120,13 @@ mod test_hooks;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+pub use self::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
+pub use self::assembly::environment::EnvError;
 pub use self::cluster::fanout::{Fanout, Select};
 pub use self::cluster::node_actor::{
     ForceLeave, Join, Leave, Members, Node, Ping, SetMeta, SetPingPayload, SetTags, Shutdown, Subscribe,
 };
+pub use self::cluster::rotation::Rollout;
 pub use self::cluster::shared_value::{Shared, SharedValue};
 #[cfg(any(feature = "actix-web", feature = "axum"))]
 pub use self::cluster::shutdown::listener::HttpListener;
@@ -131,6 +136,8 @@ pub use self::cluster::{Cluster, WeakCluster};
 pub use self::compat::*;
 pub use self::joining::discover;
 pub use self::joining::discover::Discover;
+#[cfg(feature = "dns")]
+pub use self::joining::resolve::DnsResolver;
 pub use self::joining::resolve::{Resolver, Resolving, SystemResolver};
 pub use self::maps::handles::{
     MapEvents, Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher,
@@ -155,28 +162,29 @@ pub use self::public_types::events::{
     BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Sender, UserBytes,
 };
 pub use self::public_types::join_state::{Condition, JoinState, Joined, Until};
+pub use self::public_types::json::Json;
 pub use self::public_types::leave_report::LeaveReport;
+pub use self::public_types::message_type::MessageType;
+pub use self::public_types::peer_message::{
+    FromPeer, Lane, NoResult, PeerMessage, Request, decode as from_bytes, encode as to_bytes,
+};
 pub use self::public_types::questions::{Admit, Export, Merge, SharedState};
 pub use self::public_types::readiness::{Readiness, ReadinessCheck};
 pub use self::public_types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
+pub use self::public_types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
+pub use self::public_types::upload::{Body, Upload};
 #[doc(hidden)]
 pub use self::runtime::logs::LogCause;
 pub use self::runtime::refused_peers::RefusedPeer;
 #[doc(hidden)]
 pub use self::runtime::rewritten_sources::SourceProblems;
+pub use self::runtime::store;
+pub use self::runtime::store::{FileStore, Store};
 pub use self::security::keyring::Keyring;
-pub use crate::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
-pub use crate::assembly::environment::EnvError;
-pub use crate::cluster::rotation::Rollout;
-pub use crate::public_types::json::Json;
-pub use crate::public_types::message_type::MessageType;
-pub use crate::public_types::peer_message::{
-    FromPeer, Lane, NoResult, PeerMessage, Request, decode as from_bytes, encode as to_bytes,
-};
-pub use crate::public_types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
-pub use crate::public_types::upload::{Body, Upload};
-pub use crate::runtime::store;
-pub use crate::runtime::store::{FileStore, Store};
+#[cfg(feature = "tls")]
+pub use self::security::tls::{self, Tls};
+#[cfg(feature = "testing")]
+pub use self::testing::trace;
 /// Derives [`PeerMessage`](trait@PeerMessage) for a message type.
 ///
 /// ```
@@ -194,8 +202,6 @@ pub use crate::runtime::store::{FileStore, Store};
 pub use actix_memberlist_derive::PeerMessage;
 #[cfg(feature = "testing")]
 pub use actix_memberlist_derive::cluster_test;
-#[cfg(feature = "dns")]
-pub use joining::resolve::DnsResolver;
 pub use memberlist_protocol::config;
 pub use memberlist_protocol::config::Config;
 pub use memberlist_protocol::config::address::{AddressError, BindAddr, Seed};
@@ -213,7 +219,3 @@ pub use memberlist_protocol::trace_context::{TraceContext, TraceContextError};
 #[doc(hidden)]
 pub use memberlist_protocol::util::secrets::without_secrets;
 pub use memberlist_protocol::wire::Wire;
-#[cfg(feature = "tls")]
-pub use security::tls::{self, Tls};
-#[cfg(feature = "testing")]
-pub use testing::trace;

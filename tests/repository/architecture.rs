@@ -1,126 +1,210 @@
-//! Checks that imports between the directories of `actors/src` and of `services/src` follow ARCHITECTURE.md.
+//! Checks that the imports between modules follow ARCHITECTURE.md.
 
-use std::fs::read_to_string;
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::fs::{read_dir, read_to_string};
 
-use memberlist_tests::sources::{root, rust_files};
+use memberlist_tests::sources::root;
 
-/// The directories of a crate, from the top down. Each directory imports only from the rows below its own.
-type Rows = &'static [&'static [&'static str]];
+use crate::imports::{self, Import};
 
-const NODE: Rows = &[
-    &["testing"],
-    &["assembly"],
-    &["api"],
-    &[
-        "transport",
-        "node_state",
-        "failure_detector",
-        "broadcast_queue",
-        "delegates",
-        "peer_link",
-        "replicator",
-    ],
-    &["joining", "streams"],
-    &["user_messages"],
-    &["node_context"],
-    &["actor_messages"],
-    &["handlers"],
-    &["send_queues"],
-    &["network"],
-    &["security"],
-    &["runtime"],
-    &["public_types"],
-    &["metrics", "supervisor"],
-    &["test_hooks"],
-];
-
-const SERVICES: Rows = &[
-    &["start"],
-    &["scheduler", "rate_limit"],
-    &["keyed"],
-    &["placement", "topic", "singleton", "lease_store", "session"],
-    &["services", "eligibility"],
-    &["registry"],
-];
-
-/// These files export items from any layer.
-const EXPORTS: [&str; 4] = ["lib", "compat", "internal", "prelude"];
-
-fn row(rows: Rows, folder: &str) -> usize {
-    let row = rows.iter().position(|row| row.contains(&folder));
-    row.unwrap_or_else(|| panic!("`{folder}` is in no layer; add it to this test and to ARCHITECTURE.md"))
+/// The order of the modules in one directory.
+struct Layers {
+    root_file: &'static str,
+    /// The path of the directory within its crate.
+    parent: &'static [&'static str],
+    /// The rows from the top down, separated by line breaks. Each module imports only from the rows below its own.
+    rows: &'static str,
 }
 
-/// Returns the first segment of each path that starts with `crate::`, with line numbers. The segment is empty
-/// if a list in braces follows.
-fn imports(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let code = text.split_once("#[cfg(test)]\nmod tests").map_or(text, |(code, _)| code);
-    let lines = code.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//"));
-    lines.flat_map(|(at, line)| {
-        line.match_indices("crate::").map(move |(start, _)| {
-            let rest = &line[start + "crate::".len()..];
-            let end = rest.find(|c: char| !(c.is_alphanumeric() || c == '_')).unwrap_or(rest.len());
-            (at + 1, &rest[..end])
-        })
-    })
-}
+const NODE: Layers = Layers {
+    root_file: "actors/src/lib.rs",
+    parent: &[],
+    rows: "\
+testing
+assembly
+cluster
+membership  maps
+messaging  joining
+context
+network
+security
+runtime
+public_types
+metrics  supervisor
+test_hooks",
+};
 
-/// Lists the imports in `directory` that do not come from a lower layer. Unless `allows_re_exports` is set, that
-/// includes the re-exports at the crate root, which hide an item's layer.
-fn wrong_imports(directory: &str, rows: Rows, allows_re_exports: bool) -> Vec<String> {
-    let src = root().join(directory);
-    let is_module = |name: &str| {
-        name.starts_with(char::is_lowercase)
-            && (src.join(name).exists() || src.join(format!("{name}.rs")).exists())
-    };
-    let mut all = rust_files(&src);
-    // These files are compiled only for unit tests.
-    all.retain(|path| !path.ends_with("tests.rs") && !path.ends_with("released.rs"));
-    assert!(all.len() > 100, "too few source files found");
-    let mut wrong = Vec::new();
-    for file in all {
-        let path = file.strip_prefix(&src).expect("a file of the crate");
-        let first = path.iter().next().expect("a name").to_string_lossy();
-        let folder = first.trim_end_matches(".rs");
-        if EXPORTS.contains(&folder) {
-            continue;
+const MEMBERSHIP: Layers = Layers {
+    parent: &["membership"],
+    rows: "\
+transport  node_state  failure_detector  broadcast_queue  delegates
+context",
+    ..NODE
+};
+
+const MESSAGING: Layers = Layers {
+    parent: &["messaging"],
+    rows: "\
+address
+peer  peer_link  uploads
+dispatch  own_broadcasts
+local  requests
+context
+relay  traced_addr  address_tables
+channel
+handlers
+send_queues
+answers  broadcasts  senders  subscription  traced_response  transfers",
+    ..NODE
+};
+
+const SERVICES: Layers = Layers {
+    root_file: "services/src/lib.rs",
+    parent: &[],
+    rows: "\
+start
+scheduler  rate_limit
+keyed
+placement  topic  singleton  lease_store  session
+services  eligibility
+registry",
+};
+
+/// The files that list modules or export items from any layer, and the unit test of released messages.
+const UNORDERED: [&str; 6] = ["lib", "mod", "compat", "internal", "prelude", "released"];
+
+impl Layers {
+    fn row(&self, module: &str) -> Option<usize> {
+        self.rows.lines().position(|row| row.split_whitespace().any(|name| name == module))
+    }
+
+    /// Returns the row and the name of the module of this directory that contains `path`.
+    fn place<'a>(&self, path: &'a [String]) -> Option<(usize, &'a str)> {
+        let (parent, rest) = path.split_at_checked(self.parent.len())?;
+        if parent != self.parent {
+            return None;
         }
-        let own = row(rows, folder);
-        for (line, imported) in imports(&read_to_string(&file).expect("a file")) {
-            let is_allowed = if is_module(imported) {
-                imported == folder || row(rows, imported) > own
-            } else {
-                allows_re_exports
-            };
-            if !is_allowed {
-                wrong.push(format!(
-                    "{}:{line} imports `crate::{imported}`",
-                    Path::new(directory).join(path).display()
-                ));
+
+        let module = rest.first()?;
+        Some((self.row(module)?, module))
+    }
+
+    /// Returns the imports from a higher row, and from other modules of the same row.
+    fn wrong_imports(&self) -> Vec<String> {
+        let is_wrong = |import: &Import| match (self.place(&import.from), self.place(&import.to)) {
+            (Some((own_row, own)), Some((row, imported))) => own != imported && row <= own_row,
+            _ => false,
+        };
+        imports::of_crate(self.root_file).into_iter().filter(is_wrong).map(describe).collect()
+    }
+
+    fn modules_on_disk(&self) -> BTreeSet<String> {
+        let directory = root().join(self.root_file).with_file_name(self.parent.join("/"));
+        let mut modules = BTreeSet::new();
+        for entry in read_dir(directory).expect("a directory") {
+            let name = entry.expect("an entry").file_name().to_string_lossy().into_owned();
+            let name = name.trim_end_matches(".rs");
+            if !UNORDERED.contains(&name) {
+                modules.insert(name.to_owned());
             }
         }
+        modules
     }
-    wrong
+}
+
+fn describe(import: Import) -> String {
+    let file = import.file.display().to_string().replace('\\', "/");
+    format!("{file} imports {}", import.to.join("::"))
+}
+
+#[track_caller]
+fn assert_none(wrong: &[String]) {
+    assert!(wrong.is_empty(), "see the layers in ARCHITECTURE.md:\n{}", wrong.join("\n"));
 }
 
 #[test]
 fn directories_of_the_node_import_only_from_lower_layers() {
-    let wrong = wrong_imports("actors/src", NODE, true);
-    assert!(wrong.is_empty(), "see ARCHITECTURE.md, \"Layers of the node\":\n{}", wrong.join("\n"));
+    // `ToDelegates::Serve` carries a handler to the node's thread.
+    let exception =
+        "actors/src/context/actor_messages/delegates.rs imports messaging::handlers::HandlerRegistration";
+    assert_eq!(NODE.wrong_imports(), [exception], "see the layers in ARCHITECTURE.md");
+}
+
+#[test]
+fn actors_of_membership_do_not_import_each_other() {
+    assert_none(&MEMBERSHIP.wrong_imports());
+}
+
+#[test]
+fn modules_of_messaging_import_only_from_lower_layers() {
+    assert_none(&MESSAGING.wrong_imports());
 }
 
 #[test]
 fn directories_of_the_services_import_only_from_lower_layers() {
-    let wrong = wrong_imports("services/src", SERVICES, false);
-    assert!(wrong.is_empty(), "see ARCHITECTURE.md, \"Layers of the services\":\n{}", wrong.join("\n"));
+    assert_none(&SERVICES.wrong_imports());
 }
 
 #[test]
-fn architecture_document_lists_the_layers() {
+fn services_name_the_layer_of_each_import() {
+    let hides_layer = |import: &Import| import.is_re_export && SERVICES.place(&import.from).is_some();
+    let imports = imports::of_crate(SERVICES.root_file);
+    assert_none(&imports.into_iter().filter(hides_layer).map(describe).collect::<Vec<_>>());
+}
+
+#[test]
+fn layers_list_each_module_and_stand_in_the_architecture_document() {
     let text = read_to_string(root().join("ARCHITECTURE.md")).expect("the architecture");
-    for rows in [NODE, SERVICES] {
-        let rows = rows.iter().map(|row| row.join("  ")).collect::<Vec<_>>().join("\n");
-        assert!(text.contains(&rows), "ARCHITECTURE.md does not contain:\n{rows}");
+    for layers in [NODE, MEMBERSHIP, MESSAGING, SERVICES] {
+        let listed: BTreeSet<String> = layers.rows.split_whitespace().map(String::from).collect();
+        assert_eq!(listed, layers.modules_on_disk(), "add a new module to this test and to ARCHITECTURE.md");
+        assert!(text.contains(layers.rows), "ARCHITECTURE.md does not contain:\n{}", layers.rows);
     }
+}
+
+/// Returns the pairs of top-level modules that import each other.
+fn mutual_imports(root_file: &str) -> Vec<String> {
+    let mut edges = BTreeSet::new();
+    for import in imports::of_crate(root_file) {
+        if let (Some(from), Some(to)) = (import.from.first(), import.to.first()) {
+            edges.insert((from.clone(), to.clone()));
+        }
+    }
+
+    let is_mutual = |(from, to): &&(String, String)| from < to && edges.contains(&(to.clone(), from.clone()));
+    edges.iter().filter(is_mutual).map(|(from, to)| format!("{from} and {to}")).collect()
+}
+
+const NO_NEW_PAIRS: &str =
+    "do not add modules that import each other, and remove a resolved pair from this list";
+
+#[test]
+fn protocol_crate_has_no_new_mutual_imports() {
+    let known = [
+        "config and keyring",
+        "config and membership",
+        "config and wire",
+        "gossip and wire",
+        "link and wire",
+        "membership and wire",
+    ];
+    assert_eq!(mutual_imports("src/lib.rs"), known, "{NO_NEW_PAIRS}");
+}
+
+#[test]
+fn admin_crate_has_no_new_mutual_imports() {
+    let known = ["absent and reports", "doctor and reports", "doctor and state"];
+    assert_eq!(mutual_imports("admin/src/lib.rs"), known, "{NO_NEW_PAIRS}");
+}
+
+#[test]
+fn cli_has_no_new_mutual_imports() {
+    let known: [&str; 0] = [];
+    assert_eq!(mutual_imports("admin/src/bin/memberlist/main.rs"), known, "{NO_NEW_PAIRS}");
+}
+
+#[test]
+fn raft_crate_has_no_new_mutual_imports() {
+    let known = ["messages and status", "raft and voter"];
+    assert_eq!(mutual_imports("raft/src/lib.rs"), known, "{NO_NEW_PAIRS}");
 }

@@ -2,6 +2,7 @@
 
 mod architecture;
 mod documentation;
+mod imports;
 mod links;
 mod operations;
 mod preludes;

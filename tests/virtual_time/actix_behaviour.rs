@@ -1,4 +1,6 @@
 //! Tests the actix behaviour that the library relies on, to detect changes in new actix versions.
+//!
+//! The module [`internals`] lists the three places that rely on something that actix does not document.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -140,6 +142,75 @@ fn recipient_keeps_its_actor_alive() {
         settle().await;
         assert_eq!(Rc::strong_count(&received), 1, "the actor stops when its last address is dropped");
     });
+}
+
+mod internals {
+    use std::any::type_name;
+
+    use actix::dev::MessageResponse;
+    use actix::{SpawnHandle, fut};
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// `services/src/keyed/activation/own_futures.rs` counts an actor's futures by their numbers.
+    #[test]
+    fn context_numbers_its_timers_streams_and_futures_consecutively() {
+        paused(async {
+            let mut ctx = Context::<Target>::new();
+            let mut expected = SpawnHandle::default();
+            let handles = [
+                ctx.spawn(fut::ready(())),
+                ctx.run_later(secs(1), |_, _| {}),
+                ctx.run_interval(secs(1), |_, _| {}),
+                ctx.notify_later(Number(1), secs(1)),
+                ctx.add_stream(futures_util::stream::empty::<()>()),
+            ];
+
+            for handle in handles {
+                expected = expected.next();
+                assert_eq!(handle, expected);
+            }
+        });
+    }
+
+    impl actix::StreamHandler<()> for Target {
+        fn handle(&mut self, (): (), _: &mut Context<Self>) {}
+    }
+
+    /// `services/src/keyed/activation/immediate.rs` recognizes these responses by the names of their types, and skips
+    /// their `MessageResponse` implementations.
+    #[test]
+    fn results_options_and_vectors_are_sent_unchanged_and_immediately() {
+        assert_is_plain(Ok::<u8, u8>(1), "core::result::Result<");
+        assert_is_plain(Some(1_u8), "core::option::Option<");
+        assert_is_plain(vec![1_u8], "alloc::vec::Vec<");
+    }
+
+    struct Returning<T>(T);
+
+    impl<T: 'static> Message for Returning<T> {
+        type Result = T;
+    }
+
+    fn assert_is_plain<T>(response: T, name_prefix: &str)
+    where
+        T: MessageResponse<Target, Returning<T>> + Clone + PartialEq + std::fmt::Debug + 'static,
+    {
+        assert!(type_name::<T>().starts_with(name_prefix), "{}", type_name::<T>());
+
+        let (reply, mut result) = oneshot::channel();
+        response.clone().handle(&mut Context::new(), Some(reply));
+        assert_eq!(result.try_recv(), Ok(response));
+    }
+
+    /// `actors/src/cluster/shutdown/system_stop.rs` recognizes the server by the name of its type.
+    #[cfg(feature = "full")]
+    #[test]
+    fn server_of_actix_web_is_a_type_of_actix_server() {
+        let name = type_name::<actix_web::dev::Server>();
+        assert!(name.starts_with("actix_server::"), "{name}");
+    }
 }
 
 mod real_time {
