@@ -513,7 +513,7 @@ impl ClusterBuilder {
     /// | Any other situation. | gives up after 15 s |
     ///
     /// A replica that has not found its cluster is unready, and keeps searching. From the first request to `/readyz` or
-    /// call of [`Cluster::readiness`], it has no keys and no jobs. Until then, it takes them once it has given up, and
+    /// call of [`Cluster::readiness`], it has no keys, singletons or jobs. Until then, it takes them once it has given up, and
     /// takes fenced keys unless it is refused. A lone replica that relies on its rejoin file also needs its
     /// readiness checks to pass before it works.
     ///

@@ -35,6 +35,7 @@ use crate::joining::{JoiningNode, advertise, discover, snapshot};
 use crate::membership::context::MembershipNode;
 use crate::membership::delegates::DelegatesState;
 use crate::membership::node_state::MembershipState;
+use crate::messaging::broadcasts::SeenBroadcasts;
 use crate::messaging::local::MessagingLocal;
 #[cfg(feature = "tls")]
 use crate::network::secured::Secured;
@@ -197,7 +198,7 @@ pub(crate) async fn start(
         local_messaging,
         detector: RefCell::new(detector),
         relays: RefCell::new(Relays::new(&plan.config)),
-        seen_broadcasts: Default::default(),
+        seen_broadcasts: SeenBroadcasts::default(),
         shares: handle.shares.clone(),
         gated: plan.admit.is_some(),
     };

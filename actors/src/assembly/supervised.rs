@@ -152,7 +152,10 @@ fn supervise(
         match event {
             supervisor::Event::Restarted { actor, panic, nth } => {
                 let what = logs::text(panic.clone());
-                log!(node.core, LogLine::Panicked(actor), error, actor, panic = %what, nth, "an actor panicked and was restarted");
+                log!(
+                    node.core, LogLine::Panicked(actor), error, actor, panic = %what, nth,
+                    "an actor panicked and was restarted"
+                );
                 node.core.counters.restarted(actor);
                 node.core.counters.drop(DropReason::Panicked);
                 let local = node.core.view.borrow().local().id.clone();

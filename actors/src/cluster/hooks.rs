@@ -71,7 +71,7 @@ impl Cluster {
         self.node().core.counters.keyed.entry(name)
     }
 
-    /// Returns the metrics of the job called `name`. The services crate uses the returned handle to update
+    /// Returns the metrics of the singleton called `name`. The services crate uses the returned handle to update
     /// these metrics.
     #[doc(hidden)]
     pub fn job_metrics(&self, name: &str) -> Arc<Mutex<JobMetrics>> {

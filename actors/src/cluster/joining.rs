@@ -71,7 +71,7 @@ impl Cluster {
     /// joined.
     ///
     /// If the seeds belong to a running cluster, this founds a second cluster without the first one's sessions,
-    /// shared values and keyed state, and both clusters run every job. The node keeps trying its seeds.
+    /// shared values and keyed state, and both clusters run every singleton and job. The node keeps trying its seeds.
     #[doc(alias = "force_ready")]
     pub fn bootstrap(&self) {
         let node = self.node();
@@ -88,7 +88,7 @@ impl Cluster {
     /// - Neither a [shutdown](crate::GracefulShutdown) nor a leave has begun.
     ///
     /// Calling this method declares the application's [startup](crate::GracefulShutdown#startup) to be over. From
-    /// the first call on, the replica has no keys and no jobs until it has
+    /// the first call on, the replica has no keys, singletons or jobs until it has
     /// [found its cluster](crate::ClusterBuilder::seeds).
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
@@ -101,7 +101,7 @@ impl Cluster {
     /// that a cache is warm or a Raft voter has caught up. Shared values, keyed actors and the session store have the
     /// option [`with_readiness_check`](crate::MapOptions::with_readiness_check) instead.
     ///
-    /// Until the check has passed, the replica gets keyed actors and jobs only if no other replica can take
+    /// Until the check has passed, the replica gets keyed actors, singletons and jobs only if no other replica can take
     /// them.
     ///
     /// A check that has passed once is not run again. Otherwise a fault that affects all replicas, such as a

@@ -118,7 +118,10 @@ impl HandleNode {
         let messages = self.messaging.relays.flush(deadline).await;
         if messages > 0 {
             self.core.counters.drop_many(DropReason::Undelivered, messages);
-            tracing::warn!(node = %self.core.logs.node(), messages, "leaving before remote recipients have forwarded their messages");
+            tracing::warn!(
+                node = %self.core.logs.node(), messages,
+                "leaving before remote recipients have forwarded their messages"
+            );
         }
         messages as u64
     }
@@ -175,7 +178,10 @@ impl HandleNode {
     fn report_unhandled(&self) -> u64 {
         let messages = self.core.intake.unfinished();
         if messages > 0 {
-            tracing::warn!(node = %self.core.logs.node(), messages, "leaving before the handlers have finished their messages");
+            tracing::warn!(
+                node = %self.core.logs.node(), messages,
+                "leaving before the handlers have finished their messages"
+            );
         }
         messages
     }

@@ -1,4 +1,4 @@
-//! Decides whether a replica is ready for requests, and whether it is eligible for keys and jobs.
+//! Decides whether a replica is ready for requests, and whether it is eligible for keys, singletons and jobs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -92,7 +92,7 @@ pub(super) fn begin_serving(node: &Cluster) {
     start_polling(node);
 }
 
-/// Returns whether the node should get keys and jobs. This runs no application code, so any thread may call
+/// Returns whether the node should get keys, singletons and jobs. This runs no application code, so any thread may call
 /// it. If readiness checks are pending, they are polled in the background from now on.
 pub fn eligibility(node: &Cluster) -> Eligibility {
     let eligibility = peek_eligibility(node);

@@ -344,7 +344,10 @@ impl<T: SharedValue> SharedValueActor<T> {
         }
         if let Err(panic) = catch(|| self.shared.merge_in(other, len)) {
             self.node.core.counters.drop(DropReason::Panicked);
-            log!(self.node.core, LogLine::Panicked("merge"), error, key = T::KEY, %panic, "merging a shared value panicked");
+            log!(
+                self.node.core, LogLine::Panicked("merge"), error, key = T::KEY, %panic,
+                "merging a shared value panicked"
+            );
         }
     }
 }

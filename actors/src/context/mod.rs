@@ -1,8 +1,7 @@
-//! The per-node state that actors and callers share.
+//! What all subsystems share: the actors' messages, and the means to send packets and to open streams.
 //!
-//! [`shared::NodeShared`] holds the parts that any thread may use. [`local::NodeLocal`] holds the parts that
-//! stay on the node's thread and therefore need no locks. [`packets`] sends packets, and [`held_packets`]
-//! stores packets for a retry.
+//! [`NodeShared`] holds the parts that any thread may use. [`NodeLocal`] holds the parts that stay on the node's
+//! thread and therefore need no locks.
 
 pub(crate) mod actor_messages;
 pub(crate) mod datagrams;

@@ -1,4 +1,5 @@
-//! The metrics of keyed actors, jobs and rate limiters. The services crate writes them, and the node exports them.
+//! The metrics of keyed actors, singletons, scheduled jobs and rate limiters. The services crate writes them, and
+//! the node exports them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,7 +10,7 @@ use memberlist_protocol::membership::Name;
 
 use super::accusers::OTHER;
 
-/// Maximum number of job or keyed-actor names that get their own metrics. The metrics of any further names
+/// Maximum number of names of one kind, such as singletons, that get their own metrics. The metrics of any further names
 /// are combined under the name `other`.
 pub(super) const MAX_NAMES: usize = 256;
 
@@ -42,13 +43,13 @@ pub struct KeyedMetrics {
     pub maybe_lost_slots: u64,
 }
 
-/// The metrics of one job on one node.
+/// The metrics of one singleton on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobMetrics {
-    /// 1 while the job runs on this node, otherwise 0.
+    /// 1 while the singleton runs on this node, otherwise 0.
     pub running: u64,
-    /// The number of times that the job `started`, `finished`, was `interrupted` or `panicked`.
+    /// The number of times that the singleton `started`, `finished`, was `interrupted` or `panicked`.
     pub events: BTreeMap<&'static str, u64>,
 }
 

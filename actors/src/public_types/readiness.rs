@@ -9,7 +9,7 @@ use crate::public_types::join_state::JoinState;
 /// The tag that marks a node as drained, which means that it should get no work.
 pub const DRAIN_TAG: &str = "drain";
 
-/// Whether a replica should get keys and jobs, and if not, why not. The variants are ordered from the best
+/// Whether a replica should get keys, singletons and jobs, and if not, why not. The variants are ordered from the best
 /// place for work to the worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Eligibility {
@@ -91,7 +91,8 @@ impl ReadinessCheck {
     /// "waiting for", as in "waiting for the database".
     ///
     /// Each probe calls `condition` until it returns true, so the closure must not block. If the replica has
-    /// keyed actors, jobs or a `GracefulShutdown`, a background thread also calls it ten times a second. The node owns the check,
+    /// keyed actors, singletons, jobs or a `GracefulShutdown`, a background thread also calls it ten times a second.
+    /// The node owns the check,
     /// so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.
     pub fn new(description: impl Into<String>, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { description: description.into().into(), condition: Arc::new(condition), needs_work: false }

@@ -58,7 +58,7 @@ impl GracefulShutdown {
         let server = axum::serve(listener, service.into_make_service_with_connect_info::<SocketAddr>());
         let report = self.run(server.with_graceful_shutdown(self.stop_serving())).await;
 
-        // The router may own the handle of a job, which would be cancelled before the leave could wait for it.
+        // The router may own the handle of a singleton, which would be cancelled before the leave could wait for it.
         drop(router);
         report
     }

@@ -49,7 +49,7 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 ///
 /// The shutdown has these steps:
 ///
-/// 1. [`Cluster::readiness`] reports "shutting down". Keyed actors and jobs begin to move to the replicas
+/// 1. [`Cluster::readiness`] reports "shutting down". Keyed actors, singletons and jobs begin to move to the replicas
 ///    that stay, and `Services::find` prefers those replicas.
 /// 2. The server keeps serving for the [drain delay](Self::drain_delay), so that the load balancer can remove
 ///    the replica. WebSockets and event streams [are closed](Self::close_stream).
@@ -80,7 +80,7 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 ///
 /// Create the `GracefulShutdown` right after the node. The replica then counts as starting until
 /// [`run`](Self::run) begins, or until the application calls [`Cluster::readiness`]. A starting replica gets
-/// keyed actors and jobs only if no other replica can take them, so a release that fails during its startup
+/// keyed actors, singletons and jobs only if no other replica can take them, so a release that fails during its startup
 /// loses nothing.
 #[derive(Clone)]
 #[must_use = "a GracefulShutdown does nothing until `run` is called"]
@@ -265,7 +265,7 @@ impl GracefulShutdown {
     /// server exits first, the node leaves immediately. The future requires tokio's timers.
     ///
     /// For actix-web, use `serve_actix` instead. A server with `HttpServer::shutdown_signal` stops the actix system, and
-    /// with it the jobs and actors on all arbiters. This method defers that stop until the node has left only if it
+    /// with it the singletons and actors on all arbiters. This method defers that stop until the node has left only if it
     /// gets the result of `HttpServer::run` directly. Otherwise it logs a warning.
     ///
     /// Any lost state or abandoned requests are logged, and listed in the report.

@@ -31,7 +31,7 @@ impl GracefulShutdown {
     ) -> Result<T, E> {
         let _running = self.enter_startup();
 
-        // The startup and its result outlive the leave, because dropping their handles could cancel a running job.
+        // The startup and its result outlive the leave, because dropping their handles could cancel a running singleton.
         let mut startup = pin!(AssertUnwindSafe(startup.into_future()).catch_unwind());
         let outcome = tokio::select! {
             biased;

@@ -1,7 +1,7 @@
 //! Keeps actix-web from stopping the application's actix system before the node has left.
 //!
 //! After a stop by `HttpServer::shutdown_signal`, the server's future stops the current system, and with it every
-//! arbiter. Keyed actors and jobs on those arbiters could then not be handed off. The future is therefore polled with
+//! arbiter. Keyed actors and singletons on those arbiters could then not be handed off. The future is therefore polled with
 //! a stand-in as its current system, and `GracefulShutdown::run` stops the real system after the leave.
 
 use std::any::type_name;

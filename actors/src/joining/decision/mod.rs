@@ -1,5 +1,5 @@
-//! Decides whether a node has found its cluster. Readiness, keyed actors, jobs and shared values all follow this
-//! decision.
+//! Decides whether a node has found its cluster. Readiness, keyed actors, singletons, jobs and shared values all
+//! follow this decision.
 //!
 //! A node that decides too early founds a second, empty cluster, with which a rollout then replaces the real one. A
 //! node that never decides blocks a first start. A node's *group* is the node and the members that it sees.
@@ -183,7 +183,7 @@ impl Decision {
         matches!(self, Self::Found(_))
     }
 
-    /// Returns whether the node may host keyed actors and run jobs.
+    /// Returns whether the node may host keyed actors, and run singletons and jobs.
     pub fn allows_work(self) -> bool {
         matches!(self, Self::Found(_) | Self::GaveUp)
     }

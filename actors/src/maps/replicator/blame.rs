@@ -52,7 +52,10 @@ impl Replication {
             self.search.borrow_mut().job.reset_backoff();
             let (name, peer) = (&*self.replica.name, logs::node(from));
             let line = LogLine::MapUnsynced.of(self.subject());
-            log!(self.node.core, line, warn, name, %peer, %reason, "a shared value is no longer synced because it refuses a holder's writes");
+            log!(
+                self.node.core, line, warn, name, %peer, %reason,
+                "a shared value is no longer synced because it refuses a holder's writes"
+            );
         }
     }
 

@@ -71,7 +71,10 @@ impl Replication {
         }
         let (name, peer_name, seconds_ahead) = (&*self.replica.name, logs::node(from), ahead / 1_000_000);
         let line = LogLine::MapClock.of(self.subject_with(from));
-        log!(self.node.core, line, warn, name, peer = %peer_name, seconds_ahead, "a holder's clock differs from this node's");
+        log!(
+            self.node.core, line, warn, name, peer = %peer_name, seconds_ahead,
+            "a holder's clock differs from this node's"
+        );
         let is_explained = |agreed| (ahead + own.step_since(agreed)).abs() <= tolerance / 2;
         Some(ClockSkew { ahead, tolerance, is_from_own_step: self.agreed_clock.get().map(is_explained) })
     }

@@ -117,7 +117,10 @@ impl Replication {
         if holder.is_stalled() && !holder.is_suspect {
             let (name, peer) = (&*self.replica.name, logs::node(id));
             let line = LogLine::MapNotTaken.of(self.subject_with(id));
-            log!(self.node.core, line, warn, name, %peer, "a holder does not confirm writes; flushes do not wait for it");
+            log!(
+                self.node.core, line, warn, name, %peer,
+                "a holder does not confirm writes; flushes do not wait for it"
+            );
         }
     }
 

@@ -61,7 +61,10 @@ impl Replication {
         drop(health);
         if is_new {
             let (line, holders) = (LogLine::MapDiffers.of(self.subject()), logs::names(&differing));
-            log!(self.node.core, line, warn[SharedMap], name, %holders, "copies of a shared value have differed for over a minute");
+            log!(
+                self.node.core, line, warn[SharedMap], name, %holders,
+                "copies of a shared value have differed for over a minute"
+            );
         }
     }
 
@@ -76,7 +79,10 @@ impl Replication {
         let line = LogLine::MapRefused.of(self.subject_with(from));
         // Only a full map has a finding of its own in `doctor`.
         if reason == MissingReason::Full {
-            log!(self.node.core, line, warn[SharedMap], name, %peer, refused, %reason, "writes to a shared value were refused");
+            log!(
+                self.node.core, line, warn[SharedMap], name, %peer, refused, %reason,
+                "writes to a shared value were refused"
+            );
         } else {
             log!(self.node.core, line, warn, name, %peer, refused, %reason, "writes to a shared value were refused");
         }

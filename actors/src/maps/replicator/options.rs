@@ -182,7 +182,7 @@ impl MapOptions {
     /// Keeps the replica [unready](crate::Cluster::add_readiness_check) while the value opens, and then until it is
     /// [synced](crate::SyncState::is_synced) or closed. No check remains if opening fails or is cancelled.
     ///
-    /// Use this option at startup. A replica that is already serving would give up its requests, keys and jobs
+    /// Use this option at startup. A replica that is already serving would give up its requests, keys and work
     /// until the value is synced.
     pub fn with_readiness_check(self) -> Self {
         Self { has_readiness_check: true, ..self }

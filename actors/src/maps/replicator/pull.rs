@@ -318,14 +318,20 @@ impl Replication {
             PullError::OtherTypes { why, .. } => {
                 self.node.core.counters.drop(DropReason::Undecodable);
                 let (line, why) = (LogLine::TypesDiffer.of(subject), logs::text(why));
-                log!(self.node.core, line, warn, name, %peer, %why, "a member has a shared value with incompatible types");
+                log!(
+                    self.node.core, line, warn, name, %peer, %why,
+                    "a member has a shared value with incompatible types"
+                );
             }
             // Refusals have their own log lines.
             PullError::Refused(_) | PullError::NotOpen => {}
             PullError::Ask(_) | PullError::Interrupted
                 if failed_before.is_none_or(|since| now() < since + FAILURE_WARNING_DELAY) =>
             {
-                log!(self.node.core, LogLine::PushPullFailed, debug, name, %peer, %error, "pull of a shared value failed");
+                log!(
+                    self.node.core, LogLine::PushPullFailed, debug, name, %peer, %error,
+                    "pull of a shared value failed"
+                );
             }
             PullError::Ask(_) | PullError::Interrupted | PullError::Endless => {
                 let line = LogLine::MapNotPulled.of(subject);

@@ -314,7 +314,10 @@ impl Replication {
             (&*self.replica.name, logs::node(id), LogLine::MapNotTaken.of(self.subject_with(id)));
         // Only a full map has a finding of its own in `doctor`.
         if reason == MissingReason::Full {
-            log!(self.node.core, line, warn[SharedMap], name, %peer, %reason, "a holder refused writes to a shared value");
+            log!(
+                self.node.core, line, warn[SharedMap], name, %peer, %reason,
+                "a holder refused writes to a shared value"
+            );
         } else {
             log!(self.node.core, line, warn, name, %peer, %reason, "a holder refused writes to a shared value");
         }

@@ -165,7 +165,10 @@ impl Replication {
             self.node.core.counters.drop_many(DropReason::ExpiredWrite, dropped);
             let (name, peer, line) =
                 (&*self.replica.name, logs::node(from), LogLine::MapOutdated.of(self.subject()));
-            log!(self.node.core, line, warn, name, %peer, dropped, "dropped entries restored from an old file because a fresher holder lacks them");
+            log!(
+                self.node.core, line, warn, name, %peer, dropped,
+                "dropped entries restored from an old file because a fresher holder lacks them"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The **Delegates** actor connects the node to the application's actors.
 //!
-//! It owns the application's subscriptions. It receives membership events from NodeState, and user messages
-//! from Transport and from streams. It puts the events and messages into a bounded queue for each subscriber,
+//! It owns the application's subscriptions. It receives membership events from NodeState, and broadcasts
+//! from Transport and from links. It puts the events and broadcasts into a bounded queue for each subscriber,
 //! so no application code runs in this actor. It also asks the application for admission decisions and shared
 //! states.
 

@@ -86,7 +86,10 @@ impl NodeState {
             Ok(()) => self.apply(waited.news, waited.quiet, Some(&id), now),
             Err(reason) => {
                 self.node.core.counters.drop(UpdateDropReason::Vetoed);
-                log!(self.node.core, LogLine::Vetoed, info, member = %logs::node(&id), reason, "application refused to admit a node");
+                log!(
+                    self.node.core, LogLine::Vetoed, info, member = %logs::node(&id), reason,
+                    "application refused to admit a node"
+                );
             }
         }
     }

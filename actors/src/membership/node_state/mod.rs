@@ -286,7 +286,10 @@ impl NodeState {
             MembershipAction::ProbeOnProbation(name) => {
                 up(&node.core.counters.probations);
                 let member = logs::name(&name);
-                log!(node.core, LogLine::Change, info, %member, "flapping member is responding again; putting it on probation");
+                log!(
+                    node.core, LogLine::Change, info, %member,
+                    "flapping member is responding again; putting it on probation"
+                );
                 node.shared.push_update(ToDetector::Newcomer { name, members });
             }
             MembershipAction::ProbeHolder(id) => {

@@ -83,7 +83,8 @@ fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamE
             let who = Subject::Host(from.ip());
             node.core.refused.note(&who, || explained(&node.shared.credentials, error, stream.claims()));
             log!(
-                node.core, LogLine::Stream(error).of(who.clone()), warn[RefusedPeer], %from, member = node.core.logs.member(&who),
+                node.core, LogLine::Stream(error).of(who.clone()), warn[RefusedPeer], %from,
+                member = node.core.logs.member(&who),
                 hint = %compared(&node.shared.credentials, error, stream.claims()),
                 "stream dropped: {error}"
             );

@@ -161,7 +161,10 @@ pub(crate) fn hand_over(
             let refused = answer.and_then(|status| status.refused.map_or(Ok(()), Err));
             if let Err(error) = refused {
                 let (to, error) = (logs::node(&to), logs::text(error));
-                log!(node.core, LogLine::Order, warn, %to, what, %error, "failed to send the current key or label to a joining node");
+                log!(
+                    node.core, LogLine::Order, warn, %to, what, %error,
+                    "failed to send the current key or label to a joining node"
+                );
                 return;
             }
         }

@@ -87,7 +87,7 @@ impl TransportState {
     }
 }
 
-/// What Transport and the tasks of its streams use. No other actor can reach the fields below the contexts.
+/// The contexts that Transport uses, and the state that it shares only with the tasks of its streams.
 pub(crate) struct TransportNode {
     core: Arc<Core>,
     shared: Arc<NodeShared>,
@@ -171,7 +171,10 @@ impl Transport {
                 self.node.local.spawn("push/pull", async move {
                     if let Err(failure) = push_pull::push_pull(&node, permit, addr, why).await {
                         let error = logs::text(failure.error);
-                        log!(node.core, LogLine::PushPullFailed.of(Subject::At(addr)), debug, %addr, %error, "push/pull failed");
+                        log!(
+                            node.core, LogLine::PushPullFailed.of(Subject::At(addr)), debug, %addr, %error,
+                            "push/pull failed"
+                        );
                     }
                 });
             }

@@ -70,7 +70,10 @@ async fn use_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
         ),
         Err(error) => {
             let error = logs::text(error);
-            log!(node.core, line, warn, %addr, key = %id, %error, "peer accepts another installed key, but switching to it failed");
+            log!(
+                node.core, line, warn, %addr, key = %id, %error,
+                "peer accepts another installed key, but switching to it failed"
+            );
         }
     }
 }

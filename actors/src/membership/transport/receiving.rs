@@ -104,7 +104,8 @@ impl Transport {
                 .refused
                 .note(&who, || explained(&node.shared.credentials, error, PacketClaims::of(datagram)));
             log!(
-                node.core, LogLine::Packet(error).of(who.clone()), warn[RefusedPeer], %from, member = node.core.logs.member(&who),
+                node.core, LogLine::Packet(error).of(who.clone()), warn[RefusedPeer], %from,
+                member = node.core.logs.member(&who),
                 len, hint = %compared(&node.shared.credentials, error, PacketClaims::of(datagram)),
                 "packet dropped: {error}"
             );
@@ -209,7 +210,10 @@ impl Transport {
                 // still valid.
                 Err(error) if wire.skips_bad_messages() => {
                     node.core.counters.drop(error);
-                    log!(node.core, LogLine::Packet(error).of(Subject::At(from)), warn, %from, "message dropped: {error}");
+                    log!(
+                        node.core, LogLine::Packet(error).of(Subject::At(from)), warn, %from,
+                        "message dropped: {error}"
+                    );
                     continue;
                 }
                 Err(error) => return Err(error),

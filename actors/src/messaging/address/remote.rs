@@ -23,7 +23,8 @@ fn is_known(view: &View, id: &NodeId) -> bool {
     id.name() == view.local().name() || view.get(id.name()).is_some_and(|member| member.id == *id)
 }
 
-/// A handle for sending messages to the actor at an [`Address`]. Get it from [`Cluster::resolve`](crate::Cluster::resolve).
+/// A handle for sending messages to the actor at an [`Address`]. Get it from
+/// [`Cluster::resolve`](crate::Cluster::resolve).
 ///
 /// The calls work like those of a [`Peer`]. Once the address has ended, they fail with
 /// [`Cause::NoHandler`](crate::Cause::NoHandler), or with [`SendError::Gone`] if the actor's node is not a member.

@@ -129,13 +129,9 @@ impl Peer {
     pub fn cast_bytes(&self, bytes: Bytes) -> Result<(), SendError> {
         match self.send_datagram(None, &bytes) {
             Err(SendError::TooLarge { .. }) => {
-                let node = &self.node;
-                node.shared.datagrams.check(
-                    &self.target()?.0,
-                    "",
-                    bytes.len(),
-                    node.shared.longest_datagram(),
-                )?;
+                let shared = &self.node.shared;
+                let (target, _) = self.target()?;
+                shared.datagrams.check(&target, "", bytes.len(), shared.longest_datagram())?;
                 self.send_bytes(bytes).map(drop)
             }
             sent => sent,
@@ -169,21 +165,16 @@ impl Peer {
     }
 
     fn send_datagram(&self, of: Option<&MessageType>, bytes: &[u8]) -> Result<(), SendError> {
-        let node = &self.node;
         if !self.datagrams {
             return Err(SendError::TooLarge { len: bytes.len(), max: 0 });
         }
+
+        let shared = &self.node.shared;
         let kind = of.map_or("", MessageType::kind);
-        node.shared.check_kind(kind)?;
+        shared.check_kind(kind)?;
         let (target, member) = self.target()?;
-        let tagged =
-            of.and_then(MessageType::tagged_kind).filter(|_| node.shared.both_have_version_4(&member));
-        node.shared.datagrams.push(
-            &target,
-            tagged.unwrap_or(kind),
-            bytes,
-            node.shared.max_broadcast.load(Relaxed),
-        )
+        let tagged = of.and_then(MessageType::tagged_kind).filter(|_| shared.both_have_version_4(&member));
+        shared.datagrams.push(&target, tagged.unwrap_or(kind), bytes, shared.max_broadcast.load(Relaxed))
     }
 
     fn target(&self) -> Result<(Target, Arc<Member>), SendError> {

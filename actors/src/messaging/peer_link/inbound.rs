@@ -69,8 +69,7 @@ pub(super) struct InboundConnection {
 }
 
 impl InboundConnection {
-    /// Prepares a message for [`Handlers::deliver`](crate::messaging::handlers::Handlers::deliver). Returns `None` for a
-    /// broadcast, which goes to Delegates instead.
+    /// Prepares a message for its handler. Returns `None` for a broadcast, which goes to Delegates instead.
     #[inline]
     pub(super) fn message<'a>(
         &'a self,

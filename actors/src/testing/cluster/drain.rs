@@ -3,7 +3,7 @@
 use super::TestCluster;
 
 impl TestCluster {
-    /// Marks a replica as drained, like `memberlist drain`. Its keyed actors and jobs then move to other
+    /// Marks a replica as drained, like `memberlist drain`. Its keyed actors, singletons and jobs then move to other
     /// replicas. The drain lasts until [`undrain`](Self::undrain), even if the application replaces its tags.
     ///
     /// # Panics

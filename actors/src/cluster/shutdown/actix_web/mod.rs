@@ -31,7 +31,7 @@ impl GracefulShutdown {
     /// - `/livez` and `/readyz` are answered in front of the application, so its middleware does not apply to them.
     ///   `/readyz` passes while the replica is [ready](crate::Cluster::readiness) and not drained.
     /// - Once the shutdown has begun, responses close their connections, so that clients move to other replicas.
-    /// - The actix system keeps running, with the jobs and actors on its arbiters.
+    /// - The actix system keeps running, with the singletons and actors on its arbiters.
     ///
     /// For several servers, or for settings such as TLS, use [`serve_actix_servers`](Self::serve_actix_servers).
     ///
@@ -63,7 +63,7 @@ impl GracefulShutdown {
         S::Response: Into<Response<B>>,
         B: MessageBody + 'static,
     {
-        // `app` outlives the leave, because it may own the handle of a running job.
+        // `app` outlives the leave, because it may own the handle of a running singleton.
         let listen = |listener| Ok(self.actix_server(app.clone()).listen(listener)?.run());
         let server = self.open(listener.into(), listen).await?;
         self.serve_actix_servers([server]).await

@@ -84,7 +84,10 @@ pub(super) async fn dial(node: Rc<TransportNode>, stream: Rc<PacketStream>) {
         Ok(mut connection) => running.run(&mut connection).await,
         Err(error) => {
             let addr = running.stream.addr;
-            log!(node.core, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, %error, "cannot open a packet stream");
+            log!(
+                node.core, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, %error,
+                "cannot open a packet stream"
+            );
             sleep(REDIAL_DELAY).await;
         }
     }
@@ -293,7 +296,10 @@ impl Drop for Running<'_> {
         let packets = unsent.packets + self.writing.get();
         if packets > 0 {
             node.core.counters.drop_many(DropReason::PacketStreamLost, packets);
-            log!(node.core, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, packets, "packets dropped: their stream has ended");
+            log!(
+                node.core, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, packets,
+                "packets dropped: their stream has ended"
+            );
         }
     }
 }
