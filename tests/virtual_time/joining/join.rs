@@ -291,7 +291,8 @@ fn warning_about_failing_seeds_has_the_cause_joining() {
     Log::of(async |log| {
         let world = World::new(1, Config::lan());
         let _node = world.builder(1).seeds(seed(0)).start().await.unwrap();
-        sleep(secs(60)).await;
+        // During the first minute, a failing seed is not worth a warning.
+        sleep(secs(180)).await;
 
         let lines = log.with("failed to join any seed of the source");
         let warning = lines.iter().find(|line| line.level == Level::WARN).expect("a warning about the seeds");
