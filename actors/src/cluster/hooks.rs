@@ -71,8 +71,8 @@ impl Cluster {
         self.node().core.counters.keyed.entry(name)
     }
 
-    /// Returns the metrics of the singleton called `name`. The services crate uses the returned handle to update
-    /// these metrics.
+    /// Returns the metrics of the singleton or job called `name`. The services crate uses the returned handle
+    /// to update these metrics.
     #[doc(hidden)]
     pub fn job_metrics(&self, name: &str) -> Arc<Mutex<JobMetrics>> {
         self.node().core.counters.jobs.entry(name)

@@ -364,9 +364,9 @@ impl Cluster {
     /// Services should use [`GracefulShutdown`](crate::GracefulShutdown), which drains requests first. A
     /// leave has these steps:
     ///
-    /// 1. Actors registered with [`before_leave`](Cluster::before_leave) hand off their work. Keyed actors
-    ///    and singletons do this automatically. [`LeaveReport::lost_states`] counts the actor states that did not
-    ///    reach another node.
+    /// 1. Actors registered with [`before_leave`](Cluster::before_leave) hand off their work. Keyed actors,
+    ///    singletons and jobs do this automatically. [`LeaveReport::lost_states`] counts the actor states that did
+    ///    not reach another node.
     /// 2. The application's handlers refuse new messages from peers with `NotSent::Never(Busy)`. Accepted messages and
     ///    outgoing uploads get all but 4 s of the remaining time, and at least half. Handlers can still send requests.
     ///    [`LeaveReport::unhandled`] counts the messages that remain. A handler that awaits `leave` therefore waits

@@ -43,13 +43,13 @@ pub struct KeyedMetrics {
     pub maybe_lost_slots: u64,
 }
 
-/// The metrics of one singleton on one node.
+/// The metrics of one singleton or job on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobMetrics {
-    /// 1 while the singleton runs on this node, otherwise 0.
+    /// 1 while the singleton or job runs on this node, otherwise 0.
     pub running: u64,
-    /// The number of times that the singleton `started`, `finished`, was `interrupted` or `panicked`.
+    /// The number of times that the singleton or job `started`, `finished`, was `interrupted` or `panicked`.
     pub events: BTreeMap<&'static str, u64>,
 }
 

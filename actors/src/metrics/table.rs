@@ -87,10 +87,10 @@ macro_rules! metrics_table {
         pub struct Metrics {
             $($( $(#[$doc])+ pub $field: $type, )?)*
             /// The metrics of the keyed actors that this node hosts or has hosted, by name. The lease of a
-            /// singleton with fenced placement (`fenced`) appears under `job/NAME`. After the first 256 names,
+            /// singleton or job with fenced placement (`fenced`) appears under `job/NAME`. After the first 256 names,
             /// further names share one entry.
             pub keyed: BTreeMap<Name, KeyedMetrics>,
-            /// The singletons that this node is or was eligible to run, by name.
+            /// The singletons and jobs that this node is or was eligible to run, by name.
             pub jobs: BTreeMap<Name, JobMetrics>,
             /// The jobs that this node schedules or has scheduled, by name.
             pub schedules: BTreeMap<Name, ScheduleMetrics>,
@@ -450,9 +450,9 @@ metrics_table! {
     = part(&metrics.keyed, |keyed| &keyed.events);
     { Counter "memberlist_keyed_lost_states" "" ["name", "reason"] "states of keyed actors that were lost" }
     = part(&metrics.keyed, |keyed| &keyed.lost_states);
-    { Gauge "memberlist_job_running" "" ["name"] "1 while the singleton runs on this node" }
+    { Gauge "memberlist_job_running" "" ["name"] "1 while the singleton or job runs on this node" }
     = part(&metrics.jobs, |job| job.running);
-    { Counter "memberlist_job_events" "" ["name", "event"] "runs of a singleton that started, finished, were interrupted or panicked" }
+    { Counter "memberlist_job_events" "" ["name", "event"] "runs of a singleton or job that started, finished, were interrupted or panicked" }
     = part(&metrics.jobs, |job| &job.events);
     { Gauge "memberlist_schedule_last_success_timestamp_seconds" "seconds" ["name"] "Unix time at which the last successful run of a scheduled job ended" }
     = part(&metrics.schedules, |job| job.last_success);
