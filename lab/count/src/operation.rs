@@ -5,6 +5,8 @@ use crate::Error;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Send,
+    SendJson,
+    SendToFunction,
     Ask,
     Keyed,
     KeptState,
@@ -15,8 +17,10 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Send,
+        Self::SendJson,
+        Self::SendToFunction,
         Self::Ask,
         Self::Keyed,
         Self::KeptState,
@@ -35,6 +39,8 @@ impl Operation {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Send => "send",
+            Self::SendJson => "send-json",
+            Self::SendToFunction => "send-function",
             Self::Ask => "ask",
             Self::Keyed => "keyed",
             Self::KeptState => "kept-state",
@@ -43,6 +49,11 @@ impl Operation {
             Self::SessionChange => "session-change",
             Self::RateLimit => "rate-limit",
         }
+    }
+
+    /// Returns whether the caller gets no response from the handler.
+    pub(crate) fn is_one_way(self) -> bool {
+        matches!(self, Self::Send | Self::SendJson | Self::SendToFunction | Self::Topic)
     }
 
     /// Returns the processes that run. Each role is also the name of its node.

@@ -54,6 +54,30 @@ fn rate_limiter(services: &Services) -> Result<RateLimiter, Error> {
 #[rtype(result = "()")]
 struct Load(Bytes);
 
+#[derive(Message, PeerMessage, Serialize, Deserialize, PartialEq)]
+#[rtype(result = "()")]
+#[peer_message(json)]
+struct Order {
+    id: u64,
+    customer: String,
+    quantity: u32,
+    price: f64,
+    is_gift: bool,
+}
+
+impl Order {
+    /// Returns an order of 89 bytes of JSON.
+    fn sample() -> Self {
+        Self {
+            id: 4_815_162_342,
+            customer: "user-0000012345".into(),
+            quantity: 3,
+            price: 19.99,
+            is_gift: false,
+        }
+    }
+}
+
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Bytes")]
 struct Echo(Bytes);
@@ -93,7 +117,7 @@ struct EndCounting;
 /// The calls that a process has received while it was counted.
 #[derive(Serialize, Deserialize)]
 struct Received {
-    /// The number of `Load` messages with the whole payload.
+    /// The number of one-way messages that were complete.
     loads: u64,
     bytes: u64,
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{Cluster, Peer, Until};
+use actix_memberlist::{Cluster, Peer, PeerMessage, Until};
 use actix_memberlist_services::session::ClusterSessionStore;
 use actix_memberlist_services::{Keyed, Services};
 use bytes::Bytes;
@@ -16,8 +16,8 @@ use tower_sessions_core::SessionStore;
 use tower_sessions_core::session::{Id, Record};
 
 use super::{
-    BeginCounting, COUNTED_CALLS, Change, Echo, EndCounting, LANES, Load, NAME, OpenSlots, PAYLOAD, Ping,
-    RATE_LIMIT, ROUNDS, Remaining, TIMEOUT, VISITS, Visits, WARM_UP_ROUNDS, node, rate_limiter,
+    BeginCounting, COUNTED_CALLS, Change, Echo, EndCounting, LANES, Load, NAME, OpenSlots, Order, PAYLOAD,
+    Ping, RATE_LIMIT, ROUNDS, Remaining, TIMEOUT, VISITS, Visits, WARM_UP_ROUNDS, node, rate_limiter,
 };
 use crate::operation::{CALLER, HANDLER, Operation};
 use crate::{Error, preload};
@@ -38,7 +38,8 @@ pub(crate) async fn run(operation: Operation, seeds: Vec<SocketAddr>) -> Result<
     let caller = Caller { operation, handler: handler.ok_or("the handler is not a member")?, node };
 
     match operation {
-        Operation::Send => caller.send().await,
+        Operation::Send | Operation::SendToFunction => caller.send(Load(payload())).await,
+        Operation::SendJson => caller.send(Order::sample()).await,
         Operation::Ask => caller.ask().await,
         Operation::Keyed => caller.ask_keyed().await,
         Operation::KeptState => caller.change_kept_state().await,
@@ -56,9 +57,8 @@ struct Caller {
 }
 
 impl Caller {
-    async fn send(&self) -> Result<(), Error> {
-        let load = Load(payload());
-        self.count(&mut [(); LANES], async |_, _| Ok(self.handler.send(&load)?.await?)).await
+    async fn send(&self, message: impl PeerMessage) -> Result<(), Error> {
+        self.count(&mut [(); LANES], async |_, _| Ok(self.handler.send(&message)?.await?)).await
     }
 
     async fn ask(&self) -> Result<(), Error> {
@@ -237,7 +237,7 @@ impl Caller {
 
         for peer in &peers {
             let received = peer.ask(&EndCounting, TIMEOUT).await??;
-            if matches!(self.operation, Operation::Send | Operation::Topic) {
+            if self.operation.is_one_way() {
                 ensure(received.loads == COUNTED_CALLS, "the handler has not handled every message once")?;
             }
             // This shows that each change has reached the backup or the other replica. A check has no payload.

@@ -1,5 +1,6 @@
 //! The process of the handler or of the backup.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -14,21 +15,30 @@ use tower_sessions_core::SessionStore;
 use tower_sessions_core::session::Id;
 
 use super::{
-    BeginCounting, Change, Echo, EndCounting, Load, NAME, OpenSlots, PAYLOAD, Ping, Received, Remaining,
-    VISITS, Visits, node, rate_limiter,
+    BeginCounting, Change, Echo, EndCounting, Load, NAME, OpenSlots, Order, PAYLOAD, Ping, Received,
+    Remaining, VISITS, Visits, node, rate_limiter,
 };
 use crate::operation::Operation;
 use crate::{Error, preload};
 
+thread_local! {
+    /// All handlers run on the main thread. An atomic counter would add to the figures.
+    static LOADS: Cell<u64> = const { Cell::new(0) };
+}
+
 /// Serves `operation` until the process is ended.
 pub(crate) async fn run(operation: Operation, role: &str, seeds: Vec<SocketAddr>) -> Result<(), Error> {
     let node = node(role).seeds(seeds).serve(handler_fn(async |Ping| ())).start().await?;
-    let receiver = Receiver { node: node.clone(), loads: 0, bytes_before: 0 }.start();
+    let receiver = Receiver { node: node.clone(), order: Order::sample(), bytes_before: 0 }.start();
     let _begin = node.serve::<BeginCounting>(receiver.clone().recipient())?;
     let _end = node.serve::<EndCounting>(receiver.clone().recipient())?;
 
     match operation {
         Operation::Send => serve(&node, node.serve::<Load>(receiver.recipient())?).await,
+        Operation::SendJson => serve(&node, node.serve::<Order>(receiver.recipient())?).await,
+        Operation::SendToFunction => {
+            serve(&node, node.serve(handler_fn(async |load: Load| count_load(&load)))?).await
+        }
         Operation::Ask => serve(&node, node.serve::<Echo>(receiver.recipient())?).await,
         Operation::Keyed => {
             let services = Services::start(&node).await?;
@@ -76,17 +86,20 @@ async fn serve<T>(node: &Cluster, _handler: T) -> Result<(), Error> {
     std::future::pending().await
 }
 
+fn count_load(Load(bytes): &Load) {
+    count_if(bytes.len() == PAYLOAD.len());
+}
+
+fn count_if(is_complete: bool) {
+    LOADS.set(LOADS.get() + u64::from(is_complete));
+}
+
 /// Handles plain messages, topic messages and the caller's commands.
 struct Receiver {
     node: Cluster,
-    loads: u64,
+    /// The order that the caller sends.
+    order: Order,
     bytes_before: u64,
-}
-
-impl Receiver {
-    fn count(&mut self, Load(bytes): &Load) {
-        self.loads += u64::from(bytes.len() == PAYLOAD.len());
-    }
 }
 
 impl Actor for Receiver {
@@ -97,7 +110,15 @@ impl Handler<Load> for Receiver {
     type Result = ();
 
     fn handle(&mut self, load: Load, _: &mut Context<Self>) {
-        self.count(&load);
+        count_load(&load);
+    }
+}
+
+impl Handler<Order> for Receiver {
+    type Result = ();
+
+    fn handle(&mut self, order: Order, _: &mut Context<Self>) {
+        count_if(order == self.order);
     }
 }
 
@@ -106,7 +127,7 @@ impl Handler<TopicEvent<Load>> for Receiver {
 
     fn handle(&mut self, event: TopicEvent<Load>, _: &mut Context<Self>) {
         if let TopicEvent::Message(message) = event {
-            self.count(&message);
+            count_load(&message);
         }
     }
 }
@@ -123,7 +144,7 @@ impl Handler<BeginCounting> for Receiver {
     type Result = Result<(), String>;
 
     fn handle(&mut self, _: BeginCounting, _: &mut Context<Self>) -> Self::Result {
-        self.loads = 0;
+        LOADS.set(0);
         self.bytes_before = self.node.metrics().stream_bytes_received;
         preload::dump_profile().map_err(|error| error.to_string())
     }
@@ -135,7 +156,7 @@ impl Handler<EndCounting> for Receiver {
     fn handle(&mut self, _: EndCounting, _: &mut Context<Self>) -> Self::Result {
         preload::dump_profile().map_err(|error| error.to_string())?;
         let bytes = self.node.metrics().stream_bytes_received - self.bytes_before;
-        Ok(Received { loads: self.loads, bytes })
+        Ok(Received { loads: LOADS.get(), bytes })
     }
 }
 
