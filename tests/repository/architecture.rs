@@ -89,11 +89,13 @@ impl Layers {
         Some((self.row(module)?, module))
     }
 
-    /// Returns the imports from a higher row, and from other modules of the same row.
+    /// Returns the imports from a higher row, and from other modules of the same row. An import that hides its row, such
+    /// as one from the prelude or from the directory's `mod.rs`, is wrong too.
     fn wrong_imports(&self) -> Vec<String> {
         let is_wrong = |import: &Import| match (self.place(&import.from), self.place(&import.to)) {
             (Some((own_row, own)), Some((row, imported))) => own != imported && row <= own_row,
-            _ => false,
+            (Some(_), None) => import.to.get(..self.parent.len()).is_some_and(|parent| parent == self.parent),
+            (None, _) => false,
         };
         imports::of_crate(self.root_file).into_iter().filter(is_wrong).map(describe).collect()
     }

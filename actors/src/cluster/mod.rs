@@ -13,6 +13,7 @@ use memberlist_protocol::detector::round_trip::ProbeStats;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::accusation::MemberAccusations;
 use memberlist_protocol::membership::{NodeId, View};
+use memberlist_protocol::trace_context::TraceContext;
 use tokio::sync::oneshot;
 
 use crate::cluster::handle::HandleNode;
@@ -269,7 +270,7 @@ impl Cluster {
 
     /// Returns the trace context that a message would carry if it were sent now. The result is always `None`
     /// if no [`trace_hook`](crate::ClusterBuilder::trace_hook) is installed.
-    pub fn trace_context(&self) -> Option<crate::TraceContext> {
+    pub fn trace_context(&self) -> Option<TraceContext> {
         self.node().core.inject_trace()
     }
 

@@ -4,6 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use memberlist_protocol::internal::Backoff;
+use memberlist_protocol::keyring::Key;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::environment::WallClock;
@@ -12,7 +13,7 @@ use super::{Deploy, DeployOrder, TestCluster};
 use crate::network::Network;
 use crate::network::memory::Link;
 use crate::runtime::after;
-use crate::{Cluster, ClusterBuilder, Key, LeaveReport};
+use crate::{Cluster, ClusterBuilder, LeaveReport};
 
 /// The initial and maximum delay before the platform restarts a process that has exited.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
