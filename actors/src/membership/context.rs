@@ -25,10 +25,10 @@ pub(crate) struct MembershipNode {
     pub(crate) joining: Arc<JoiningNode>,
     pub(crate) messaging: Arc<MessagingNode>,
     pub(crate) local_messaging: Rc<MessagingLocal>,
-    /// The probe state machine of FailureDetector. Transport checks whether an ack is expected, and BroadcastQueue
-    /// reads round-trip times.
+    /// The probe state machine of FailureDetector. Transport reports incoming pings to it and checks whether an ack is
+    /// expected. BroadcastQueue reads round-trip times.
     pub(crate) detector: RefCell<Detector>,
-    /// The broadcasts that BroadcastQueue relays or has missed. Transport checks whether an ack is expected.
+    /// The broadcasts that BroadcastQueue relays or has missed. Transport reports their acks.
     pub(crate) relays: RefCell<Relays<QueuedBroadcast>>,
     pub(crate) seen_broadcasts: SeenBroadcasts,
     /// The number of shared states that Delegates has registered. Without any, a push/pull does not ask Delegates for
