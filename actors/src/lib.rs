@@ -144,7 +144,8 @@ pub use self::maps::handles::{
 };
 pub use self::maps::replicator::MapOptions;
 pub use self::messaging::address::{Exposed, Remote};
-pub use self::messaging::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
+pub use self::messaging::channel::{Receiver, Responder, channel};
+pub use self::messaging::function::{concurrent_handler_fn, handler_fn};
 pub use self::messaging::own_broadcasts::{Broadcast, BroadcastSent};
 pub use self::messaging::peer::{Peer, Sent};
 pub use self::messaging::send_queues::LinkStatus;

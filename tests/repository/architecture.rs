@@ -50,7 +50,7 @@ peer  peer_link  uploads
 dispatch  own_broadcasts
 local  requests
 context
-relay  traced_addr  address_tables
+relay  function  traced_addr  address_tables
 channel
 handlers
 send_queues

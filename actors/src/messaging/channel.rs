@@ -1,143 +1,23 @@
-//! Adapters that turn async functions and channels into a [`Recipient`], so that an application can use them
-//! in place of actors.
+//! A channel whose sending end is a [`Recipient`], so that an application can receive messages without an actor.
 
 use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
-use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use actix::dev::channel::AddressReceiver;
 use actix::dev::{Envelope, EnvelopeProxy, MessageResponse, ToEnvelope};
 use actix::{Actor, ActorContext, ActorState, Addr, Handler, Message, Recipient};
 use futures_core::Stream;
-use futures_util::FutureExt;
 use tokio::sync::oneshot;
-use tokio::task::coop::consume_budget;
-use tokio::task::{JoinSet, yield_now};
-use tracing::{Instrument, Span};
+use tracing::Span;
 
 use crate::messaging::handlers::{Deadline, without_arbiter};
 use crate::public_types::handler_span::HandlerSpan;
-use crate::runtime::now;
-use crate::runtime::tasks::SendTask;
-use crate::test_hooks::replica_scope;
-
-/// The time after which a [`handler_fn`] lets other tasks run, although more messages are waiting.
-const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// The capacity of a channel, in messages. It equals the default capacity of an actix mailbox.
 pub(super) const CAPACITY: usize = 16;
-
-/// Turns an async function into a [`Recipient`], for [`serve`](crate::Cluster::serve),
-/// [`subscribe`](crate::Cluster::subscribe) and any other method that accepts an actor. The function's return
-/// value is the response.
-///
-/// Messages are handled one at a time, in a task on the caller's runtime. The closure is cloned for each
-/// call, so keep shared state in an `Arc`. If the function panics, only the current message is lost. If the
-/// node created a [tracing span](crate::TraceHook) for a peer's message, the function runs inside that span.
-///
-/// ```
-/// # use actix_memberlist::{Cluster, PeerMessage, Stopped, handler_fn};
-/// # use serde::{Deserialize, Serialize};
-/// # use std::sync::{Arc, Mutex};
-/// #[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
-/// #[rtype(result = "u64")]
-/// struct Add(u64);
-///
-/// # fn example(node: &Cluster) -> Result<(), Stopped> {
-/// let total = Arc::new(Mutex::new(0));
-///
-/// // Write `async move |..|` to capture a variable. The form `move |..| async move` does not compile here.
-/// let add = handler_fn(async move |Add(amount)| {
-///     let mut total = total.lock().unwrap();
-///     *total += amount;
-///     *total
-/// });
-/// node.serve(add)?.detach();
-/// # Ok(())
-/// # }
-/// ```
-///
-/// A closure that mutates a captured variable does not compile, because the change would be lost with the
-/// clone:
-///
-/// ```compile_fail,E0594
-/// # use actix_memberlist::{MemberEvent, handler_fn};
-/// let mut events = 0;
-/// let _ = handler_fn(async move |_: MemberEvent| events += 1);
-/// ```
-///
-/// # Panics
-/// Panics if called outside a tokio or actix runtime.
-pub fn handler_fn<M, F, Fut>(handler: F) -> Recipient<M>
-where
-    M: Message<Result: Send> + Send + 'static,
-    F: AsyncFn(M) -> M::Result + FnOnce(M) -> Fut + Clone + Send + 'static,
-    Fut: Future<Output = M::Result> + Send,
-{
-    let (recipient, mut receiver) = channel();
-    spawn_handler(Box::pin(async move {
-        let mut yielded = now();
-        while let Some(pending) = poll_fn(|cx| poll_message(&mut receiver.0, cx)).await {
-            let _ = AssertUnwindSafe(pending.handle(handler.clone())).catch_unwind().await;
-            // The mailbox never makes this task yield, and responses are only sent when it does.
-            if now() >= yielded + TIME_SLICE {
-                yield_now().await;
-                yielded = now();
-            }
-            consume_budget().await;
-        }
-    }));
-    recipient
-}
-
-/// Turns an async function into a [`Recipient`] that handles up to `limit` messages concurrently, in no
-/// particular order.
-///
-/// Prefer this to [`handler_fn`] if the handler waits for a database or for other nodes. A node passes at
-/// most 64 messages at a time to a handler. A limit of 0 is treated as 1.
-///
-/// # Panics
-/// Panics if called outside a tokio or actix runtime.
-pub fn concurrent_handler_fn<M, F, Fut>(limit: usize, handler: F) -> Recipient<M>
-where
-    M: Message<Result: Send> + Send + 'static,
-    F: AsyncFn(M) -> M::Result + FnOnce(M) -> Fut + Clone + Send + 'static,
-    Fut: Future<Output = M::Result> + Send,
-{
-    let (recipient, mut receiver) = channel();
-    spawn_handler(Box::pin(async move {
-        let mut calls = JoinSet::new();
-        while let Some(pending) = poll_fn(|cx| poll_message(&mut receiver.0, cx)).await {
-            let handler = handler.clone();
-            let call = async move { pending.handle(handler).await };
-            if replica_scope::is_entered() {
-                calls.spawn_local(call);
-            } else {
-                calls.spawn(call);
-            }
-
-            while calls.try_join_next().is_some() {}
-            while calls.len() >= limit.max(1) {
-                calls.join_next().await;
-            }
-        }
-        calls.detach_all();
-    }));
-    recipient
-}
-
-#[expect(clippy::disallowed_methods, reason = "the task survives the panic of a call, and the node logs it")]
-fn spawn_handler(task: SendTask) {
-    if replica_scope::is_entered() {
-        tokio::task::spawn_local(task);
-    } else {
-        tokio::spawn(task);
-    }
-}
 
 /// Creates a channel whose sending end is a [`Recipient`], for [`serve`](crate::Cluster::serve),
 /// [`subscribe`](crate::Cluster::subscribe) and any other method that accepts an actor. The channel does not
@@ -162,7 +42,7 @@ fn spawn_handler(task: SendTask) {
 /// # }
 /// ```
 ///
-/// Use a channel to receive messages in your own loop, and [`handler_fn`] otherwise. Drop a [`Receiver`] that
+/// Use a channel to receive messages in your own loop, and [`handler_fn`](crate::handler_fn) otherwise. Drop a [`Receiver`] that
 /// you no longer read, because a [leave](crate::Cluster::leave) waits for its messages. Those messages are then
 /// lost. To lose none, keep reading until the channel ends, or until the node has left.
 pub fn channel<M: Message<Result: Send> + Send + 'static>() -> (Recipient<M>, Receiver<M>) {
@@ -172,7 +52,9 @@ pub fn channel<M: Message<Result: Send> + Send + 'static>() -> (Recipient<M>, Re
 
 /// The receiving end of a [`channel`], which is also a `Stream` of messages. Dropping the receiver has the
 /// same effect as stopping an actor.
-pub struct Receiver<M: Message<Result: Send> + Send + 'static>(AddressReceiver<MessageSlot<M>>);
+pub struct Receiver<M: Message<Result: Send> + Send + 'static>(
+    pub(super) AddressReceiver<MessageSlot<PendingMessage<M>>>,
+);
 
 impl<M: Message<Result: Send> + Send + 'static> Receiver<M> {
     /// Receives the next message and its [`Responder`].
@@ -185,10 +67,10 @@ impl<M: Message<Result: Send> + Send + 'static> Receiver<M> {
 }
 
 /// Returns the next message of a mailbox, or `None` once the mailbox is empty and has no senders.
-pub(super) fn poll_message<M: Message + 'static, S: 'static>(
-    mailbox: &mut AddressReceiver<MessageSlot<M, S>>,
+pub(super) fn poll_message<E: 'static>(
+    mailbox: &mut AddressReceiver<MessageSlot<E>>,
     cx: &mut Context<'_>,
-) -> Poll<Option<PendingMessage<M, S>>> {
+) -> Poll<Option<E>> {
     let mut slot = MessageSlot(None);
     if let Some(mut envelope) = ready!(poll_envelope(mailbox, cx)) {
         envelope.handle(&mut slot, &mut NoContext);
@@ -280,7 +162,7 @@ pub(super) struct PendingMessage<M: Message, S = ()> {
     pub(super) msg: M,
     pub(super) answer: Option<oneshot::Sender<M::Result>>,
     deadline: Option<Deadline>,
-    span: HandlerSpan,
+    pub(super) span: HandlerSpan,
     /// A value that is created on the sender's thread when the message is sent.
     pub(super) stamp: S,
 }
@@ -292,38 +174,37 @@ impl<M: Message, S> PendingMessage<M, S> {
         self.answer.as_ref().is_some_and(oneshot::Sender::is_closed)
             || self.deadline.is_some_and(Deadline::has_passed)
     }
+}
 
-    /// Calls `handler` in the message's span, and sends the response. Skips an abandoned message.
-    ///
-    /// The handler is an `FnOnce`, because the compiler cannot prove that an `AsyncFn` call is `Send`.
-    async fn handle<Fut: Future<Output = M::Result>>(self, handler: impl FnOnce(M) -> Fut) {
-        if self.is_abandoned() {
-            return;
-        }
-        let Self { msg, answer, span, .. } = self;
-        let span = span.to_span();
-        let result = span.in_scope(|| handler(msg)).instrument(span).await;
-        answer.map(|answer| answer.send(result));
+/// The form in which a mailbox without an actor stores a message of type `M`.
+pub(super) trait MailboxEntry<M: Message> {
+    /// Runs on the sender's thread.
+    fn new(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Self;
+}
+
+impl<M: Message, S: Default> MailboxEntry<M> for PendingMessage<M, S> {
+    fn new(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Self {
+        Self { msg, answer, deadline: Deadline::take(), span: HandlerSpan::offered(), stamp: S::default() }
     }
 }
 
-/// A placeholder actor that is used only to extract the message from an actix envelope. The type implements
+/// A placeholder actor that is used only to extract a [`MailboxEntry`] from an actix envelope. The type implements
 /// `Actor` because a `Recipient` can be created only from an actor's address. The actor is never started.
-pub(super) struct MessageSlot<M: Message, S = ()>(Option<PendingMessage<M, S>>);
+pub(super) struct MessageSlot<E>(Option<E>);
 
-impl<M: Message, S> Unpin for MessageSlot<M, S> {}
+impl<E> Unpin for MessageSlot<E> {}
 
-impl<M: Message + 'static, S: 'static> Actor for MessageSlot<M, S> {
+impl<E: 'static> Actor for MessageSlot<E> {
     type Context = NoContext;
 }
 
-impl<M: Message + 'static, S: 'static> EnvelopeProxy<Self> for MessageSlot<M, S> {
+impl<E: 'static> EnvelopeProxy<Self> for MessageSlot<E> {
     fn handle(&mut self, slot: &mut Self, _: &mut NoContext) {
         slot.0 = self.0.take();
     }
 }
 
-impl<M: Message + 'static, S: 'static> Handler<M> for MessageSlot<M, S> {
+impl<M: Message, E: 'static> Handler<M> for MessageSlot<E> {
     type Result = NoContext;
 
     fn handle(&mut self, _: M, _: &mut NoContext) -> NoContext {
@@ -335,22 +216,13 @@ impl<M: Message + 'static, S: 'static> Handler<M> for MessageSlot<M, S> {
 /// but they are never used.
 pub(super) struct NoContext;
 
-impl<M: Message<Result: Send> + Send + 'static, S: Default + Send + 'static> ToEnvelope<MessageSlot<M, S>, M>
-    for NoContext
-{
-    fn pack(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Envelope<MessageSlot<M, S>> {
-        let pending = PendingMessage {
-            msg,
-            answer,
-            deadline: Deadline::take(),
-            span: HandlerSpan::offered(),
-            stamp: S::default(),
-        };
-        Envelope::with_proxy(Box::new(MessageSlot(Some(pending))))
+impl<M: Message, E: MailboxEntry<M> + Send + 'static> ToEnvelope<MessageSlot<E>, M> for NoContext {
+    fn pack(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Envelope<MessageSlot<E>> {
+        Envelope::with_proxy(Box::new(MessageSlot(Some(E::new(msg, answer)))))
     }
 }
 
-impl<M: Message + 'static, S: 'static> MessageResponse<MessageSlot<M, S>, M> for NoContext {
+impl<M: Message, E: 'static> MessageResponse<MessageSlot<E>, M> for NoContext {
     fn handle(self, _: &mut Self, _: Option<oneshot::Sender<M::Result>>) {}
 }
 

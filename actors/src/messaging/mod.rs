@@ -11,6 +11,7 @@ pub(crate) mod broadcasts;
 pub(crate) mod channel;
 pub(crate) mod context;
 pub(crate) mod dispatch;
+pub(crate) mod function;
 pub(crate) mod handlers;
 pub(crate) mod local;
 pub(crate) mod own_broadcasts;

@@ -9,13 +9,13 @@ use actix::MailboxError;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 use tokio::task::JoinSet;
 
+use super::blocked;
 use super::context::MessageContext;
 use super::queue::{HandlerItem, HandlerQueue, MessageQueue, NotTaken, drop_all};
 use super::request_policy::BatchSize;
 use super::results::Results;
 use super::ticker::Ticker;
 use super::window::{ActorThread, RequestWindow};
-use super::{blocked, deadline};
 use crate::messaging::answers::Handled;
 use crate::runtime::overload::Overload;
 use crate::runtime::restarts::report_panic;
@@ -69,7 +69,7 @@ pub(super) struct HandlerFeed<T: Handled> {
     waker: Waker,
     /// Messages that have been taken from the handler's queue but not yet sent to the handler's mailbox.
     taken: BoundedQueue<HandlerItem<T>>,
-    window: RequestWindow<T, MessageContext>,
+    window: RequestWindow<T>,
     results: Results<T>,
     /// Total size of `taken` and of the requests in flight, in bytes.
     bytes: usize,
@@ -123,6 +123,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
                 next = self.fill_window(up_to);
             }
         }
+        self.window.flush();
 
         let taken = self.unreported - unreported_before;
         let unfinished = self.taken.len() + self.window.pending();
@@ -166,7 +167,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
 impl<T: Handled> HandlerFeed<T> {
     pub(super) fn new(queue: Arc<HandlerQueue<T>>) -> Self {
         let waker = Waker::from(Arc::new(queue.feed.clone()));
-        let window = RequestWindow::new(waker.clone());
+        let window = RequestWindow::new(&queue.to, waker.clone());
         let _ = queue.progress.uncollected.set(window.woken());
 
         Self {
@@ -222,10 +223,7 @@ impl<T: Handled> HandlerFeed<T> {
 
             let HandlerItem { msg, context, .. } = item;
             let locked = slots.get_or_insert_with(|| shared.lock());
-            let offer = context.span.offer();
-            let announced = start_by.map(deadline::announce);
-            let ended = self.window.push(locked, &self.queue.to, msg, context.until, context);
-            drop((offer, announced));
+            let ended = self.window.push(locked, msg, start_by, context);
             self.has_forwarded = true;
             self.batch_left -= 1;
 

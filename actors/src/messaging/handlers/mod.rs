@@ -38,6 +38,7 @@ use crate::runtime::trace_hook::SpanLabel;
 
 mod backpressure;
 mod blocked;
+mod calls;
 mod context;
 mod deadline;
 mod excess;
@@ -61,6 +62,7 @@ mod wakeups;
 mod window;
 
 pub(crate) use self::backpressure::PausedKinds;
+pub(crate) use self::calls::{Batch, Call, CallReply, FunctionEntry};
 pub(crate) use self::deadline::Deadline;
 pub use self::gate::FlowGate;
 pub(crate) use self::owner::HandlerOwner;

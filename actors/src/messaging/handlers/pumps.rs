@@ -6,13 +6,12 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
-use actix::Recipient;
+use actix::{Message, Recipient};
 use memberlist_protocol::internal::{SortedMap, lock};
 
 use super::feed::Feed;
 use super::pump::{NewFeeds, Pump};
 use super::wakeups::{FeedWaker, WokenFeeds};
-use crate::messaging::answers::Handled;
 use crate::runtime::Core;
 use crate::runtime::tasks::LocalTask;
 
@@ -23,7 +22,10 @@ pub(super) struct ActorId(u64);
 impl ActorId {
     /// actix hashes a `Recipient` by the address of its mailbox, whatever the message type. A type that is not ordered
     /// relative to other types counts as a separate actor.
-    pub(super) fn of<T: Handled>(to: &Recipient<T>, unordered_kind: Option<&str>) -> Self {
+    pub(super) fn of<M: Message<Result: Send> + Send>(
+        to: &Recipient<M>,
+        unordered_kind: Option<&str>,
+    ) -> Self {
         Self(BuildHasherDefault::<DefaultHasher>::new().hash_one((to, unordered_kind)))
     }
 }

@@ -4,7 +4,8 @@
 //! number of completed requests, not on the number of pending requests.
 //!
 //! actix skips a message if nobody awaits its result. So when a request reaches its deadline, this module
-//! cancels the request by dropping its future.
+//! cancels the request by dropping its future. A handler function gets [batches of calls](super::calls) instead of
+//! requests, and checks their deadlines itself.
 //!
 //! If the handler has already started the request, the handler keeps running, and its completion cannot be
 //! observed. Its place is freed nevertheless, because a few calls that hang would otherwise fill the window.
@@ -26,7 +27,11 @@ use memberlist_protocol::internal::lock;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
+use super::calls::{Batch, Call, CallId, CallResults, find_function};
+use super::context::MessageContext;
+use super::deadline::{self, Deadline};
 use crate::messaging::answers::Handled;
+use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::{self, now};
 use crate::supervisor::catch;
 
@@ -78,6 +83,17 @@ impl Woken {
         self.bits.load(Relaxed).count_ones()
     }
 
+    /// Records that the actor has ended the request with this `bit`. Must be called on the actor's thread.
+    #[inline]
+    fn add_from_actor(&self, bit: u64) {
+        let arbiter = || Arbiter::try_current().filter(|_| !IS_THREAD_UNBOUND.get());
+        self.actor_thread.get_or_init(|| (runtime::thread::id(), arbiter()));
+        if thread::panicking() {
+            self.panicked.store(true, Relaxed);
+        }
+        self.add(bit);
+    }
+
     #[inline]
     fn add(&self, bits: u64) {
         // If any bit was already set, the task has already been woken.
@@ -99,77 +115,133 @@ impl Wake for RequestWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let arbiter = || Arbiter::try_current().filter(|_| !IS_THREAD_UNBOUND.get());
-        self.woken.actor_thread.get_or_init(|| (runtime::thread::id(), arbiter()));
-        if thread::panicking() {
-            self.woken.panicked.store(true, Relaxed);
-        }
-        self.woken.add(self.bit);
+        self.woken.add_from_actor(self.bit);
     }
 }
 
 /// The state of a `RequestSlot`, which tracks one in-flight request.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SlotState {
+enum SlotState<R> {
     Free,
-    /// The request is pending.
-    Pending,
-    /// The request was cancelled, and the feed has not collected it yet.
-    Cancelled,
+    /// A request to an actor is pending.
+    Requested,
+    /// The call of a function with this number is pending.
+    Called(u64),
+    /// The call has ended or the request was cancelled, and the feed has not collected it yet.
+    Ended(Result<R, MailboxError>),
 }
 
 /// Storage for one in-flight request. It is reused after the request completes.
-struct RequestSlot<T: Handled, C> {
+struct RequestSlot<T: Handled> {
+    state: SlotState<T::Result>,
+    /// `None` in the window of a function.
+    to_actor: Option<ActorRequest<T>>,
+    context: Option<MessageContext>,
+}
+
+struct ActorRequest<T: Handled> {
     /// A clone of the actor's `Recipient`, used only by this slot. A full actix mailbox still accepts one
     /// message from a `Recipient`, provided that this `Recipient` has no message queued. If the slots shared
     /// one `Recipient`, most messages would need a new clone.
     to: Recipient<T>,
-    state: SlotState,
-    request: Pin<Box<Option<RecipientRequest<T>>>>,
-    /// The deadline for starting the request.
-    until: Option<Instant>,
-    context: Option<C>,
+    future: Pin<Box<Option<RecipientRequest<T>>>>,
     waker: Waker,
 }
 
-impl<T: Handled, C> RequestSlot<T, C> {
+impl<T: Handled> ActorRequest<T> {
+    #[cold]
+    fn new(to: &Recipient<T>, woken: &Arc<Woken>, place: usize) -> Self {
+        let waker = Arc::new(RequestWaker { woken: woken.clone(), bit: 1 << place });
+        Self { to: to.clone(), future: Box::pin(None), waker: waker.into() }
+    }
+
+    /// The future is polled immediately. If the mailbox is full, actix queues the request only on its first poll, so a
+    /// later request could otherwise overtake it.
+    #[inline(always)]
+    fn send(
+        &mut self,
+        msg: T,
+        start_by: Option<Instant>,
+        span: &HandlerSpan,
+    ) -> Option<Result<T::Result, MailboxError>> {
+        let _span = span.offer();
+        let _deadline = start_by.map(deadline::announce);
+        self.future.set(Some(self.to.send(msg)));
+        self.poll()
+    }
+
+    /// A finished future owns nothing, and the next request overwrites it.
+    #[inline(always)]
+    fn poll(&mut self) -> Option<Result<T::Result, MailboxError>> {
+        let future = self.future.as_mut().as_pin_mut()?;
+        match future.poll(&mut Context::from_waker(&self.waker)) {
+            Poll::Ready(result) => Some(result),
+            Poll::Pending => None,
+        }
+    }
+}
+
+impl<T: Handled> RequestSlot<T> {
     /// Returns the request's result once the request has completed or has been cancelled.
     #[inline(always)]
     fn poll(&mut self) -> Option<Result<T::Result, MailboxError>> {
-        let result = match self.state {
-            SlotState::Free => return None,
-            SlotState::Cancelled => Err(MailboxError::Timeout),
-            SlotState::Pending => {
-                let request = self.request.as_mut().as_pin_mut()?;
-                let Poll::Ready(result) = request.poll(&mut Context::from_waker(&self.waker)) else {
-                    return None;
-                };
-                // The finished future owns nothing, and the next request overwrites it.
-                result
+        if let (SlotState::Requested, Some(request)) = (&self.state, &mut self.to_actor) {
+            let result = request.poll()?;
+            self.state = SlotState::Free;
+            return Some(result);
+        }
+
+        match std::mem::replace(&mut self.state, SlotState::Free) {
+            SlotState::Ended(result) => Some(result),
+            unchanged => {
+                self.state = unchanged;
+                None
             }
-        };
-        self.state = SlotState::Free;
-        Some(result)
+        }
+    }
+
+    /// Returns the deadline of a pending request.
+    fn deadline(&self) -> Option<Instant> {
+        let is_pending = matches!(self.state, SlotState::Requested | SlotState::Called(_));
+        self.context.as_ref()?.until.filter(|_| is_pending)
     }
 }
 
 /// The storage for all in-flight requests to one actor.
-pub(super) struct Slots<T: Handled, C> {
-    all: Vec<RequestSlot<T, C>>,
+pub(super) struct Slots<T: Handled> {
+    all: Vec<RequestSlot<T>>,
     /// The time of the next check for expired requests.
     next_check: Option<Instant>,
 }
 
-/// The state that is shared between a `RequestWindow` and the task that cancels its expired requests.
-pub(super) struct WindowShared<T: Handled, C> {
-    slots: Mutex<Slots<T, C>>,
+/// The state that a `RequestWindow` shares with the task that cancels its expired requests, and with a function.
+pub(super) struct WindowShared<T: Handled> {
+    slots: Mutex<Slots<T>>,
     woken: Arc<Woken>,
     /// Notified when the task that cancels expired requests must run earlier than scheduled.
     earlier: Notify,
+    is_abandoned: AtomicBool,
 }
 
-impl<T: Handled, C> WindowShared<T, C> {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Slots<T, C>> {
+impl<T: Handled> CallResults<T::Result> for WindowShared<T> {
+    fn end(&self, id: CallId, result: Option<T::Result>) {
+        let mut slots = self.lock();
+        let state = &mut slots.all[id.place].state;
+        if !matches!(state, SlotState::Called(number) if *number == id.number) {
+            return;
+        }
+        *state = SlotState::Ended(result.ok_or(MailboxError::Closed));
+        drop(slots);
+
+        self.woken.add_from_actor(1 << id.place);
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Relaxed)
+    }
+}
+
+impl<T: Handled> WindowShared<T> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Slots<T>> {
         lock(&self.slots)
     }
 
@@ -183,10 +255,12 @@ impl<T: Handled, C> WindowShared<T, C> {
         let mut cancelled = 0;
         let mut next_deadline: Option<Instant> = None;
         for (index, slot) in slots.all.iter_mut().enumerate() {
-            let Some(until) = slot.until.filter(|_| slot.state == SlotState::Pending) else { continue };
+            let Some(until) = slot.deadline() else { continue };
             if is_late(until, at) {
-                results.push(std::mem::replace(&mut slot.request, Box::pin(None)));
-                slot.state = SlotState::Cancelled;
+                if let Some(request) = &mut slot.to_actor {
+                    results.push(std::mem::replace(&mut request.future, Box::pin(None)));
+                }
+                slot.state = SlotState::Ended(Err(MailboxError::Timeout));
                 cancelled |= 1 << index;
             } else {
                 next_deadline = Some(next_deadline.map_or(until, |next| next.min(until)));
@@ -213,34 +287,49 @@ pub(super) fn last_late_deadline(at: Instant) -> Instant {
     at + TIMER_RESOLUTION
 }
 
-/// The requests that are in flight to one actor. Each request is stored with a context of type `C`, which is
-/// returned when the request completes.
-pub(super) struct RequestWindow<T: Handled, C> {
-    shared: Arc<WindowShared<T, C>>,
+/// The requests that are in flight to one actor. Each request is stored with its context, which is returned when
+/// the request completes.
+pub(super) struct RequestWindow<T: Handled> {
+    shared: Arc<WindowShared<T>>,
+    target: Target<T>,
     busy: u64,
     woken: Arc<Woken>,
     /// A reusable buffer for completed requests.
-    ended: Vec<Ended<T, C>>,
+    ended: Vec<Ended<T>>,
     /// Whether any request so far has had a deadline.
     has_deadlines: bool,
 }
 
-/// A completed request with its result. A cancelled request has the result [`MailboxError::Timeout`].
-pub(super) type Ended<T, C> = (C, Result<<T as Message>::Result, MailboxError>);
+enum Target<T: Handled> {
+    Actor(Recipient<T>),
+    Function { to: Recipient<Batch<T>>, unsent: Vec<Call<T>>, last_number: u64 },
+}
 
-impl<T: Handled, C> RequestWindow<T, C> {
-    /// Creates a window that wakes `task` when a request completes.
-    pub(super) fn new(task: Waker) -> Self {
-        let slots = Slots { all: Vec::new(), next_check: None };
+/// A completed request with its result. A cancelled request has the result [`MailboxError::Timeout`].
+pub(super) type Ended<T> = (MessageContext, Result<<T as Message>::Result, MailboxError>);
+
+impl<T: Handled> RequestWindow<T> {
+    /// Creates a window for the handler `to`, which wakes `task` when a request completes.
+    pub(super) fn new(to: &Recipient<T>, task: Waker) -> Self {
+        let target = match find_function(to) {
+            Some(to) => Target::Function { to, unsent: Vec::new(), last_number: 0 },
+            None => Target::Actor(to.clone()),
+        };
+
         let woken =
             Arc::new(Woken { bits: 0.into(), task, actor_thread: OnceLock::new(), panicked: false.into() });
-        let shared = WindowShared { slots: Mutex::new(slots), woken: woken.clone(), earlier: Notify::new() };
-        Self { shared: Arc::new(shared), busy: 0, woken, ended: Vec::new(), has_deadlines: false }
+        let shared = Arc::new(WindowShared {
+            slots: Mutex::new(Slots { all: Vec::new(), next_check: None }),
+            woken: woken.clone(),
+            earlier: Notify::new(),
+            is_abandoned: false.into(),
+        });
+        Self { shared, target, busy: 0, woken, ended: Vec::new(), has_deadlines: false }
     }
 
     /// Returns the state that this window shares with the task that cancels expired requests. Lock this state
     /// to obtain the `slots` argument for [`push`](Self::push).
-    pub(super) fn shared(&self) -> Arc<WindowShared<T, C>> {
+    pub(super) fn shared(&self) -> Arc<WindowShared<T>> {
         self.shared.clone()
     }
 
@@ -273,43 +362,43 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.woken.panicked.load(Relaxed) && self.woken.panicked.swap(false, Relaxed)
     }
 
-    /// Sends a request to the actor, unless the in-flight limit has been reached. The handler will not start
-    /// the request after `until`. `slots` must be this window's slots, which the caller locks once per batch.
+    /// Sends a request to the actor, which will not start it after `start_by`. The window must have a free place.
+    /// `slots` must be this window's slots, which the caller locks once per batch. Call [`flush`](Self::flush) after
+    /// the batch.
     ///
-    /// The request's future is polled immediately. If the mailbox is full, actix queues the request only on
-    /// its first poll, so a later request could otherwise overtake it.
+    /// Returns the request if it has ended already.
     #[inline]
     pub(super) fn push(
         &mut self,
-        slots: &mut Slots<T, C>,
-        to: &Recipient<T>,
-        message: T,
-        until: Option<Instant>,
-        context: C,
-    ) -> Option<Ended<T, C>> {
+        slots: &mut Slots<T>,
+        msg: T,
+        start_by: Option<Instant>,
+        context: MessageContext,
+    ) -> Option<Ended<T>> {
         let at = (!self.busy).trailing_zeros() as usize;
         if at == slots.all.len() && at < WINDOW_SIZE {
-            let waker = Arc::new(RequestWaker { woken: self.woken.clone(), bit: 1 << at });
-            slots.all.push(RequestSlot {
-                to: to.clone(),
-                state: SlotState::Free,
-                request: Box::pin(None),
-                until: None,
-                context: None,
-                waker: waker.into(),
-            });
+            slots.all.push(RequestSlot { state: SlotState::Free, to_actor: None, context: None });
         }
         let slot = slots.all.get_mut(at)?;
-        slot.context = Some(context);
-        slot.until = until;
+        let until = context.until;
         self.has_deadlines |= until.is_some();
 
-        let request = slot.to.send(message);
-        slot.request.as_mut().set(Some(request));
-        slot.state = SlotState::Pending;
-        if let Some(result) = slot.poll() {
-            return Some((slot.context.take()?, result));
+        match &mut self.target {
+            Target::Actor(to) => {
+                let request = slot.to_actor.get_or_insert_with(|| ActorRequest::new(to, &self.woken, at));
+                if let Some(result) = request.send(msg, start_by, &context.span) {
+                    return Some((context, result));
+                }
+                slot.state = SlotState::Requested;
+            }
+            Target::Function { unsent, last_number, .. } => {
+                *last_number += 1;
+                let id = CallId { place: at, number: *last_number };
+                unsent.push(Call { msg, deadline: start_by.map(Deadline), span: context.span.clone(), id });
+                slot.state = SlotState::Called(id.number);
+            }
         }
+        slot.context = Some(context);
 
         self.busy |= 1 << at;
         if let Some(until) = until
@@ -321,12 +410,24 @@ impl<T: Handled, C> RequestWindow<T, C> {
         None
     }
 
+    /// Sends the calls that have been pushed to a function. The slots must not be locked.
+    #[inline]
+    pub(super) fn flush(&mut self) {
+        if let Target::Function { to, unsent, .. } = &mut self.target
+            && !unsent.is_empty()
+        {
+            // The next batch probably has the same size.
+            let calls = std::mem::replace(unsent, Vec::with_capacity(unsent.len()));
+            to.do_send(Batch::new(calls, self.shared.clone()));
+        }
+    }
+
     /// Passes each request that has completed since the last call to `select`, and returns those for which it is true.
     /// `select` runs under a lock. The context of any other request stays in its slot, so it must not own anything.
     pub(super) fn poll_woken(
         &mut self,
-        mut select: impl FnMut(&C, &Result<T::Result, MailboxError>) -> bool,
-    ) -> Drain<'_, Ended<T, C>> {
+        mut select: impl FnMut(&MessageContext, &Result<T::Result, MailboxError>) -> bool,
+    ) -> Drain<'_, Ended<T>> {
         let mut bits = self.woken.bits.swap(0, AcqRel) & self.busy;
         if bits == 0 {
             return self.ended.drain(..);
@@ -348,16 +449,13 @@ impl<T: Handled, C> RequestWindow<T, C> {
     }
 
     /// Returns a function with which another thread can check whether requests are in flight.
-    pub(super) fn is_busy(&self) -> impl Fn() -> bool + Send + use<T, C>
-    where
-        C: Send,
-    {
+    pub(super) fn is_busy(&self) -> impl Fn() -> bool + Send + use<T> {
         let shared = self.shared.clone();
-        move || shared.lock().all.iter().any(|slot| slot.state != SlotState::Free)
+        move || shared.lock().all.iter().any(|slot| !matches!(slot.state, SlotState::Free))
     }
 
     /// Returns the task that cancels expired requests. The task may run on any thread, and never completes.
-    pub(super) fn expiry_task(&self) -> impl Future<Output = ()> + use<T, C> {
+    pub(super) fn expiry_task(&self) -> impl Future<Output = ()> + use<T> {
         let shared = self.shared.clone();
         async move {
             loop {
@@ -368,5 +466,11 @@ impl<T: Handled, C> RequestWindow<T, C> {
                 }
             }
         }
+    }
+}
+
+impl<T: Handled> Drop for RequestWindow<T> {
+    fn drop(&mut self) {
+        self.shared.is_abandoned.store(true, Relaxed);
     }
 }

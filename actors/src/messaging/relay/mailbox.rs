@@ -107,7 +107,7 @@ pub(super) trait AnyMailbox {
 }
 
 pub(super) struct Mailbox<M: Message + 'static, F> {
-    receiver: AddressReceiver<MessageSlot<M, SendStamp>>,
+    receiver: AddressReceiver<MessageSlot<PendingMessage<M, SendStamp>>>,
     forwarder: F,
     /// The messages that have been read from `receiver`, but not forwarded.
     taken: VecDeque<PendingMessage<M, SendStamp>>,
@@ -116,7 +116,10 @@ pub(super) struct Mailbox<M: Message + 'static, F> {
 }
 
 impl<M: Message + 'static, F: Forwarder<M>> Mailbox<M, F> {
-    pub(super) fn new(receiver: AddressReceiver<MessageSlot<M, SendStamp>>, forwarder: F) -> Self {
+    pub(super) fn new(
+        receiver: AddressReceiver<MessageSlot<PendingMessage<M, SendStamp>>>,
+        forwarder: F,
+    ) -> Self {
         Self { receiver, forwarder, taken: VecDeque::new(), waiting: None, expiry: None }
     }
 
