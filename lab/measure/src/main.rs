@@ -15,7 +15,8 @@
 //! The message workloads use two nodes. `errors` counts failed calls, except calls that hit backpressure,
 //! which are retried. p50 and p99 are the latencies of the call itself. `ok` means that there were no errors
 //! and at least 99 % of the messages arrived. With `--placement processes`, the receiver runs in a child
-//! process.
+//! process. `--json` sends a JSON struct with five fields instead of `--size` bytes, and `--function` handles the
+//! messages with a `handler_fn` instead of an actor.
 //!
 //! ```text
 //! cargo run --release -p memberlist-measure -- --workload registry --nodes 10 --entries 100000
@@ -125,7 +126,7 @@ const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|a
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
                      [--entries N (default 100000)] [--case tiny|typical|large|tombstones|ttl|churn|burst|crash|rooms|map_join|map_expiry (default typical)] \
                      [--members N (default 50000)] [--churn N a minute (default: 1 in 1000)] [--restarts N] [--gone N] \
-                     [--loss PERCENT] [--real] [--rounds N (default 5)] \
+                     [--loss PERCENT] [--real] [--json] [--function] [--rounds N (default 5)] \
                      [--placement apart|caller-on-node|one-arbiter|processes|processes-one-thread (default apart)]";
 
 struct Options {
@@ -147,6 +148,8 @@ struct Options {
     gone: usize,
     loss: u8,
     is_real: bool,
+    is_json: bool,
+    is_function: bool,
     rounds: usize,
 }
 
@@ -171,6 +174,8 @@ fn options() -> Result<Options, lexopt::Error> {
         gone: 0,
         loss: 0,
         is_real: false,
+        is_json: false,
+        is_function: false,
         rounds: 5,
     };
     let (mut churn, mut restarts) = (None, None);
@@ -196,6 +201,8 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("gone") => options.gone = args.value()?.parse()?,
             Long("rounds") => options.rounds = args.value()?.parse()?,
             Long("real") => options.is_real = true,
+            Long("json") => options.is_json = true,
+            Long("function") => options.is_function = true,
             Long("placement") => {
                 let name: String = args.value()?.parse()?;
                 let names = Placement::ALL.map(|(name, _)| name);
@@ -235,6 +242,10 @@ fn options() -> Result<Options, lexopt::Error> {
             .concat();
     if !known.contains(&&*options.workload) && !children.contains(&&*options.workload) {
         return Err(format!("unknown workload {:?}; expected one of {known:?}", options.workload).into());
+    }
+    let is_one_way = ["reliable", "best_effort", receiver::WORKLOAD].contains(&&*options.workload);
+    if (options.is_json || options.is_function) && !is_one_way {
+        return Err("--json and --function require the workload reliable or best_effort".into());
     }
     if options.nodes < 2 {
         return Err("--nodes must be at least 2".into());

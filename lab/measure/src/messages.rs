@@ -81,6 +81,30 @@ impl PeerMessage for Load {
     const KIND: &'static str = "measure.load/1";
 }
 
+/// A message without a reply, as the manual recommends it. The sample has 89 bytes of JSON.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(json)]
+pub(crate) struct Order {
+    id: u64,
+    customer: String,
+    quantity: u32,
+    price: f64,
+    is_gift: bool,
+}
+
+impl Order {
+    fn sample() -> Self {
+        Self {
+            id: 4_815_162_342,
+            customer: "user-0000012345".into(),
+            quantity: 3,
+            price: 19.99,
+            is_gift: false,
+        }
+    }
+}
+
 /// A request whose reply has the same size.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Bytes")]
@@ -166,11 +190,17 @@ pub(crate) async fn run(options: &Options, mode: Mode) -> Result<(bool, Value), 
     let (before, _, cpu_before) = to.arrivals(&peer, 1).await?;
 
     let (size, count) = (options.size, mode.count(options.count));
+    let is_json = options.is_json;
     let (told, called) = tokio::sync::oneshot::channel();
     let calling = {
         let peer = peer.clone();
         async move {
-            let _ = told.send(call(mode, &peer, size, count).await);
+            let called = if is_json {
+                call(mode, &peer, Order::sample(), size, count).await
+            } else {
+                call(mode, &peer, Load { bytes: vec![7; size].into() }, size, count).await
+            };
+            let _ = told.send(called);
         }
     };
     match placement {
@@ -213,7 +243,9 @@ pub(crate) async fn run(options: &Options, mode: Mode) -> Result<(bool, Value), 
 pub(crate) fn head(options: &Options, mode: Mode) -> Value {
     let mut head = json!({
         "workload": options.workload,
-        "size": options.size,
+        "size": (!options.is_json).then_some(options.size),
+        "json": options.is_json,
+        "function": options.is_function,
         "count": mode.count(options.count),
         "placement": options.placement.name(),
     });
@@ -224,8 +256,7 @@ pub(crate) fn head(options: &Options, mode: Mode) -> Value {
 }
 
 /// Makes a workload's calls in sequence. If the send queue is full, waits one millisecond and retries.
-async fn call(mode: Mode, peer: &Peer, size: usize, count: u64) -> Called {
-    let msg = Load { bytes: vec![7; size].into() };
+async fn call(mode: Mode, peer: &Peer, msg: impl PeerMessage, size: usize, count: u64) -> Called {
     let (mut errors, mut times) = (0, Vec::with_capacity((count / SAMPLE_EVERY) as usize + 1));
     let echo = Echo { bytes: vec![7; size].into() };
     let (mut first, mut in_flight) = (true, VecDeque::with_capacity(WINDOW));

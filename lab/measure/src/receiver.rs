@@ -9,12 +9,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, ClusterBuilder, Peer, PeerMessage};
+use actix_memberlist::{Cluster, ClusterBuilder, Peer, PeerMessage, handler_fn};
 use cpu_time::ProcessTime;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
+use tokio::sync::oneshot;
 
-use super::messages::{Echo, Load, Placement};
+use super::messages::{Echo, Load, Order, Placement};
 use super::{Error, Options, TIMEOUT};
 
 /// The workload name for the child process.
@@ -49,6 +50,13 @@ impl Handler<Load> for Counter {
     }
 }
 
+impl Handler<Order> for Counter {
+    type Result = ();
+    fn handle(&mut self, _: Order, _: &mut Context<Self>) {
+        self.arrived.fetch_add(1, Relaxed);
+    }
+}
+
 impl Handler<Echo> for Counter {
     type Result = MessageResult<Echo>;
     fn handle(&mut self, m: Echo, _: &mut Context<Self>) -> Self::Result {
@@ -76,16 +84,21 @@ pub(crate) fn node(name: &str, options: &Options, arbiter: &Arbiter) -> Result<C
     })
 }
 
-impl Counter {
-    fn new() -> Self {
-        Self { arrived: Arc::default(), cpu: ProcessTime::now() }
+/// Starts the handlers on the current thread, and returns a node that serves them.
+fn serve(node: ClusterBuilder, arrived: Arc<AtomicU64>, is_function: bool) -> ClusterBuilder {
+    let counter = Counter { arrived: arrived.clone(), cpu: ProcessTime::now() }.start();
+    let node = node.serve::<Echo>(counter.clone().recipient()).serve::<Progress>(counter.clone().recipient());
+    if is_function {
+        node.serve::<Load>(counting_function(arrived.clone())).serve::<Order>(counting_function(arrived))
+    } else {
+        node.serve::<Load>(counter.clone().recipient()).serve::<Order>(counter.recipient())
     }
+}
 
-    fn serve(counter: &Addr<Self>, node: ClusterBuilder) -> ClusterBuilder {
-        node.serve::<Load>(counter.clone().recipient())
-            .serve::<Echo>(counter.clone().recipient())
-            .serve::<Progress>(counter.clone().recipient())
-    }
+fn counting_function<M: PeerMessage<Result = ()>>(arrived: Arc<AtomicU64>) -> Recipient<M> {
+    handler_fn(async move |_: M| {
+        arrived.fetch_add(1, Relaxed);
+    })
 }
 
 /// The node that receives the messages.
@@ -104,10 +117,15 @@ pub(crate) enum Receiver {
 impl Receiver {
     pub(crate) async fn start(options: &Options, arbiter: &Arbiter) -> Result<Self, Error> {
         if options.placement.is_one_process() {
-            let counter = Counter::new();
-            let arrived = counter.arrived.clone();
-            let counter = Counter::start_in_arbiter(&arbiter.handle(), |_| counter);
-            let node = Counter::serve(&counter, node("to", options, arbiter)?).start().await?;
+            let arrived = Arc::<AtomicU64>::default();
+            let builder = node("to", options, arbiter)?;
+
+            let (sender, serving) = oneshot::channel();
+            let counted = arrived.clone();
+            let is_function = options.is_function;
+            arbiter.spawn_fn(move || drop(sender.send(serve(builder, counted, is_function))));
+
+            let node = serving.await?.start().await?;
             return Ok(Self::Here { node, arrived });
         }
         let mut program = Command::new(std::env::current_exe()?);
@@ -160,8 +178,8 @@ impl Receiver {
 
 /// Runs the receiving node in the child process until standard input is closed.
 pub(crate) async fn run(options: &Options) -> Result<(), Error> {
-    let counter = Counter::new().start();
-    let node = Counter::serve(&counter, node("to", options, &Arbiter::new())?).start().await?;
+    let builder = node("to", options, &Arbiter::new())?;
+    let node = serve(builder, Arc::default(), options.is_function).start().await?;
     println!("{}", node.view().local().addr);
     let _ = tokio::io::stdin().read(&mut [0]).await;
     node.shutdown().await;
