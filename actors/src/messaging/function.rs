@@ -223,3 +223,30 @@ fn call_in_span<M, Fut>(handler: impl FnOnce(M) -> Fut, msg: M, span: &HandlerSp
     let span = span.to_span();
     span.in_scope(|| handler(msg)).instrument(span)
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// Returns the number of calls until the first yield, if each call takes `call_time`.
+    async fn calls_per_slice(call_time: Duration, are_one_way: bool) -> u32 {
+        let mut slice = TimeSlice::begin();
+        let mut calls = 0;
+        loop {
+            advance(call_time).await;
+            calls += 1;
+            if slice.end_call(are_one_way).now_or_never().is_none() {
+                return calls;
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn function_yields_after_its_slice_or_at_most_twice_as_late_for_one_way_messages() {
+        assert_eq!(calls_per_slice(TIME_SLICE, true).await, 1);
+        assert_eq!(calls_per_slice(TIME_SLICE / 5, false).await, 5);
+        assert_eq!(calls_per_slice(TIME_SLICE / 5, true).await, 8);
+    }
+}

@@ -25,6 +25,10 @@ use tokio::time::{sleep, timeout};
 #[rtype(result = "u64")]
 struct Increment;
 
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct Numbered(u32);
+
 #[derive(Default, Serialize, Deserialize)]
 struct Counter(u64);
 
@@ -71,6 +75,26 @@ fn keyed_actors_on_plain_tokio_need_threads_and_the_error_says_so() {
             assert_eq!(keyed.at("key").ask(&Increment, WAIT_LIMIT).await, Ok(count));
         }
         keyed.stop_hosting().await;
+    });
+}
+
+#[test]
+fn function_on_plain_tokio_runs_on_a_worker_and_keeps_the_order() {
+    on_tokio(async |node, _| {
+        let (sender, mut calls) = mpsc::unbounded_channel();
+        let function = handler_fn(async move |Numbered(number)| {
+            sender.send((number, Handle::current().runtime_flavor())).unwrap();
+            tokio::task::yield_now().await;
+        });
+        let _serving = node.serve(function).unwrap();
+
+        for number in 0..10_000 {
+            drop(node.loopback().send_wait(&Numbered(number)).await.unwrap());
+        }
+        for number in 0..10_000 {
+            let call = timeout(WAIT_LIMIT, calls.recv()).await.unwrap();
+            assert_eq!(call, Some((number, RuntimeFlavor::MultiThread)));
+        }
     });
 }
 

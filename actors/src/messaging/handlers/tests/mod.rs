@@ -30,6 +30,7 @@ use crate::security::Credentials;
 use crate::supervisor::{RestartPolicy, Supervisor};
 use crate::test_hooks::fail_points::Hooks;
 
+mod functions;
 mod other_threads;
 
 /// Runs a test in an actix system whose clock is paused.
