@@ -12,6 +12,7 @@ pub use memberlist_protocol::internal::{
 };
 pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
+pub use memberlist_protocol::wire::native::encode_payload;
 
 pub use crate::assembly::agent::{for_agent, keyring_error, start_errors};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
@@ -45,7 +46,7 @@ pub use crate::public_types::handler_span::SavedSpan;
 pub use crate::public_types::json::fields::{decode_value, unknown_fields};
 pub use crate::public_types::link_observer::LinkObserver;
 pub use crate::public_types::message_bytes::MessageBytes;
-pub use crate::public_types::peer_message::{encode_message, encode_value, why_undecodable};
+pub use crate::public_types::peer_message::{encode_in, encode_message, encode_value, why_undecodable};
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
 use crate::public_types::trace_hook::SpanRelation;
 use crate::runtime::Restarts;

@@ -308,7 +308,8 @@ pub fn encode_value(value: &impl Serialize, then: &mut dyn FnMut(&[u8])) -> Resu
 }
 
 /// Encodes a message into a reusable buffer, and passes the bytes to `then`.
-pub(crate) fn encode_in<M: PeerMessage, T>(msg: &M, then: impl FnOnce(&[u8]) -> T) -> Result<T, SendError> {
+#[inline]
+pub fn encode_in<M: PeerMessage, T>(msg: &M, then: impl FnOnce(&[u8]) -> T) -> Result<T, SendError> {
     check::<M>();
     let mut bytes = take_buffer();
     let result = write(msg, &mut bytes).map(|()| then(&bytes));

@@ -68,12 +68,11 @@ impl<P> Common<P> {
         (last > 0).then(|| self.started.elapsed().saturating_sub(Duration::from_millis(last)))
     }
 
-    pub(super) fn record_publication(&self, now: Instant) {
+    /// Returns the time until which further publications need not be recorded.
+    pub(super) fn record_publication(&self, now: Instant) -> Instant {
         let at = now.saturating_duration_since(self.started).as_millis() as u64 + 1;
-        // A call usually only reads the value, so that publishing threads do not compete for it.
-        if self.last_published.load(Relaxed) < at {
-            self.last_published.fetch_max(at, Relaxed);
-        }
+        self.last_published.fetch_max(at, Relaxed);
+        self.started + Duration::from_millis(at)
     }
 
     pub(super) fn retries(&self) -> usize {

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use actix_memberlist::internal::unlogged;
+use actix_memberlist::internal::{unlogged, view_changes};
 use actix_memberlist::{Cluster, NodeId, Peer, SendError, Sent, TraceContext};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -77,6 +77,8 @@ pub(super) struct Destination {
     /// hub was last sent a sequence-number notice are considered.
     pub(super) lost: Option<u64>,
     peer: Option<Peer>,
+    /// The latest view in which the hub's node was found reachable, as a count of changes.
+    reachable_in: Option<u64>,
     /// The progress of replaying the messages that were published before this node knew of the hub. `None`
     /// once the hub has caught up.
     pub(super) behind: Option<CatchUpState>,
@@ -100,10 +102,21 @@ impl Destination {
             may_have_lost: false,
             lost: None,
             peer: None,
+            reachable_in: None,
             behind,
             can_keep: hub.record.label.is_some(),
             knows_retention: false,
         }
+    }
+
+    #[inline]
+    pub(super) fn is_unreachable(&mut self, node: &Cluster) -> bool {
+        // The count is read before the view, so that a concurrent change causes another check.
+        let view = Some(view_changes(node));
+        if self.reachable_in != view && !node.with_view(|view| view.is_unreachable(self.node.name())) {
+            self.reachable_in = view;
+        }
+        self.reachable_in != view
     }
 
     /// Sends [`KeepsLast`] to ask the hub to retain the last `count` messages, unless that request was

@@ -16,8 +16,8 @@ use std::marker::PhantomData;
 use std::sync::{Arc, OnceLock};
 
 use actix::Recipient;
-use actix_memberlist::internal::topic_counters;
-use actix_memberlist::{PeerMessage, SendError, to_bytes};
+use actix_memberlist::internal::{encode_in, topic_counters};
+use actix_memberlist::{PeerMessage, SendError};
 
 use crate::registry::entry::{Record, Role};
 use crate::registry::error::ServicesError;
@@ -218,13 +218,14 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// - [`SendError::TooLarge`] if the message exceeds 20 MiB.
     /// - [`SendError::Stopped`] if the node has stopped.
     pub fn publish(&self, msg: &M) -> Result<Published, SendError> {
-        let message = to_bytes(msg)?;
-        if message.len() > MAX_PUBLISHED {
-            return Err(SendError::TooLarge { len: message.len(), max: MAX_PUBLISHED });
-        }
-        let publisher = self.publisher();
-        let node = self.inner.node.upgrade().ok_or(SendError::Stopped)?;
-        publisher.publish(&node, &message)
+        encode_in(msg, |message| {
+            if message.len() > MAX_PUBLISHED {
+                return Err(SendError::TooLarge { len: message.len(), max: MAX_PUBLISHED });
+            }
+            let publisher = self.publisher();
+            let node = self.inner.node.upgrade().ok_or(SendError::Stopped)?;
+            publisher.publish(&node, message)
+        })?
     }
 
     fn key(&self) -> TopicKey {

@@ -1,11 +1,10 @@
 //! The wire format of published messages.
 
 use actix::Message;
-use actix_memberlist::internal::{Embedded, Encoding};
+use actix_memberlist::internal::{Embedded, Encoding, encode_payload};
 use actix_memberlist::{PeerMessage, SendError, to_bytes};
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use smallvec::{SmallVec, smallvec};
 
 /// The maximum size of a published message, in bytes.
 pub const MAX_PUBLISHED: usize = 20 << 20;
@@ -79,35 +78,47 @@ impl<M: Encoding> PeerMessage for Publication<M> {
 /// buffer saves allocations.
 const SHARED_BUFFER_SIZE: usize = 16 << 10;
 
-/// Encodes a published message for sending, and splits it into pieces if it exceeds the link's size limit,
-/// `longest`. A message that fits in one piece is written to `buffer`, which is shared if the topic `is_busy`.
-pub(super) fn publications(
-    at: Position,
-    message: &Bytes,
-    longest: usize,
-    buffer: &mut BytesMut,
-    is_busy: bool,
-) -> Result<SmallVec<[Bytes; 1]>, SendError> {
-    let longest = longest.saturating_sub(MESSAGE_OVERHEAD).max(MAX_SHORT_MESSAGE);
-    if message.len() <= longest {
-        // The publication's fields precede the encoded message.
-        let own = to_bytes(&Publication::Message(at, Embedded::new(AnyMessage)))?;
-        let len = own.len() + message.len();
-        if buffer.capacity() < len {
-            *buffer = BytesMut::with_capacity(if is_busy && len <= MAX_SHORT_MESSAGE {
-                SHARED_BUFFER_SIZE
-            } else {
-                len
-            });
+/// The memory into which a topic's publications are encoded.
+#[derive(Default)]
+pub(super) struct PublicationBuffer {
+    header: Vec<u8>,
+    bytes: BytesMut,
+}
+
+impl PublicationBuffer {
+    /// Encodes a message that needs no pieces. It shares an allocation with later messages if the topic `is_busy`.
+    #[inline]
+    pub(super) fn encode(
+        &mut self,
+        at: Position,
+        message: &[u8],
+        is_busy: impl FnOnce() -> bool,
+    ) -> Result<Bytes, SendError> {
+        self.header.clear();
+        let header = Publication::Message(at, Embedded::new(AnyMessage));
+        encode_payload(&header, &mut self.header).map_err(SendError::Encode)?;
+
+        let len = self.header.len() + message.len();
+        if self.bytes.capacity() < len {
+            let is_shared = len <= MAX_SHORT_MESSAGE && is_busy();
+            self.bytes = BytesMut::with_capacity(if is_shared { SHARED_BUFFER_SIZE } else { len });
         }
-        buffer.extend_from_slice(&own);
-        buffer.extend_from_slice(message);
-        return Ok(smallvec![buffer.split().freeze()]);
+        self.bytes.extend_from_slice(&self.header);
+        self.bytes.extend_from_slice(message);
+        Ok(self.bytes.split().freeze())
     }
-    let count = message.len().div_ceil(longest) as u32;
-    let pieces = (0..count).map(|index| {
-        let begin = index as usize * longest;
-        let bytes = message.slice(begin..message.len().min(begin + longest));
+}
+
+/// Returns the size of the largest message or piece for links whose size limit is `max_ordered`.
+pub(super) fn max_piece(max_ordered: usize) -> usize {
+    max_ordered.saturating_sub(MESSAGE_OVERHEAD).max(MAX_SHORT_MESSAGE)
+}
+
+/// Encodes a message in pieces of at most `max_piece` bytes.
+pub(super) fn encode_pieces(at: Position, message: &[u8], max_piece: usize) -> Result<Vec<Bytes>, SendError> {
+    let count = message.len().div_ceil(max_piece) as u32;
+    let pieces = (0..).zip(message.chunks(max_piece)).map(|(index, piece)| {
+        let bytes = Bytes::copy_from_slice(piece);
         to_bytes(&Publication::<AnyMessage>::Piece { at, index, left: count - 1 - index, bytes })
     });
     pieces.collect()

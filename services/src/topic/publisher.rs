@@ -1,14 +1,13 @@
 //! The sending side of a topic. The publisher numbers this node's messages and sends them to the nodes with
 //! subscribers.
 
-use std::collections::VecDeque;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use actix_memberlist::internal::{LogLimiter, TopicCounters, has_version_5, lock};
 use actix_memberlist::{Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, Sent, TraceContext};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -17,8 +16,10 @@ use super::common::Common;
 use super::departures::Finished;
 use super::destination::{CatchUpState, Destination, SendEncoded};
 use super::merge::Ages;
-use super::publication::{AnyMessage, MAX_SHORT_MESSAGE, Position, Publication, publications};
-use super::reach::{Delivery, Missed, Published, Reach};
+use super::publication::{
+    AnyMessage, MAX_SHORT_MESSAGE, Position, Publication, PublicationBuffer, encode_pieces, max_piece,
+};
+use super::reach::{Delivery, Missed, Published};
 use super::recent::Recent;
 use crate::registry::entry::Ended;
 use crate::registry::replica::Event;
@@ -47,8 +48,9 @@ pub(super) struct PublisherState {
     kept_from: u64,
     /// When this node last rejoined as a new instance, and the first sequence number that it used afterwards.
     pub(super) renamed: Option<(Instant, u64)>,
-    /// A reusable buffer into which outgoing messages are encoded.
-    buffer: BytesMut,
+    buffer: PublicationBuffer,
+    /// The time until which a further message would not change the time of the node's last publication.
+    recorded_until: Option<Instant>,
     topic: TopicKey,
     /// The nodes whose subscribers expect a different message KIND than this publisher sends. Each node is
     /// paired with the KIND that it expects.
@@ -71,6 +73,18 @@ impl PublisherState {
         tracing::warn!(%topic, kind, %node, %theirs, nodes, "subscribers expect a different KIND and do not receive the published messages");
     }
 
+    /// Returns the size above which a message of `len` bytes must be split.
+    #[inline]
+    fn max_piece(&mut self, node: &Cluster, len: usize) -> usize {
+        if len <= MAX_SHORT_MESSAGE {
+            return MAX_SHORT_MESSAGE;
+        }
+
+        // Include the local limit, because the message may later be replayed to hubs that are not known yet.
+        let peers = self.to.iter_mut().filter(|to| to.is_present).filter_map(|to| to.peer(node).ok());
+        max_piece(peers.map(Peer::max_ordered).fold(node.loopback().max_ordered(), usize::min))
+    }
+
     /// Sends a published message, or one piece of a large message, to a hub.
     pub(super) fn send(
         &mut self,
@@ -88,7 +102,7 @@ impl PublisherState {
         let before = self.recent.len();
         self.recent.forget(now);
         if self.recent.compact_if_quiet(now) {
-            self.buffer = BytesMut::new();
+            self.buffer = PublicationBuffer::default();
             return before;
         }
         before - self.recent.len()
@@ -135,7 +149,8 @@ impl Publisher {
             recent: Recent::new(common.bytes.clone()),
             kept_from: 1,
             renamed: None,
-            buffer: BytesMut::new(),
+            buffer: PublicationBuffer::default(),
+            recorded_until: None,
             topic,
             other_kinds,
             has_warned: false,
@@ -244,70 +259,106 @@ impl Publisher {
         is_more
     }
 
-    pub(super) fn publish(self: &Arc<Self>, node: &Cluster, message: &Bytes) -> Result<Published, SendError> {
+    pub(super) fn publish(self: &Arc<Self>, node: &Cluster, message: &[u8]) -> Result<Published, SendError> {
         let trace = node.trace_context();
-        let mut guard = self.lock();
-        let state = &mut *guard;
-        let kept = state.recent.kept();
+        let state = &mut *self.lock();
         let at = Position { epoch: state.epoch, number: state.number + 1 };
-        let mut longest = usize::MAX;
-        if message.len() > MAX_SHORT_MESSAGE {
-            // Include the local limit, because the message may later be replayed to hubs that are not known
-            // yet.
-            let peers = state.to.iter_mut().filter(|to| to.is_present).filter_map(|to| to.peer(node).ok());
-            longest = peers.map(Peer::max_ordered).fold(node.loopback().max_ordered(), usize::min);
-        }
         let now = Instant::now();
-        self.common.record_publication(now);
-        let pieces = publications(at, message, longest, &mut state.buffer, state.recent.is_busy(now))?;
-        let (mut deliveries, mut missed) = (VecDeque::with_capacity(state.to.len()), Vec::new());
+        if state.recorded_until.is_none_or(|until| now >= until) {
+            state.recorded_until = Some(self.common.record_publication(now));
+        }
+
+        let mut published = Published::new();
+        let max_piece = state.max_piece(node, message.len());
+        if message.len() <= max_piece {
+            let whole = [state.buffer.encode(at, message, || state.recent.is_busy(now))?];
+            self.send_to_hubs(node, state, at, &whole, trace, &mut published);
+            state.recent.push(at.number, now, whole, trace);
+        } else {
+            let pieces = encode_pieces(at, message, max_piece)?;
+            self.send_to_hubs(node, state, at, &pieces, trace, &mut published);
+            state.recent.push(at.number, now, pieces, trace);
+        }
+        state.number = at.number;
+        self.counters.published.fetch_add(1, Relaxed);
+
+        for behind in state.to.iter_mut().filter_map(|to| to.behind.as_mut()) {
+            behind.give_up(state.recent.first().unwrap_or(at.number + 1));
+        }
+        if !state.other_kinds.is_empty() {
+            state.warn(&self.common.warnings, now);
+            published.reach().other_kinds.clone_from(&state.other_kinds);
+        }
+        Ok(published)
+    }
+
+    /// Queues the pieces of a new message for all present hubs, and adds the deliveries to `published`.
+    #[inline]
+    fn send_to_hubs(
+        self: &Arc<Self>,
+        node: &Cluster,
+        state: &mut PublisherState,
+        at: Position,
+        pieces: &[Bytes],
+        trace: Option<TraceContext>,
+        published: &mut Published,
+    ) {
         for to in state.to.iter_mut().filter(|to| to.is_present) {
-            if let Some(behind) = &mut to.behind {
-                let (sender, sent) = oneshot::channel();
-                behind.waiting.push_back((at.number, sender));
-                deliveries.push_back((to.node.clone(), Delivery::Later(sent)));
-                continue;
-            }
-            let mut ready = to.send_keeps_last(node, at.epoch, kept);
-            for (i, piece) in pieces.iter().enumerate() {
-                let ready = std::mem::replace(&mut ready, Ok(()));
-                let ends = i + 1 == pieces.len();
-                // Subscribers get the message in the span of its last piece.
-                match ready.and_then(|()| to.send(node, state.send, piece.clone(), trace.filter(|_| ends))) {
-                    Ok(sent) => {
-                        let delivery = Delivery::Sent { sent, ends };
-                        deliveries.push_back((to.node.clone(), delivery));
+            let is_unreachable = to.is_unreachable(node);
+            let mut send = || {
+                if let Some(behind) = &mut to.behind {
+                    let (sender, sent) = oneshot::channel();
+                    behind.waiting.push_back((at.number, sender));
+                    if !is_unreachable {
+                        published.wait_for(&to.node, Delivery::Later(sent));
                     }
-                    Err(error) => {
-                        if error == SendError::Leaving && !to.may_have_lost {
-                            node.peer(&to.node)
-                                .filter(has_version_5)
-                                .inspect(|peer| drop(peer.cast(&Finished::Revoked)));
-                        }
-                        (to.needs_notice, to.may_have_lost) = (true, true);
-                        self.retry_later();
-                        to.lost.get_or_insert(at.number);
-                        missed.push((to.node.clone(), Missed::NotQueued(error)));
-                        break;
+                    return Ok(());
+                }
+
+                to.send_keeps_last(node, at.epoch, state.recent.kept())?;
+                for (index, piece) in pieces.iter().enumerate() {
+                    let ends = index + 1 == pieces.len();
+                    // Subscribers get the message in the span of its last piece.
+                    let sent = to.send(node, state.send, piece.clone(), trace.filter(|_| ends))?;
+                    if !is_unreachable {
+                        published.wait_for(&to.node, Delivery::Sent { sent, ends });
                     }
                 }
+                Ok(())
+            };
+
+            match send() {
+                Err(error) => {
+                    self.note_not_queued(node, to, at, &error);
+                    published.reach().missed.push((to.node.clone(), Missed::NotQueued(error)));
+                }
+                // The message stays queued, because the node may become reachable in time.
+                Ok(()) if is_unreachable => {
+                    published.reach().note_missed(&to.node, NotSent::Unknown(Cause::Unreachable))
+                }
+                Ok(()) => {}
             }
         }
-        self.counters.published.fetch_add(1, Relaxed);
-        state.number = at.number;
-        state.recent.push(at.number, now, pieces, trace);
-        state.warn(&self.common.warnings, now);
-        let first = state.recent.first().unwrap_or(at.number + 1);
-        state.to.iter_mut().filter_map(|to| to.behind.as_mut()).for_each(|behind| behind.give_up(first));
-        deliveries.retain(|(to, _)| {
-            let is_unreachable = node.with_view(|view| view.is_unreachable(to.name()));
-            if is_unreachable && !missed.iter().any(|(known, _)| known == to) {
-                // The message stays queued, because the node may become reachable in time.
-                missed.push((to.clone(), Missed::NotSent(NotSent::Unknown(Cause::Unreachable))));
-            }
-            !is_unreachable
-        });
-        let reach = Reach { reached: Vec::new(), missed, other_kinds: state.other_kinds.clone() };
-        Ok(Published { deliveries, reach })
+    }
+
+    #[cold]
+    fn note_not_queued(
+        self: &Arc<Self>,
+        node: &Cluster,
+        to: &mut Destination,
+        at: Position,
+        error: &SendError,
+    ) {
+        if *error == SendError::Leaving
+            && !to.may_have_lost
+            && let Some(peer) = node.peer(&to.node).filter(has_version_5)
+        {
+            let _ = peer.cast(&Finished::Revoked);
+        }
+
+        to.needs_notice = true;
+        to.may_have_lost = true;
+        to.lost.get_or_insert(at.number);
+        self.retry_later();
     }
 }

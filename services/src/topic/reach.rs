@@ -1,11 +1,11 @@
 //! Delivery reports for published messages.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use actix_memberlist::{NodeId, NotSent, SendError, Sent};
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 /// The delivery report for a published message, which lists the nodes that did and did not receive it.
@@ -56,44 +56,83 @@ pub(super) enum Delivery {
 #[derive(Debug)]
 #[must_use = "only this future reports which nodes received the message; `drop` it if you do not need the report"]
 pub struct Published {
-    pub(super) deliveries: VecDeque<(NodeId, Delivery)>,
-    pub(super) reach: Reach,
+    /// A topic with subscribers on one or two nodes needs no allocation for this list.
+    deliveries: SmallVec<[(NodeId, Delivery); 2]>,
+    /// The number of deliveries that have ended.
+    ended: usize,
+    /// `None` until there is anything to report.
+    reach: Option<Reach>,
+}
+
+impl Published {
+    pub(super) fn new() -> Self {
+        Self { deliveries: SmallVec::new(), ended: 0, reach: None }
+    }
+
+    #[inline]
+    pub(super) fn wait_for(&mut self, node: &NodeId, delivery: Delivery) {
+        self.deliveries.push((node.clone(), delivery));
+    }
+
+    pub(super) fn reach(&mut self) -> &mut Reach {
+        self.reach.get_or_insert_default()
+    }
+}
+
+impl Reach {
+    fn has_missed(&self, node: &NodeId) -> bool {
+        self.missed.iter().any(|(missed, _)| missed == node)
+    }
+
+    /// Lists a node as missed, unless it is listed already.
+    #[cold]
+    pub(super) fn note_missed(&mut self, node: &NodeId, why: NotSent) {
+        if !self.has_missed(node) {
+            self.missed.push((node.clone(), Missed::NotSent(why)));
+        }
+    }
 }
 
 impl Future for Published {
     type Output = Reach;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reach> {
-        let Self { deliveries, reach } = &mut *self;
-        while let Some((node, delivery)) = deliveries.front_mut() {
-            let missed = match delivery {
+        let Self { deliveries, ended, reach } = &mut *self;
+        let count = deliveries.len();
+        while let Some((node, delivery)) = deliveries.get_mut(*ended) {
+            match delivery {
                 Delivery::Sent { sent, ends } => {
-                    let sent = std::task::ready!(Pin::new(sent).poll(cx));
-                    let is_missed = reach.missed.iter().any(|(missed, _)| missed == node);
-                    if *ends && !is_missed && sent.is_ok() {
-                        reach.reached.push(node.clone());
+                    let outcome = ready!(Pin::new(sent).poll(cx));
+                    let reach = reach.get_or_insert_with(|| Reach {
+                        reached: Vec::with_capacity(count),
+                        ..Reach::default()
+                    });
+                    match outcome {
+                        Ok(()) if *ends && !reach.has_missed(node) => reach.reached.push(node.clone()),
+                        Ok(()) => {}
+                        Err(why) => reach.note_missed(node, why),
                     }
-                    sent.err().filter(|_| !is_missed).map(Missed::NotSent)
                 }
+                // The sender is dropped only if the node is gone.
                 Delivery::Later(sent) => {
-                    // The sender is dropped only if the node is gone.
-                    match std::task::ready!(Pin::new(sent).poll(cx)).unwrap_or(Err(SendError::Gone)) {
+                    match ready!(Pin::new(sent).poll(cx)).unwrap_or(Err(SendError::Gone)) {
                         Ok(pieces) => {
-                            let (node, last) = (node.clone(), pieces.len());
-                            deliveries.pop_front();
-                            for (i, sent) in pieces.into_iter().enumerate().rev() {
-                                deliveries
-                                    .push_front((node.clone(), Delivery::Sent { sent, ends: i + 1 == last }));
-                            }
-                            continue;
+                            let node = node.clone();
+                            let count = pieces.len();
+                            let pieces = (1..)
+                                .zip(pieces)
+                                .map(|(number, sent)| Delivery::Sent { sent, ends: number == count });
+                            deliveries.insert_many(*ended + 1, pieces.map(|piece| (node.clone(), piece)));
                         }
-                        Err(error) => Some(Missed::NotQueued(error)),
+                        Err(error) => reach
+                            .get_or_insert_default()
+                            .missed
+                            .push((node.clone(), Missed::NotQueued(error))),
                     }
                 }
-            };
-            reach.missed.extend(missed.map(|why| (node.clone(), why)));
-            deliveries.pop_front();
+            }
+            *ended += 1;
         }
-        Poll::Ready(std::mem::take(reach))
+        Poll::Ready(reach.take().unwrap_or_default())
     }
 }

@@ -1,5 +1,6 @@
 //! A buffer of a topic's recent messages, for replay to hubs. It uses no I/O and no clock.
 
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -75,7 +76,8 @@ impl Recent {
     pub(super) fn keep(&mut self, count: usize) -> bool {
         let (before, count) = (self.keep, count.min(MAX_MESSAGES) as u64);
         if before == 0 && count > 0 {
-            self.count(|all| all + TOPIC_OVERHEAD);
+            self.bytes += TOPIC_OVERHEAD;
+            self.total.fetch_add(TOPIC_OVERHEAD, Relaxed);
         }
         self.keep = before.max(count);
         self.keep > before
@@ -96,16 +98,17 @@ impl Recent {
         self.is_compact = false;
         let pieces = pieces.into_iter();
         let last = pieces.len().saturating_sub(1);
-        for (i, bytes) in pieces.enumerate() {
-            self.count(|all| all + bytes.len() + MESSAGE_OVERHEAD);
-            let trace = trace.filter(|_| i == last).map(Box::new);
-            self.pieces.push_back(Piece { number, at, ends: i == last, bytes, trace });
+        let before = self.bytes;
+        for (index, bytes) in pieces.enumerate() {
+            self.bytes += bytes.len() + MESSAGE_OVERHEAD;
+            let trace = trace.filter(|_| index == last).map(Box::new);
+            self.pieces.push_back(Piece { number, at, ends: index == last, bytes, trace });
         }
-        while self.pieces.len() > MAX_MESSAGES && self.has_several()
-            || self.bytes > MAX_BYTES && self.has_several()
-        {
-            self.drop_first();
+        while (self.pieces.len() > MAX_MESSAGES || self.bytes > MAX_BYTES) && self.has_several() {
+            self.remove_first();
         }
+        self.update_total(before);
+
         while self.total.load(Relaxed) > MAX_TOTAL_BYTES && !self.pieces.is_empty() {
             self.drop_first();
         }
@@ -115,31 +118,44 @@ impl Recent {
         self.pieces.front().map(|piece| piece.number) < self.pieces.back().map(|piece| piece.number)
     }
 
-    /// Applies `change` to the byte count of this buffer, and adjusts the node's total by the same amount.
-    fn count(&mut self, change: impl Fn(usize) -> usize) {
-        let before = self.bytes;
-        self.bytes = change(before);
-        if self.bytes > before {
-            self.total.fetch_add(self.bytes - before, Relaxed);
-        } else {
-            self.total.fetch_sub(before - self.bytes, Relaxed);
+    /// Adjusts the node's total after a change of this buffer, which had `before` bytes.
+    #[inline]
+    fn update_total(&self, before: usize) {
+        match self.bytes.cmp(&before) {
+            Ordering::Greater => _ = self.total.fetch_add(self.bytes - before, Relaxed),
+            Ordering::Less => _ = self.total.fetch_sub(before - self.bytes, Relaxed),
+            Ordering::Equal => {}
         }
     }
 
-    /// Evicts the oldest message, and remembers when it was published.
+    /// Evicts the oldest message.
     fn drop_first(&mut self) {
-        let Some((number, at)) = self.pieces.front().map(|piece| (piece.number, piece.at)) else { return };
-        while let Some(piece) = self.pieces.front().filter(|piece| piece.number == number) {
-            let len = piece.bytes.len() + MESSAGE_OVERHEAD;
-            self.count(|all| all - len);
-            self.pieces.pop_front();
+        let before = self.bytes;
+        self.remove_first();
+        self.update_total(before);
+    }
+
+    /// Removes the oldest message, and remembers when it was published. The caller must update the total.
+    #[inline]
+    fn remove_first(&mut self) {
+        while let Some(piece) = self.pieces.pop_front() {
+            self.bytes -= piece.bytes.len() + MESSAGE_OVERHEAD;
+            if piece.ends {
+                return self.mark(piece.at, piece.number);
+            }
         }
-        let count = self.marks.len();
-        if count >= 2 && self.marks[count - 1].0 - self.marks[count - 2].0 < MIN_MARK_GAP {
-            self.marks.pop_back();
+    }
+
+    #[inline]
+    fn mark(&mut self, at: Instant, number: u64) {
+        let mut latest = self.marks.iter_mut().rev();
+        match (latest.next(), latest.next()) {
+            (Some(last), Some(previous)) if last.0 < previous.0 + MIN_MARK_GAP => *last = (at, number),
+            _ => {
+                self.marks.push_back((at, number));
+                self.thin_marks(MAX_MARKS);
+            }
         }
-        self.marks.push_back((at, number));
-        self.thin_marks(MAX_MARKS);
     }
 
     /// Thins out the timestamps to at most `max`, so that older timestamps are further apart.
@@ -239,7 +255,7 @@ impl Recent {
 
 impl Drop for Recent {
     fn drop(&mut self) {
-        self.count(|_| 0);
+        self.total.fetch_sub(self.bytes, Relaxed);
     }
 }
 
