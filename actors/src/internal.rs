@@ -35,7 +35,7 @@ pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{JoinHealth, OddSide, START_PERIOD};
 pub use crate::maps::handles::LocalCopy;
 use crate::messaging::answers;
-pub use crate::messaging::handlers::FlowGate;
+pub use crate::messaging::handlers::{Batch, Call, CallReply, FlowGate};
 pub use crate::messaging::relay::{Forwarder, Relayed, Waiting};
 use crate::messaging::send_queues::losses;
 pub use crate::messaging::transfers::Transfer;

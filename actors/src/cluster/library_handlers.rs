@@ -4,6 +4,7 @@ use actix::Recipient;
 
 use crate::cluster::Cluster;
 use crate::cluster::registration::Registration;
+use crate::messaging::handlers::Batch;
 use crate::messaging::subscription::Subscription;
 use crate::public_types::Stopped;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request, check_numbered};
@@ -39,6 +40,16 @@ impl LibraryHandlers<'_> {
     ) -> Result<Subscription, Stopped> {
         check_numbered::<M>();
         self.register(Registration::requests(number, to))
+    }
+
+    /// Like [`serve_requests_at`](Self::serve_requests_at), but with one mailbox entry for many requests.
+    pub fn serve_batches_at<M: PeerMessage>(
+        self,
+        number: u64,
+        to: Recipient<Batch<Request<M>>>,
+    ) -> Result<Subscription, Stopped> {
+        check_numbered::<M>();
+        self.register(Registration::request_batches(number, to))
     }
 
     /// See [`Cluster::serve_upload_at`].

@@ -12,7 +12,7 @@ use crate::cluster::pump::Events;
 use crate::context::NodeShared;
 use crate::context::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::messaging::answers::Handled;
-use crate::messaging::handlers::{FlowGate, Forward, HandlerOwner, HandlerRegistration};
+use crate::messaging::handlers::{Batch, FlowGate, Forward, HandlerOwner, HandlerRegistration};
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
 use crate::public_types::upload::Upload;
@@ -166,6 +166,12 @@ impl Registration {
 
     pub(crate) fn requests<M: PeerMessage>(at: u64, to: Recipient<Request<M>>) -> Self {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::requests(number, at, to))
+    }
+
+    pub(crate) fn request_batches<M: PeerMessage>(at: u64, to: Recipient<Batch<Request<M>>>) -> Self {
+        Self::handler::<M, _>(to, false, move |number, to| {
+            HandlerRegistration::request_batches(number, at, to)
+        })
     }
 
     pub(crate) fn in_place<M: PeerMessage<Result = ()>>(

@@ -13,7 +13,7 @@ use tracing::Instrument;
 use tracing::instrument::Instrumented;
 
 use crate::messaging::channel::{CAPACITY, MailboxEntry, MessageSlot, PendingMessage, channel, poll_message};
-use crate::messaging::handlers::{Batch, Call, CallReply, Deadline, FunctionEntry};
+use crate::messaging::handlers::{Batch, Call, CallReply, FunctionEntry};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::now;
 use crate::runtime::tasks::SendTask;
@@ -84,8 +84,8 @@ where
                 }
                 Work::Batch(mut batch) => {
                     slice.one_way_calls = 0;
-                    while let Some((call, reply)) = batch.next() {
-                        let is_one_way = call.deadline.is_none();
+                    while let Some((call, reply)) = batch.next_call() {
+                        let is_one_way = call.start_by.is_none();
                         let _ =
                             AssertUnwindSafe(handle_call(call, reply, handler.clone())).catch_unwind().await;
                         slice.end_call(is_one_way).await;
@@ -213,7 +213,7 @@ async fn handle_call<M: Message, Fut: Future<Output = M::Result>>(
     reply: CallReply<'_, M::Result>,
     handler: impl FnOnce(M) -> Fut,
 ) {
-    if !call.deadline.is_some_and(Deadline::has_passed) {
+    if !call.is_late(now) {
         reply.send(call_in_span(handler, call.msg, &call.span).await);
     }
 }

@@ -1,21 +1,24 @@
-//! Passes messages from a feed to the task of a [`handler_fn`](crate::handler_fn), in batches.
+//! Passes messages in batches to a handler whose loop belongs to this library: a [`handler_fn`](crate::handler_fn), or
+//! a host of keyed actors.
 //!
 //! ```text
-//!   feed ──► batch ──► mailbox ──► the function's task ──► result ──► the message's place in the window
+//!   feed ──► batch ──► mailbox ──► the handler's loop ──► result ──► the message's place in the window
 //! ```
 //!
 //! A request to a mailbox costs three allocations, which is more than all other work for a short message. The feed
-//! must not call the function itself, because the feed may run on the node's thread.
+//! must not call the handler itself, because the feed may run on the node's thread.
 
 use std::any::Any;
+use std::borrow::Cow;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use actix::{Message, Recipient, WeakRecipient};
 use memberlist_protocol::internal::{SortedMap, lock};
 
-use super::deadline::Deadline;
 use super::pumps::ActorId;
 use super::queue::drop_all;
+use super::window::is_late;
 use crate::public_types::handler_span::HandlerSpan;
 
 /// The `WeakRecipient<Batch<M>>` of each running function in this process, because a `Recipient` does not reveal what
@@ -39,13 +42,39 @@ impl Drop for FunctionEntry {
     }
 }
 
-/// Returns the same mailbox as a recipient of batches, if it belongs to a running function.
-pub(super) fn find_function<M: Message<Result: Send> + Send + 'static>(
-    recipient: &Recipient<M>,
-) -> Option<Recipient<Batch<M>>> {
-    let functions = lock(&FUNCTIONS);
-    let entry = functions.get(&ActorId::of(recipient, None))?;
-    entry.downcast_ref::<WeakRecipient<Batch<M>>>()?.upgrade()
+/// The mailbox of a handler, with the form in which it takes its messages.
+pub(super) enum Target<M: Message<Result: Send> + Send> {
+    Requests(Recipient<M>),
+    Batches(Recipient<Batch<M>>),
+}
+
+impl<M: Message<Result: Send> + Send + 'static> Target<M> {
+    /// Chooses batches if `recipient` belongs to a running function.
+    pub(super) fn of(recipient: Recipient<M>) -> Self {
+        let functions = lock(&FUNCTIONS);
+        let entry = functions.get(&ActorId::of(&recipient, None));
+        let batches = entry.and_then(|entry| entry.downcast_ref::<WeakRecipient<Batch<M>>>()?.upgrade());
+        drop(functions);
+
+        match batches {
+            Some(batches) => Self::Batches(batches),
+            None => Self::Requests(recipient),
+        }
+    }
+
+    pub(super) fn actor(&self, unordered_kind: Option<&str>) -> ActorId {
+        match self {
+            Self::Requests(to) => ActorId::of(to, unordered_kind),
+            Self::Batches(to) => ActorId::of(to, unordered_kind),
+        }
+    }
+
+    pub(super) fn connected(&self) -> bool {
+        match self {
+            Self::Requests(to) => to.connected(),
+            Self::Batches(to) => to.connected(),
+        }
+    }
 }
 
 /// Identifies a call within its window. A place is reused once its call is cancelled, even if that call still runs.
@@ -55,17 +84,27 @@ pub(super) struct CallId {
     pub(super) number: u64,
 }
 
-pub(crate) struct Call<M> {
-    pub(crate) msg: M,
+/// One message of a [`Batch`].
+pub struct Call<M> {
+    /// The decoded message.
+    pub msg: M,
     /// The time by which a request must start. A one-way message has none.
-    pub(crate) deadline: Option<Deadline>,
+    pub(crate) start_by: Option<Instant>,
     pub(crate) span: HandlerSpan,
     pub(super) id: CallId,
 }
 
+impl<M> Call<M> {
+    /// Returns whether the handler must skip this call, because its caller has given up or is about to.
+    #[inline]
+    pub fn is_late(&self, now: impl FnOnce() -> Instant) -> bool {
+        self.start_by.is_some_and(|start_by| is_late(start_by, now()))
+    }
+}
+
 /// The window that waits for the results of a batch.
 pub(super) trait CallResults<R>: Send + Sync {
-    /// Reports that a call has ended. Without a result, the function has skipped the call, panicked or stopped.
+    /// Reports that a call has ended. Without a result, the handler has skipped the call, panicked or stopped.
     fn end(&self, id: CallId, result: Option<R>);
 
     /// Returns whether the feed has ended, and has counted its calls as lost.
@@ -73,7 +112,7 @@ pub(super) trait CallResults<R>: Send + Sync {
 }
 
 /// Consecutive calls from one feed. Dropping the batch fails its remaining calls.
-pub(crate) struct Batch<M: Message> {
+pub struct Batch<M: Message> {
     calls: std::vec::IntoIter<Call<M>>,
     window: Arc<dyn CallResults<M::Result>>,
 }
@@ -89,12 +128,12 @@ impl<M: Message> Batch<M> {
 
     /// Takes the next call, unless nobody waits for this batch any more.
     #[inline]
-    pub(crate) fn next(&mut self) -> Option<(Call<M>, CallReply<'_, M::Result>)> {
+    pub fn next_call(&mut self) -> Option<(Call<M>, CallReply<'_, M::Result>)> {
         if self.window.is_abandoned() {
             return None;
         }
         let call = self.calls.next()?;
-        let reply = CallReply { window: &*self.window, id: call.id, result: None };
+        let reply = CallReply { window: Some(Cow::Borrowed(&self.window)), id: call.id };
         Some((call, reply))
     }
 }
@@ -106,22 +145,33 @@ impl<M: Message> Drop for Batch<M> {
 }
 
 /// Ends a call when it is dropped, so that a panic or a stopping runtime ends the call too.
-pub(crate) struct CallReply<'a, R> {
-    window: &'a dyn CallResults<R>,
+pub struct CallReply<'a, R: 'static> {
+    /// `None` once the call has ended, or has a new reply.
+    window: Option<Cow<'a, Arc<dyn CallResults<R>>>>,
     id: CallId,
-    result: Option<R>,
 }
 
 impl<R> CallReply<'_, R> {
+    /// Ends the call with its result.
     #[inline]
-    pub(crate) fn send(mut self, result: R) {
-        self.result = Some(result);
+    pub fn send(mut self, result: R) {
+        if let Some(window) = self.window.take() {
+            window.end(self.id, Some(result));
+        }
+    }
+
+    /// Returns a reply that can outlive its batch.
+    pub fn into_owned(mut self) -> CallReply<'static, R> {
+        let window = self.window.take().map(|window| Cow::Owned(window.into_owned()));
+        CallReply { window, id: self.id }
     }
 }
 
 impl<R> Drop for CallReply<'_, R> {
     #[inline]
     fn drop(&mut self) {
-        self.window.end(self.id, self.result.take());
+        if let Some(window) = &self.window {
+            window.end(self.id, None);
+        }
     }
 }

@@ -19,7 +19,7 @@ thread_local! {
 
 /// A request's deadline. The handler must not start processing the request after this time.
 #[derive(Clone, Copy)]
-pub(crate) struct Deadline(pub(super) Instant);
+pub(crate) struct Deadline(Instant);
 
 impl Deadline {
     /// Takes the deadline out of the thread-local storage. The deadline belongs to the request that the

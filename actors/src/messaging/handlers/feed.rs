@@ -123,7 +123,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
                 next = self.fill_window(up_to);
             }
         }
-        self.window.flush();
+        self.window.flush(&self.queue.to);
 
         let taken = self.unreported - unreported_before;
         let unfinished = self.taken.len() + self.window.pending();
@@ -167,7 +167,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
 impl<T: Handled> HandlerFeed<T> {
     pub(super) fn new(queue: Arc<HandlerQueue<T>>) -> Self {
         let waker = Waker::from(Arc::new(queue.feed.clone()));
-        let window = RequestWindow::new(&queue.to, waker.clone());
+        let window = RequestWindow::new(waker.clone());
         let _ = queue.progress.uncollected.set(window.woken());
 
         Self {
@@ -223,7 +223,7 @@ impl<T: Handled> HandlerFeed<T> {
 
             let HandlerItem { msg, context, .. } = item;
             let locked = slots.get_or_insert_with(|| shared.lock());
-            let ended = self.window.push(locked, msg, start_by, context);
+            let ended = self.window.push(locked, &self.queue.to, msg, start_by, context);
             self.has_forwarded = true;
             self.batch_left -= 1;
 

@@ -62,7 +62,8 @@ mod wakeups;
 mod window;
 
 pub(crate) use self::backpressure::PausedKinds;
-pub(crate) use self::calls::{Batch, Call, CallReply, FunctionEntry};
+pub(crate) use self::calls::FunctionEntry;
+pub use self::calls::{Batch, Call, CallReply};
 pub(crate) use self::deadline::Deadline;
 pub use self::gate::FlowGate;
 pub(crate) use self::owner::HandlerOwner;

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::thread::ThreadId;
 
-use actix::Recipient;
 use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 
+use super::calls::Target;
 use super::context::MessageContext;
 use super::excess::{ExcessBytes, PAUSE_BYTES};
 use super::label::HandlerLabel;
@@ -123,7 +123,7 @@ impl<T> HandlerQueueState<T> {
 
 /// The queue of messages that are waiting for one handler.
 pub(super) struct HandlerQueue<T: Handled> {
-    pub(super) to: Recipient<T>,
+    pub(super) to: Target<T>,
     waiting: Mutex<HandlerQueueState<T>>,
     /// Changes only while `waiting` is locked.
     is_closed: AtomicBool,
@@ -139,7 +139,7 @@ pub(super) struct HandlerQueue<T: Handled> {
 
 impl<T: Handled> HandlerQueue<T> {
     pub(super) fn new(
-        to: Recipient<T>,
+        to: Target<T>,
         feed: FeedWaker,
         label: HandlerLabel,
         owner: HandlerOwner,

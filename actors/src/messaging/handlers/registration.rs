@@ -10,10 +10,10 @@ use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
+use super::calls::{Batch, Target};
 use super::feed::HandlerFeed;
 use super::label::HandlerLabel;
 use super::owner::HandlerOwner;
-use super::pumps::ActorId;
 use super::queue::{HandlerQueue, MessageQueue};
 use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue, to_responder};
 use super::{FlowGate, Handlers, UploadRoute};
@@ -57,7 +57,7 @@ impl HandlerRegistration {
             0,
             Box::new(move |handlers, core, owner| {
                 let label = HandlerLabel { kind: "untyped bytes", name: None };
-                let (queue, pump) = create_queue(handlers, core, to, label, owner, Lane::Ordered);
+                let (queue, pump) = create_queue(handlers, core, Target::of(to), label, owner, Lane::Ordered);
                 handlers.table.add_bytes(number, queue);
                 pump
             }),
@@ -72,12 +72,12 @@ impl HandlerRegistration {
         name: Option<Arc<str>>,
         to: Recipient<M>,
     ) -> Self {
-        Self::queued(number, at, name, to, |_, _| Some(|msg, _: &HandlerSpan| msg))
+        Self::queued(number, at, name, Target::of(to), |_, _| Some(|msg, _: &HandlerSpan| msg))
     }
 
     /// Creates a registration for a handler that receives each message of type `M` together with its sender.
     pub(crate) fn from_peer<M: PeerMessage>(number: u64, at: u64, to: Recipient<FromPeer<M>>) -> Self {
-        Self::queued(number, at, None, to, |from, _| {
+        Self::queued(number, at, None, Target::of(to), |from, _| {
             let from = from.id()?.clone();
             Some(|msg, _: &HandlerSpan| FromPeer { from, msg })
         })
@@ -90,7 +90,7 @@ impl HandlerRegistration {
         to: Recipient<T>,
         variant: impl Fn(Option<&NodeId>) -> Option<V> + Send + Sync + 'static,
     ) -> Self {
-        Self::queued(number, 0, None, to, move |from, _| {
+        Self::queued(number, 0, None, Target::of(to), move |from, _| {
             let convert = variant(from.id())?;
             Some(|msg, _: &HandlerSpan| convert(msg))
         })
@@ -99,6 +99,19 @@ impl HandlerRegistration {
     /// Creates a registration for a handler that receives each message of type `M` together with its sender
     /// and deadline.
     pub(crate) fn requests<M: PeerMessage>(number: u64, at: u64, to: Recipient<Request<M>>) -> Self {
+        Self::requests_to(number, at, Target::of(to))
+    }
+
+    /// Like [`requests`](Self::requests), for a handler that takes batches.
+    pub(crate) fn request_batches<M: PeerMessage>(
+        number: u64,
+        at: u64,
+        to: Recipient<Batch<Request<M>>>,
+    ) -> Self {
+        Self::requests_to(number, at, Target::Batches(to))
+    }
+
+    fn requests_to<M: PeerMessage>(number: u64, at: u64, to: Target<Request<M>>) -> Self {
         Self::queued(number, at, None, to, |from, deadline| {
             let from = from.id()?.clone();
             Some(move |msg, span: &HandlerSpan| Request { from, deadline, msg, span: span.clone() })
@@ -109,7 +122,7 @@ impl HandlerRegistration {
         number: u64,
         at: u64,
         name: Option<Arc<str>>,
-        to: Recipient<T>,
+        to: Target<T>,
         wrap: impl Wrap<W>,
     ) -> Self
     where
@@ -207,7 +220,7 @@ impl HandlerRegistration {
 fn create_queue<T: Handled>(
     handlers: &Handlers,
     core: &Arc<Core>,
-    to: Recipient<T>,
+    to: Target<T>,
     label: HandlerLabel,
     owner: HandlerOwner,
     lane: Lane,
@@ -215,7 +228,7 @@ fn create_queue<T: Handled>(
     if owner == HandlerOwner::Application {
         core.intake.note_handler();
     }
-    let actor = ActorId::of(&to, (lane != Lane::Ordered).then_some(label.kind));
+    let actor = to.actor((lane != Lane::Ordered).then_some(label.kind));
     let slot = handlers.pumps.reserve(core, (owner == HandlerOwner::Application).then_some(actor));
 
     let queue =

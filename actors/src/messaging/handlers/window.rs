@@ -4,8 +4,8 @@
 //! number of completed requests, not on the number of pending requests.
 //!
 //! actix skips a message if nobody awaits its result. So when a request reaches its deadline, this module
-//! cancels the request by dropping its future. A handler function gets [batches of calls](super::calls) instead of
-//! requests, and checks their deadlines itself.
+//! cancels the request by dropping its future. A handler that gets [batches of calls](super::calls) instead of
+//! requests checks their deadlines itself.
 //!
 //! If the handler has already started the request, the handler keeps running, and its completion cannot be
 //! observed. Its place is freed nevertheless, because a few calls that hang would otherwise fill the window.
@@ -27,9 +27,9 @@ use memberlist_protocol::internal::lock;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
-use super::calls::{Batch, Call, CallId, CallResults, find_function};
+use super::calls::{Batch, Call, CallId, CallResults, Target};
 use super::context::MessageContext;
-use super::deadline::{self, Deadline};
+use super::deadline;
 use crate::messaging::answers::Handled;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::{self, now};
@@ -124,7 +124,7 @@ enum SlotState<R> {
     Free,
     /// A request to an actor is pending.
     Requested,
-    /// The call of a function with this number is pending.
+    /// The call with this number is pending.
     Called(u64),
     /// The call has ended or the request was cancelled, and the feed has not collected it yet.
     Ended(Result<R, MailboxError>),
@@ -133,7 +133,7 @@ enum SlotState<R> {
 /// Storage for one in-flight request. It is reused after the request completes.
 struct RequestSlot<T: Handled> {
     state: SlotState<T::Result>,
-    /// `None` in the window of a function.
+    /// `None` if the handler takes batches.
     to_actor: Option<ActorRequest<T>>,
     context: Option<MessageContext>,
 }
@@ -213,7 +213,7 @@ pub(super) struct Slots<T: Handled> {
     next_check: Option<Instant>,
 }
 
-/// The state that a `RequestWindow` shares with the task that cancels its expired requests, and with a function.
+/// The state that a `RequestWindow` shares with the task that cancels its expired requests, and with its batches.
 pub(super) struct WindowShared<T: Handled> {
     slots: Mutex<Slots<T>>,
     woken: Arc<Woken>,
@@ -291,7 +291,9 @@ pub(super) fn last_late_deadline(at: Instant) -> Instant {
 /// the request completes.
 pub(super) struct RequestWindow<T: Handled> {
     shared: Arc<WindowShared<T>>,
-    target: Target<T>,
+    /// The calls for the next batch.
+    unsent: Vec<Call<T>>,
+    last_call: u64,
     busy: u64,
     woken: Arc<Woken>,
     /// A reusable buffer for completed requests.
@@ -300,22 +302,12 @@ pub(super) struct RequestWindow<T: Handled> {
     has_deadlines: bool,
 }
 
-enum Target<T: Handled> {
-    Actor(Recipient<T>),
-    Function { to: Recipient<Batch<T>>, unsent: Vec<Call<T>>, last_number: u64 },
-}
-
 /// A completed request with its result. A cancelled request has the result [`MailboxError::Timeout`].
 pub(super) type Ended<T> = (MessageContext, Result<<T as Message>::Result, MailboxError>);
 
 impl<T: Handled> RequestWindow<T> {
-    /// Creates a window for the handler `to`, which wakes `task` when a request completes.
-    pub(super) fn new(to: &Recipient<T>, task: Waker) -> Self {
-        let target = match find_function(to) {
-            Some(to) => Target::Function { to, unsent: Vec::new(), last_number: 0 },
-            None => Target::Actor(to.clone()),
-        };
-
+    /// Creates a window that wakes `task` when a request completes.
+    pub(super) fn new(task: Waker) -> Self {
         let woken =
             Arc::new(Woken { bits: 0.into(), task, actor_thread: OnceLock::new(), panicked: false.into() });
         let shared = Arc::new(WindowShared {
@@ -324,7 +316,15 @@ impl<T: Handled> RequestWindow<T> {
             earlier: Notify::new(),
             is_abandoned: false.into(),
         });
-        Self { shared, target, busy: 0, woken, ended: Vec::new(), has_deadlines: false }
+        Self {
+            shared,
+            unsent: Vec::new(),
+            last_call: 0,
+            busy: 0,
+            woken,
+            ended: Vec::new(),
+            has_deadlines: false,
+        }
     }
 
     /// Returns the state that this window shares with the task that cancels expired requests. Lock this state
@@ -371,6 +371,7 @@ impl<T: Handled> RequestWindow<T> {
     pub(super) fn push(
         &mut self,
         slots: &mut Slots<T>,
+        to: &Target<T>,
         msg: T,
         start_by: Option<Instant>,
         context: MessageContext,
@@ -383,18 +384,18 @@ impl<T: Handled> RequestWindow<T> {
         let until = context.until;
         self.has_deadlines |= until.is_some();
 
-        match &mut self.target {
-            Target::Actor(to) => {
+        match to {
+            Target::Requests(to) => {
                 let request = slot.to_actor.get_or_insert_with(|| ActorRequest::new(to, &self.woken, at));
                 if let Some(result) = request.send(msg, start_by, &context.span) {
                     return Some((context, result));
                 }
                 slot.state = SlotState::Requested;
             }
-            Target::Function { unsent, last_number, .. } => {
-                *last_number += 1;
-                let id = CallId { place: at, number: *last_number };
-                unsent.push(Call { msg, deadline: start_by.map(Deadline), span: context.span.clone(), id });
+            Target::Batches(_) => {
+                self.last_call += 1;
+                let id = CallId { place: at, number: self.last_call };
+                self.unsent.push(Call { msg, start_by, span: context.span.clone(), id });
                 slot.state = SlotState::Called(id.number);
             }
         }
@@ -410,14 +411,15 @@ impl<T: Handled> RequestWindow<T> {
         None
     }
 
-    /// Sends the calls that have been pushed to a function. The slots must not be locked.
+    /// Sends the calls that have been pushed, if `to` takes batches. The slots must not be locked.
     #[inline]
-    pub(super) fn flush(&mut self) {
-        if let Target::Function { to, unsent, .. } = &mut self.target
-            && !unsent.is_empty()
+    pub(super) fn flush(&mut self, to: &Target<T>) {
+        if let Target::Batches(to) = to
+            && !self.unsent.is_empty()
         {
             // The next batch probably has the same size.
-            let calls = std::mem::replace(unsent, Vec::with_capacity(unsent.len()));
+            let next = Vec::with_capacity(self.unsent.len());
+            let calls = std::mem::replace(&mut self.unsent, next);
             to.do_send(Batch::new(calls, self.shared.clone()));
         }
     }

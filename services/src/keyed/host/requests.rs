@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::internal::{LibraryHandlers, now};
+use actix_memberlist::internal::{Batch, LibraryHandlers};
 use actix_memberlist::{Cluster, JoinState, NodeId, PeerMessage, Request, Stopped, Subscription};
 use ecow::EcoString;
 use tracing::Span;
@@ -45,7 +45,7 @@ impl RequestType {
             kind: M::KIND,
             check: Inner::check_type::<M>,
             serve: |node, number, host| {
-                LibraryHandlers(node).serve_requests_at::<Deliver<M>>(number, host.clone().recipient())
+                LibraryHandlers(node).serve_batches_at::<Deliver<M>>(number, host.clone().recipient())
             },
         }
     }
@@ -63,29 +63,38 @@ struct Incoming {
 }
 
 impl Incoming {
+    #[inline]
+    fn new<M: PeerMessage>(request: Request<Deliver<M>>, now: Reading) -> Self {
+        // Only the handler enters the span. The start of the actor and the host's own work are not part of
+        // the trace.
+        let span = Some(request.span()).filter(|span| !span.is_disabled()).map(Box::new);
+        let Request { from, deadline, msg: Deliver { key, ticket, body, .. }, .. } = request;
+        let deadline = deadline.unwrap_or_else(|| now.monotonic + NO_DEADLINE);
+        Self { from, deadline, kind: M::KIND, key, ticket, body, span }
+    }
+
     fn is_nested(&self) -> bool {
         self.ticket & IS_NESTED != 0
     }
 }
 
-impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
-    type Result = Admission;
+impl<M: PeerMessage> Handler<Batch<Request<Deliver<M>>>> for Host {
+    type Result = ();
 
-    fn handle(&mut self, request: Request<Deliver<M>>, ctx: &mut Context<Self>) -> Self::Result {
-        // Only the handler enters the span. The start of the actor and the host's own work are not part of
-        // the trace.
-        let span = Some(request.span()).filter(|span| !span.is_disabled()).map(Box::new);
-        let Request { from, deadline, msg: Deliver { key, ticket, body, .. }, .. } = request;
-        let deadline = deadline.unwrap_or_else(|| now() + NO_DEADLINE);
-        self.receive(Incoming { from, deadline, kind: M::KIND, key, ticket, body, span }, ctx)
+    fn handle(&mut self, mut batch: Batch<Request<Deliver<M>>>, ctx: &mut Context<Self>) {
+        while let Some((call, reply)) = batch.next_call() {
+            let now = clock::read();
+            if !call.is_late(|| now.monotonic) {
+                self.receive(Incoming::new(call.msg, now), now, ctx).respond(reply);
+            }
+        }
     }
 }
 
 impl Host {
     /// Adds a request to its key's queue, or rejects the request.
-    fn receive(&mut self, request: Incoming, ctx: &mut Context<Self>) -> Admission {
+    fn receive(&mut self, request: Incoming, now: Reading, ctx: &mut Context<Self>) -> Admission {
         let slot = slot_of(&request.key);
-        let now = clock::read();
         let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
         let admitted = self.admit(slot, &request, now);
         let handler = match admitted.and(handler.ok_or(Refusal::Undecodable)) {

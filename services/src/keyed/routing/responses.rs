@@ -3,14 +3,12 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use actix::Actor;
-use actix::dev::MessageResponse;
-use actix_memberlist::internal::{begin_transfer, report_lost_response, unlogged};
-use actix_memberlist::{Cluster, NodeId, Peer, PeerMessage, Request, SendError, WeakCluster};
+use actix_memberlist::internal::{CallReply, begin_transfer, report_lost_response, unlogged};
+use actix_memberlist::{Cluster, NodeId, Peer, PeerMessage, SendError, WeakCluster};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::messages::{Answer, Deliver, Outcome, Reply};
+use super::messages::{Answer, Outcome, Reply};
 use super::queue::{Load, Outlet};
 
 /// The memory of a task that waits to send an answer, in bytes.
@@ -29,20 +27,23 @@ pub(crate) enum Admission {
     Deferred,
 }
 
-impl<A: Actor, M: PeerMessage> MessageResponse<A, Request<Deliver<M>>> for Admission {
-    fn handle(self, _: &mut A::Context, response: Option<oneshot::Sender<Reply<M>>>) {
-        let respond = |outcome| drop(response.map(|response| response.send(Reply { outcome, of: None })));
+impl Admission {
+    #[inline]
+    pub(crate) fn respond<M: PeerMessage>(self, reply: CallReply<'_, Reply<M>>) {
+        let response = |outcome| Reply { outcome, of: None };
         match self {
-            Self::Done(outcome) => respond(Some(outcome)),
+            Self::Done(outcome) => reply.send(response(Some(outcome))),
             Self::Held(outlet, load) => {
                 load.held.fetch_add(1);
+                let reply = reply.into_owned();
                 outlet.connect(move |outcome| {
                     load.held.fetch_sub(1);
-                    respond(Some(outcome));
+                    reply.send(response(Some(outcome)));
                 });
             }
             Self::HeldForWorker(outlet, load) => {
                 load.held.fetch_add(1);
+                let reply = reply.into_owned();
                 let (sender, outcome) = oneshot::channel();
                 outlet.connect(move |outcome| drop(sender.send(outcome)));
                 // The task must outlive the host, which refuses its queued requests when it is dropped.
@@ -50,10 +51,10 @@ impl<A: Actor, M: PeerMessage> MessageResponse<A, Request<Deliver<M>>> for Admis
                 actix::spawn(async move {
                     let outcome = outcome.await.unwrap_or(Outcome::Interrupted);
                     load.held.fetch_sub(1);
-                    respond(Some(outcome));
+                    reply.send(response(Some(outcome)));
                 });
             }
-            Self::Deferred => respond(None),
+            Self::Deferred => reply.send(response(None)),
         }
     }
 }

@@ -7,7 +7,7 @@ use actix::Recipient;
 
 use super::*;
 use crate::messaging::function::handler_fn;
-use crate::messaging::handlers::calls::find_function;
+use crate::messaging::handlers::calls::Target;
 use crate::messaging::handlers::context::MessageContext;
 use crate::messaging::handlers::window::{RequestWindow, WINDOW_SIZE};
 use crate::runtime::after;
@@ -136,7 +136,7 @@ fn function_whose_runtime_stops_fails_each_request_once() {
         all.sort_unstable_by_key(|(question, _)| *question);
         assert_eq!(all, Vec::from_iter((0..100).map(|question| (question, HandlerResult::HandlerGone))));
         assert_eq!(dropped(&node, "handler_gone"), 100);
-        assert!(find_function(&function).is_none());
+        assert!(matches!(Target::of(function), Target::Requests(_)), "the function is still listed");
     });
 }
 
@@ -145,14 +145,15 @@ fn function_skips_the_calls_of_a_dropped_window() {
     simulate(async {
         let node = node().await;
         let (function, seen) = recorder(Duration::from_secs(1));
-        let mut window = RequestWindow::new(&function, Waker::noop().clone());
+        let target = Target::of(function);
+        let mut window = RequestWindow::new(Waker::noop().clone());
         let from = peer();
         for number in 0..3 {
             let mut message = IncomingMessage::new(&from, Number::KIND, Payload::Read(b""));
             let context = MessageContext::new(&node.core, &mut message, HandlerSpan::NONE, None);
-            window.push(&mut window.shared().lock(), Number(number), None, context);
+            window.push(&mut window.shared().lock(), &target, Number(number), None, context);
         }
-        window.flush();
+        window.flush(&target);
         settle().await;
 
         drop(window);
