@@ -123,6 +123,10 @@ impl<T> LinkSender<T> {
     /// messages therefore cannot occupy the whole buffer.
     #[inline]
     pub fn has_room(&self, bytes: usize) -> bool {
+        if self.count < self.max && self.bytes + bytes <= self.max_bytes {
+            return true;
+        }
+
         let more = if self.lanes.iter().all(|track| track.paused.is_empty()) { 0 } else { 4 };
         let with = |max: usize| max + max.checked_div(more).unwrap_or(0);
         // One oversized message must not keep out the messages that add no bytes.

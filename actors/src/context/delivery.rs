@@ -8,6 +8,7 @@ use memberlist_protocol::gossip::Ticket;
 use memberlist_protocol::gossip::queue::BroadcastOutcome;
 use memberlist_protocol::internal::{ignore_poison, lock};
 
+use crate::context::outcome::OutcomeSender;
 use crate::metrics::Counters;
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::{AskError, Cause, NotSent};
@@ -17,9 +18,9 @@ use crate::runtime::{Reply, now};
 /// outcome is reported, the sender is told that the message was lost.
 pub(crate) enum DeliveryReport {
     /// The message is one-way, and its outcome is reported to the sender through this reply channel.
-    One(Reply<Result<(), NotSent>>),
+    One(OutcomeSender),
     /// Like `One`, for a message whose loss the library repairs or reports elsewhere, and which is never logged.
-    Unlogged(Reply<Result<(), NotSent>>),
+    Unlogged(OutcomeSender),
     /// The message is a request. A delivery failure is reported to the caller through this reply channel.
     /// When the link assigns a sequence number to the request, it takes the channel out of this variant.
     Ask(Option<Reply<Result<MessageBytes, AskError>>>),
@@ -33,7 +34,7 @@ impl DeliveryReport {
     #[inline]
     pub(crate) fn end(self, outcome: Result<(), NotSent>) {
         match self {
-            Self::One(reply) | Self::Unlogged(reply) => drop(reply.send(outcome)),
+            Self::One(reply) | Self::Unlogged(reply) => reply.send(outcome),
             Self::Ask(reply) => {
                 if let (Some(reply), Err(not_sent)) = (reply, outcome) {
                     let _ = reply.send(Err(AskError::NotSent(not_sent)));

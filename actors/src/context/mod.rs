@@ -8,6 +8,7 @@ pub(crate) mod datagrams;
 pub(crate) mod delivery;
 pub(crate) mod held_packets;
 pub(crate) mod local;
+pub(crate) mod outcome;
 pub(crate) mod packet_streams;
 pub(crate) mod packets;
 mod ping;

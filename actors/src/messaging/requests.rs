@@ -3,7 +3,6 @@
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,13 +16,14 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::context::delivery::DeliveryReport;
+use crate::context::outcome::lost;
 use crate::messaging::context::MessagingNode;
 use crate::messaging::send_queues::waiters::RETRY_INTERVAL;
-use crate::messaging::send_queues::{Link, MessageKind, OutboundMessage, WhenFull};
+use crate::messaging::send_queues::{MessageKind, OutboundMessage, WhenFull};
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
-use crate::public_types::{AskError, Cause, NotSent, SendError};
+use crate::public_types::{AskError, NotSent, SendError};
 use crate::runtime::{Core, after};
 
 /// The pending response to a request.
@@ -63,7 +63,8 @@ impl MessagingNode {
         (until, when_full): (Instant, WhenFull),
         trace: Option<TraceContext>,
     ) -> Result<Response, SendError> {
-        let (link, lane) = self.link_for(peer, handler, M::LANE, bytes.len())?;
+        let lane = self.lane_for(peer, handler, M::LANE, bytes.len())?;
+        let link = self.link_to(peer)?;
         let (reply, response) = oneshot::channel();
         let request = OutboundMessage {
             trace: trace.map(Box::new),
@@ -124,15 +125,15 @@ impl MessagingNode {
         wait.await
     }
 
-    /// Checks that a message of `len` bytes can be sent to `handler`. Returns the link and the lane for it.
+    /// Checks that a message of `len` bytes can be sent to `handler`, and returns the lane for it.
     #[inline(always)]
-    pub(crate) fn link_for(
+    pub(crate) fn lane_for(
         &self,
         peer: &NodeId,
         handler: HandlerName<'static>,
         lane: Lane,
         len: usize,
-    ) -> Result<(Arc<Link>, Lane), SendError> {
+    ) -> Result<Lane, SendError> {
         // A node can send typed messages to itself with any wire protocol.
         if let Err(error) = self.shared.check_kind(handler.kind)
             && self.core.view.borrow().local().id != *peer
@@ -148,18 +149,11 @@ impl MessagingNode {
             return Err(SendError::TooLarge { len, max });
         }
 
-        let lane = if len > Limits::of(&self.core.config).over(Carrier::Main) { Lane::Bulk } else { lane };
-        Ok((self.link_to(peer)?, lane))
+        Ok(if len > Limits::of(&self.core.config).over(Carrier::Main) { Lane::Bulk } else { lane })
     }
 }
 
-/// Returns the error to report when a message's reply channel was dropped inside this node. The error states
-/// that the delivery outcome is unknown.
-pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
-    NotSent::Unknown(if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost })
-}
-
-/// A future for the delivery outcome of a queued message or broadcast.
+/// A future for the delivery outcome of a queued broadcast.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     result: oneshot::Receiver<Result<(), NotSent>>,

@@ -1,8 +1,8 @@
 //! The handle for sending messages, requests, uploads and datagrams to another member.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::context::datagrams::Target;
 use crate::context::delivery::DeliveryReport;
+use crate::context::outcome::{self, OutcomeReceiver};
 use crate::messaging::context::MessagingNode;
-use crate::messaging::requests::{Outcome, Response};
-use crate::messaging::send_queues::{LinkStatus, MessageKind, OutboundMessage, WhenFull, losses};
+use crate::messaging::requests::Response;
+use crate::messaging::send_queues::{Link, LinkStatus, MessageKind, OutboundMessage, WhenFull, losses};
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
@@ -47,6 +47,8 @@ pub struct Peer {
     logs_losses: bool,
     pub(super) trace: TraceSource,
     pub(crate) node: Arc<MessagingNode>,
+    /// The link of the first one-way message. Finding it again would cost a lock that all peers share.
+    link: OnceLock<Arc<Link>>,
 }
 
 /// The source of the trace context that is attached to messages sent to a peer.
@@ -64,7 +66,8 @@ impl std::fmt::Debug for Peer {
 
 impl Peer {
     pub(crate) fn new(id: NodeId, node: Arc<MessagingNode>) -> Self {
-        Self { id, number: 0, datagrams: true, logs_losses: true, trace: TraceSource::Hook, node }
+        let link = OnceLock::new();
+        Self { id, number: 0, datagrams: true, logs_losses: true, trace: TraceSource::Hook, node, link }
     }
 
     pub(crate) fn into_numbered(self, number: u64) -> Self {
@@ -401,7 +404,7 @@ impl Peer {
         bytes: MessageBytes,
         when_full: WhenFull,
     ) -> Result<Sent, SendError> {
-        let (reply, report) = oneshot::channel();
+        let (reply, report) = outcome::channel(&self.node.core.stopped);
         let reply =
             if self.logs_losses { DeliveryReport::One(reply) } else { DeliveryReport::Unlogged(reply) };
         self.queue_one_way(kind, lane, of, bytes, reply, when_full).inspect_err(|error| {
@@ -409,7 +412,7 @@ impl Peer {
                 losses::report_refused(&self.node.core, &self.id, kind, error);
             }
         })?;
-        Ok(Sent(Outcome::new(report, &self.node.core)))
+        Ok(Sent(report))
     }
 
     #[inline(always)]
@@ -425,11 +428,26 @@ impl Peer {
         let handler = self.handler(kind);
         // Handlers of untyped bytes get no span.
         let trace = of.and_then(|_| self.trace_context()).map(Box::new);
-        let (link, lane) = self.node.link_for(&self.id, handler, lane, bytes.len())?;
+        let lane = self.node.lane_for(&self.id, handler, lane, bytes.len())?;
+        let found;
+        let link = match self.link.get() {
+            Some(link) if self.node.links.is_current(link) => link,
+            _ => {
+                found = self.find_link()?;
+                &found
+            }
+        };
 
         let what = MessageKind::Tell(handler);
         let outbound = OutboundMessage { what, of, bytes, report, trace, paused: None, when_full };
         link.send(&self.node.core, lane, outbound).map_err(|(error, _)| error)
+    }
+
+    #[inline(never)]
+    fn find_link(&self) -> Result<Arc<Link>, SendError> {
+        let link = self.node.link_to(&self.id)?;
+        self.link.get_or_init(|| link.clone());
+        Ok(link)
     }
 
     /// Queues a one-way message for the peer without returning a future for the delivery result. A failed
@@ -477,14 +495,14 @@ fn gone(core: &Core) -> SendError {
 /// If the peer has left or restarted, pending messages fail in the same way, but the reported cause is
 /// `PeerLeft` or `Replaced`.
 #[derive(Debug)]
-pub struct Sent(Outcome);
+pub struct Sent(OutcomeReceiver);
 
 impl Future for Sent {
     type Output = Result<(), NotSent>;
 
     #[inline]
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(cx)
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.poll(cx)
     }
 }
 

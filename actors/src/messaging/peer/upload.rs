@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Peer, gone};
 use crate::context::actor_messages::{OutboundUpload, ToTransport};
-use crate::messaging::requests::lost;
+use crate::context::outcome::lost;
 use crate::messaging::send_queues::losses;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;

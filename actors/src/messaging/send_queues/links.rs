@@ -1,7 +1,7 @@
 //! The registry of a node's links, with one link for each peer that the node sends messages to.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Instant;
 
 use memberlist_protocol::internal::{SortedMap, lock};
@@ -32,12 +32,17 @@ struct Registry {
     /// Recently used entries of `links`, by the random instance number of their peer. A search compares names,
     /// which costs as much as queueing the message.
     recent: [Option<Arc<Link>>; RECENT_LINKS],
+    /// The links that the latest leave has removed. The node may stop before their actors have ended them.
+    drained: Vec<Weak<Link>>,
     closed: bool,
 }
 
 impl Registry {
     fn take_all(&mut self) -> SortedMap<NodeId, Arc<Link>> {
         self.recent = Default::default();
+        for link in self.links.values() {
+            link.is_registered.store(false, SeqCst);
+        }
         std::mem::take(&mut self.links)
     }
 }
@@ -92,6 +97,12 @@ impl Links {
         Ok((link, true))
     }
 
+    /// Returns whether [`to`](Self::to) would return this link for a peer. This takes no lock.
+    #[inline]
+    pub(crate) fn is_current(&self, link: &Link) -> bool {
+        link.is_registered.load(SeqCst) && !self.is_leaving()
+    }
+
     /// Returns the link to a peer, if it exists.
     pub(crate) fn get(&self, peer: &NodeId) -> Option<Arc<Link>> {
         self.lock().links.get(peer).cloned()
@@ -101,6 +112,7 @@ impl Links {
     pub(crate) fn remove(&self, link: &Arc<Link>) {
         let mut all = self.lock();
         if all.links.get(&link.peer).is_some_and(|known| Arc::ptr_eq(known, link)) {
+            link.is_registered.store(false, SeqCst);
             all.links.remove(&link.peer);
             all.recent[recent_index(&link.peer)] = None;
         }
@@ -163,7 +175,10 @@ impl Links {
             let unfinished = links.iter().filter(|link| link.status().queued > 0);
             observer.after_drain(&unfinished.map(|link| link.peer.clone()).collect::<Vec<_>>());
         }
-        let links = self.lock().take_all();
+        let mut all = self.lock();
+        let links = all.take_all();
+        all.drained = links.values().map(Arc::downgrade).collect();
+        drop(all);
         for link in links.into_values() {
             link.leave(Cause::Stopped);
         }
@@ -185,8 +200,9 @@ impl Links {
         let mut all = self.lock();
         all.closed = true;
         let links = all.take_all();
+        let drained = std::mem::take(&mut all.drained);
         drop(all);
-        for link in links.into_values() {
+        for link in links.into_values().chain(drained.iter().filter_map(Weak::upgrade)) {
             link.end(core, Cause::Stopped);
             link.inbox.close();
         }
@@ -229,6 +245,42 @@ mod tests {
 
             links.close(&node.core);
             assert_eq!(is_new(&own), Err(SendError::Stopped));
+        });
+    }
+
+    #[test]
+    fn link_is_current_only_while_it_is_registered_and_the_node_is_not_leaving() {
+        simulate(async {
+            let node = node().await;
+            let own = node.core.view.borrow().local().id.clone();
+            let links = Links::new(1000);
+            let link = links.to(&node.core, &own).unwrap().0;
+            assert!(links.is_current(&link));
+
+            links.set_leaving(true);
+            assert!(!links.is_current(&link));
+            links.set_leaving(false);
+            assert!(links.is_current(&link));
+
+            links.remove(&link);
+            assert!(!links.is_current(&link));
+        });
+    }
+
+    #[test]
+    fn closing_ends_a_drained_link_that_a_peer_handle_still_holds() {
+        simulate(async {
+            let node = node().await;
+            let own = node.core.view.borrow().local().id.clone();
+            let links = Links::new(1000);
+            let link = links.to(&node.core, &own).unwrap().0;
+
+            links.drain(&node.core, crate::runtime::now()).await;
+            links.set_leaving(false);
+            assert!(!links.is_current(&link) && !link.is_ended());
+
+            links.close(&node.core);
+            assert!(link.is_ended());
         });
     }
 }

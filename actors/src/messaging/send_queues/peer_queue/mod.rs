@@ -2,6 +2,7 @@
 //! queue outlives connections.
 
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
@@ -143,6 +144,8 @@ pub(crate) struct Link {
     /// The link's ID. Each link that this node creates gets a higher ID than the previous link.
     pub(crate) number: u64,
     pub(crate) inbox: Arc<Inbox<ToLink>>,
+    /// Whether this is the peer's link in [`Links`](super::Links).
+    pub(super) is_registered: AtomicBool,
     state: Mutex<LinkState>,
     /// The time at which the link was created.
     since: Instant,
@@ -185,6 +188,7 @@ impl Link {
             peer,
             number,
             inbox,
+            is_registered: AtomicBool::new(true),
             state: Mutex::new(state),
             since: now(),
             room: Notify::new(),

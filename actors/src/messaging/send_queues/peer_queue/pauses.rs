@@ -59,6 +59,7 @@ fn is_of(what: MessageKind, name: HandlerName<'_>) -> bool {
 }
 
 impl LinkState {
+    #[inline]
     pub(super) fn is_paused(&self, what: MessageKind) -> bool {
         self.paused.iter().any(|pause| is_of(what, HandlerName::read(&pause.kind)))
     }

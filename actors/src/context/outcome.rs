@@ -1,0 +1,222 @@
+//! Passes the delivery outcome of a one-way message from its link to its sender.
+//!
+//! A channel for each message would cost a fifth of a `send`, mostly for its allocation. So each thread reuses the
+//! cells of delivered messages.
+
+use std::cell::RefCell;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, fence};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use futures_util::task::AtomicWaker;
+
+use crate::public_types::{Cause, NotSent};
+
+/// The number of cells that a thread keeps. One acknowledgement can release hundreds of messages.
+const MAX_SPARE_CELLS: usize = 1024;
+
+thread_local! {
+    static SPARE_CELLS: RefCell<Vec<Arc<OutcomeCell>>> = const { RefCell::new(Vec::new()) };
+}
+
+#[derive(Debug)]
+struct OutcomeCell {
+    is_delivered: AtomicBool,
+    /// Holds `None` if the message was dropped without an outcome.
+    failure: OnceLock<Option<NotSent>>,
+    waker: AtomicWaker,
+    /// The flag of the sending node.
+    stopped: Arc<AtomicBool>,
+}
+
+impl OutcomeCell {
+    #[inline]
+    fn read(&self) -> Option<Result<(), NotSent>> {
+        if self.is_delivered.load(Acquire) {
+            return Some(Ok(()));
+        }
+        let failure = self.failure.get()?;
+        Some(Err(failure.unwrap_or_else(|| lost(&self.stopped))))
+    }
+}
+
+/// Returns the error to report when a message's reply channel was dropped inside this node. The error states
+/// that the delivery outcome is unknown.
+pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
+    NotSent::Unknown(if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost })
+}
+
+/// Returns both ends for the outcome of one message. `stopped` tells whether the sending node has stopped.
+#[inline]
+pub(crate) fn channel(stopped: &Arc<AtomicBool>) -> (OutcomeSender, OutcomeReceiver) {
+    let spare = SPARE_CELLS.try_with(|spare| spare.borrow_mut().pop()).ok().flatten();
+    let cell = spare.filter(|cell| Arc::ptr_eq(&cell.stopped, stopped)).unwrap_or_else(|| {
+        Arc::new(OutcomeCell {
+            is_delivered: AtomicBool::new(false),
+            failure: OnceLock::new(),
+            waker: AtomicWaker::new(),
+            stopped: stopped.clone(),
+        })
+    });
+    (OutcomeSender(Some(cell.clone())), OutcomeReceiver(Some(cell)))
+}
+
+/// Drops one end of a cell, and keeps the cell for reuse if the other end is gone.
+#[inline]
+fn release(cell: Arc<OutcomeCell>) {
+    if Arc::strong_count(&cell) > 1 {
+        return;
+    }
+    // The other end's last use of the cell must precede its reuse.
+    fence(Acquire);
+    if !cell.is_delivered.load(Relaxed) {
+        return;
+    }
+
+    cell.is_delivered.store(false, Relaxed);
+    // The thread-local is unavailable while the thread exits.
+    let _ = SPARE_CELLS.try_with(|spare| {
+        let mut spare = spare.borrow_mut();
+        if spare.len() < MAX_SPARE_CELLS {
+            spare.push(cell);
+        }
+    });
+}
+
+/// Reports the message as lost if it is dropped without an outcome.
+pub(crate) struct OutcomeSender(Option<Arc<OutcomeCell>>);
+
+impl OutcomeSender {
+    #[inline]
+    pub(crate) fn send(mut self, outcome: Result<(), NotSent>) {
+        let Some(cell) = self.0.take() else { return };
+        match outcome {
+            Ok(()) => cell.is_delivered.store(true, Release),
+            Err(why) => _ = cell.failure.set(Some(why)),
+        }
+        cell.waker.wake();
+        release(cell);
+    }
+
+    /// Returns whether nobody waits for the outcome.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.as_ref().is_none_or(|cell| Arc::strong_count(cell) == 1)
+    }
+}
+
+impl Drop for OutcomeSender {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(cell) = &self.0 {
+            let _ = cell.failure.set(None);
+            cell.waker.wake();
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct OutcomeReceiver(Option<Arc<OutcomeCell>>);
+
+impl OutcomeReceiver {
+    #[inline]
+    pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<Result<(), NotSent>> {
+        let Some(cell) = &self.0 else { return Poll::Pending };
+        if let Some(outcome) = cell.read() {
+            return Poll::Ready(outcome);
+        }
+
+        cell.waker.register(cx.waker());
+        let Some(outcome) = cell.read() else { return Poll::Pending };
+        // The sender may have missed the waker, which must not stay in a spare cell.
+        drop(cell.waker.take());
+        Poll::Ready(outcome)
+    }
+}
+
+impl Drop for OutcomeReceiver {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(cell) = self.0.take() {
+            release(cell);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::task::Waker;
+
+    use super::*;
+
+    const BUSY: NotSent = NotSent::Never(Cause::Busy);
+
+    fn poll(receiver: &OutcomeReceiver) -> Poll<Result<(), NotSent>> {
+        receiver.poll(&Context::from_waker(Waker::noop()))
+    }
+
+    fn spare_cells() -> usize {
+        SPARE_CELLS.with_borrow(Vec::len)
+    }
+
+    #[test]
+    fn cell_is_reused_only_after_both_ends_of_a_delivered_message_are_gone() {
+        let stopped = Arc::default();
+        let (sender, receiver) = channel(&stopped);
+        sender.send(Ok(()));
+        assert_eq!((poll(&receiver), spare_cells()), (Poll::Ready(Ok(())), 0));
+        drop(receiver);
+        assert_eq!(spare_cells(), 1);
+
+        let (sender, receiver) = channel(&stopped);
+        assert_eq!((poll(&receiver), spare_cells()), (Poll::Pending, 0));
+        assert!(!sender.is_closed());
+        drop(receiver);
+        assert!(sender.is_closed());
+        sender.send(Ok(()));
+        assert_eq!(spare_cells(), 1);
+
+        let (sender, receiver) = channel(&stopped);
+        sender.send(Err(BUSY));
+        assert_eq!(poll(&receiver), Poll::Ready(Err(BUSY)));
+        drop(receiver);
+        assert_eq!(spare_cells(), 0);
+    }
+
+    #[test]
+    fn dropped_message_is_lost_or_stopped_according_to_its_own_node() {
+        channel(&Arc::default()).0.send(Ok(()));
+        assert_eq!(spare_cells(), 1);
+
+        let stopped = Arc::default();
+        let (_, receiver) = channel(&stopped);
+        assert_eq!(poll(&receiver), Poll::Ready(Err(NotSent::Unknown(Cause::Lost))));
+        stopped.store(true, Relaxed);
+        assert_eq!(poll(&receiver), Poll::Ready(Err(NotSent::Unknown(Cause::Stopped))));
+    }
+
+    #[test]
+    fn spare_cells_are_limited() {
+        let stopped = Arc::default();
+        let senders: Vec<_> = (0..=MAX_SPARE_CELLS).map(|_| channel(&stopped).0).collect();
+        senders.into_iter().for_each(|sender| sender.send(Ok(())));
+        assert_eq!(spare_cells(), MAX_SPARE_CELLS);
+    }
+
+    #[tokio::test]
+    async fn each_outcome_from_another_thread_wakes_its_own_receiver() {
+        let outcome_of = |number: u32| if number.is_multiple_of(3) { Err(BUSY) } else { Ok(()) };
+        let (to_link, senders) = std::sync::mpsc::channel::<OutcomeSender>();
+        std::thread::spawn(move || {
+            (0..).zip(senders).for_each(|(number, sender)| sender.send(outcome_of(number)))
+        });
+
+        let stopped = Arc::default();
+        for number in 0..2000 {
+            let (sender, receiver) = channel(&stopped);
+            to_link.send(sender).unwrap();
+            assert_eq!(poll_fn(|cx| receiver.poll(cx)).await, outcome_of(number));
+        }
+    }
+}
