@@ -287,7 +287,7 @@ impl Publisher {
         }
         if !state.other_kinds.is_empty() {
             state.warn(&self.common.warnings, now);
-            published.reach().other_kinds.clone_from(&state.other_kinds);
+            published.set_other_kinds(&state.other_kinds);
         }
         Ok(published)
     }
@@ -330,12 +330,11 @@ impl Publisher {
             match send() {
                 Err(error) => {
                     self.note_not_queued(node, to, at, &error);
-                    published.reach().missed.push((to.node.clone(), Missed::NotQueued(error)));
+                    published.note_missed(to.node.clone(), Missed::NotQueued(error));
                 }
                 // The message stays queued, because the node may become reachable in time.
-                Ok(()) if is_unreachable => {
-                    published.reach().note_missed(&to.node, NotSent::Unknown(Cause::Unreachable))
-                }
+                Ok(()) if is_unreachable => published
+                    .note_missed(to.node.clone(), Missed::NotSent(NotSent::Unknown(Cause::Unreachable))),
                 Ok(()) => {}
             }
         }

@@ -56,17 +56,17 @@ pub(super) enum Delivery {
 #[derive(Debug)]
 #[must_use = "only this future reports which nodes received the message; `drop` it if you do not need the report"]
 pub struct Published {
-    /// A topic with subscribers on one or two nodes needs no allocation for this list.
-    deliveries: SmallVec<[(NodeId, Delivery); 2]>,
+    /// This future is moved several times for each message, so it has inline space for only one node.
+    deliveries: SmallVec<[(NodeId, Delivery); 1]>,
     /// The number of deliveries that have ended.
     ended: usize,
-    /// `None` until there is anything to report.
-    reach: Option<Reach>,
+    /// The report without the nodes that were reached. `None` while that is empty.
+    problems: Option<Box<Reach>>,
 }
 
 impl Published {
     pub(super) fn new() -> Self {
-        Self { deliveries: SmallVec::new(), ended: 0, reach: None }
+        Self { deliveries: SmallVec::new(), ended: 0, problems: None }
     }
 
     #[inline]
@@ -74,65 +74,72 @@ impl Published {
         self.deliveries.push((node.clone(), delivery));
     }
 
-    pub(super) fn reach(&mut self) -> &mut Reach {
-        self.reach.get_or_insert_default()
-    }
-}
-
-impl Reach {
-    fn has_missed(&self, node: &NodeId) -> bool {
-        self.missed.iter().any(|(missed, _)| missed == node)
+    pub(super) fn set_other_kinds(&mut self, other_kinds: &[(NodeId, Arc<str>)]) {
+        self.problems.get_or_insert_default().other_kinds = other_kinds.to_vec();
     }
 
     /// Lists a node as missed, unless it is listed already.
     #[cold]
-    pub(super) fn note_missed(&mut self, node: &NodeId, why: NotSent) {
-        if !self.has_missed(node) {
-            self.missed.push((node.clone(), Missed::NotSent(why)));
+    pub(super) fn note_missed(&mut self, node: NodeId, why: Missed) {
+        let reach = self.problems.get_or_insert_default();
+        if !reach.has_missed(&node) {
+            reach.missed.push((node, why));
         }
+    }
+
+    /// Adds the pieces of a message that was held back, behind the current delivery.
+    #[cold]
+    fn follow_pieces(&mut self, node: &NodeId, pieces: Vec<Sent>) {
+        let count = pieces.len();
+        let pieces = (1..).zip(pieces).map(|(number, sent)| Delivery::Sent { sent, ends: number == count });
+        self.deliveries.insert_many(self.ended + 1, pieces.map(|piece| (node.clone(), piece)));
+    }
+
+    #[inline]
+    fn take_report(&mut self) -> Reach {
+        let mut reach = self.problems.take().map_or_else(Reach::default, |problems| *problems);
+        reach.reached = Vec::with_capacity(self.deliveries.len());
+        for (node, delivery) in &self.deliveries {
+            if matches!(delivery, Delivery::Sent { ends: true, .. }) && !reach.has_missed(node) {
+                reach.reached.push(node.clone());
+            }
+        }
+        reach
+    }
+}
+
+impl Reach {
+    #[inline]
+    fn has_missed(&self, node: &NodeId) -> bool {
+        self.missed.iter().any(|(missed, _)| missed == node)
     }
 }
 
 impl Future for Published {
     type Output = Reach;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reach> {
-        let Self { deliveries, ended, reach } = &mut *self;
-        let count = deliveries.len();
-        while let Some((node, delivery)) = deliveries.get_mut(*ended) {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reach> {
+        let this = self.get_mut();
+        while let Some((node, delivery)) = this.deliveries.get_mut(this.ended) {
             match delivery {
-                Delivery::Sent { sent, ends } => {
-                    let outcome = ready!(Pin::new(sent).poll(cx));
-                    let reach = reach.get_or_insert_with(|| Reach {
-                        reached: Vec::with_capacity(count),
-                        ..Reach::default()
-                    });
-                    match outcome {
-                        Ok(()) if *ends && !reach.has_missed(node) => reach.reached.push(node.clone()),
-                        Ok(()) => {}
-                        Err(why) => reach.note_missed(node, why),
+                Delivery::Sent { sent, .. } => {
+                    if let Err(why) = ready!(Pin::new(sent).poll(cx)) {
+                        let node = node.clone();
+                        this.note_missed(node, Missed::NotSent(why));
                     }
                 }
-                // The sender is dropped only if the node is gone.
                 Delivery::Later(sent) => {
-                    match ready!(Pin::new(sent).poll(cx)).unwrap_or(Err(SendError::Gone)) {
-                        Ok(pieces) => {
-                            let node = node.clone();
-                            let count = pieces.len();
-                            let pieces = (1..)
-                                .zip(pieces)
-                                .map(|(number, sent)| Delivery::Sent { sent, ends: number == count });
-                            deliveries.insert_many(*ended + 1, pieces.map(|piece| (node.clone(), piece)));
-                        }
-                        Err(error) => reach
-                            .get_or_insert_default()
-                            .missed
-                            .push((node.clone(), Missed::NotQueued(error))),
+                    // The sender is dropped only if the node is gone.
+                    let queued = ready!(Pin::new(sent).poll(cx)).unwrap_or(Err(SendError::Gone));
+                    let node = node.clone();
+                    match queued {
+                        Ok(pieces) => this.follow_pieces(&node, pieces),
+                        Err(error) => this.note_missed(node, Missed::NotQueued(error)),
                     }
                 }
             }
-            *ended += 1;
+            this.ended += 1;
         }
-        Poll::Ready(reach.take().unwrap_or_default())
+        Poll::Ready(this.take_report())
     }
 }
