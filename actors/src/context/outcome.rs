@@ -4,12 +4,14 @@
 //! cells of delivered messages.
 
 use std::cell::RefCell;
+use std::pin::pin;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, fence};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use futures_util::task::AtomicWaker;
+use tokio::task::coop::consume_budget;
 
 use crate::public_types::{Cause, NotSent};
 
@@ -120,9 +122,11 @@ pub(crate) struct OutcomeReceiver(Option<Arc<OutcomeCell>>);
 
 impl OutcomeReceiver {
     #[inline]
-    pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<Result<(), NotSent>> {
+    pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<Result<(), NotSent>> {
         let Some(cell) = &self.0 else { return Poll::Pending };
         if let Some(outcome) = cell.read() {
+            // A connection on this thread must get a turn, although the outcomes of a whole burst are ready.
+            ready!(pin!(consume_budget()).poll(cx));
             return Poll::Ready(outcome);
         }
 
@@ -153,7 +157,7 @@ mod tests {
     const BUSY: NotSent = NotSent::Never(Cause::Busy);
 
     fn poll(receiver: &OutcomeReceiver) -> Poll<Result<(), NotSent>> {
-        receiver.poll(&Context::from_waker(Waker::noop()))
+        receiver.poll(&mut Context::from_waker(Waker::noop()))
     }
 
     fn spare_cells() -> usize {
@@ -202,6 +206,14 @@ mod tests {
         let senders: Vec<_> = (0..=MAX_SPARE_CELLS).map(|_| channel(&stopped).0).collect();
         senders.into_iter().for_each(|sender| sender.send(Ok(())));
         assert_eq!(spare_cells(), MAX_SPARE_CELLS);
+    }
+
+    #[tokio::test]
+    async fn task_yields_during_a_long_series_of_ready_outcomes() {
+        let (sender, receiver) = channel(&Arc::default());
+        sender.send(Ok(()));
+        assert!(poll(&receiver).is_ready());
+        assert!((0..1000).any(|_| poll(&receiver).is_pending()));
     }
 
     #[tokio::test]
