@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use actix::{Addr, Message, Recipient};
 use futures_util::FutureExt;
+use futures_util::future::Either;
 use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
 use tokio::task::{JoinSet, yield_now};
@@ -219,9 +220,15 @@ async fn handle_call<M: Message, Fut: Future<Output = M::Result>>(
 }
 
 #[inline]
-fn call_in_span<M, Fut>(handler: impl FnOnce(M) -> Fut, msg: M, span: &HandlerSpan) -> Instrumented<Fut> {
-    let span = span.to_span();
-    span.in_scope(|| handler(msg)).instrument(span)
+fn call_in_span<M, Fut>(
+    handler: impl FnOnce(M) -> Fut,
+    msg: M,
+    span: &HandlerSpan,
+) -> Either<Fut, Instrumented<Fut>> {
+    match span.get() {
+        None => Either::Left(handler(msg)),
+        Some(span) => Either::Right(span.in_scope(|| handler(msg)).instrument(span.clone())),
+    }
 }
 
 #[cfg(test)]

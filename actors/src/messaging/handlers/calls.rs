@@ -10,6 +10,7 @@
 
 use std::any::Any;
 use std::borrow::Cow;
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -91,7 +92,7 @@ pub struct Call<M> {
     /// The time by which a request must start. A one-way message has none.
     pub(crate) start_by: Option<Instant>,
     pub(crate) span: HandlerSpan,
-    pub(super) id: CallId,
+    id: CallId,
 }
 
 impl<M> Call<M> {
@@ -113,8 +114,47 @@ pub(super) trait CallResults<R>: Send + Sync {
 
 /// Consecutive calls from one feed. Dropping the batch fails its remaining calls.
 pub struct Batch<M: Message> {
-    calls: std::vec::IntoIter<Call<M>>,
+    calls: VecDeque<Call<M>>,
     window: Arc<dyn CallResults<M::Result>>,
+    spare_lists: Arc<SpareLists<M>>,
+}
+
+/// The lists of finished batches. Allocating a long list makes glibc merge its short free blocks, which then slows down
+/// the decoding of every message.
+type SpareLists<M> = Mutex<Vec<VecDeque<Call<M>>>>;
+
+/// A busy window has two batches in flight.
+const MAX_SPARE_LISTS: usize = 2;
+
+/// Collects the calls for the next batch of one window.
+pub(super) struct BatchBuilder<M> {
+    calls: VecDeque<Call<M>>,
+    last_number: u64,
+    spare_lists: Arc<SpareLists<M>>,
+}
+
+impl<M: Message> BatchBuilder<M> {
+    pub(super) fn new() -> Self {
+        Self { calls: VecDeque::new(), last_number: 0, spare_lists: Arc::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    /// Adds a call for a `place` in the window, and returns the call's number.
+    #[inline]
+    pub(super) fn push(&mut self, place: usize, msg: M, start_by: Option<Instant>, span: HandlerSpan) -> u64 {
+        self.last_number += 1;
+        self.calls.push_back(Call { msg, start_by, span, id: CallId { place, number: self.last_number } });
+        self.last_number
+    }
+
+    pub(super) fn take(&mut self, window: Arc<dyn CallResults<M::Result>>) -> Batch<M> {
+        let spare = lock(&self.spare_lists).pop().unwrap_or_default();
+        let calls = std::mem::replace(&mut self.calls, spare);
+        Batch { calls, window, spare_lists: self.spare_lists.clone() }
+    }
 }
 
 impl<M: Message> Message for Batch<M> {
@@ -122,17 +162,13 @@ impl<M: Message> Message for Batch<M> {
 }
 
 impl<M: Message> Batch<M> {
-    pub(super) fn new(calls: Vec<Call<M>>, window: Arc<dyn CallResults<M::Result>>) -> Self {
-        Self { calls: calls.into_iter(), window }
-    }
-
     /// Takes the next call, unless nobody waits for this batch any more.
     #[inline]
     pub fn next_call(&mut self) -> Option<(Call<M>, CallReply<'_, M::Result>)> {
         if self.window.is_abandoned() {
             return None;
         }
-        let call = self.calls.next()?;
+        let call = self.calls.pop_front()?;
         let reply = CallReply { window: Some(Cow::Borrowed(&self.window)), id: call.id };
         Some((call, reply))
     }
@@ -140,7 +176,12 @@ impl<M: Message> Batch<M> {
 
 impl<M: Message> Drop for Batch<M> {
     fn drop(&mut self) {
-        drop_all(self.calls.by_ref().inspect(|call| self.window.end(call.id, None)));
+        drop_all(self.calls.drain(..).inspect(|call| self.window.end(call.id, None)));
+
+        let mut spare_lists = lock(&self.spare_lists);
+        if spare_lists.len() < MAX_SPARE_LISTS {
+            spare_lists.push(std::mem::take(&mut self.calls));
+        }
     }
 }
 

@@ -27,7 +27,7 @@ use memberlist_protocol::internal::lock;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
-use super::calls::{Batch, Call, CallId, CallResults, Target};
+use super::calls::{BatchBuilder, CallId, CallResults, Target};
 use super::context::MessageContext;
 use super::deadline;
 use crate::messaging::answers::Handled;
@@ -291,9 +291,7 @@ pub(super) fn last_late_deadline(at: Instant) -> Instant {
 /// the request completes.
 pub(super) struct RequestWindow<T: Handled> {
     shared: Arc<WindowShared<T>>,
-    /// The calls for the next batch.
-    unsent: Vec<Call<T>>,
-    last_call: u64,
+    next_batch: BatchBuilder<T>,
     busy: u64,
     woken: Arc<Woken>,
     /// A reusable buffer for completed requests.
@@ -318,8 +316,7 @@ impl<T: Handled> RequestWindow<T> {
         });
         Self {
             shared,
-            unsent: Vec::new(),
-            last_call: 0,
+            next_batch: BatchBuilder::new(),
             busy: 0,
             woken,
             ended: Vec::new(),
@@ -393,10 +390,8 @@ impl<T: Handled> RequestWindow<T> {
                 slot.state = SlotState::Requested;
             }
             Target::Batches(_) => {
-                self.last_call += 1;
-                let id = CallId { place: at, number: self.last_call };
-                self.unsent.push(Call { msg, start_by, span: context.span.clone(), id });
-                slot.state = SlotState::Called(id.number);
+                let number = self.next_batch.push(at, msg, start_by, context.span.clone());
+                slot.state = SlotState::Called(number);
             }
         }
         slot.context = Some(context);
@@ -415,12 +410,9 @@ impl<T: Handled> RequestWindow<T> {
     #[inline]
     pub(super) fn flush(&mut self, to: &Target<T>) {
         if let Target::Batches(to) = to
-            && !self.unsent.is_empty()
+            && !self.next_batch.is_empty()
         {
-            // The next batch probably has the same size.
-            let next = Vec::with_capacity(self.unsent.len());
-            let calls = std::mem::replace(&mut self.unsent, next);
-            to.do_send(Batch::new(calls, self.shared.clone()));
+            to.do_send(self.next_batch.take(self.shared.clone()));
         }
     }
 
