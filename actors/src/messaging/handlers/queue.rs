@@ -41,6 +41,8 @@ pub(super) trait MessageQueue: Send + Sync {
     /// Returns the handler's thread and its arbiter, if they are known and the thread is not the node's.
     fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)>;
 
+    fn len(&self) -> usize;
+
     /// Returns true if the queue is closed or at most half full. Otherwise, returns false and wakes `waker`
     /// once either condition holds.
     fn is_half_free(&self, waker: &Waker) -> bool;
@@ -315,6 +317,10 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
 
     fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)> {
         self.feed.pump.thread.get()
+    }
+
+    fn len(&self) -> usize {
+        lock(&self.waiting).items.len()
     }
 
     fn is_half_free(&self, waker: &Waker) -> bool {

@@ -22,9 +22,9 @@ use crate::messaging::send_queues::types::LoggedMismatches;
 use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;
-use crate::runtime::Core;
 use crate::runtime::intake::Accepted;
 use crate::runtime::main_user::MainUser;
+use crate::runtime::{Core, thread};
 use crate::supervisor::catch;
 
 /// The handlers of a node's typed and untyped messages.
@@ -145,6 +145,13 @@ impl FoundHandler<'_> {
             Some(route) => Some((route.deliver)(route, core, arrived)),
             None => self.deliver(core, arrived),
         }
+    }
+
+    /// Returns the number of queued messages if the handler runs on the calling thread, and that is not the node's.
+    pub(crate) fn backlog_on_this_thread(&self) -> usize {
+        let is_here = self.thread.is_some_and(|(id, _)| *id == thread::id());
+        let queue = self.route.and_then(|route| route.queue.as_ref()).filter(|_| is_here);
+        queue.map_or(0, |queue| queue.len())
     }
 
     /// Records in `user` that the handler's thread gets a message of `len` bytes.

@@ -1,7 +1,7 @@
 //! The I/O loop of a link's connection. It reads and writes concurrently, and batches frames into as few
 //! system calls as possible.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use memberlist_protocol::wire::link::{
     ClockFrame, FlowControl, Frame, MessageFrame, TraceFrame, TypeFrame, read,
 };
 use tokio::io::AsyncWrite;
+use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::buffers::{BufferedFrames, ReadBuffer, WriteBuffer};
@@ -119,6 +120,11 @@ pub(super) trait LinkEnd {
         false
     }
 
+    /// Returns whether the latest messages wait for a handler on this thread that has had no turn for a while.
+    fn outruns_handler(&self) -> bool {
+        false
+    }
+
     /// Calls `look` with the record of which application thread uses this end most.
     fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R;
 
@@ -129,7 +135,7 @@ pub(super) trait LinkEnd {
 
 /// Maximum number of frames handled before yielding. This is half of the requests that a handler accepts at
 /// once, so that the peer can process one half of the responses while the handler works on the other.
-const FRAMES_PER_TURN: usize = 32;
+pub(super) const FRAMES_PER_TURN: usize = 32;
 
 /// The reason why [`Connection::poll`] has returned without an error.
 #[derive(Debug, PartialEq, Eq)]
@@ -237,7 +243,13 @@ impl<E: LinkEnd> Connection<E> {
                 return Poll::Pending;
             }
         }
-        cx.waker().wake_by_ref();
+
+        if end.outruns_handler() {
+            // An arbiter runs its own ready tasks dozens of times before a task of its runtime, such as a `handler_fn`.
+            let _ = pin!(yield_now()).poll(cx);
+        } else {
+            cx.waker().wake_by_ref();
+        }
         Poll::Pending
     }
 }

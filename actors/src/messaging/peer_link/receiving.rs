@@ -17,7 +17,7 @@ use crate::context::streams::StreamError;
 use crate::messaging::handlers::HandlerTable;
 use crate::messaging::local::MessagingLocal;
 use crate::messaging::peer_link::buffers::{BufferedFrames, WriteBuffer};
-use crate::messaging::peer_link::connection::{KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
+use crate::messaging::peer_link::connection::{FRAMES_PER_TURN, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::messaging::peer_link::{LinkCapacity, LinkNode};
 use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, now};
@@ -45,6 +45,7 @@ pub(super) struct ReceivingEnd {
     missing_handler: MissingHandler,
     /// Whether the peer must be sent an acknowledgement before another message is handled.
     is_sated: bool,
+    outruns_handler: bool,
     pong: Option<u64>,
     /// Whether an acknowledgement must be sent immediately.
     ack_now: bool,
@@ -106,8 +107,12 @@ impl LinkEnd for ReceivingEnd {
         }
 
         let series = Series { core, place, state: &mut state, user, name, is_checked };
-        let Some(delivered) = handlers.with_handler(name, |handler| series.deliver(handler, &first, frames))
-        else {
+        let delivered = handlers.with_handler(name, |handler| {
+            let delivered = series.deliver(handler, &first, frames)?;
+            self.outruns_handler = delivered.count > 1 && handler.backlog_on_this_thread() > FRAMES_PER_TURN;
+            Some(delivered)
+        });
+        let Some(delivered) = delivered else {
             self.missing_handler = MissingHandler::Unchecked(name.number);
             return Ok(());
         };
@@ -174,6 +179,10 @@ impl LinkEnd for ReceivingEnd {
         self.is_sated
     }
 
+    fn outruns_handler(&self) -> bool {
+        self.outruns_handler
+    }
+
     fn needs_node(&self) -> bool {
         matches!(self.missing_handler, MissingHandler::Unchecked(_))
     }
@@ -209,6 +218,7 @@ impl ReceivingEnd {
             user: MainUser::default(),
             missing_handler: MissingHandler::None,
             is_sated,
+            outruns_handler: false,
             pong: None,
             ack_now: false,
             requests_ack: DelayedAck::default(),
