@@ -104,6 +104,7 @@ impl Published {
                 reach.reached.push(node.clone());
             }
         }
+        self.deliveries.clear();
         reach
     }
 }
