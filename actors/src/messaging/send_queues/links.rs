@@ -32,7 +32,7 @@ struct Registry {
     /// Recently used entries of `links`, by the random instance number of their peer. A search compares names,
     /// which costs as much as queueing the message.
     recent: [Option<Arc<Link>>; RECENT_LINKS],
-    /// The links that the latest leave has removed. The node may stop before their actors have ended them.
+    /// The links that a leave has removed. The node may stop before their actors have ended them.
     drained: Vec<Weak<Link>>,
     closed: bool,
 }
@@ -177,7 +177,8 @@ impl Links {
         }
         let mut all = self.lock();
         let links = all.take_all();
-        all.drained = links.values().map(Arc::downgrade).collect();
+        all.drained.retain(|link| link.strong_count() > 0);
+        all.drained.extend(links.values().map(Arc::downgrade));
         drop(all);
         for link in links.into_values() {
             link.leave(Cause::Stopped);
@@ -275,8 +276,10 @@ mod tests {
             let links = Links::new(1000);
             let link = links.to(&node.core, &own).unwrap().0;
 
-            links.drain(&node.core, crate::runtime::now()).await;
-            links.set_leaving(false);
+            for _ in 0..2 {
+                links.drain(&node.core, crate::runtime::now()).await;
+                links.set_leaving(false);
+            }
             assert!(!links.is_current(&link) && !link.is_ended());
 
             links.close(&node.core);
