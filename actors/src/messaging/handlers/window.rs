@@ -30,6 +30,7 @@ use tokio::time::timeout_at;
 use super::calls::{BatchBuilder, CallId, CallResults, Target};
 use super::context::MessageContext;
 use super::deadline;
+use super::queue::drop_all;
 use crate::messaging::answers::Handled;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::{self, now};
@@ -225,7 +226,7 @@ pub(super) struct WindowShared<T: Handled> {
 impl<T: Handled> CallResults<T::Result> for WindowShared<T> {
     fn end(&self, id: CallId, result: Option<T::Result>) {
         let mut slots = self.lock();
-        let state = &mut slots.all[id.place].state;
+        let Some(RequestSlot { state, .. }) = slots.all.get_mut(id.place) else { return };
         if !matches!(state, SlotState::Called(number) if *number == id.number) {
             return;
         }
@@ -466,5 +467,9 @@ impl<T: Handled> RequestWindow<T> {
 impl<T: Handled> Drop for RequestWindow<T> {
     fn drop(&mut self) {
         self.shared.is_abandoned.store(true, Relaxed);
+
+        // A batch may outlive the window, and must not be left with results whose `Drop` may panic.
+        let slots = std::mem::take(&mut self.shared.lock().all);
+        drop_all(slots.into_iter());
     }
 }

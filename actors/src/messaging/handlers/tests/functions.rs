@@ -140,25 +140,69 @@ fn function_whose_runtime_stops_fails_each_request_once() {
     });
 }
 
+/// Returns a window that has sent `messages` to `function` in one batch.
+fn window_with<M: PeerMessage>(
+    node: &MessagingLocal,
+    function: &Recipient<M>,
+    messages: impl IntoIterator<Item = M>,
+) -> RequestWindow<M> {
+    let target = Target::of(function.clone());
+    let mut window = RequestWindow::new(Waker::noop().clone());
+    let from = peer();
+    for msg in messages {
+        let mut arrival = IncomingMessage::new(&from, M::KIND, Payload::Read(b""));
+        let context = MessageContext::new(&node.core, &mut arrival, HandlerSpan::NONE, None);
+        window.push(&mut window.shared().lock(), &target, msg, None, context);
+    }
+    window.flush(&target);
+    window
+}
+
 #[test]
 fn function_skips_the_calls_of_a_dropped_window() {
     simulate(async {
         let node = node().await;
         let (function, seen) = recorder(Duration::from_secs(1));
-        let target = Target::of(function);
-        let mut window = RequestWindow::new(Waker::noop().clone());
-        let from = peer();
-        for number in 0..3 {
-            let mut message = IncomingMessage::new(&from, Number::KIND, Payload::Read(b""));
-            let context = MessageContext::new(&node.core, &mut message, HandlerSpan::NONE, None);
-            window.push(&mut window.shared().lock(), &target, Number(number), None, context);
-        }
-        window.flush(&target);
+        let window = window_with(&node, &function, (0..3).map(Number));
         settle().await;
 
         drop(window);
         sleep(Duration::from_secs(5)).await;
         assert_eq!(*seen.lock().unwrap(), [0]);
+    });
+}
+
+/// A message whose result panics when it is dropped.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Option<Explosive>")]
+struct WantsExplosive(bool);
+
+impl PeerMessage for WantsExplosive {
+    const KIND: &'static str = "explosive/1";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Explosive;
+
+impl Drop for Explosive {
+    fn drop(&mut self) {
+        panic!("dropped");
+    }
+}
+
+#[test]
+fn function_survives_a_panic_in_the_result_for_a_dropped_window() {
+    simulate(async {
+        let node = node().await;
+        let function = handler_fn(async |WantsExplosive(is_wanted)| {
+            sleep(Duration::from_secs(1)).await;
+            if is_wanted { Some(Explosive) } else { None }
+        });
+        let window = window_with(&node, &function, [WantsExplosive(true)]);
+        settle().await;
+
+        drop(window);
+        assert!(function.send(WantsExplosive(false)).await.is_ok());
     });
 }
 
