@@ -80,16 +80,15 @@ where
         while let Some(work) = poll_fn(|cx| poll_message(&mut mailbox, cx)).await {
             match work {
                 Work::Message(message) => {
-                    let _ = AssertUnwindSafe(handle_message(message, handler.clone())).catch_unwind().await;
-                    slice.end_call(false).await;
+                    let handled = AssertUnwindSafe(handle_message(message, handler.clone()));
+                    let _ = handled.catch_unwind().await;
+                    slice.end_call().await;
                 }
                 Work::Batch(mut batch) => {
-                    slice.one_way_calls = 0;
                     while let Some((call, reply)) = batch.next_call() {
-                        let is_one_way = call.start_by.is_none();
-                        let _ =
-                            AssertUnwindSafe(handle_call(call, reply, handler.clone())).catch_unwind().await;
-                        slice.end_call(is_one_way).await;
+                        let handled = AssertUnwindSafe(handle_call(call, reply, handler.clone()));
+                        let _ = handled.catch_unwind().await;
+                        slice.end_call().await;
                     }
                 }
             }
@@ -166,24 +165,17 @@ impl<M: Message> MailboxEntry<Batch<M>> for Work<M> {
 /// Makes a function's task yield. Its mailbox never does so, and responses are only sent when the task yields.
 struct TimeSlice {
     end: Instant,
-    /// The number of one-way messages since the start of the slice or of the batch.
-    one_way_calls: u32,
 }
 
 impl TimeSlice {
     fn begin() -> Self {
-        Self { end: now() + TIME_SLICE, one_way_calls: 0 }
+        Self { end: now() + TIME_SLICE }
     }
 
-    /// Yields if the slice is over.
-    ///
-    /// Reading the clock costs a tenth of a quick call. So after one-way messages, the intervals between the readings
-    /// double, and the slice lasts at most twice as long if the calls are alike.
+    /// Yields if the slice is over. Any call may be the first slow one, so each needs a reading of the clock.
     #[inline]
-    async fn end_call(&mut self, was_one_way: bool) {
-        self.one_way_calls += u32::from(was_one_way);
-        let is_check_due = !was_one_way || self.one_way_calls.is_power_of_two();
-        if is_check_due && now() >= self.end {
+    async fn end_call(&mut self) {
+        if now() >= self.end {
             yield_now().await;
             *self = Self::begin();
         }
@@ -228,32 +220,5 @@ fn call_in_span<M, Fut>(
     match span.get() {
         None => Either::Left(handler(msg)),
         Some(span) => Either::Right(span.in_scope(|| handler(msg)).instrument(span.clone())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::time::advance;
-
-    use super::*;
-
-    /// Returns the number of calls until the first yield, if each call takes `call_time`.
-    async fn calls_per_slice(call_time: Duration, are_one_way: bool) -> u32 {
-        let mut slice = TimeSlice::begin();
-        let mut calls = 0;
-        loop {
-            advance(call_time).await;
-            calls += 1;
-            if slice.end_call(are_one_way).now_or_never().is_none() {
-                return calls;
-            }
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn function_yields_after_its_slice_or_at_most_twice_as_late_for_one_way_messages() {
-        assert_eq!(calls_per_slice(TIME_SLICE, true).await, 1);
-        assert_eq!(calls_per_slice(TIME_SLICE / 5, false).await, 5);
-        assert_eq!(calls_per_slice(TIME_SLICE / 5, true).await, 8);
     }
 }

@@ -90,7 +90,7 @@ pub struct Call<M> {
     /// The decoded message.
     pub msg: M,
     /// The time by which a request must start. A one-way message has none.
-    pub(crate) start_by: Option<Instant>,
+    start_by: Option<Instant>,
     pub(crate) span: HandlerSpan,
     id: CallId,
 }
