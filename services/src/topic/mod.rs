@@ -216,7 +216,8 @@ impl<M: PeerMessage + Sync> Topic<M> {
     ///
     /// - [`SendError::Encode`] if the message cannot be serialized.
     /// - [`SendError::TooLarge`] if the message exceeds 20 MiB.
-    /// - [`SendError::Stopped`] if the node has stopped.
+    /// - [`SendError::Stopped`] if the node has stopped, and its last `Cluster` handle has been dropped. While a
+    ///   handle remains, the report lists each known node with subscribers as missed.
     pub fn publish(&self, msg: &M) -> Result<Published, SendError> {
         encode_in(msg, |message| {
             if message.len() > MAX_PUBLISHED {
