@@ -101,7 +101,7 @@ impl OutcomeSender {
         release(cell);
     }
 
-    /// Returns whether nobody waits for the outcome.
+    /// Returns whether the receiver has been dropped.
     pub(crate) fn is_closed(&self) -> bool {
         self.0.as_ref().is_none_or(|cell| Arc::strong_count(cell) == 1)
     }

@@ -162,7 +162,7 @@ impl<M: Message> Message for Batch<M> {
 }
 
 impl<M: Message> Batch<M> {
-    /// Takes the next call, unless nobody waits for this batch any more.
+    /// Takes the next call, unless the batch's window has been dropped.
     #[inline]
     pub fn next_call(&mut self) -> Option<(Call<M>, CallReply<'_, M::Result>)> {
         if self.window.is_abandoned() {

@@ -185,7 +185,9 @@ impl<T: Handled> RequestSlot<T> {
     /// Returns the request's result once the request has completed or has been cancelled.
     #[inline(always)]
     fn poll(&mut self) -> Option<Result<T::Result, MailboxError>> {
-        if let (SlotState::Requested, Some(request)) = (&self.state, &mut self.to_actor) {
+        if matches!(self.state, SlotState::Requested)
+            && let Some(request) = &mut self.to_actor
+        {
             let result = request.poll()?;
             self.state = SlotState::Free;
             return Some(result);
