@@ -53,7 +53,8 @@
 //! # });
 //! ```
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
+use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -79,7 +80,7 @@ pub(crate) mod watchdog;
 pub(crate) use panic::catch;
 
 use orders::{Order, OrderSender};
-use shell::{Report, Shell};
+use shell::{ChildId, Report, Shell};
 pub(crate) use watchdog::Heartbeat;
 
 /// An actor that can be supervised.
@@ -148,11 +149,12 @@ pub struct Supervisor {
     /// The channel for commands to the supervisor task. The channel allocates space for 32 items but rarely
     /// holds more than one, so commands are boxed to save memory.
     commands: mpsc::UnboundedSender<Box<Command>>,
+    /// The channel on which children and tasks report to the supervisor task.
     reports: mpsc::UnboundedSender<Box<Report>>,
     ended: watch::Receiver<Option<Ended>>,
     heartbeat: Option<Arc<Heartbeat>>,
     process: Process,
-    children: Arc<AtomicUsize>,
+    next_child_number: Arc<AtomicUsize>,
 }
 
 impl std::fmt::Debug for Supervisor {
@@ -161,9 +163,11 @@ impl std::fmt::Debug for Supervisor {
     }
 }
 
+/// A message from a [`Supervisor`] handle to the supervisor task.
 enum Command {
     Add(ChildSlot),
-    /// The node's own supervisors do not send this, because they end by being dropped.
+    /// Requests a warning if the last handle is dropped while children are running. The node's own supervisors do
+    /// not send this, because they end by being dropped.
     WarnOnDrop,
     Stop,
 }
@@ -185,7 +189,7 @@ impl Supervisor {
             observer(event);
         };
         let supervisor = Self::with_pulse(policy, logging_observer, None);
-        let _ = supervisor.commands.send(Box::new(Command::WarnOnDrop));
+        supervisor.send(Command::WarnOnDrop);
         supervisor
     }
 
@@ -196,24 +200,29 @@ impl Supervisor {
         heartbeat: Option<Arc<Heartbeat>>,
     ) -> Self {
         panic::install_location_hook();
-        let (commands, command_queue) = mpsc::unbounded_channel();
-        let (reports, report_queue) = mpsc::unbounded_channel();
-        let (end, ended) = watch::channel(None);
+
+        let (commands, command_receiver) = mpsc::unbounded_channel();
+        let (reports, report_receiver) = mpsc::unbounded_channel();
+        let (end_sender, ended) = watch::channel(None);
         let mut task = SupervisorTask {
             escalation: RestartEscalation::new(policy),
             children: Vec::new(),
             observer: Box::new(observer),
-            commands: command_queue,
-            reports: report_queue,
+            commands: command_receiver,
+            reports: report_receiver,
+            warns_on_drop: false,
         };
+
         let process = Process::current();
         spawn(&process, async move {
-            let mut report = EndReport { end, outcome: Ended::ArbiterGone };
-            let outcome = CatchPanic(Box::pin(task.run())).await.unwrap_or_else(Ended::Panicked);
+            let mut end_guard = EndGuard { sender: end_sender, reason: Ended::ArbiterGone };
+            let result = CatchPanic(Box::pin(task.run())).await;
+            // Dropping the task orders any remaining children to stop, before the guard reports the end.
             drop(task);
-            report.outcome = outcome;
+            end_guard.reason = result.unwrap_or_else(Ended::Panicked);
         });
-        Self { commands, reports, ended, heartbeat, process, children: Arc::default() }
+
+        Self { commands, reports, ended, heartbeat, process, next_child_number: Arc::default() }
     }
 
     /// Starts a child on the current arbiter, with a mailbox of `capacity` messages (0 means unbounded).
@@ -229,34 +238,21 @@ impl Supervisor {
         capacity: usize,
         factory: impl FnMut() -> A + 'static,
     ) -> Addr<A> {
-        let number = self.children.fetch_add(1, Ordering::Relaxed);
-        let (sender, receiver) = channel::channel(capacity);
+        let number = self.next_child_number.fetch_add(1, Ordering::Relaxed);
+        let id = ChildId { number, name };
+        let (mailbox_sender, mailbox) = channel::channel(capacity);
         let (order_sender, orders) = OrderSender::new();
-        let addr = Addr::new(sender);
+        let addr = Addr::new(mailbox_sender);
         let reports = self.reports.clone();
-        let shell = Shell::new(
-            (number, name),
-            receiver,
-            addr.clone(),
-            factory,
-            orders,
-            reports,
-            self.heartbeat.clone(),
-        );
-        let slot = ChildSlot {
-            number,
-            name,
-            orders: order_sender,
-            history: PanicHistory::default(),
-            panics: 0,
-            resumes: None,
-            running: true,
-        };
+        let shell = Shell::new(id, mailbox, addr.clone(), factory, orders, reports, self.heartbeat.clone());
+
         // Commands are handled before reports, so the child is known before its first panic.
-        let _ = self.commands.send(Box::new(Command::Add(slot)));
+        let slot = ChildSlot::new(id, order_sender);
+        self.send(Command::Add(slot));
+
         // Boxed, so that the runtime's task code is not compiled for each kind of child.
-        let run: Pin<Box<dyn Future<Output = ()>>> = Box::pin(shell.run());
-        spawn(&self.process, run);
+        let task: Pin<Box<dyn Future<Output = ()>>> = Box::pin(shell.run());
+        spawn(&self.process, task);
         addr
     }
 
@@ -268,13 +264,15 @@ impl Supervisor {
 
     /// Not generic, so that the runtime's task code is compiled only once.
     fn spawn_boxed(&self, name: &'static str, task: Pin<Box<dyn Future<Output = ()>>>) {
-        let (reports, heartbeat, mut task) = (self.reports.clone(), self.heartbeat.clone(), CatchPanic(task));
+        let reports = self.reports.clone();
+        let heartbeat = self.heartbeat.clone();
+        let mut task = CatchPanic(task);
         spawn(&self.process, async move {
-            let ended = std::future::poll_fn(|cx| match &heartbeat {
+            let measured_task = poll_fn(|cx| match &heartbeat {
                 Some(heartbeat) => heartbeat.measure(name, || Pin::new(&mut task).poll(cx)),
                 None => Pin::new(&mut task).poll(cx),
             });
-            if let Err(panic) = ended.await {
+            if let Err(panic) = measured_task.await {
                 let _ = reports.send(Box::new(Report::TaskPanicked { task: name, panic }));
             }
         });
@@ -282,7 +280,7 @@ impl Supervisor {
 
     /// Stops the children in reverse start order, and waits until they have stopped.
     pub async fn stop(&self) {
-        let _ = self.commands.send(Box::new(Command::Stop));
+        self.send(Command::Stop);
         self.ended().await;
     }
 
@@ -290,170 +288,221 @@ impl Supervisor {
     pub async fn ended(&self) -> Ended {
         let mut ended = self.ended.clone();
         match ended.wait_for(Option::is_some).await {
-            Ok(outcome) => outcome.clone().unwrap_or(Ended::ArbiterGone),
+            Ok(reason) => reason.clone().unwrap_or(Ended::ArbiterGone),
             Err(_) => Ended::ArbiterGone,
         }
+    }
+
+    /// Sends a command to the supervisor task, unless that task has ended.
+    fn send(&self, command: Command) {
+        let _ = self.commands.send(Box::new(command));
     }
 }
 
 /// A guard that publishes why the supervisor stopped, even if the arbiter drops the task.
-struct EndReport {
-    end: watch::Sender<Option<Ended>>,
-    outcome: Ended,
+struct EndGuard {
+    sender: watch::Sender<Option<Ended>>,
+    reason: Ended,
 }
 
-impl Drop for EndReport {
+impl Drop for EndGuard {
     fn drop(&mut self) {
-        self.end.send_replace(Some(self.outcome.clone()));
+        self.sender.send_replace(Some(self.reason.clone()));
     }
 }
 
 /// The supervisor's record of a child.
 struct ChildSlot {
-    number: usize,
-    name: &'static str,
+    id: ChildId,
     orders: OrderSender,
     history: PanicHistory,
-    panics: u32,
-    /// The time of the child's next restart, and the message of the panic that caused the restart. `None`
-    /// unless the child is waiting for a delayed restart.
-    resumes: Option<(Instant, String)>,
-    running: bool,
+    panic_count: u32,
+    delayed_restart: Option<DelayedRestart>,
+    is_running: bool,
+}
+
+/// A restart for which a child is waiting.
+struct DelayedRestart {
+    due: Instant,
+    /// The message of the panic that caused the restart.
+    panic: String,
+}
+
+impl ChildSlot {
+    fn new(id: ChildId, orders: OrderSender) -> Self {
+        Self {
+            id,
+            orders,
+            history: PanicHistory::default(),
+            panic_count: 0,
+            delayed_restart: None,
+            is_running: true,
+        }
+    }
+
+    fn restart(&mut self) {
+        self.delayed_restart = None;
+        self.orders.send(Order::Restart);
+    }
+
+    fn restart_event(&self, panic: String) -> Event {
+        Event::Restarted { actor: self.id.name, panic, nth: self.panic_count }
+    }
 }
 
 /// The supervisor's own task.
 struct SupervisorTask {
     escalation: RestartEscalation,
+    /// The children, in start order.
     children: Vec<ChildSlot>,
     observer: Box<dyn FnMut(Event)>,
     commands: mpsc::UnboundedReceiver<Box<Command>>,
     reports: mpsc::UnboundedReceiver<Box<Report>>,
+    /// See [`Command::WarnOnDrop`].
+    warns_on_drop: bool,
 }
 
 impl SupervisorTask {
+    /// Handles commands, reports and due restarts until one of them ends the supervisor. Then stops the children.
     async fn run(&mut self) -> Ended {
-        let mut warns_on_drop = false;
         loop {
-            let resume = self.next_resume();
-            tokio::select! {
+            let next_restart = self.next_restart();
+            let flow = tokio::select! {
                 biased;
-                command = self.commands.recv() => match command.map(|command| *command) {
-                    Some(Command::Add(slot)) => self.children.push(slot),
-                    Some(Command::WarnOnDrop) => warns_on_drop = true,
-                    stop @ (Some(Command::Stop) | None) => {
-                        if stop.is_none() && warns_on_drop && !self.children.is_empty() {
-                            let children: Vec<_> = self.children.iter().map(|child| child.name).collect();
-                            tracing::warn!(?children, "the last handle of a supervisor was dropped; stopping its children");
-                        }
-                        self.stop_all().await;
-                        return Ended::Stopped;
-                    }
+                command = self.commands.recv() => match command {
+                    Some(command) => self.on_command(*command),
+                    None => self.on_last_handle_dropped(),
                 },
-                Some(report) = self.reports.recv() => {
-                    if let Some(actor) = self.handle(*report) {
-                        self.stop_all().await;
-                        return Ended::GaveUp { actor };
-                    }
+                Some(report) = self.reports.recv() => self.on_report(*report),
+                () = sleep_until(next_restart), if next_restart.is_some() => {
+                    self.restart_due_children();
+                    ControlFlow::Continue(())
                 }
-                () = sleep_until(resume), if resume.is_some() => self.resume_due(),
+            };
+
+            if let ControlFlow::Break(reason) = flow {
+                self.stop_all().await;
+                return reason;
             }
         }
     }
 
-    fn slot(&mut self, number: usize) -> Option<&mut ChildSlot> {
-        self.children.iter_mut().find(|slot| slot.number == number)
+    fn on_command(&mut self, command: Command) -> ControlFlow<Ended> {
+        match command {
+            Command::Add(slot) => self.children.push(slot),
+            Command::WarnOnDrop => self.warns_on_drop = true,
+            Command::Stop => return ControlFlow::Break(Ended::Stopped),
+        }
+        ControlFlow::Continue(())
     }
 
-    /// Handles a report from a child actor or a task. If the supervisor must give up and stop all children,
-    /// returns the name of the child that caused the failure.
-    fn handle(&mut self, report: Report) -> Option<&'static str> {
+    fn on_last_handle_dropped(&self) -> ControlFlow<Ended> {
+        if self.warns_on_drop && !self.children.is_empty() {
+            let children: Vec<_> = self.children.iter().map(|slot| slot.id.name).collect();
+            tracing::warn!(?children, "the last handle of a supervisor was dropped; stopping its children");
+        }
+        ControlFlow::Break(Ended::Stopped)
+    }
+
+    fn on_report(&mut self, report: Report) -> ControlFlow<Ended> {
         match report {
             Report::TaskPanicked { task, panic } => (self.observer)(Event::TaskPanicked { task, panic }),
-            Report::Ended { number } => self.children.retain(|slot| slot.number != number),
-            Report::Vanished { number, name } => {
-                if self.slot(number).is_none_or(|slot| slot.running) {
-                    (self.observer)(Event::GaveUp { actor: name, panic: "its arbiter has stopped".into() });
-                    return Some(name);
-                }
-            }
-            Report::Panicked { number, panic } => {
-                let slot = self.children.iter_mut().find(|slot| slot.number == number)?;
-                slot.panics += 1;
-                let name = slot.name;
-                match self.escalation.panicked(&mut slot.history, Instant::now().into_std()) {
-                    RestartDecision::Now => self.restart(number, panic),
-                    RestartDecision::After(delay) => slot.resumes = Some((Instant::now() + delay, panic)),
-                    RestartDecision::All => {
-                        let event = Event::Restarted { actor: name, panic, nth: slot.panics };
-                        for slot in &mut self.children {
-                            slot.resumes = None;
-                            slot.orders.send(Order::Restart);
-                        }
-                        (self.observer)(event);
-                        (self.observer)(Event::AllRestarted);
-                    }
-                    RestartDecision::GiveUp => {
-                        (self.observer)(Event::GaveUp { actor: name, panic });
-                        return Some(name);
-                    }
+            Report::Ended(id) => self.children.retain(|slot| slot.id != id),
+            Report::Panicked { id, panic } => return self.on_child_panic(id, panic),
+            Report::Vanished(id) => {
+                let had_stopped = find_slot(&mut self.children, id).is_some_and(|slot| !slot.is_running);
+                if !had_stopped {
+                    return self.give_up(id, "its arbiter has stopped".into());
                 }
             }
         }
-        None
+        ControlFlow::Continue(())
     }
 
-    fn restart(&mut self, number: usize, panic: String) {
-        let Some(slot) = self.slot(number) else { return };
-        slot.resumes = None;
-        slot.orders.send(Order::Restart);
-        let event = Event::Restarted { actor: slot.name, panic, nth: slot.panics };
-        (self.observer)(event);
-    }
+    /// Asks the restart policy what to do about a child's panic, and does it.
+    fn on_child_panic(&mut self, id: ChildId, panic: String) -> ControlFlow<Ended> {
+        let Some(slot) = find_slot(&mut self.children, id) else { return ControlFlow::Continue(()) };
+        slot.panic_count += 1;
 
-    fn next_resume(&self) -> Option<Instant> {
-        self.children.iter().filter_map(|slot| slot.resumes.as_ref().map(|(at, _)| *at)).min()
-    }
-
-    fn resume_due(&mut self) {
-        let now = Instant::now();
-        for at in 0..self.children.len() {
-            let slot = &mut self.children[at];
-            if let Some((_, panic)) = slot.resumes.take_if(|(at, _)| *at <= now) {
-                let number = slot.number;
-                self.restart(number, panic);
+        match self.escalation.panicked(&mut slot.history, Instant::now().into_std()) {
+            RestartDecision::Now => {
+                slot.restart();
+                (self.observer)(slot.restart_event(panic));
             }
+            RestartDecision::After(delay) => {
+                slot.delayed_restart = Some(DelayedRestart { due: Instant::now() + delay, panic });
+            }
+            RestartDecision::All => {
+                let event = slot.restart_event(panic);
+                for slot in &mut self.children {
+                    slot.restart();
+                }
+                (self.observer)(event);
+                (self.observer)(Event::AllRestarted);
+            }
+            RestartDecision::GiveUp => return self.give_up(id, panic),
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn give_up(&mut self, child: ChildId, panic: String) -> ControlFlow<Ended> {
+        (self.observer)(Event::GaveUp { actor: child.name, panic });
+        ControlFlow::Break(Ended::GaveUp { actor: child.name })
+    }
+
+    /// Returns the time of the earliest delayed restart.
+    fn next_restart(&self) -> Option<Instant> {
+        let restarts = self.children.iter().filter_map(|slot| slot.delayed_restart.as_ref());
+        restarts.map(|restart| restart.due).min()
+    }
+
+    fn restart_due_children(&mut self) {
+        let now = Instant::now();
+        for slot in &mut self.children {
+            let Some(restart) = slot.delayed_restart.take_if(|restart| restart.due <= now) else { continue };
+            slot.restart();
+            (self.observer)(slot.restart_event(restart.panic));
         }
     }
 
     /// Stops the children sequentially in reverse start order, so that a child's final messages still reach
     /// the children started before it.
     async fn stop_all(&mut self) {
-        for at in (0..self.children.len()).rev() {
-            self.children[at].orders.send(Order::Stop);
-            while self.children[at].running {
-                match self.reports.recv().await.map(|report| *report) {
-                    Some(Report::Ended { number } | Report::Vanished { number, .. }) => {
-                        if let Some(slot) = self.slot(number) {
-                            slot.running = false;
-                        }
-                    }
-                    // A child that panics while stopping is not restarted.
-                    Some(Report::Panicked { number, .. }) => {
-                        if let Some(slot) = self.slot(number) {
-                            slot.orders.send(Order::Stop);
-                        }
-                    }
-                    Some(Report::TaskPanicked { .. }) => {}
-                    None => return,
+        for index in (0..self.children.len()).rev() {
+            self.children[index].orders.send(Order::Stop);
+            while self.children[index].is_running {
+                let Some(report) = self.reports.recv().await else { return };
+                self.on_report_while_stopping(&report);
+            }
+        }
+    }
+
+    fn on_report_while_stopping(&mut self, report: &Report) {
+        match *report {
+            Report::Ended(id) | Report::Vanished(id) => {
+                if let Some(slot) = find_slot(&mut self.children, id) {
+                    slot.is_running = false;
                 }
             }
+            // A child that panics while stopping is not restarted.
+            Report::Panicked { id, .. } => {
+                if let Some(slot) = find_slot(&mut self.children, id) {
+                    slot.orders.send(Order::Stop);
+                }
+            }
+            Report::TaskPanicked { .. } => {}
         }
     }
 }
 
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
+fn find_slot(children: &mut [ChildSlot], id: ChildId) -> Option<&mut ChildSlot> {
+    children.iter_mut().find(|slot| slot.id == id)
+}
+
+/// Sleeps until `deadline`, or forever if there is none.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
@@ -465,7 +514,8 @@ impl<F: Future + Unpin> Future for CatchPanic<F> {
     type Output = Result<F::Output, String>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
-        match panic::catch(|| Pin::new(&mut self.0).poll(cx)) {
+        let Self(future) = &mut *self;
+        match panic::catch(|| Pin::new(future).poll(cx)) {
             Ok(polled) => polled.map(Ok),
             Err(panic) => Poll::Ready(Err(panic)),
         }

@@ -17,6 +17,7 @@ pub(super) enum Order {
     Stop,
 }
 
+// The values of `Orders::pending`. A higher value takes precedence over a lower one.
 const NONE: u8 = 0;
 const RESTART: u8 = 1;
 const STOP: u8 = 2;
@@ -36,22 +37,25 @@ pub(super) struct OrderReceiver {
     orders: Arc<Orders>,
     /// A copy of the waker that is stored in `Orders`. The copy lets `poll` check whether the waker has
     /// changed without taking the lock.
-    registered: Option<Waker>,
+    registered_waker: Option<Waker>,
 }
 
 impl OrderReceiver {
     /// Returns the pending order. If there is none, `waker` is woken when an order arrives.
     pub(super) fn poll(&mut self, waker: &Waker) -> Poll<Order> {
-        if !self.registered.as_ref().is_some_and(|registered| registered.will_wake(waker)) {
+        let is_registered =
+            self.registered_waker.as_ref().is_some_and(|registered| registered.will_wake(waker));
+        if !is_registered {
             *lock(&self.orders.waker) = Some(waker.clone());
-            self.registered = Some(waker.clone());
+            self.registered_waker = Some(waker.clone());
         }
+
         let pending = &self.orders.pending;
         match pending.load(Ordering::Acquire) {
             NONE => Poll::Pending,
             STOP => Poll::Ready(Order::Stop),
             _ => {
-                // Do not overwrite a concurrent stop order.
+                // Clear the restart order, but do not overwrite a concurrent stop order.
                 let _ = pending.compare_exchange(RESTART, NONE, Ordering::AcqRel, Ordering::Acquire);
                 Poll::Ready(Order::Restart)
             }
@@ -62,20 +66,28 @@ impl OrderReceiver {
 /// Sends restart and stop orders from the supervisor to a child actor. Dropping the sender stops the child,
 /// so that no child runs unsupervised.
 #[derive(Debug)]
-pub(super) struct OrderSender(Arc<Orders>);
+pub(super) struct OrderSender {
+    orders: Arc<Orders>,
+}
 
 impl OrderSender {
     pub(super) fn new() -> (Self, OrderReceiver) {
         let orders = Arc::<Orders>::default();
-        (Self(orders.clone()), OrderReceiver { orders, registered: None })
+        let sender = Self { orders: orders.clone() };
+        let receiver = OrderReceiver { orders, registered_waker: None };
+        (sender, receiver)
     }
 
     pub(super) fn send(&self, order: Order) {
-        let number = if order == Order::Stop { STOP } else { RESTART };
+        let value = match order {
+            Order::Restart => RESTART,
+            Order::Stop => STOP,
+        };
+
         // Store the order before reading the waker, so that a shell that registers later still sees the
         // order.
-        self.0.pending.fetch_max(number, Ordering::AcqRel);
-        let waker = lock(&self.0.waker).clone();
+        self.orders.pending.fetch_max(value, Ordering::AcqRel);
+        let waker = lock(&self.orders.waker).clone();
         if let Some(waker) = waker {
             waker.wake();
         }

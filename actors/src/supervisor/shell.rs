@@ -1,5 +1,5 @@
-//! The shell that wraps each child. It polls the child's context, catches panics, and executes the
-//! supervisor's orders.
+//! The shell, which is the task that runs one supervised actor, or *child*. It polls the child's actix context,
+//! catches and reports its panics, and executes the supervisor's orders to restart or stop it.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -8,58 +8,81 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task;
 use std::task::Poll;
+use std::time::Duration;
 
 use actix::dev::ContextFut;
 use actix::dev::channel::AddressReceiver;
 use actix::{ActorContext, ActorFutureExt, Addr, AsyncContext, Context, fut};
 use tokio::sync::mpsc;
 
-use super::orders::Order;
+use super::orders::{Order, OrderReceiver};
 use super::watchdog::Heartbeat;
-use super::{CatchPanic, Child, orders, panic};
+use super::{CatchPanic, Child, panic};
+
+/// How long a child may take to stop. This keeps an application's actor from delaying shutdown indefinitely.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Identifies a child.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct ChildId {
+    /// Unique among the children of one supervisor.
+    pub(super) number: usize,
+    pub(super) name: &'static str,
+}
 
 /// A report to the supervisor.
 pub(super) enum Report {
     /// A child panicked and is waiting for the supervisor to restart or stop it.
-    Panicked { number: usize, panic: String },
+    Panicked { id: ChildId, panic: String },
     /// A child has stopped.
-    Ended { number: usize },
+    Ended(ChildId),
     /// A child was dropped together with its arbiter.
-    Vanished { number: usize, name: &'static str },
+    Vanished(ChildId),
     /// A task panicked.
     TaskPanicked { task: &'static str, panic: String },
 }
 
 pub(super) struct Shell<A: Child, F> {
     context: ContextFut<A, Context<A>>,
+    /// Creates a fresh instance of the actor.
     factory: Rc<RefCell<F>>,
     /// An `Addr` of the child actor. It is kept because actix refuses to restart a context once all of its
     /// addresses have been dropped.
     _addr: Addr<A>,
-    orders: orders::OrderReceiver,
+    orders: OrderReceiver,
     heartbeat: Option<Arc<Heartbeat>>,
-    reports: ShellReports,
+    reporter: Reporter,
+    /// Whether the actor has panicked and has not been restarted yet.
+    is_down: bool,
 }
 
 /// Sends reports about one child actor to the supervisor. If this value is dropped before the child has
 /// stopped, it sends `Report::Vanished`.
-struct ShellReports {
-    number: usize,
-    name: &'static str,
+struct Reporter {
+    child: ChildId,
     sender: mpsc::UnboundedSender<Box<Report>>,
-    done: bool,
+    has_ended: bool,
 }
 
-impl ShellReports {
+impl Reporter {
+    fn report_panic(&self, panic: String) {
+        self.send(Report::Panicked { id: self.child, panic });
+    }
+
+    fn report_end(&mut self) {
+        self.has_ended = true;
+        self.send(Report::Ended(self.child));
+    }
+
     fn send(&self, report: Report) {
         let _ = self.sender.send(Box::new(report));
     }
 }
 
-impl Drop for ShellReports {
+impl Drop for Reporter {
     fn drop(&mut self) {
-        if !self.done {
-            self.send(Report::Vanished { number: self.number, name: self.name });
+        if !self.has_ended {
+            self.send(Report::Vanished(self.child));
         }
     }
 }
@@ -74,98 +97,105 @@ enum ShellInput {
 
 impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
     pub(super) fn new(
-        (number, name): (usize, &'static str),
-        receiver: AddressReceiver<A>,
+        child: ChildId,
+        mailbox: AddressReceiver<A>,
         addr: Addr<A>,
         mut factory: F,
-        orders: orders::OrderReceiver,
+        orders: OrderReceiver,
         reports: mpsc::UnboundedSender<Box<Report>>,
         heartbeat: Option<Arc<Heartbeat>>,
     ) -> Self {
-        let first = factory();
-        let mut context = Context::with_receiver(receiver).into_future(first);
-        context.ctx().wait(fut::ready(()).map(|(), act: &mut A, ctx| act.boot(ctx)));
-        let reports = ShellReports { number, name, sender: reports, done: false };
-        Self { context, factory: Rc::new(RefCell::new(factory)), _addr: addr, orders, heartbeat, reports }
+        let first_instance = factory();
+        let mut context = Context::with_receiver(mailbox).into_future(first_instance);
+        // A context handles no message while it waits for a future, so `boot` runs first.
+        let boot = fut::ready(()).map(|(), actor: &mut A, ctx| actor.boot(ctx));
+        context.ctx().wait(boot);
+
+        Self {
+            context,
+            factory: Rc::new(RefCell::new(factory)),
+            _addr: addr,
+            orders,
+            heartbeat,
+            reporter: Reporter { child, sender: reports, has_ended: false },
+            is_down: false,
+        }
     }
 
     #[expect(clippy::manual_async_fn, reason = "an async fn would store the shell twice in its future")]
     pub(super) fn run(mut self) -> impl Future<Output = ()> {
         async move {
-            let mut down = false;
             loop {
-                let input = poll_fn(|cx| self.poll(down, cx)).await;
+                let input = poll_fn(|cx| self.poll(cx)).await;
                 match input {
-                    ShellInput::Order(Order::Restart) => {
-                        self.restart();
-                        down = false;
-                    }
+                    ShellInput::Order(Order::Restart) => self.restart(),
                     ShellInput::Order(Order::Stop) => {
                         self.stop().await;
-                        return;
+                        break;
                     }
                     ShellInput::Panic(panic) => {
-                        down = true;
-                        self.reports.send(Report::Panicked { number: self.reports.number, panic });
+                        self.is_down = true;
+                        self.reporter.report_panic(panic);
                     }
-                    ShellInput::End => {
-                        self.end();
-                        return;
-                    }
+                    ShellInput::End => break,
                 }
             }
+
+            self.reporter.report_end();
         }
     }
 
-    fn poll(&mut self, down: bool, cx: &mut task::Context<'_>) -> Poll<ShellInput> {
+    fn poll(&mut self, cx: &mut task::Context<'_>) -> Poll<ShellInput> {
         if let Poll::Ready(order) = self.orders.poll(cx.waker()) {
             return Poll::Ready(ShellInput::Order(order));
         }
         // A child that has panicked keeps its mailbox, but is not polled until it is restarted.
-        if down {
+        if self.is_down {
             return Poll::Pending;
         }
-        let mut step = || Pin::new(&mut CatchPanic(&mut self.context)).poll(cx);
-        let polled = match &self.heartbeat {
-            Some(heartbeat) => {
-                heartbeat.enter(self.reports.name);
-                let polled = heartbeat.measure(self.reports.name, step);
-                heartbeat.leave();
-                polled
-            }
-            None => step(),
-        };
-        polled.map(|ended| ended.map_or_else(ShellInput::Panic, |()| ShellInput::End))
+
+        match self.poll_actor(cx) {
+            Poll::Pending => Poll::Pending,
+            Poll::Ready(Ok(())) => Poll::Ready(ShellInput::End),
+            Poll::Ready(Err(panic)) => Poll::Ready(ShellInput::Panic(panic)),
+        }
+    }
+
+    /// Polls the actor's context, and turns a panic into an error. The heartbeat, if any, watches for a stall.
+    fn poll_actor(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<(), String>> {
+        let mut context = CatchPanic(&mut self.context);
+        let mut step = || Pin::new(&mut context).poll(cx);
+        let Some(heartbeat) = &self.heartbeat else { return step() };
+
+        let name = self.reporter.child.name;
+        heartbeat.enter(name);
+        let polled = heartbeat.measure(name, step);
+        heartbeat.leave();
+        polled
     }
 
     /// Replaces the actor with a fresh instance before the next message is handled. The factory runs inside
     /// the actor's context, so a panic in the factory is handled like a panic in the actor.
     fn restart(&mut self) {
-        let context = &mut self.context;
         // This drops the old instance's futures, whose destructors may panic too.
-        let _ = panic::catch(|| context.restart());
+        let _ = panic::catch(|| self.context.restart());
+
         let factory = self.factory.clone();
-        self.context.ctx().wait(fut::ready(()).map(move |(), act: &mut A, ctx| {
-            *act = (factory.borrow_mut())();
-            act.boot(ctx);
-        }));
+        let replace_and_boot = fut::ready(()).map(move |(), actor: &mut A, ctx| {
+            *actor = (factory.borrow_mut())();
+            actor.boot(ctx);
+        });
+        self.context.ctx().wait(replace_and_boot);
+        self.is_down = false;
     }
 
-    /// Stops the child actor, and polls its context until the actor has finished. Waits for at most one
-    /// second. The polling ensures that the actor's lifecycle hooks run normally, and not while a panic is
-    /// unwinding.
+    /// Stops the child actor, and polls its context until the actor has finished or [`STOP_TIMEOUT`] has passed.
+    /// The polling ensures that the actor's lifecycle hooks run normally, and not while a panic is unwinding.
     async fn stop(&mut self) {
         self.context.ctx().stop();
         let stopped = CatchPanic(&mut self.context);
-        // The timeout keeps an application's actor from delaying shutdown indefinitely. It is boxed to keep
-        // the shell's future small.
-        let _ = Box::pin(tokio::time::timeout(std::time::Duration::from_secs(1), stopped)).await;
+        // Boxed, to keep the shell's future small.
+        let _ = Box::pin(tokio::time::timeout(STOP_TIMEOUT, stopped)).await;
         self.context.ctx().terminate();
-        self.end();
-    }
-
-    fn end(&mut self) {
-        self.reports.done = true;
-        self.reports.send(Report::Ended { number: self.reports.number });
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of the supervisor, with a worker actor that panics on request.
+
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,11 +15,15 @@ fn paused<T>(test: impl Future<Output = T>) -> T {
     System::with_tokio_rt(runtime).block_on(test)
 }
 
+/// The state that a test shares with all instances of its workers.
 #[derive(Default, Clone)]
 struct SharedState {
+    /// The numbers of the handled [`Job::Note`] messages.
     seen: Rc<RefCell<Vec<u32>>>,
     boots: Rc<Cell<u32>>,
+    /// Makes the next boot panic.
     panic_in_boot: Rc<Cell<bool>>,
+    /// The names of the workers that have stopped, in order.
     stopped: Rc<RefCell<Vec<&'static str>>>,
 }
 
@@ -36,7 +42,8 @@ impl actix::Supervised for Worker {}
 impl Child for Worker {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         self.shared.boots.set(self.shared.boots.get() + 1);
-        assert!(!self.shared.panic_in_boot.replace(false), "in boot");
+        let should_panic = self.shared.panic_in_boot.replace(false);
+        assert!(!should_panic, "in boot");
         ctx.run_interval(Duration::from_secs(3600), |_, _| {});
     }
 }
@@ -54,7 +61,7 @@ impl Handler<Job> for Worker {
     type Result = u32;
     fn handle(&mut self, job: Job, ctx: &mut Context<Self>) -> u32 {
         match job {
-            Job::Note(n) => self.shared.seen.borrow_mut().push(n),
+            Job::Note(number) => self.shared.seen.borrow_mut().push(number),
             Job::Panic => panic!("as told"),
             Job::PanicLater => {
                 ctx.run_later(Duration::from_millis(1), |_, _| panic!("in a timer"));
@@ -69,6 +76,7 @@ impl Handler<Job> for Worker {
     }
 }
 
+/// A supervisor, with the events that it has reported.
 struct Bench {
     supervisor: Supervisor,
     shared: SharedState,
@@ -227,7 +235,8 @@ fn supervisor_restarts_all_after_too_many_delayed_restarts_then_gives_up() {
     paused(async {
         let policy = RestartPolicy { immediate: 0, ..RestartPolicy::default() };
         let bench = Bench::new(policy);
-        let (worker, other) = (bench.worker("worker"), bench.worker("other"));
+        let worker = bench.worker("worker");
+        let other = bench.worker("other");
         other.send(Job::Note(0)).await.unwrap();
         for _ in 0..10 {
             assert!(worker.send(Job::Panic).await.is_err());
