@@ -1,4 +1,4 @@
-//! Stream errors.
+//! The ways in which a stream to or from a peer can fail.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::stream::StreamRejection;
 
-use crate::network::channel::Refused as Closed;
+use crate::network::channel::Refused as ChannelRefusal;
 use crate::network::fault::TlsFault;
 use crate::security::revocation::Revoked;
 
@@ -33,20 +33,18 @@ pub(crate) enum StreamError {
 }
 
 impl From<io::Error> for StreamError {
+    /// Recovers the specific error that a lower layer has wrapped in an I/O error, if there is one.
     fn from(error: io::Error) -> Self {
-        let inner = error.get_ref();
-        if let Some(wire) = inner.and_then(|inner| inner.downcast_ref::<WireError>()) {
-            return Self::Wire(*wire);
-        }
-        if inner.is_some_and(|inner| inner.is::<Revoked>()) {
-            return Revoked.into();
-        }
-        if let Some(fault) = TlsFault::of(&error) {
-            return Self::Tls(Box::new(fault.clone()));
-        }
-        match inner.and_then(|inner| inner.downcast_ref::<Closed>()) {
-            Some(Closed(why)) => Self::refused(*why),
-            None => Self::Broken(error),
+        if let Some(wire_error) = wrapped::<WireError>(&error) {
+            Self::Wire(*wire_error)
+        } else if wrapped::<Revoked>(&error).is_some() {
+            Self::Revoked(Revoked)
+        } else if let Some(fault) = TlsFault::of(&error) {
+            Self::Tls(Box::new(fault.clone()))
+        } else if let Some(ChannelRefusal(rejection)) = wrapped(&error) {
+            Self::refused(*rejection)
+        } else {
+            Self::Broken(error)
         }
     }
 }
@@ -60,10 +58,15 @@ impl From<InvalidAck> for StreamError {
 }
 
 impl StreamError {
-    pub(super) fn refused(why: StreamRejection) -> Self {
-        Self::Refused(match why {
-            StreamRejection::Label => Refusal::Label,
-            StreamRejection::Key => Refusal::Key,
-        })
+    pub(super) fn refused(rejection: StreamRejection) -> Self {
+        match rejection {
+            StreamRejection::Label => Self::Refused(Refusal::Label),
+            StreamRejection::Key => Self::Refused(Refusal::Key),
+        }
     }
+}
+
+/// Returns the error inside `error`, if it has the type `E`.
+fn wrapped<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
+    error.get_ref()?.downcast_ref()
 }

@@ -32,24 +32,30 @@ pub(crate) enum StreamUse {
     Upload,
 }
 
+/// The number of variants of [`StreamUse`].
+const CATEGORY_COUNT: usize = 5;
+
 /// Counts the open streams in each category, and enforces the limits on them.
 pub(crate) struct StreamLimits {
-    counts: [Cell<usize>; 5],
-    max: usize,
+    /// The number of open streams, indexed by [`StreamUse`].
+    counts: [Cell<usize>; CATEGORY_COUNT],
+    max_streams: usize,
     max_links: usize,
+    /// Whether the limit on served streams has been reached, so that further streams must wait.
     pub(crate) crowded: Cell<bool>,
+    /// Wakes the Transport actor when a stream ends, so that it can accept a waiting stream.
     pub(crate) waker: RefCell<Option<Waker>>,
     /// The accepted streams, by source address.
     pub(crate) sources: RefCell<StreamSources>,
 }
 
 impl StreamLimits {
+    /// Creates the limits. `source_memory` is the memory budget for the streams from one address, in KiB.
     pub(crate) fn new(config: &Config, source_memory: usize) -> Rc<Self> {
-        let max = config.max_streams;
-        let sources = StreamSources::new(config.max_streams_per_source, max, source_memory);
+        let sources = StreamSources::new(config.max_streams_per_source, config.max_streams, source_memory);
         Rc::new(Self {
             counts: Default::default(),
-            max,
+            max_streams: config.max_streams,
             max_links: config.max_links,
             crowded: Cell::default(),
             waker: RefCell::default(),
@@ -57,12 +63,17 @@ impl StreamLimits {
         })
     }
 
+    /// Returns the number of open streams that count against `max_streams`.
     pub(crate) fn all(&self) -> usize {
-        self.counts[..StreamUse::Linked as usize].iter().map(Cell::get).sum()
+        self.count(StreamUse::Own) + self.count(StreamUse::Served)
     }
 
     pub(crate) fn uploads(&self) -> usize {
-        self.counts[StreamUse::Upload as usize].get()
+        self.count(StreamUse::Upload)
+    }
+
+    fn count(&self, category: StreamUse) -> usize {
+        self.counts[category as usize].get()
     }
 
     /// Returns whether any streams are waiting to be served. Streams wait if the overall stream limit has
@@ -71,40 +82,48 @@ impl StreamLimits {
         self.crowded.get() || self.sources.borrow().is_crowded(from)
     }
 
-    /// Returns whether the limits allow another stream in the category `of`. `waiting` is the number of
-    /// streams that are not open yet but for which capacity is already reserved.
-    pub(crate) fn has_room(&self, of: StreamUse, waiting: usize) -> bool {
-        let in_all = !matches!(of, StreamUse::Own | StreamUse::Served) || self.all() + waiting < self.max;
-        let share = match of {
-            StreamUse::Own | StreamUse::Upload => self.max,
-            StreamUse::Served => self.max / 2,
+    /// Returns whether the limits allow another stream in `category`. `reserved` is the number of streams that
+    /// are not open yet but for which capacity is already reserved.
+    pub(crate) fn has_room(&self, category: StreamUse, reserved: usize) -> bool {
+        let shares_max_streams = matches!(category, StreamUse::Own | StreamUse::Served);
+        if shares_max_streams && self.all() + reserved >= self.max_streams {
+            return false;
+        }
+
+        let category_limit = match category {
+            StreamUse::Own | StreamUse::Upload => self.max_streams,
+            StreamUse::Served => self.max_streams / 2,
             StreamUse::Linked => self.max_links,
             StreamUse::Packets => MAX_PACKET_STREAMS,
         };
-        in_all && self.counts[of as usize].get() + waiting < share
+        self.count(category) + reserved < category_limit
     }
 
     /// Returns a permit for another stream, unless the limit has been reached. `from` is the source address
     /// of an accepted stream.
-    pub(crate) fn permit(self: &Rc<Self>, of: StreamUse, from: Option<SocketAddr>) -> Option<StreamPermit> {
-        let room = self.has_room(of, 0);
-        room.then(|| {
-            self.take(of);
-            StreamPermit(self.clone(), Cell::new((of, from)))
-        })
+    pub(crate) fn permit(
+        self: &Rc<Self>,
+        category: StreamUse,
+        from: Option<SocketAddr>,
+    ) -> Option<StreamPermit> {
+        if !self.has_room(category, 0) {
+            return None;
+        }
+        self.acquire(category);
+        let usage = Usage { category, from };
+        Some(StreamPermit(self.clone(), Cell::new(usage)))
     }
 
-    pub(crate) fn take(&self, of: StreamUse) {
-        let counts = &self.counts[of as usize];
-        counts.set(counts.get() + 1);
+    fn acquire(&self, category: StreamUse) {
+        self.counts[category as usize].set(self.count(category) + 1);
     }
 
-    pub(crate) fn release(&self, of: StreamUse, from: Option<SocketAddr>) {
+    fn release(&self, Usage { category, from }: Usage) {
         if let Some(from) = from {
             self.sources.borrow_mut().leave(from);
         }
-        let counts = &self.counts[of as usize];
-        counts.set(counts.get() - 1);
+        self.counts[category as usize].set(self.count(category) - 1);
+
         // A waiting stream can be accepted in this stream's place.
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
@@ -112,32 +131,42 @@ impl StreamLimits {
     }
 }
 
-/// A permit that counts one open stream against the stream limits until it is dropped. For an incoming
-/// stream, it also stores the source address.
-pub(crate) struct StreamPermit(pub(crate) Rc<StreamLimits>, Cell<(StreamUse, Option<SocketAddr>)>);
+/// The limits against which one stream is counted.
+#[derive(Clone, Copy)]
+struct Usage {
+    category: StreamUse,
+    /// The source address, if the stream also counts against the limit of that address.
+    from: Option<SocketAddr>,
+}
+
+/// A permit that counts one open stream against the stream limits until it is dropped.
+pub(crate) struct StreamPermit(pub(crate) Rc<StreamLimits>, Cell<Usage>);
 
 impl StreamPermit {
-    /// Counts the stream against the limit of the category `to` instead of `max_streams` from now on. Returns
-    /// false if that limit has been reached.
-    pub(crate) fn promote(&self, to: StreamUse) -> bool {
-        let room = self.0.has_room(to, 0);
-        if room {
-            self.0.take(to);
-            let (of, from) = self.1.replace((to, None));
-            self.0.release(of, from);
+    /// Moves the stream to `category`, so that it no longer counts against its former limits. Returns false if
+    /// the limit of `category` has been reached.
+    pub(crate) fn promote(&self, category: StreamUse) -> bool {
+        let Self(limits, usage) = self;
+        if !limits.has_room(category, 0) {
+            return false;
         }
-        room
+
+        limits.acquire(category);
+        let former_usage = usage.replace(Usage { category, from: None });
+        limits.release(former_usage);
+        true
     }
 
     /// Returns whether other streams are waiting for the capacity that this permit occupies.
     pub(crate) fn is_wanted(&self) -> bool {
-        self.1.get().1.is_some_and(|from| self.0.is_crowded(from))
+        let Self(limits, usage) = self;
+        usage.get().from.is_some_and(|from| limits.is_crowded(from))
     }
 }
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let (of, from) = self.1.get();
-        self.0.release(of, from);
+        let Self(limits, usage) = self;
+        limits.release(usage.get());
     }
 }

@@ -5,7 +5,7 @@
 //! and user messages in [`peer_link`](crate::messaging::peer_link). Each stream runs as a separate task, so a restart of
 //! Transport does not interrupt it. Each phase of a stream has a timeout.
 
-use std::io;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use crate::context::actor_messages::ToDetector;
 use crate::context::streams::limits::StreamPermit;
 use crate::metrics::{DropReason, up};
 use crate::network::Connection;
-use crate::network::fault::TlsFaultKind;
+use crate::network::fault::{TlsFault, TlsFaultKind};
 use crate::runtime::{Core, LogLine, Subject, log};
 
 /// Maximum size of a stream ping or its answer, in bytes.
@@ -45,17 +45,7 @@ pub(crate) fn count(core: &Core, failure: &StreamError) {
         StreamError::Wire(error) => core.counters.drop(*error),
         StreamError::OtherWire => core.counters.drop(WireError::WireVersion),
         StreamError::Refused(_) => core.counters.drop(DropReason::StreamRefused),
-        StreamError::Tls(fault) => {
-            let (reason, line) = tls_reason(&fault.kind);
-            core.counters.drop(reason);
-            let (with, who) = (fault.with, Subject::Host(fault.with.ip()));
-            let line = line.of(who.clone());
-            if fault.kind == TlsFaultKind::Cut {
-                log!(core, line, debug, %with, member = core.logs.member(&who), "stream closed: {fault}");
-            } else {
-                log!(core, line, warn, %with, member = core.logs.member(&who), "stream closed: {fault}");
-            }
-        }
+        StreamError::Tls(fault) => report_tls_fault(core, fault),
         StreamError::Revoked(_) => {
             core.counters.drop(DropReason::StreamRevoked);
             log!(core, LogLine::StreamRevoked, info, "stream closed: {failure}");
@@ -64,14 +54,23 @@ pub(crate) fn count(core: &Core, failure: &StreamError) {
     }
 }
 
-/// Returns the metrics drop reason and the log line category for a TLS failure.
-fn tls_reason(kind: &TlsFaultKind) -> (DropReason, LogLine) {
-    match kind {
+fn report_tls_fault(core: &Core, fault: &TlsFault) {
+    let (reason, line) = match fault.kind {
         TlsFaultKind::NoTls => (DropReason::NoTls, LogLine::NoTls),
         TlsFaultKind::Certificate(_) => (DropReason::TlsCertificate, LogLine::TlsCertificate),
         TlsFaultKind::Alert(_) => (DropReason::TlsAlert, LogLine::TlsAlert),
         TlsFaultKind::Cut => (DropReason::TlsCut, LogLine::TlsCut),
         TlsFaultKind::Broken(_) => (DropReason::TlsBroken, LogLine::TlsBroken),
+    };
+    core.counters.drop(reason);
+
+    let peer_addr = fault.with;
+    let host = Subject::Host(peer_addr.ip());
+    let line = line.of(host.clone());
+    if fault.kind == TlsFaultKind::Cut {
+        log!(core, line, debug, with = %peer_addr, member = core.logs.member(&host), "stream closed: {fault}");
+    } else {
+        log!(core, line, warn, with = %peer_addr, member = core.logs.member(&host), "stream closed: {fault}");
     }
 }
 
@@ -79,10 +78,10 @@ fn tls_reason(kind: &TlsFaultKind) -> (DropReason, LogLine) {
 pub(crate) async fn dial(
     local: &NodeLocal,
     addr: SocketAddr,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Box<dyn Connection>, StreamError> {
     up(&local.core.counters.streams_dialled);
-    FramedStream::within(limit, local.endpoint.dial(addr)).await
+    FramedStream::within(timeout, local.endpoint.dial(addr)).await
 }
 
 /// Pings a member over a stream, in case only datagrams are being lost.
@@ -94,44 +93,50 @@ pub(crate) async fn ping(
     addr: SocketAddr,
     deadline: Instant,
 ) -> DialOutcome {
-    let (taken, connected) = oneshot::channel();
-    let dialing = local.endpoint.dial_and_report(addr, Box::new(move || _ = taken.send(())));
+    let (connected_sender, connected) = oneshot::channel();
+    let on_connected = move || {
+        let _ = connected_sender.send(());
+    };
+    let dialing = local.endpoint.dial_and_report(addr, Box::new(on_connected));
+
     let exchange = async {
         up(&local.core.counters.streams_dialled);
-        let mut stream =
-            FramedStream::new(local, FramedStream::within(local.core.config.tcp_timeout, dialing).await?);
+        let connection = FramedStream::within(local.core.config.tcp_timeout, dialing).await?;
+        let mut stream = FramedStream::new(local, connection);
         stream.open(StreamKind::Ping).await?;
         answers_ping(&mut stream, seq, target).await
     };
-    // Notify FailureDetector as soon as the connection is established, before the answer arrives. A proxy
-    // accepts connections even for a host that is down.
-    let report = async {
-        if connected.await.is_ok() && !local.packet_streams.borrow().is_proxied(addr) {
+
+    // Notify FailureDetector as soon as the connection is established, before the answer arrives. A connection
+    // through a proxy proves nothing, because a proxy accepts connections even for a host that is down.
+    let report_connection = async {
+        let is_connected = connected.await.is_ok();
+        if is_connected && !local.packet_streams.borrow().is_proxied(addr) {
             local.shared.command(ToDetector::StreamConnected { seq });
         }
     };
-    match tokio::join!(timeout_at(deadline, exchange), report).0 {
-        Ok(Ok(true)) => DialOutcome::Answered,
-        Ok(Err(failure)) => {
-            if matches!(failure, StreamError::Tls(_)) {
-                count(&local.core, &failure);
+
+    let (timed_result, ()) = tokio::join!(timeout_at(deadline, exchange), report_connection);
+    let Ok(ping_result) = timed_result else { return DialOutcome::Unanswered };
+    match ping_result {
+        Ok(true) => DialOutcome::Answered,
+        Ok(false) => DialOutcome::Unanswered,
+        Err(failure) => {
+            if let StreamError::Tls(fault) = &failure {
+                report_tls_fault(&local.core, fault);
             }
             dial_outcome(&failure)
         }
-        Ok(Ok(false)) | Err(_) => DialOutcome::Unanswered,
     }
 }
 
 /// Classifies the failure of a ping over a stream.
 fn dial_outcome(failure: &StreamError) -> DialOutcome {
-    use io::ErrorKind::{
-        BrokenPipe, ConnectionRefused, ConnectionReset, HostUnreachable, NetworkUnreachable,
-    };
     match failure {
         StreamError::Broken(error) => match error.kind() {
-            ConnectionRefused => DialOutcome::Refused,
-            HostUnreachable | NetworkUnreachable => DialOutcome::HostUnreachable,
-            ConnectionReset | BrokenPipe => DialOutcome::Closed,
+            ErrorKind::ConnectionRefused => DialOutcome::Refused,
+            ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => DialOutcome::HostUnreachable,
+            ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => DialOutcome::Closed,
             _ => DialOutcome::Unanswered,
         },
         StreamError::Wire(WireError::Truncated) => DialOutcome::Closed,
@@ -146,10 +151,13 @@ pub(crate) async fn answers_ping(
     seq: u32,
     target: NodeId,
 ) -> Result<bool, StreamError> {
-    let (from, wire) = (stream.local.core.view.borrow().local().id.clone(), stream.local.core.config.wire);
+    let wire = stream.local.core.config.wire;
+    let from = stream.local.core.view.borrow().local().id.clone();
     let ping = Message::Ping(Ping { seq, target, from });
     let bytes = wire.encoded(&ping, MAX_PING).map_err(|_| WireError::TooLong)?;
     stream.write(&[&bytes]).await?;
-    let answer = wire.decode(&stream.answer(MAX_PING).await?)?;
-    Ok(matches!(answer, Message::Ack(ack) if ack.seq == seq))
+
+    let frame = stream.answer(MAX_PING).await?;
+    let response = wire.decode(&frame)?;
+    Ok(matches!(response, Message::Ack(ack) if ack.seq == seq))
 }

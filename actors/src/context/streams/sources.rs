@@ -28,16 +28,18 @@ struct SourceStreams {
 
 /// The incoming streams, grouped by source address.
 pub(crate) struct StreamSources {
-    by: SortedMap<IpAddr, SourceStreams>,
+    by_address: SortedMap<IpAddr, SourceStreams>,
     /// The source addresses that have a queued stream and have dropped below their stream limit. The
     /// addresses are served in this order.
     ready: VecDeque<IpAddr>,
-    waiting: usize,
+    /// Number of queued streams from all addresses together.
+    total_waiting: usize,
     /// Maximum number of streams from one address that are served concurrently. This is also the maximum
     /// number of streams that may wait in the address's queue.
-    max: usize,
-    max_waiting: usize,
-    max_memory: usize,
+    max_per_source: usize,
+    max_total_waiting: usize,
+    /// The memory budget of each address, in KiB.
+    memory_per_source: usize,
 }
 
 /// The admission decision for an accepted stream.
@@ -52,38 +54,39 @@ pub(crate) enum StreamEntry {
 }
 
 impl StreamSources {
-    /// Creates an empty tracker. Each address may have `max` streams served concurrently and may use
-    /// `max_memory` KiB. At most `max_waiting` streams may be queued across all addresses.
-    pub(crate) fn new(max: usize, max_waiting: usize, max_memory: usize) -> Self {
-        Self { by: SortedMap::new(), ready: VecDeque::new(), waiting: 0, max, max_waiting, max_memory }
-    }
-
-    /// Returns the IP address whose limit applies to a stream from `from`. Returns `None` for loopback
-    /// addresses, which are not limited.
-    fn of(from: SocketAddr) -> Option<IpAddr> {
-        (!from.ip().is_loopback()).then(|| from.ip())
+    pub(crate) fn new(max_per_source: usize, max_total_waiting: usize, memory_per_source: usize) -> Self {
+        Self {
+            by_address: SortedMap::new(),
+            ready: VecDeque::new(),
+            total_waiting: 0,
+            max_per_source,
+            max_total_waiting,
+            memory_per_source,
+        }
     }
 
     /// Decides whether to serve, queue or close a newly accepted stream, based on the limit for its source
     /// address. Streams that are already queued are served first. This method does not check the overall
     /// stream limit.
     pub(crate) fn enter(&mut self, stream: Accepted) -> StreamEntry {
-        let Some(ip) = Self::of(stream.1) else { return StreamEntry::Serve(stream) };
-        let stream_memory = self.max_memory;
-        let source = self.by.entry(ip).or_insert_with(|| SourceStreams {
+        let (_, from) = stream;
+        let Some(ip) = limited_ip(from) else { return StreamEntry::Serve(stream) };
+        let source = self.by_address.entry(ip).or_insert_with(|| SourceStreams {
             served: 0,
             waiting: VecDeque::new(),
-            stream_memory: Arc::new(Semaphore::new(stream_memory)),
+            stream_memory: Arc::new(Semaphore::new(self.memory_per_source)),
         });
-        if source.served < self.max && source.waiting.is_empty() {
+
+        if source.served < self.max_per_source && source.waiting.is_empty() {
             source.served += 1;
             return StreamEntry::Serve(stream);
         }
-        if source.waiting.len() >= self.max || self.waiting >= self.max_waiting {
+        if source.waiting.len() >= self.max_per_source || self.total_waiting >= self.max_total_waiting {
             return StreamEntry::Refuse;
         }
+
         source.waiting.push_back(stream);
-        self.waiting += 1;
+        self.total_waiting += 1;
         StreamEntry::Wait
     }
 
@@ -91,10 +94,10 @@ impl StreamSources {
     /// not check the overall stream limit.
     pub(crate) fn next(&mut self) -> Option<Accepted> {
         while let Some(ip) = self.ready.pop_front() {
-            let Some(source) = self.by.get_mut(&ip) else { continue };
+            let Some(source) = self.by_address.get_mut(&ip) else { continue };
             if let Some(stream) = source.waiting.pop_front() {
                 source.served += 1;
-                self.waiting -= 1;
+                self.total_waiting -= 1;
                 return Some(stream);
             }
         }
@@ -103,28 +106,41 @@ impl StreamSources {
 
     /// Records that a stream has ended. Returns whether a waiting stream may be served.
     pub(crate) fn leave(&mut self, from: SocketAddr) -> bool {
-        let Some(ip) = Self::of(from) else { return false };
-        let Some(source) = self.by.get_mut(&ip) else { return false };
+        let Some(ip) = limited_ip(from) else { return false };
+        let Some(source) = self.by_address.get_mut(&ip) else { return false };
         source.served -= 1;
+
         if !source.waiting.is_empty() {
             self.ready.push_back(ip);
             return true;
         }
         if source.served == 0 {
-            self.by.remove(&ip);
+            self.by_address.remove(&ip);
         }
         false
     }
 
     /// Returns whether streams from this address are waiting.
     pub(crate) fn is_crowded(&self, from: SocketAddr) -> bool {
-        Self::of(from).and_then(|ip| self.by.get(&ip)).is_some_and(|source| !source.waiting.is_empty())
+        self.source(from).is_some_and(|source| !source.waiting.is_empty())
     }
 
     /// Returns the memory budget that the streams from this address share.
     pub(crate) fn stream_memory(&self, from: SocketAddr) -> Option<Arc<Semaphore>> {
-        Self::of(from).and_then(|ip| self.by.get(&ip)).map(|source| source.stream_memory.clone())
+        self.source(from).map(|source| source.stream_memory.clone())
     }
+
+    fn source(&self, from: SocketAddr) -> Option<&SourceStreams> {
+        let ip = limited_ip(from)?;
+        self.by_address.get(&ip)
+    }
+}
+
+/// Returns the IP address whose limit applies to a stream from `from`. Returns `None` for loopback addresses,
+/// which are not limited.
+fn limited_ip(from: SocketAddr) -> Option<IpAddr> {
+    let ip = from.ip();
+    if ip.is_loopback() { None } else { Some(ip) }
 }
 
 #[cfg(test)]
@@ -132,7 +148,8 @@ mod tests {
     use super::*;
 
     fn stream(from: &str) -> Accepted {
-        (Box::new(tokio::io::duplex(1).0), from.parse().unwrap())
+        let (connection, _) = tokio::io::duplex(1);
+        (Box::new(connection), from.parse().unwrap())
     }
 
     fn enter(sources: &mut StreamSources, from: &str) -> &'static str {
@@ -164,7 +181,7 @@ mod tests {
         assert_eq!(sources.next().map(|(_, from)| from), Some(at(2)));
         assert!(!sources.is_crowded(at(9)) && sources.next().is_none());
         assert!(!sources.leave(at(2)));
-        assert_eq!((sources.by.len(), sources.waiting, sources.ready.len()), (0, 0, 0));
+        assert_eq!((sources.by_address.len(), sources.total_waiting, sources.ready.len()), (0, 0, 0));
     }
 
     #[test]

@@ -1,20 +1,29 @@
 //! The stream handshake. It checks the protocol version and cluster label, agrees on encryption keys, and
 //! states the stream's purpose. This module also rejects peers whose version, label or key does not match.
+//!
+//! ```text
+//! dialler ─► version  [LABEL length label]  flags  [opening]
+//!         ◄─ [a frame with the accepting node's key share]
+//!         ─► kind  frames..
+//! ```
+//!
+//! Only an encrypted ("sealed") stream has the *opening*, which holds the ID of a cluster key and the dialler's
+//! *key share*. Both ends derive the stream's own key from that cluster key and the two shares.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::io;
 
 use memberlist_protocol::keyring::{Key, KeyId};
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::encryption::{Encryption, KeyShare, Opening, SEAL_HEAD, StreamEnd};
 use memberlist_protocol::wire::packet::StreamPreamble;
-use memberlist_protocol::wire::packet::header::PacketHeader;
-use memberlist_protocol::wire::packet::header::{Envelope, LABEL, check_wire};
+use memberlist_protocol::wire::packet::header::{Envelope, LABEL, PacketHeader, check_wire};
 use memberlist_protocol::wire::stream::{OTHER_WIRE, StreamKind};
 use smallvec::SmallVec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
-use super::{FramedStream, StreamError, unless_preempted};
+use super::body::plain_prefix;
+use super::{FramedStream, HandshakeBytes, StreamError, unless_preempted};
 use crate::context::streams::limits::StreamPermit;
 use crate::metrics::up;
 
@@ -22,19 +31,19 @@ use crate::metrics::up;
 const REFUSAL_TIMEOUT_DIVISOR: u32 = 10;
 
 /// Maximum number of bytes that are read and discarded from a peer after its stream has been rejected.
-const MAX_DRAINED: u64 = 1 << 20;
+const MAX_DRAINED_BYTES: u64 = 1 << 20;
 
 /// Maximum length of a stream rejection message, in bytes. This node sends the rejection only after the peer
 /// has sent at least this many bytes.
-const MAX_REFUSAL: usize = OTHER_WIRE.len();
+const MAX_REFUSAL_LEN: usize = OTHER_WIRE.len();
 
 impl FramedStream<'_> {
     /// Performs the handshake, including key agreement, on a stream that this node opened. `kind` states the
     /// stream's purpose and is sent with the first frame.
     pub(crate) async fn open(&mut self, kind: StreamKind) -> Result<(), StreamError> {
         let run = self.local.run();
-        let opened = self.local.codec().open_stream(run);
-        self.handshake(kind, opened).await
+        let preamble = self.local.codec().open_stream(run);
+        self.send_handshake(kind, preamble).await
     }
 
     /// Performs the handshake and encrypts the stream with `key`, regardless of the node's encryption mode.
@@ -46,51 +55,63 @@ impl FramedStream<'_> {
         label: Option<&Envelope>,
     ) -> Result<(), StreamError> {
         let run = self.local.run();
-        let opened = self.local.codec().open_sealed(run, key, label);
-        self.handshake(kind, opened).await
+        let preamble = self.local.codec().open_sealed(run, key, label);
+        self.send_handshake(kind, preamble).await
     }
 
     /// Performs the handshake on an outgoing stream, encrypting it with `key` instead of the key that this
     /// node normally uses.
     pub(crate) async fn open_under(&mut self, kind: StreamKind, key: &Key) -> Result<(), StreamError> {
-        self.other_key = Some(Encryption::new(std::slice::from_ref(key)));
+        let keys = std::slice::from_ref(key);
+        self.explicit_encryption = Some(Encryption::new(keys));
         self.open_sealed(kind, key.id(), None).await
     }
 
-    async fn handshake(&mut self, kind: StreamKind, opened: StreamPreamble) -> Result<(), StreamError> {
-        match opened {
+    async fn send_handshake(
+        &mut self,
+        kind: StreamKind,
+        preamble: StreamPreamble,
+    ) -> Result<(), StreamError> {
+        match preamble {
+            StreamPreamble::HashiCorp => self.begin_hashicorp(),
             StreamPreamble::Plain(head) => {
-                self.first.extend_from_slice(&head);
                 self.channel.revocation = self.local.shared.credentials.revocation(None);
-            }
-            StreamPreamble::HashiCorp => {
-                self.begin_hashicorp();
-                return Ok(());
+                self.unsent_handshake.extend_from_slice(&head);
+                self.unsent_handshake.push(kind.byte());
             }
             StreamPreamble::Sealed(head, opening) => {
-                self.label = SmallVec::from_slice(PacketHeader::of(&head)?.label);
-                let limit = self.limit;
-                let channel = &mut self.channel;
-                Self::within(limit, channel.write_all(&head)).await?;
-                self.local.core.counters.stream_bytes_sent.fetch_add(head.len() as u64, Relaxed);
-                let half = self.answer(KeyShare::LEN).await?;
-                let half = half.first_chunk().ok_or(WireError::Truncated)?;
-                self.encrypt(opening, KeyShare::read(*half), StreamEnd::Dialled)?;
+                let header = PacketHeader::of(&head)?;
+                self.label = SmallVec::from_slice(header.label);
+                Self::within(self.limit, self.channel.write_all(&head)).await?;
+                self.count_sent(head.len());
+
+                let response = self.answer(KeyShare::LEN).await?;
+                let share_bytes = response.first_chunk().ok_or(WireError::Truncated)?;
+                self.start_encryption(opening, KeyShare::read(*share_bytes), StreamEnd::Dialled)?;
+                self.unsent_handshake.push(kind.byte());
             }
         }
-        self.first.push(kind.byte());
         Ok(())
     }
 
-    fn encrypt(&mut self, opening: Opening, accepted: KeyShare, end: StreamEnd) -> Result<(), StreamError> {
-        let seals = match &self.other_key {
-            Some(encryption) => encryption.stream(&self.label, opening, accepted, end),
-            None => self.local.codec().seals().stream(&self.label, opening, accepted, end),
-        };
+    /// Derives the stream's key, and encrypts all further traffic. `share` comes from the accepting node, and
+    /// `end` is this node's end of the stream.
+    fn start_encryption(
+        &mut self,
+        opening: Opening,
+        share: KeyShare,
+        end: StreamEnd,
+    ) -> Result<(), StreamError> {
         self.key = Some(opening.key);
-        self.channel.encrypt(seals.ok_or(WireError::Sealed)?);
-        // An explicitly chosen key need not be in the keyring, and serves only for one ping.
-        if self.other_key.is_none() {
+        let ciphers = match &self.explicit_encryption {
+            Some(encryption) => encryption.stream(&self.label, opening, share, end),
+            None => self.local.codec().seals().stream(&self.label, opening, share, end),
+        };
+        let ciphers = ciphers.ok_or(WireError::Sealed)?;
+        self.channel.encrypt(ciphers);
+
+        // An explicitly chosen key is never revoked: it need not be in the keyring, and serves only for one ping.
+        if self.explicit_encryption.is_none() {
             self.channel.revocation = self.local.shared.credentials.revocation(self.key);
         }
         Ok(())
@@ -101,89 +122,130 @@ impl FramedStream<'_> {
     /// The whole handshake must complete within the stream's timeout. If other streams are waiting to be
     /// accepted, a peer that sends nothing is disconnected sooner.
     pub(crate) async fn kind(&mut self, permit: &StreamPermit) -> Result<StreamKind, StreamError> {
-        let kind =
-            unless_preempted(self.limit, permit, self.accept()).await.ok_or(StreamError::Timeout)??;
+        let kind = match unless_preempted(self.limit, permit, self.accept()).await {
+            Some(result) => result?,
+            None => return Err(StreamError::Timeout),
+        };
         if self.is_hashicorp() { self.hashicorp_kind().await } else { Ok(kind) }
     }
 
     /// Reads the handshake of an accepted stream. Fails as soon as the version, label or key does not match.
     async fn accept(&mut self) -> Result<StreamKind, StreamError> {
         if self.is_hashicorp() {
-            // The purpose is known only from the first message, which may be large.
-            return self.read_label().await.map(|()| StreamKind::User);
+            self.read_label().await?;
+            // This is a placeholder. The purpose is known only from the first message, which may be large.
+            return Ok(StreamKind::User);
         }
+
         let deadline = Instant::now() + self.limit;
-        let mut head = SmallVec::<[u8; 32]>::new();
-        // Check the first byte alone, because the rest may differ in other protocol versions.
-        self.read_head(1, &mut head, deadline).await?;
-        check_wire(head[0])?;
-        self.read_head(1, &mut head, deadline).await?;
-        if head[1] == LABEL {
-            self.read_head(1, &mut head, deadline).await?;
-            let len = usize::from(head[2]);
-            self.read_head(len + 1, &mut head, deadline).await?;
-        }
-        let head = PacketHeader::of(&head)?;
-        self.label = SmallVec::from_slice(head.label);
-        let sealed = self.local.codec().admit_stream(head)?;
-        let mut kind = SmallVec::<[u8; 32]>::new();
-        if sealed {
-            let mut opening = SmallVec::<[u8; 32]>::new();
-            self.read_head(SEAL_HEAD, &mut opening, deadline).await?;
-            let opening =
-                opening.first_chunk().map(|bytes| Opening::read(*bytes)).ok_or(WireError::Truncated)?;
-            self.key = Some(opening.key);
-            if !self.local.codec().seals().has(opening.key) {
-                return Err(WireError::Sealed.into());
-            }
-            let run = self.local.run();
-            let half = self.local.codec().seals().half(run);
-            let answer = [&(KeyShare::LEN as u32).to_le_bytes()[..], &half.to_bytes()].concat();
-            let channel = &mut self.channel;
-            Self::within(self.limit, channel.write_all(&answer)).await?;
-            self.local.core.counters.stream_bytes_sent.fetch_add(answer.len() as u64, Relaxed);
-            self.encrypt(opening, half, StreamEnd::Accepted)?;
+        let mut header_bytes = HandshakeBytes::new();
+        self.read_header(&mut header_bytes, deadline).await?;
+        let header = PacketHeader::of(&header_bytes)?;
+        self.label = SmallVec::from_slice(header.label);
+
+        let is_encrypted = self.local.codec().admit_stream(header)?;
+        if is_encrypted {
+            self.accept_encrypted(deadline).await?;
         } else {
-            self.channel.revocation = self.local.shared.credentials.revocation(None);
-            if self.local.codec().is_open() {
-                up(&self.local.core.counters.streams_unsealed);
-            }
+            self.accept_unencrypted();
         }
-        self.read_head(1, &mut kind, deadline).await?;
-        Ok(StreamKind::of(kind[0])?)
+
+        let mut kind_byte = HandshakeBytes::new();
+        self.read_handshake_bytes(1, &mut kind_byte, deadline).await?;
+        Ok(StreamKind::of(kind_byte[0])?)
     }
 
-    /// Reads `len` bytes of an incoming stream's handshake and appends them to `into`.
-    pub(super) async fn read_head(
+    /// Reads the version, the optional label and the flags into the empty buffer `header`.
+    async fn read_header(
         &mut self,
-        len: usize,
-        into: &mut SmallVec<[u8; 32]>,
+        header: &mut HandshakeBytes,
         deadline: Instant,
     ) -> Result<(), StreamError> {
-        let at = into.len();
-        into.resize(at + len, 0);
-        self.read_exact(&mut into[at..], deadline).await?;
-        self.received += len;
+        // Check the first byte alone, because the rest may differ in other protocol versions.
+        self.read_handshake_bytes(1, header, deadline).await?;
+        check_wire(header[0])?;
+
+        // The second byte either announces a label, or holds the flags.
+        self.read_handshake_bytes(1, header, deadline).await?;
+        if header[1] == LABEL {
+            self.read_handshake_bytes(1, header, deadline).await?;
+            let label_len = usize::from(header[2]);
+            // One byte of flags follows the label.
+            self.read_handshake_bytes(label_len + 1, header, deadline).await?;
+        }
         Ok(())
     }
 
-    /// Sends the rejection message `answer` to a peer whose handshake failed, and closes the stream.
-    pub(crate) async fn refuse(&mut self, answer: &[u8]) {
+    /// Reads the dialler's opening, responds with this node's key share, and starts the encryption.
+    async fn accept_encrypted(&mut self, deadline: Instant) -> Result<(), StreamError> {
+        let mut buffer = HandshakeBytes::new();
+        self.read_handshake_bytes(SEAL_HEAD, &mut buffer, deadline).await?;
+        let opening_bytes = buffer.first_chunk().ok_or(WireError::Truncated)?;
+        let opening = Opening::read(*opening_bytes);
+
+        // Record the key before the check, so that the explanation of a refusal can name it.
+        self.key = Some(opening.key);
+        if !self.local.codec().seals().has(opening.key) {
+            return Err(WireError::Sealed.into());
+        }
+
+        let run = self.local.run();
+        let share = self.local.codec().seals().half(run);
+        let response = [plain_prefix(KeyShare::LEN).as_slice(), &share.to_bytes()].concat();
+        Self::within(self.limit, self.channel.write_all(&response)).await?;
+        self.count_sent(response.len());
+
+        self.start_encryption(opening, share, StreamEnd::Accepted)
+    }
+
+    fn accept_unencrypted(&mut self) {
+        self.channel.revocation = self.local.shared.credentials.revocation(None);
+        self.count_unencrypted();
+    }
+
+    /// Counts an unencrypted stream, if this node has a key but does not require encryption.
+    pub(super) fn count_unencrypted(&self) {
+        if self.local.codec().is_open() {
+            up(&self.local.core.counters.streams_unsealed);
+        }
+    }
+
+    /// Reads `len` bytes of an incoming stream's handshake and appends them to `buffer`.
+    pub(super) async fn read_handshake_bytes(
+        &mut self,
+        len: usize,
+        buffer: &mut HandshakeBytes,
+        deadline: Instant,
+    ) -> Result<(), StreamError> {
+        let start = buffer.len();
+        buffer.resize(start + len, 0);
+        self.read_exact(&mut buffer[start..], deadline).await?;
+        self.handshake_bytes_read += len;
+        Ok(())
+    }
+
+    /// Sends the rejection `message` to a peer whose handshake failed, and closes the stream.
+    pub(crate) async fn refuse(&mut self, message: &[u8]) {
         // Answer in plaintext, because there is no shared key.
         self.channel.stop_encryption();
-        let missing = if answer.is_empty() { 0 } else { MAX_REFUSAL.saturating_sub(self.received) };
-        let channel = &mut self.channel;
-        let sent = &self.local.core.counters.stream_bytes_sent;
-        let refusal = async {
-            let mut rest = [0; MAX_REFUSAL];
-            channel.read_exact(&mut rest[..missing]).await?;
-            channel.write_all(answer).await?;
-            sent.fetch_add(answer.len() as u64, Relaxed);
-            channel.shutdown().await?;
-            // Drain the input. Closing with unread data resets the connection, which could discard the
-            // answer.
-            tokio::io::copy(&mut channel.take(MAX_DRAINED), &mut tokio::io::sink()).await
-        };
-        let _ = timeout(self.limit / REFUSAL_TIMEOUT_DIVISOR, refusal).await;
+        let limit = self.limit / REFUSAL_TIMEOUT_DIVISOR;
+        let _ = timeout(limit, self.send_refusal(message)).await;
+    }
+
+    async fn send_refusal(&mut self, message: &[u8]) -> io::Result<()> {
+        // Never send more bytes than the peer has sent.
+        let missing =
+            if message.is_empty() { 0 } else { MAX_REFUSAL_LEN.saturating_sub(self.handshake_bytes_read) };
+        let mut discarded = [0; MAX_REFUSAL_LEN];
+        self.channel.read_exact(&mut discarded[..missing]).await?;
+
+        self.channel.write_all(message).await?;
+        self.count_sent(message.len());
+        self.channel.shutdown().await?;
+
+        // Drain the input. Closing with unread data resets the connection, which could discard the message.
+        let mut input = (&mut self.channel).take(MAX_DRAINED_BYTES);
+        tokio::io::copy(&mut input, &mut tokio::io::sink()).await?;
+        Ok(())
     }
 }

@@ -1,5 +1,8 @@
-//! A framed stream, with its handshake and encryption. Frames are read within a memory budget that all
-//! streams share.
+//! A connection that carries frames. A frame is a four-byte length prefix, followed by a body.
+//!
+//! This file has the stream's state, and reads the length prefixes. [`handshake`] opens and encrypts the stream.
+//! [`body`] transfers the bodies, within a memory budget that all streams share. [`hashicorp`] replaces the
+//! frames if the cluster uses HashiCorp's protocol.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,8 +15,9 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::encryption::Encryption;
 use memberlist_protocol::wire::packet::header::Envelope;
-use memberlist_protocol::wire::stream::StreamRejection;
-use memberlist_protocol::wire::stream::{REFUSED, is_memberlist, is_other_wire, may_be_alert};
+use memberlist_protocol::wire::stream::{
+    REFUSED, StreamRejection, is_memberlist, is_other_wire, may_be_alert,
+};
 use smallvec::SmallVec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
@@ -41,6 +45,12 @@ pub(crate) struct StreamCredentials {
 /// Divisor that shortens an idle stream's timeout while other streams are waiting to be accepted.
 const IDLE_TIMEOUT_DIVISOR: u32 = 40;
 
+/// The first bytes of a frame, which state the length of its body.
+type LengthPrefix = [u8; 4];
+
+/// A buffer for a part of the handshake, which is usually short enough to need no allocation.
+type HandshakeBytes = SmallVec<[u8; 32]>;
+
 /// One stream to or from a peer.
 pub(crate) struct FramedStream<'a> {
     pub(crate) local: &'a NodeLocal,
@@ -50,53 +60,52 @@ pub(crate) struct FramedStream<'a> {
     /// Minimum transfer rate, in bytes per second. If set, a large frame may take longer than `limit`.
     pub(crate) pace: Option<u32>,
     /// Handshake bytes that are written together with the first frame.
-    first: SmallVec<[u8; 16]>,
+    unsent_handshake: SmallVec<[u8; 16]>,
     /// Number of bytes that were read from the peer during the handshake.
-    received: usize,
+    handshake_bytes_read: usize,
     /// The ID of the key that the stream is encrypted with, if it is encrypted.
     key: Option<KeyId>,
     /// The encryption state for an explicitly chosen key. It is set only if the stream uses such a key
     /// instead of one of the node's active keys.
-    other_key: Option<Encryption>,
+    explicit_encryption: Option<Encryption>,
     /// The cluster label sent by the node that opened the stream. Empty for an unencrypted stream that this
     /// node opened.
-    label: SmallVec<[u8; 32]>,
+    label: HandshakeBytes,
     /// Whether the peer closed the stream in the middle of a frame.
     pub(crate) ended: bool,
-    /// The first byte of the next message, if that byte has already been read. This field and `next` are used
-    /// only with HashiCorp's protocol. `next` stores the message that was read to determine the stream's
-    /// purpose.
-    early: Vec<u8>,
-    next: Option<Bytes>,
-    /// The memory reservation for the most recently read frame.
-    held: Option<SemaphorePermit<'a>>,
-    /// Replaces `held` for a large frame that has found the shared memory exhausted.
-    spare_body: Option<SemaphorePermit<'a>>,
-    /// The memory reservation for the most recently read frame, taken from the budget for the peer's IP
-    /// address. Used only for incoming streams.
-    held_source_memory: Option<OwnedSemaphorePermit>,
+    /// The first byte of the next message, if that byte has already been read. Used only with HashiCorp's
+    /// protocol.
+    peeked_bytes: Vec<u8>,
+    /// The message that was read to determine the stream's purpose. Used only with HashiCorp's protocol.
+    peeked_message: Option<Bytes>,
+    /// The most recently read frame's reservation in the memory budget that all streams share.
+    shared_reservation: Option<SemaphorePermit<'a>>,
+    /// Replaces `shared_reservation` for a large frame that has found the shared memory exhausted.
+    spare_reservation: Option<SemaphorePermit<'a>>,
+    /// The most recently read frame's reservation in `source_memory`.
+    source_reservation: Option<OwnedSemaphorePermit>,
+    /// The memory budget for the peer's IP address. Used only for incoming streams.
     pub(crate) source_memory: Option<Arc<Semaphore>>,
 }
 
 impl<'a> FramedStream<'a> {
     pub(crate) fn new(local: &'a NodeLocal, connection: Box<dyn Connection>) -> Self {
-        let (channel, limit) = (Channel::new(connection), local.core.config.tcp_timeout);
         Self {
             local,
-            channel,
-            limit,
+            channel: Channel::new(connection),
+            limit: local.core.config.tcp_timeout,
             pace: None,
-            first: SmallVec::new(),
-            received: 0,
+            unsent_handshake: SmallVec::new(),
+            handshake_bytes_read: 0,
             key: None,
-            other_key: None,
+            explicit_encryption: None,
             label: SmallVec::new(),
             ended: false,
-            early: Vec::new(),
-            next: None,
-            held: None,
-            spare_body: None,
-            held_source_memory: None,
+            peeked_bytes: Vec::new(),
+            peeked_message: None,
+            shared_reservation: None,
+            spare_reservation: None,
+            source_reservation: None,
             source_memory: None,
         }
     }
@@ -109,23 +118,28 @@ impl<'a> FramedStream<'a> {
     /// Waits until the stream's key is removed. Reads and writes notice this by themselves, so only a task
     /// that waits long for something else needs to call this function.
     pub(crate) async fn revoked(&mut self) -> StreamError {
-        (&mut self.channel.revocation).await.into()
+        let revocation = &mut self.channel.revocation;
+        StreamError::Revoked(revocation.await)
     }
 
     /// Tells the test fault injector which peer this stream belongs to. Then waits until no injected fault
-    /// blocks that peer. `seen` is the stream's remote address, and `addr` is the peer's advertised address.
-    pub(crate) async fn met(&self, seen: SocketAddr, addr: SocketAddr) -> Result<(), StreamError> {
-        timeout(self.limit, self.local.shared.pass_injected_faults(seen, addr))
+    /// blocks that peer. `remote` is the stream's remote address, and `advertised` is the peer's own address.
+    pub(crate) async fn met(&self, remote: SocketAddr, advertised: SocketAddr) -> Result<(), StreamError> {
+        timeout(self.limit, self.local.shared.pass_injected_faults(remote, advertised))
             .await
             .map_err(|_| StreamError::Timeout)
     }
 
     /// Waits until no injected test fault blocks the member `id`. If that member is known, this calls
     /// [`met`](Self::met) with the member's address.
-    pub(crate) async fn await_member_faults(&self, seen: SocketAddr, id: &NodeId) -> Result<(), StreamError> {
-        let addr = self.local.core.view.borrow().get(id.name()).map(|member| member.addr);
-        match addr {
-            Some(addr) => self.met(seen, addr).await,
+    pub(crate) async fn await_member_faults(
+        &self,
+        remote: SocketAddr,
+        id: &NodeId,
+    ) -> Result<(), StreamError> {
+        let advertised = self.local.core.view.borrow().get(id.name()).map(|member| member.addr);
+        match advertised {
+            Some(advertised) => self.met(remote, advertised).await,
             None => Ok(()),
         }
     }
@@ -148,8 +162,9 @@ impl<'a> FramedStream<'a> {
     /// Returns the key and cluster label that the connecting node used. This node can use them to open a
     /// stream back to that node.
     pub(crate) fn credentials(&self) -> Option<StreamCredentials> {
-        let label = std::str::from_utf8(&self.label).ok().and_then(|label| Envelope::new(label).ok());
-        Some(StreamCredentials { key: self.key?, label: Some(label?) })
+        let label = std::str::from_utf8(&self.label).ok()?;
+        let envelope = Envelope::new(label).ok()?;
+        Some(StreamCredentials { key: self.key?, label: Some(envelope) })
     }
 
     /// Returns whether the stream uses HashiCorp's protocol instead of frames.
@@ -160,13 +175,12 @@ impl<'a> FramedStream<'a> {
     /// Returns whether the peer closed the stream without sending anything. This happens when `nc -z`, a load
     /// balancer or another node checks whether the port is open.
     pub(crate) fn was_port_check(&self) -> bool {
-        self.ended && self.received == 0 && !self.is_hashicorp()
+        self.ended && self.handshake_bytes_read == 0 && !self.is_hashicorp()
     }
 
     /// Shuts down the write half of the stream.
     pub(crate) async fn end(&mut self) -> Result<(), StreamError> {
-        let (limit, channel) = (self.limit, &mut self.channel);
-        Self::within(limit, channel.shutdown()).await
+        Self::within(self.limit, self.channel.shutdown()).await
     }
 
     /// Runs one I/O phase with a timeout.
@@ -174,16 +188,17 @@ impl<'a> FramedStream<'a> {
         limit: Duration,
         io: impl Future<Output = io::Result<T>>,
     ) -> Result<T, StreamError> {
-        timeout(limit, io).await.map_err(|_| StreamError::Timeout)?.map_err(StreamError::from)
+        let result = timeout(limit, io).await.map_err(|_| StreamError::Timeout)?;
+        result.map_err(StreamError::from)
     }
 
-    /// Reads the next frame, which may have at most `max` bytes.
-    pub(crate) async fn frame(&mut self, max: usize) -> Result<Bytes, StreamError> {
+    /// Reads the next frame, whose body may have at most `max_size` bytes.
+    pub(crate) async fn frame(&mut self, max_size: usize) -> Result<Bytes, StreamError> {
         if self.is_hashicorp() {
-            return self.read_hashicorp(max).await;
+            return self.read_hashicorp(max_size).await;
         }
-        match self.length().await? {
-            Some(len) => self.body(len, max).await,
+        match self.read_prefix().await? {
+            Some(prefix) => self.read_body(prefix, max_size).await,
             None => Err(self.map_read_error(io::ErrorKind::UnexpectedEof.into())),
         }
     }
@@ -192,84 +207,107 @@ impl<'a> FramedStream<'a> {
     /// peer sends nothing for a while and other streams are waiting to be accepted.
     pub(crate) async fn next_frame_unless_preempted(
         &mut self,
-        max: usize,
+        max_size: usize,
         permit: &StreamPermit,
     ) -> Result<Option<Bytes>, StreamError> {
         self.release_memory();
-        let mut first = [0];
-        let (limit, deadline) = (self.limit, Instant::now() + self.limit);
-        let read = Self::within(limit, self.channel.read(&mut first));
-        match unless_preempted(limit, permit, read).await.transpose()? {
-            None | Some(0) => return Ok(None),
-            Some(_) => {}
+        let deadline = Instant::now() + self.limit;
+
+        let mut first_byte = [0];
+        let reading = Self::within(self.limit, self.channel.read(&mut first_byte));
+        let bytes_read = match unless_preempted(self.limit, permit, reading).await {
+            Some(result) => result?,
+            None => return Ok(None),
+        };
+        if bytes_read == 0 {
+            return Ok(None);
         }
-        self.rest_of_frame(first[0], max, deadline).await.map(Some)
+
+        let frame = self.rest_of_frame(first_byte[0], max_size, deadline).await?;
+        Ok(Some(frame))
     }
 
-    /// Reads a frame whose `first` byte the caller has read. The rest of its length must arrive by `deadline`.
+    /// Reads a frame whose `first_byte` the caller has read. The rest of its length prefix must arrive by
+    /// `deadline`.
     pub(crate) async fn rest_of_frame(
         &mut self,
-        first: u8,
-        max: usize,
+        first_byte: u8,
+        max_size: usize,
         deadline: Instant,
     ) -> Result<Bytes, StreamError> {
-        let mut rest = [0; 3];
-        self.read_exact(&mut rest, deadline).await?;
-        self.body([first, rest[0], rest[1], rest[2]], max).await
+        let mut prefix = [first_byte, 0, 0, 0];
+        self.read_exact(&mut prefix[1..], deadline).await?;
+        self.read_body(prefix, max_size).await
     }
 
     /// Reads the peer's reply on a stream that this node opened.
-    pub(crate) async fn answer(&mut self, max: usize) -> Result<Bytes, StreamError> {
+    pub(crate) async fn answer(&mut self, max_size: usize) -> Result<Bytes, StreamError> {
         if self.is_hashicorp() {
-            return self.read_hashicorp(max).await;
+            return self.read_hashicorp(max_size).await;
         }
-        let len = self.length().await?.ok_or(WireError::Truncated)?;
-        self.answer_of(len, max).await
+        let prefix = self.read_prefix().await?.ok_or(WireError::Truncated)?;
+        self.read_answer_body(prefix, max_size).await
     }
 
-    /// Reads the rest of the peer's reply. `first` is the reply's first byte, which the caller has already
-    /// read.
-    pub(crate) async fn rest_of_answer(&mut self, first: u8, max: usize) -> Result<Bytes, StreamError> {
-        let mut rest = [0; 3];
-        self.read_exact(&mut rest, Instant::now() + self.limit).await?;
-        self.answer_of([first, rest[0], rest[1], rest[2]], max).await
+    /// Reads the peer's reply, whose `first_byte` the caller has read.
+    pub(crate) async fn rest_of_answer(
+        &mut self,
+        first_byte: u8,
+        max_size: usize,
+    ) -> Result<Bytes, StreamError> {
+        let mut prefix = [first_byte, 0, 0, 0];
+        self.read_exact(&mut prefix[1..], Instant::now() + self.limit).await?;
+        self.read_answer_body(prefix, max_size).await
     }
 
-    async fn answer_of(&mut self, len: [u8; 4], max: usize) -> Result<Bytes, StreamError> {
-        if is_other_wire(len) || is_memberlist(len) {
+    /// Reads the body of the peer's reply. In place of a length, `prefix` may hold the start of a rejection, or
+    /// of a reply in another protocol.
+    async fn read_answer_body(
+        &mut self,
+        prefix: LengthPrefix,
+        max_size: usize,
+    ) -> Result<Bytes, StreamError> {
+        if is_other_wire(prefix) || is_memberlist(prefix) {
             return Err(StreamError::OtherWire);
         }
-        if len == REFUSED {
-            let mut why = [0];
-            self.read_exact(&mut why, Instant::now() + self.limit).await?;
-            return Err(StreamError::refused(StreamRejection::read(why[0])?));
+        if prefix == REFUSED {
+            let mut reason = [0];
+            self.read_exact(&mut reason, Instant::now() + self.limit).await?;
+            let rejection = StreamRejection::read(reason[0])?;
+            return Err(StreamError::refused(rejection));
         }
-        match self.body(len, max).await {
-            // These bytes looked like a TLS alert, and did not turn out to be a valid frame.
+
+        let body = self.read_body(prefix, max_size).await;
+        let is_invalid_frame = matches!(
+            body,
             Err(StreamError::Wire(WireError::Truncated | WireError::TooLong) | StreamError::Broken(_))
-                if may_be_alert(len) =>
-            {
-                Err(WireError::Tls.into())
-            }
-            body => body,
+        );
+        // The start of a TLS alert is also a valid length, so only a failed read reveals the alert.
+        if is_invalid_frame && may_be_alert(prefix) {
+            return Err(WireError::Tls.into());
         }
+        body
     }
 
     /// Reads the length prefix of the next frame. Returns `None` if the peer has closed the stream.
-    async fn length(&mut self) -> Result<Option<[u8; 4]>, StreamError> {
-        let (mut len, deadline) = ([0; 4], Instant::now() + self.limit);
-        let first = Self::within(self.limit, self.channel.read(&mut len)).await?;
-        if first == 0 {
+    async fn read_prefix(&mut self) -> Result<Option<LengthPrefix>, StreamError> {
+        let deadline = Instant::now() + self.limit;
+        let mut prefix = [0; 4];
+        let bytes_read = Self::within(self.limit, self.channel.read(&mut prefix)).await?;
+        if bytes_read == 0 {
             return Ok(None);
         }
-        self.read_exact(&mut len[first..], deadline).await?;
-        Ok(Some(len))
+        self.read_exact(&mut prefix[bytes_read..], deadline).await?;
+        Ok(Some(prefix))
     }
 
-    /// Fills `buf`, failing at `deadline` even if bytes are still trickling in.
-    async fn read_exact(&mut self, buf: &mut [u8], deadline: Instant) -> Result<(), StreamError> {
-        let read = timeout_at(deadline, self.channel.read_exact(buf)).await;
-        read.map_err(|_| StreamError::Timeout)?.map(drop).map_err(|error| self.map_read_error(error))
+    /// Fills `buffer`, failing at `deadline` even if bytes are still trickling in.
+    async fn read_exact(&mut self, buffer: &mut [u8], deadline: Instant) -> Result<(), StreamError> {
+        match timeout_at(deadline, self.channel.read_exact(buffer)).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => Err(self.map_read_error(error)),
+            Err(_) => Err(StreamError::Timeout),
+        }
     }
 
     /// Converts a read error into a stream error. If the stream ended in the middle of a frame, the error
@@ -290,16 +328,19 @@ async fn unless_preempted<T>(
     permit: &StreamPermit,
     io: impl Future<Output = T>,
 ) -> Option<T> {
-    let mut silence =
-        interval_at(Instant::now() + limit / IDLE_TIMEOUT_DIVISOR, limit / IDLE_TIMEOUT_DIVISOR);
+    let idle_timeout = limit / IDLE_TIMEOUT_DIVISOR;
+    let mut idle_checks = interval_at(Instant::now() + idle_timeout, idle_timeout);
+
     let mut io = std::pin::pin!(io);
     loop {
         tokio::select! {
             biased;
             result = &mut io => return Some(result),
-            _ = silence.tick() => if permit.is_wanted() {
-                return None;
-            },
+            _ = idle_checks.tick() => {
+                if permit.is_wanted() {
+                    return None;
+                }
+            }
         }
     }
 }
