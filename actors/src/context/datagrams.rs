@@ -52,242 +52,292 @@ pub(crate) struct Target {
     pub(crate) run: u64,
 }
 
+impl Target {
+    fn destination(&self) -> Destination {
+        (self.addr, self.run)
+    }
+}
+
+/// Identifies a destination node by its address and instance number.
+type Destination = (SocketAddr, u64);
+
 /// A packet of messages for one node.
 pub(crate) struct DatagramPacket {
     pub(crate) to: Target,
+    /// The encoded messages, one part for each.
     pub(crate) parts: Bundler,
+}
+
+impl DatagramPacket {
+    fn message_count(&self) -> usize {
+        self.parts.parts()
+    }
+
+    fn byte_count(&self) -> usize {
+        self.parts.as_bytes().len()
+    }
 }
 
 /// The queued packets for one node.
 #[derive(Default)]
 struct NodeQueue {
     packets: VecDeque<DatagramPacket>,
-    messages: usize,
-    bytes: usize,
+    message_count: usize,
+    byte_count: usize,
 }
-
-/// Identifies a destination by its address and instance number.
-type Key = (SocketAddr, u64);
 
 /// The queued datagram packets for all destination nodes.
 #[derive(Default)]
 struct DatagramQueue {
     /// The non-empty queues, by node.
-    nodes: SortedMap<Key, NodeQueue>,
+    nodes: SortedMap<Destination, NodeQueue>,
     /// The destination nodes that have queued packets and are not paused, in round-robin order.
-    ready: VecDeque<Key>,
+    ready: VecDeque<Destination>,
     /// The destination nodes that have asked this node to pause sending, ordered by the time at which each
     /// pause ends.
-    held: TimerQueue<Key>,
-    bytes: usize,
-    spare: Vec<Vec<u8>>,
+    paused: TimerQueue<Destination>,
+    byte_count: usize,
+    /// The buffers of sent packets, kept for reuse.
+    spare_buffers: Vec<Vec<u8>>,
+    /// Wakes the Transport actor, which sends the packets.
     waker: Option<Waker>,
-    closed: bool,
+    is_closed: bool,
 }
 
 /// The queue of outgoing user messages that are sent as datagrams.
 pub(crate) struct UserDatagrams {
-    waiting: Mutex<DatagramQueue>,
+    queue: Mutex<DatagramQueue>,
     /// The length of this node's name in bytes, which is needed to compute the size of a packet header.
-    name: usize,
+    local_name_len: usize,
 }
 
 impl UserDatagrams {
-    /// Creates an empty queue. `name` is the local node's name.
-    pub(crate) fn new(name: &str) -> Self {
-        Self { waiting: Mutex::default(), name: name.len() }
+    pub(crate) fn new(local_name: &str) -> Self {
+        Self { queue: Mutex::default(), local_name_len: local_name.len() }
     }
 
     /// Queues a message for `to`. The message is appended to the last queued packet for that target if it
-    /// fits. Otherwise, it starts a new packet of at most `max` bytes.
-    pub(crate) fn push(&self, to: &Target, kind: &str, bytes: &[u8], max: usize) -> Result<(), SendError> {
-        let room = self.check(to, kind, bytes.len(), max)?;
-        let mut waiting = self.lock();
-        if waiting.closed {
+    /// fits. Otherwise, it starts a new packet of at most `max_size` bytes.
+    pub(crate) fn push(
+        &self,
+        to: &Target,
+        kind: &str,
+        bytes: &[u8],
+        max_size: usize,
+    ) -> Result<(), SendError> {
+        let capacity = self.check(to, kind, bytes.len(), max_size)?;
+        let mut queue = self.lock();
+        if queue.is_closed {
             return Err(SendError::Stopped);
         }
-        if !waiting.has_room(key(to), part_len(kind.len(), bytes.len())) {
+        let encoded_len = part_len(kind.len(), bytes.len());
+        if !queue.has_room(to.destination(), encoded_len) {
             return Err(SendError::Full);
         }
-        if waiting.put(to, kind, bytes, room) {
-            let waker = waiting.waker.take();
-            drop(waiting);
-            waker.into_iter().for_each(Waker::wake);
+
+        let has_become_ready = queue.push(to, kind, bytes, capacity);
+        if has_become_ready {
+            let waker = queue.waker.take();
+            drop(queue);
+            if let Some(waker) = waker {
+                waker.wake();
+            }
         }
         Ok(())
     }
 
-    /// Checks that a message of `len` bytes fits into a packet for `to`. Returns the packet's payload
-    /// capacity.
-    pub(crate) fn check(&self, to: &Target, kind: &str, len: usize, max: usize) -> Result<usize, SendError> {
-        let room = max.saturating_sub(self.header_len(to));
-        if part_len(kind.len(), len) > room {
-            return Err(SendError::TooLarge { len, max: room.saturating_sub(part_len(kind.len(), 0)) });
+    /// Checks that a message of `len` bytes fits into a packet of `max_size` bytes for `to`. Returns the
+    /// packet's payload capacity.
+    pub(crate) fn check(
+        &self,
+        to: &Target,
+        kind: &str,
+        len: usize,
+        max_size: usize,
+    ) -> Result<usize, SendError> {
+        let capacity = max_size.saturating_sub(self.header_len(to));
+        if part_len(kind.len(), len) > capacity {
+            let overhead = part_len(kind.len(), 0);
+            return Err(SendError::TooLarge { len, max: capacity.saturating_sub(overhead) });
         }
-        Ok(room)
+        Ok(capacity)
     }
 
     /// Returns the size of the packet header, in bytes.
     fn header_len(&self, to: &Target) -> usize {
-        around_direct(self.name, to.id.as_ref().map_or(0, |id| id.name().len()))
+        let recipient_name_len = to.id.as_ref().map_or(0, |id| id.name().len());
+        around_direct(self.local_name_len, recipient_name_len)
     }
 
-    /// Queues an untyped message. `usual` is the normal packet size, in bytes. A message that does not fit
-    /// into such a packet is sent in a separate packet of up to `longest` bytes.
+    /// Queues an untyped message. A message that does not fit into a packet of `usual_size` bytes is sent in a
+    /// separate packet of up to `max_size` bytes.
     pub(crate) fn push_bytes(
         &self,
         to: &Target,
         bytes: &[u8],
-        usual: usize,
-        longest: usize,
+        usual_size: usize,
+        max_size: usize,
     ) -> Result<(), SendError> {
-        let needed = self.header_len(to) + part_len(0, bytes.len());
-        self.push(to, "", bytes, needed.clamp(usual, longest))
+        let needed_size = self.header_len(to) + part_len(0, bytes.len());
+        self.push(to, "", bytes, needed_size.clamp(usual_size, max_size))
     }
 
     /// Takes up to `max_packets` packets, all for the same node. Nodes are served round-robin.
     pub(crate) fn next_some(&self, max_packets: usize) -> VecDeque<DatagramPacket> {
-        let mut waiting = self.lock();
-        let Some(key) = waiting.ready.pop_front() else { return VecDeque::new() };
-        let Some(node) = waiting.nodes.get_mut(&key) else { return VecDeque::new() };
-        let rest = node.packets.split_off(max_packets.min(node.packets.len()));
-        let packets = std::mem::replace(&mut node.packets, rest);
-        let bytes = packets.iter().map(|packet| packet.parts.as_bytes().len()).sum::<usize>();
-        node.messages -= packets.iter().map(|packet| packet.parts.parts()).sum::<usize>();
-        node.bytes -= bytes;
+        let mut queue = self.lock();
+        let Some(destination) = queue.ready.pop_front() else { return VecDeque::new() };
+        let Some(node) = queue.nodes.get_mut(&destination) else { return VecDeque::new() };
+
+        let packet_count = max_packets.min(node.packets.len());
+        let remaining = node.packets.split_off(packet_count);
+        let packets = std::mem::replace(&mut node.packets, remaining);
+
+        let byte_count: usize = packets.iter().map(DatagramPacket::byte_count).sum();
+        let message_count: usize = packets.iter().map(DatagramPacket::message_count).sum();
+        node.message_count -= message_count;
+        node.byte_count -= byte_count;
         if node.packets.is_empty() {
-            waiting.nodes.remove(&key);
+            queue.nodes.remove(&destination);
         } else {
-            waiting.ready.push_back(key);
+            queue.ready.push_back(destination);
         }
-        waiting.bytes -= bytes;
+        queue.byte_count -= byte_count;
         packets
     }
 
     /// Puts a packet back at the front of its queue after it could not be sent.
     pub(crate) fn put_back(&self, packet: DatagramPacket) {
-        let mut waiting = self.lock();
-        if waiting.closed {
+        let mut queue = self.lock();
+        if queue.is_closed {
             return;
         }
-        let (key, bytes) = (key(&packet.to), packet.parts.as_bytes().len());
-        let held = waiting.held.get(&key).is_some();
-        let node = waiting.nodes.entry(key).or_default();
-        let first = node.packets.is_empty() && !held;
-        node.messages += packet.parts.parts();
-        node.bytes += bytes;
+
+        let destination = packet.to.destination();
+        let is_paused = queue.paused.get(&destination).is_some();
+        queue.byte_count += packet.byte_count();
+
+        let node = queue.nodes.entry(destination).or_default();
+        let becomes_ready = node.packets.is_empty() && !is_paused;
+        node.message_count += packet.message_count();
+        node.byte_count += packet.byte_count();
         node.packets.push_front(packet);
-        if first {
-            waiting.ready.push_front(key);
+
+        if becomes_ready {
+            queue.ready.push_front(destination);
         }
-        waiting.bytes += bytes;
     }
 
     /// Pauses sending to a node until `until`, replacing any earlier pause.
     pub(crate) fn hold(&self, addr: SocketAddr, run: u64, until: Instant) {
-        let mut waiting = self.lock();
-        if waiting.closed {
+        let mut queue = self.lock();
+        if queue.is_closed {
             return;
         }
-        let key = (addr, run);
-        if waiting.held.get(&key).is_none() {
-            waiting.ready.retain(|ready| *ready != key);
+
+        let destination = (addr, run);
+        let was_paused = queue.paused.get(&destination).is_some();
+        if !was_paused {
+            queue.ready.retain(|ready| *ready != destination);
         }
-        waiting.held.set(key, until);
+        queue.paused.set(destination, until);
     }
 
     /// Returns the time at which the earliest pause of a destination ends, or `None` if no destination is
     /// paused.
     pub(crate) fn held_until(&self) -> Option<Instant> {
-        self.lock().held.next_due()
+        self.lock().paused.next_due()
     }
 
     /// Recycles the buffer of a sent packet.
     pub(crate) fn done(&self, packet: DatagramPacket) {
-        let mut waiting = self.lock();
-        if waiting.spare.len() < MAX_SPARE_BUFFERS && !waiting.closed {
-            waiting.spare.push(packet.parts.into_bytes());
+        let mut queue = self.lock();
+        if queue.spare_buffers.len() < MAX_SPARE_BUFFERS && !queue.is_closed {
+            queue.spare_buffers.push(packet.parts.into_bytes());
         }
     }
 
     /// Returns the number of queued messages.
     pub(crate) fn len(&self) -> usize {
-        self.lock().nodes.values().map(|node| node.messages).sum()
+        self.lock().nodes.values().map(|node| node.message_count).sum()
     }
 
     /// Returns whether a packet is ready to send. If not, `waker` is woken when a packet is queued.
     pub(crate) fn is_ready(&self, now: Instant, waker: &Waker) -> bool {
-        let mut waiting = self.lock();
-        waiting.release(now);
-        if !waiting.ready.is_empty() {
+        let mut queue = self.lock();
+        queue.end_expired_pauses(now);
+        if !queue.ready.is_empty() {
             return true;
         }
-        keep_waker(&mut waiting.waker, waker);
+        keep_waker(&mut queue.waker, waker);
         false
     }
 
     /// Drops all queued messages and refuses new messages.
     pub(crate) fn close(&self) {
-        let mut waiting = self.lock();
-        *waiting = DatagramQueue { closed: true, ..DatagramQueue::default() };
+        let mut queue = self.lock();
+        *queue = DatagramQueue { is_closed: true, ..DatagramQueue::default() };
     }
 
     fn lock(&self) -> MutexGuard<'_, DatagramQueue> {
-        lock(&self.waiting)
+        lock(&self.queue)
     }
 }
 
 impl DatagramQueue {
-    fn has_room(&self, key: Key, bytes: usize) -> bool {
-        let node = self.nodes.get(&key).map_or((0, 0), |node| (node.messages, node.bytes));
-        self.bytes + bytes <= MAX_BYTES
-            && node.0 < MAX_MESSAGES_PER_NODE
-            && node.1 + bytes <= MAX_BYTES_PER_NODE
+    /// Returns whether the limits allow another message of `len` bytes for `destination`.
+    fn has_room(&self, destination: Destination, len: usize) -> bool {
+        let (node_messages, node_bytes) = match self.nodes.get(&destination) {
+            Some(node) => (node.message_count, node.byte_count),
+            None => (0, 0),
+        };
+        self.byte_count + len <= MAX_BYTES
+            && node_messages < MAX_MESSAGES_PER_NODE
+            && node_bytes + len <= MAX_BYTES_PER_NODE
     }
 
-    /// Adds a message to the queue. Returns true if this makes the destination ready for sending, in which
-    /// case the Transport actor must be woken.
-    fn put(&mut self, to: &Target, kind: &str, bytes: &[u8], room: usize) -> bool {
-        let Self { nodes, held, spare, .. } = self;
-        let key = key(to);
-        let node = nodes.entry(key).or_default();
-        node.messages += 1;
+    /// Adds a message to a packet whose payload is at most `capacity` bytes. Returns true if this makes the
+    /// destination ready for sending, in which case the Transport actor must be woken.
+    fn push(&mut self, to: &Target, kind: &str, bytes: &[u8], capacity: usize) -> bool {
+        let destination = to.destination();
+        let node = self.nodes.entry(destination).or_default();
+        node.message_count += 1;
+
+        // The message joins the last packet if it has the same recipient and fits.
         if let Some(packet) = node.packets.back_mut()
             && packet.to.id == to.id
         {
-            let before = packet.parts.as_bytes().len();
-            if packet.parts.push(kind, bytes, room) {
-                let more = packet.parts.as_bytes().len() - before;
-                node.bytes += more;
-                self.bytes += more;
+            let bytes_before = packet.byte_count();
+            let is_appended = packet.parts.push(kind, bytes, capacity);
+            if is_appended {
+                let added_bytes = packet.byte_count() - bytes_before;
+                node.byte_count += added_bytes;
+                self.byte_count += added_bytes;
                 return false;
             }
         }
-        let mut parts = Bundler::reuse(spare.pop().unwrap_or_default());
-        parts.push(kind, bytes, room);
-        let more = parts.as_bytes().len();
-        let first = node.packets.is_empty() && held.get(&key).is_none();
-        node.bytes += more;
-        node.packets.push_back(DatagramPacket { to: to.clone(), parts });
-        self.bytes += more;
-        if first {
-            self.ready.push_back(key);
+
+        let buffer = self.spare_buffers.pop().unwrap_or_default();
+        let mut parts = Bundler::reuse(buffer);
+        parts.push(kind, bytes, capacity);
+        let packet = DatagramPacket { to: to.clone(), parts };
+        node.byte_count += packet.byte_count();
+        self.byte_count += packet.byte_count();
+
+        let becomes_ready = node.packets.is_empty() && self.paused.get(&destination).is_none();
+        node.packets.push_back(packet);
+        if becomes_ready {
+            self.ready.push_back(destination);
         }
-        first
+        becomes_ready
     }
 
-    /// Resumes sending to the destinations whose requested pause has expired.
-    fn release(&mut self, now: Instant) {
-        while let Some(key) = self.held.pop_due(now) {
-            if self.nodes.contains_key(&key) {
-                self.ready.push_back(key);
+    fn end_expired_pauses(&mut self, now: Instant) {
+        while let Some(destination) = self.paused.pop_due(now) {
+            if self.nodes.contains_key(&destination) {
+                self.ready.push_back(destination);
             }
         }
     }
-}
-
-fn key(to: &Target) -> Key {
-    (to.addr, to.run)
 }
 
 #[cfg(test)]
@@ -305,18 +355,19 @@ mod tests {
         datagrams.next_some(1).pop_front()
     }
 
+    /// Empties the queue. Returns the host number and the message count of each packet.
     fn sizes(datagrams: &UserDatagrams) -> Vec<(u8, usize)> {
         let packets = std::iter::from_fn(|| next(datagrams));
         let host = |packet: &DatagramPacket| match packet.to.addr.ip() {
             std::net::IpAddr::V4(ip) => ip.octets()[3],
             std::net::IpAddr::V6(_) => 0,
         };
-        packets.map(|packet| (host(&packet), packet.parts.parts())).collect()
+        packets.map(|packet| (host(&packet), packet.message_count())).collect()
     }
 
     fn is_empty(datagrams: &UserDatagrams) -> bool {
-        let waiting = datagrams.lock();
-        (waiting.bytes, waiting.nodes.len(), waiting.ready.len(), waiting.held.len()) == (0, 0, 0, 0)
+        let queue = datagrams.lock();
+        queue.byte_count == 0 && queue.nodes.is_empty() && queue.ready.is_empty() && queue.paused.is_empty()
     }
 
     #[test]
@@ -343,7 +394,13 @@ mod tests {
             sizes(&datagrams).iter().map(|(_, parts)| parts).sum::<usize>(),
             MAX_MESSAGES_PER_NODE + 1
         );
-        let (large, mut taken) = (vec![0; 60_000], [0; 60]);
+    }
+
+    #[test]
+    fn datagram_queue_limits_the_bytes_per_node_and_in_total() {
+        let datagrams = UserDatagrams::new("me");
+        let large = vec![0; 60_000];
+        let mut taken = [0; 60];
         for host in 0..60 {
             while datagrams.push(&to(host), "", &large, 65_000).is_ok() {
                 taken[usize::from(host)] += 1;
@@ -407,7 +464,8 @@ mod tests {
 
     #[test]
     fn paused_node_is_sent_nothing_for_a_while_and_others_do_not_wait() {
-        let (datagrams, now) = (UserDatagrams::new("me"), Instant::now());
+        let datagrams = UserDatagrams::new("me");
+        let now = Instant::now();
         let ms = |n| now + std::time::Duration::from_millis(n);
         datagrams.push(&to(1), "", b"1", MAX).unwrap();
         let addr = to(1).addr;

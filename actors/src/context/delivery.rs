@@ -24,19 +24,23 @@ pub(crate) enum DeliveryReport {
     /// The message is a request. A delivery failure is reported to the caller through this reply channel.
     /// When the link assigns a sequence number to the request, it takes the channel out of this variant.
     Ask(Option<Reply<Result<MessageBytes, AskError>>>),
-    /// The outcome contributes to the combined result of a broadcast that is sent to many peers.
+    /// The outcome contributes to the combined result of a large broadcast, which is sent to each peer separately.
     Part(FanoutPart),
     /// The outcome is not reported to a caller. If the message is lost, the loss is logged.
     Log,
 }
 
 impl DeliveryReport {
+    /// Reports the message's outcome. A delivered request reports nothing, because its caller waits for the
+    /// response.
     #[inline]
     pub(crate) fn end(self, outcome: Result<(), NotSent>) {
         match self {
             Self::One(reply) | Self::Unlogged(reply) => reply.send(outcome),
             Self::Ask(reply) => {
-                if let (Some(reply), Err(not_sent)) = (reply, outcome) {
+                if let Some(reply) = reply
+                    && let Err(not_sent) = outcome
+                {
                     let _ = reply.send(Err(AskError::NotSent(not_sent)));
                 }
             }
@@ -69,7 +73,9 @@ impl DeliveryReport {
 
 /// A user broadcast that is queued for gossip, with its queue time and the reply channel for its outcome.
 pub(crate) struct QueuedBroadcast {
+    /// The time at which the broadcast was queued.
     pub(crate) at: Instant,
+    /// Tells the caller whether the broadcast has spread.
     pub(crate) spread: Reply<Result<(), NotSent>>,
     /// A reference that is held while the broadcast is queued. A leaving node uses the reference count to
     /// wait until all of its own broadcasts have been sent.
@@ -79,36 +85,38 @@ pub(crate) struct QueuedBroadcast {
 impl QueuedBroadcast {
     /// Reports a broadcast's outcome to the local caller that created it. Does nothing if the broadcast
     /// originated on another node.
-    pub(crate) fn ended(queued: Option<Self>, end: BroadcastOutcome) {
-        let outcome = match end {
+    pub(crate) fn ended(queued: Option<Self>, outcome: BroadcastOutcome) {
+        let Some(queued) = queued else { return };
+        let result = match outcome {
             BroadcastOutcome::Sent => Ok(()),
             BroadcastOutcome::Replaced => Err(NotSent::Never(Cause::Invalidated)),
             BroadcastOutcome::Pruned => Err(NotSent::Unknown(Cause::Busy)),
         };
-        if let Some(queued) = queued {
-            let _ = queued.spread.send(outcome);
-        }
+        let _ = queued.spread.send(result);
     }
 
     /// Reports the outcome of a gossiped membership update or user broadcast. If the message reached its
     /// retransmit limit, also records in the metrics how long the transmissions took.
-    pub(crate) fn sent(counters: &Counters, ticket: Ticket<Self>, end: BroadcastOutcome) {
-        let (at, spread) = match &ticket {
-            Ticket::News(at) => (Some(*at), &counters.spread_news),
-            Ticket::User(queued) => (queued.as_ref().map(|queued| queued.at), &counters.spread_user),
-        };
-        if let Some(at) = at.filter(|_| end == BroadcastOutcome::Sent) {
-            spread.observe(now().saturating_duration_since(at));
+    pub(crate) fn sent(counters: &Counters, ticket: Ticket<Self>, outcome: BroadcastOutcome) {
+        if outcome == BroadcastOutcome::Sent {
+            let time_since = |queued_at| now().saturating_duration_since(queued_at);
+            match &ticket {
+                Ticket::News(queued_at) => counters.spread_news.observe(time_since(*queued_at)),
+                Ticket::User(Some(queued)) => counters.spread_user.observe(time_since(queued.at)),
+                // This node only forwarded the broadcast.
+                Ticket::User(None) => {}
+            }
         }
+
         if let Ticket::User(queued) = ticket {
-            Self::ended(queued, end);
+            Self::ended(queued, outcome);
         }
     }
 }
 
-/// Returns whether the delivery failure `why` means that the receiving member rejected the message.
-pub(crate) fn is_refusal(why: NotSent) -> bool {
-    matches!(why, NotSent::Never(Cause::TooLarge | Cause::Undecodable | Cause::Busy))
+/// Returns whether a delivery failure means that the receiving member rejected the message.
+pub(crate) fn is_refusal(failure: NotSent) -> bool {
+    matches!(failure, NotSent::Never(Cause::TooLarge | Cause::Undecodable | Cause::Busy))
 }
 
 /// Returns the precedence of one member's delivery outcome. The outcome with the highest precedence becomes
@@ -116,7 +124,7 @@ pub(crate) fn is_refusal(why: NotSent) -> bool {
 ///
 /// Rejections have the highest precedence, because the sender can act on them. The outcome "no handler" has
 /// low precedence, because a broadcast is meant only for members that have a handler.
-fn rank(outcome: Result<(), NotSent>) -> u8 {
+fn precedence(outcome: Result<(), NotSent>) -> u8 {
     match outcome {
         Err(NotSent::Never(Cause::TooLarge)) => 6,
         Err(NotSent::Never(Cause::Undecodable)) => 5,
@@ -133,54 +141,69 @@ fn rank(outcome: Result<(), NotSent>) -> u8 {
 /// member's link. This value is dropped after all deliveries have completed, and it then reports the combined
 /// result.
 pub(crate) struct BroadcastFanout {
-    /// The delivery outcome with the highest precedence so far, according to `rank`.
-    highest: Mutex<Option<Result<(), NotSent>>>,
+    /// The delivery outcome with the highest [`precedence`] so far.
+    combined_outcome: Mutex<Option<Result<(), NotSent>>>,
     /// Length of the broadcast's payload in bytes. The deliveries to all members share one copy of the
     /// payload.
     pub(crate) len: usize,
-    cancelled: AtomicBool,
-    spread: Mutex<Option<Reply<Result<(), NotSent>>>>,
+    is_cancelled: AtomicBool,
+    /// `None` once the result has been reported.
+    reply: Mutex<Option<Reply<Result<(), NotSent>>>>,
 }
 
 impl BroadcastFanout {
     /// Creates the tracker for a broadcast of `len` bytes that is sent to each member separately. The
-    /// combined result is sent to `spread`.
-    pub(crate) fn new(len: usize, spread: Reply<Result<(), NotSent>>) -> Arc<Self> {
-        let (highest, spread) = (Mutex::default(), Mutex::new(Some(spread)));
-        Arc::new(Self { highest, len, cancelled: false.into(), spread })
+    /// combined result is sent to `reply`.
+    pub(crate) fn new(len: usize, reply: Reply<Result<(), NotSent>>) -> Arc<Self> {
+        Arc::new(Self {
+            combined_outcome: Mutex::default(),
+            len,
+            is_cancelled: AtomicBool::new(false),
+            reply: Mutex::new(Some(reply)),
+        })
     }
 
+    /// Begins the delivery to one member. The delivery counts as lost unless it reports another outcome.
     pub(crate) fn part(self: &Arc<Self>) -> FanoutPart {
         FanoutPart { fanout: self.clone(), outcome: Err(NotSent::Unknown(Cause::Lost)) }
     }
 
     /// Cancels the broadcast because a newer broadcast replaces it.
     pub(crate) fn invalidate(&self) {
-        self.cancelled.store(true, Ordering::Relaxed);
+        self.is_cancelled.store(true, Ordering::Relaxed);
         self.report(Err(NotSent::Never(Cause::Invalidated)));
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.cancelled.load(Ordering::Relaxed)
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+
+    /// Merges one member's outcome into the combined outcome.
+    fn record(&self, outcome: Result<(), NotSent>) {
+        let mut combined = lock(&self.combined_outcome);
+        if combined.is_none_or(|highest| precedence(outcome) > precedence(highest)) {
+            *combined = Some(outcome);
+        }
     }
 
     fn report(&self, outcome: Result<(), NotSent>) {
-        let spread = lock(&self.spread).take();
-        if let Some(spread) = spread {
-            let _ = spread.send(outcome);
+        let reply = lock(&self.reply).take();
+        if let Some(reply) = reply {
+            let _ = reply.send(outcome);
         }
     }
 }
 
 impl Drop for BroadcastFanout {
     fn drop(&mut self) {
-        if let Some(highest) = *ignore_poison(self.highest.get_mut()) {
-            self.report(highest);
+        let combined = *ignore_poison(self.combined_outcome.get_mut());
+        if let Some(outcome) = combined {
+            self.report(outcome);
         }
     }
 }
 
-/// The delivery of a broadcast to one member.
+/// The delivery of a broadcast to one member. Its outcome is recorded when this value is dropped.
 pub(crate) struct FanoutPart {
     fanout: Arc<BroadcastFanout>,
     outcome: Result<(), NotSent>,
@@ -194,8 +217,6 @@ impl FanoutPart {
 
 impl Drop for FanoutPart {
     fn drop(&mut self) {
-        let fanout = &self.fanout;
-        let mut highest = lock(&fanout.highest);
-        *highest = highest.filter(|highest| rank(*highest) >= rank(self.outcome)).or(Some(self.outcome));
+        self.fanout.record(self.outcome);
     }
 }

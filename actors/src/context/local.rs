@@ -24,16 +24,14 @@ use crate::security::keyring::CurrentCredentials;
 use crate::supervisor::Supervisor;
 
 /// The total memory budget for frames that are being read from streams, expressed as a multiple of the
-/// maximum frame size.
-const STREAM_BODIES: usize = 4;
+/// maximum frame size. One of these frames is set aside as [`NodeLocal::spare_body`].
+const STREAM_MEMORY_FRAMES: usize = 4;
 
 /// The state of one node that is confined to the node's thread.
 pub(crate) struct NodeLocal {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,
-    /// The packet codec, and the version of [`NodeShared::credentials`] that the codec uses. The version is a
-    /// counter that increases whenever the credentials change.
-    codec: RefCell<(u64, PacketCodec)>,
+    codec: RefCell<CachedCodec>,
     pub(crate) endpoint: Arc<dyn Endpoint>,
     /// Packets waiting for a retry because the socket would block.
     pub(crate) held_packets: RefCell<HeldPackets>,
@@ -47,9 +45,16 @@ pub(crate) struct NodeLocal {
     pub(crate) gossip: RefCell<Gossip<QueuedBroadcast>>,
     /// Limits the memory used by frames that are being read from streams. Each permit represents 1 KiB.
     pub(crate) stream_memory: Semaphore,
-    /// The memory for one further body, which a stream takes as a whole. Partly read bodies could otherwise hold all
-    /// of `stream_memory`, and wait for each other.
+    /// The memory for one further frame body, which a stream takes as a whole. Without it, partly read bodies could
+    /// hold all of `stream_memory`, and wait for each other.
     pub(crate) spare_body: Semaphore,
+}
+
+/// The packet codec, which holds a copy of the node's keys and labels.
+struct CachedCodec {
+    codec: PacketCodec,
+    /// The revision of [`NodeShared::credentials`] from which the copy was made.
+    revision: u64,
 }
 
 impl NodeLocal {
@@ -61,11 +66,13 @@ impl NodeLocal {
     ) -> Self {
         // Draw from a clone, so that the node's random sequence, and therefore the trace for a given seed, is
         // unaffected.
-        let key = rng.clone().random();
-        let gossip = Gossip::new(&shared.core.config, codec.overhead(), key, now());
+        let hash_key = rng.clone().random();
+        let gossip = Gossip::new(&shared.core.config, codec.overhead(), hash_key, now());
         shared.max_broadcast.store(gossip.max_len(), Relaxed);
+
+        let stream_memory_kib = (STREAM_MEMORY_FRAMES - 1) * max_frame_kib(&shared.core);
         Self {
-            codec: RefCell::new((shared.credentials.changes(), codec)),
+            codec: RefCell::new(CachedCodec { codec, revision: shared.credentials.revision() }),
             endpoint,
             held_packets: RefCell::default(),
             packet_streams: RefCell::new(PacketStreams::new(shared.is_tcp_only)),
@@ -73,7 +80,7 @@ impl NodeLocal {
             supervisor: OnceCell::new(),
             pumps: Rc::new(Latest::new(0)),
             gossip: RefCell::new(gossip),
-            stream_memory: Semaphore::new((STREAM_BODIES - 1) * largest_body(&shared.core)),
+            stream_memory: Semaphore::new(stream_memory_kib),
             spare_body: Semaphore::new(1),
             core: shared.core.clone(),
             shared,
@@ -83,20 +90,20 @@ impl NodeLocal {
     /// Returns how much of [`NodeLocal::stream_memory`] the streams from one address may hold, in KiB. The
     /// limit is half of the total.
     pub(crate) fn source_memory(&self) -> usize {
-        STREAM_BODIES / 2 * largest_body(&self.core)
+        STREAM_MEMORY_FRAMES / 2 * max_frame_kib(&self.core)
     }
 
     /// Returns the packet codec, updated with the current keys and labels.
     pub(crate) fn codec(&self) -> RefMut<'_, PacketCodec> {
-        let mut codec = self.codec.borrow_mut();
-        let changes = self.shared.credentials.changes();
-        if codec.0 != changes {
-            let CurrentCredentials { labels, sealing, keys, .. } = self.shared.credentials.read();
+        let mut cached = self.codec.borrow_mut();
+        let revision = self.shared.credentials.revision();
+        if cached.revision != revision {
+            let CurrentCredentials { labels, sealing, keys } = self.shared.credentials.read();
             // Cannot fail, because labels are validated when they are set.
-            let _ = codec.1.change(labels, &keys, sealing);
-            codec.0 = changes;
+            let _ = cached.codec.change(labels, &keys, sealing);
+            cached.revision = revision;
         }
-        RefMut::map(codec, |(_, codec)| codec)
+        RefMut::map(cached, |cached| &mut cached.codec)
     }
 
     /// Records a received ping as evidence that peers can reach this node.
@@ -123,20 +130,20 @@ impl NodeLocal {
     /// Not generic, so that it is compiled only once.
     fn spawn_boxed(&self, name: &'static str, mut task: LocalTask) {
         let mut closing = self.core.closing.follow();
-        if let Some(supervisor) = self.supervisor.get() {
-            supervisor.spawn(name, async move {
-                tokio::select! {
-                    biased;
-                    _ = closing.until(|closing| *closing) => {}
-                    () = &mut task => {}
-                }
-            });
-        }
+        let Some(supervisor) = self.supervisor.get() else { return };
+        supervisor.spawn(name, async move {
+            tokio::select! {
+                biased;
+                _ = closing.until(|is_closing| *is_closing) => {}
+                () = &mut task => {}
+            }
+        });
     }
 
     /// Spawns a task like [`spawn`](Self::spawn), and restarts it after each panic.
     pub(crate) fn spawn_restarting(&self, name: &'static str, task: impl AsyncFnMut() + 'static) {
-        self.spawn(name, Restarts::new(&self.core, name).run_task(task));
+        let restarts = Restarts::new(&self.core, name);
+        self.spawn(name, restarts.run_task(task));
     }
 
     /// Spawns a task that forwards events or messages to a subscriber or handler. The task may briefly
@@ -145,8 +152,7 @@ impl NodeLocal {
     /// The future is boxed to avoid monomorphizing the runtime's task code for each event type.
     pub(crate) fn spawn_pump(&self, pump: LocalTask) {
         let Some(supervisor) = self.supervisor.get() else { return };
-        self.pumps.modify(|running| *running += 1);
-        let running = RunningPump(self.pumps.clone());
+        let running = RunningPump::new(&self.pumps);
         supervisor.spawn("pump", async move {
             pump.await;
             drop(running);
@@ -155,15 +161,25 @@ impl NodeLocal {
 }
 
 /// Returns the maximum frame size, in KiB.
-fn largest_body(core: &Core) -> usize {
-    core.config.max_state_size.max(core.config.max_message_size).div_ceil(1024)
+fn max_frame_kib(core: &Core) -> usize {
+    let max_bytes = core.config.max_state_size.max(core.config.max_message_size);
+    max_bytes.div_ceil(1024)
 }
 
 /// A guard that counts a forwarding task in [`NodeLocal::pumps`] while the task runs.
-struct RunningPump(Rc<Latest<usize>>);
+struct RunningPump {
+    pumps: Rc<Latest<usize>>,
+}
+
+impl RunningPump {
+    fn new(pumps: &Rc<Latest<usize>>) -> Self {
+        pumps.modify(|count| *count += 1);
+        Self { pumps: pumps.clone() }
+    }
+}
 
 impl Drop for RunningPump {
     fn drop(&mut self) {
-        self.0.modify(|running| *running -= 1);
+        self.pumps.modify(|count| *count -= 1);
     }
 }

@@ -11,7 +11,6 @@ pub(crate) mod local;
 pub(crate) mod outcome;
 pub(crate) mod packet_streams;
 pub(crate) mod packets;
-mod ping;
 mod probation;
 mod routes;
 pub(crate) mod shared;

@@ -22,49 +22,58 @@ thread_local! {
     static SPARE_CELLS: RefCell<Vec<Arc<OutcomeCell>>> = const { RefCell::new(Vec::new()) };
 }
 
+/// The state that both ends of one message's channel share.
 #[derive(Debug)]
 struct OutcomeCell {
     is_delivered: AtomicBool,
     /// Holds `None` if the message was dropped without an outcome.
     failure: OnceLock<Option<NotSent>>,
     waker: AtomicWaker,
-    /// The flag of the sending node.
+    /// Whether the sending node has stopped. This flag also ties the cell to that node.
     stopped: Arc<AtomicBool>,
 }
 
 impl OutcomeCell {
+    #[inline]
+    fn new(stopped: &Arc<AtomicBool>) -> Self {
+        Self {
+            is_delivered: AtomicBool::new(false),
+            failure: OnceLock::new(),
+            waker: AtomicWaker::new(),
+            stopped: stopped.clone(),
+        }
+    }
+
+    /// Returns the outcome, or `None` while the message is in flight.
     #[inline]
     fn read(&self) -> Option<Result<(), NotSent>> {
         if self.is_delivered.load(Acquire) {
             return Some(Ok(()));
         }
         let failure = self.failure.get()?;
-        Some(Err(failure.unwrap_or_else(|| lost(&self.stopped))))
+        let error = failure.unwrap_or_else(|| lost(&self.stopped));
+        Some(Err(error))
     }
 }
 
 /// Returns the error to report when a message's reply channel was dropped inside this node. The error states
 /// that the delivery outcome is unknown.
 pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
-    NotSent::Unknown(if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost })
+    let cause = if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost };
+    NotSent::Unknown(cause)
 }
 
 /// Returns both ends for the outcome of one message. `stopped` tells whether the sending node has stopped.
 #[inline]
 pub(crate) fn channel(stopped: &Arc<AtomicBool>) -> (OutcomeSender, OutcomeReceiver) {
-    let spare = SPARE_CELLS.try_with(|spare| spare.borrow_mut().pop()).ok().flatten();
-    let cell = spare.filter(|cell| Arc::ptr_eq(&cell.stopped, stopped)).unwrap_or_else(|| {
-        Arc::new(OutcomeCell {
-            is_delivered: AtomicBool::new(false),
-            failure: OnceLock::new(),
-            waker: AtomicWaker::new(),
-            stopped: stopped.clone(),
-        })
-    });
+    let spare = SPARE_CELLS.try_with(|cells| cells.borrow_mut().pop()).ok().flatten();
+    // Several nodes may send from this thread, and a cell serves only its own node.
+    let reusable = spare.filter(|cell| Arc::ptr_eq(&cell.stopped, stopped));
+    let cell = reusable.unwrap_or_else(|| Arc::new(OutcomeCell::new(stopped)));
     (OutcomeSender(Some(cell.clone())), OutcomeReceiver(Some(cell)))
 }
 
-/// Drops one end of a cell, and keeps the cell for reuse if the other end is gone.
+/// Drops one end of a cell. Keeps the cell for reuse if the other end is gone and the message was delivered.
 #[inline]
 fn release(cell: Arc<OutcomeCell>) {
     if Arc::strong_count(&cell) > 1 {
@@ -78,15 +87,17 @@ fn release(cell: Arc<OutcomeCell>) {
 
     cell.is_delivered.store(false, Relaxed);
     // The thread-local is unavailable while the thread exits.
-    let _ = SPARE_CELLS.try_with(|spare| {
-        let mut spare = spare.borrow_mut();
-        if spare.len() < MAX_SPARE_CELLS {
-            spare.push(cell);
+    let _ = SPARE_CELLS.try_with(|cells| {
+        let mut cells = cells.borrow_mut();
+        if cells.len() < MAX_SPARE_CELLS {
+            cells.push(cell);
         }
     });
 }
 
-/// Reports the message as lost if it is dropped without an outcome.
+/// The link's end of the channel. It reports the message as lost if it is dropped without an outcome.
+///
+/// The cell is `None` once [`send`](Self::send) has taken it.
 pub(crate) struct OutcomeSender(Option<Arc<OutcomeCell>>);
 
 impl OutcomeSender {
@@ -95,7 +106,9 @@ impl OutcomeSender {
         let Some(cell) = self.0.take() else { return };
         match outcome {
             Ok(()) => cell.is_delivered.store(true, Release),
-            Err(why) => _ = cell.failure.set(Some(why)),
+            Err(error) => {
+                let _ = cell.failure.set(Some(error));
+            }
         }
         cell.waker.wake();
         release(cell);
@@ -117,6 +130,9 @@ impl Drop for OutcomeSender {
     }
 }
 
+/// The end of the channel on which the application waits for the outcome.
+///
+/// The cell is `None` only while this value is being dropped.
 #[derive(Debug)]
 pub(crate) struct OutcomeReceiver(Option<Arc<OutcomeCell>>);
 
@@ -125,7 +141,8 @@ impl OutcomeReceiver {
     pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<Result<(), NotSent>> {
         let Some(cell) = &self.0 else { return Poll::Pending };
         if let Some(outcome) = cell.read() {
-            // A connection on this thread must get a turn, although the outcomes of a whole burst are ready.
+            // The outcomes of a whole burst may be ready. Yield when tokio's budget for this task is used up,
+            // so that a connection on this thread still gets a turn.
             ready!(pin!(consume_budget()).poll(cx));
             return Poll::Ready(outcome);
         }
@@ -204,7 +221,9 @@ mod tests {
     fn spare_cells_are_limited() {
         let stopped = Arc::default();
         let senders: Vec<_> = (0..=MAX_SPARE_CELLS).map(|_| channel(&stopped).0).collect();
-        senders.into_iter().for_each(|sender| sender.send(Ok(())));
+        for sender in senders {
+            sender.send(Ok(()));
+        }
         assert_eq!(spare_cells(), MAX_SPARE_CELLS);
     }
 
@@ -221,7 +240,9 @@ mod tests {
         let outcome_of = |number: u32| if number.is_multiple_of(3) { Err(BUSY) } else { Ok(()) };
         let (to_link, senders) = std::sync::mpsc::channel::<OutcomeSender>();
         std::thread::spawn(move || {
-            (0..).zip(senders).for_each(|(number, sender)| sender.send(outcome_of(number)))
+            for (number, sender) in (0..).zip(senders) {
+                sender.send(outcome_of(number));
+            }
         });
 
         let stopped = Arc::default();

@@ -4,8 +4,6 @@
 //! packet. When the socket would block, user messages stay in their queue, and a few membership packets are
 //! stored for a retry. Transport sends the stored membership packets before any user messages.
 
-use memberlist_protocol::wire::message::Message;
-
 use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
@@ -14,6 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use memberlist_protocol::gossip::{Gossip, Piggyback};
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::message::Message;
 
 use crate::context::NodeLocal;
 use crate::context::actor_messages::ToDetector;
@@ -40,17 +39,17 @@ pub(crate) enum Via {
 impl NodeLocal {
     /// Sends messages to one node, with piggybacked gossip.
     ///
-    /// `run` is the instance number of the target node, if known. If the packet contains a ping, `report` is
-    /// the ping's sequence number, so that FailureDetector can be notified if the send fails.
+    /// `run` is the instance number of the target node, or [`NodeId::ANY_RUN`]. If the packet contains a ping,
+    /// `ping_seq` is the ping's sequence number, so that FailureDetector can be notified if the send fails.
     pub(crate) fn send_messages(
         &self,
         to: SocketAddr,
         run: u64,
         messages: &[Message],
         piggyback: Piggyback,
-        report: Option<u32>,
+        ping_seq: Option<u32>,
     ) {
-        self.send_messages_via(Via::Route, (to, run), messages, piggyback, report);
+        self.send_messages_via(Via::Route, (to, run), messages, piggyback, ping_seq);
     }
 
     /// Like [`send_messages`](Self::send_messages), but lets the caller insist on UDP.
@@ -60,31 +59,36 @@ impl NodeLocal {
         (to, run): (SocketAddr, u64),
         messages: &[Message],
         piggyback: Piggyback,
-        report: Option<u32>,
+        ping_seq: Option<u32>,
     ) {
         // Gossip would be wasted on a datagram that probably does not arrive.
-        let piggyback = if via == Via::Udp && self.uses_stream(to) { Piggyback::No } else { piggyback };
+        let is_probably_lost = via == Via::Udp && self.uses_stream(to);
+        let piggyback = if is_probably_lost { Piggyback::No } else { piggyback };
+
         let mut gossip = self.gossip.borrow_mut();
-        let waits = !gossip.is_empty();
-        let limit = if waits { self.core.retransmit_limit() } else { 0 };
-        let ended = |ticket, end| QueuedBroadcast::sent(&self.core.counters, ticket, end);
-        match gossip.packet_with(messages, piggyback, limit, ended) {
+        let had_gossip = !gossip.is_empty();
+        let retransmit_limit = if had_gossip { self.core.retransmit_limit() } else { 0 };
+        let on_removed = |ticket, outcome| QueuedBroadcast::sent(&self.core.counters, ticket, outcome);
+        match gossip.packet_with(messages, piggyback, retransmit_limit, on_removed) {
             Some(body) => {
-                messages.iter().for_each(|message| self.core.counters.sent(message));
-                self.send_via(via, to, run, body, report);
+                for message in messages {
+                    self.core.counters.sent(message);
+                }
+                self.send_via(via, to, run, body, ping_seq);
             }
             None => self.no_room(),
         }
-        if waits {
+
+        if had_gossip {
             self.update_queue_metrics(&gossip);
         }
     }
 
     /// Updates the metrics for the length of the broadcast queue.
     pub(crate) fn update_queue_metrics(&self, gossip: &Gossip<QueuedBroadcast>) {
-        let (news, users) = gossip.len();
-        self.core.counters.broadcasts_queued.store((news + users) as u64, Relaxed);
-        self.core.counters.news_queued.store(news as u64, Relaxed);
+        let (updates, user_broadcasts) = gossip.len();
+        self.core.counters.broadcasts_queued.store((updates + user_broadcasts) as u64, Relaxed);
+        self.core.counters.news_queued.store(updates as u64, Relaxed);
     }
 
     /// Counts and logs a message that is too large for a packet.
@@ -98,44 +102,60 @@ impl NodeLocal {
         );
     }
 
-    /// Sends `body` in a packet. `run` is the instance number of the target node, if known. If the socket
-    /// would block, the packet is queued for a retry, unless the retry queue is full.
-    pub(crate) fn send(&self, to: SocketAddr, run: u64, body: &[u8], report: Option<u32>) {
-        self.send_via(Via::Route, to, run, body, report);
+    /// Sends `body` in a packet. `run` and `ping_seq` are as in [`send_messages`](Self::send_messages). If the
+    /// socket would block, the packet is queued for a retry, unless the retry queue is full.
+    pub(crate) fn send(&self, to: SocketAddr, run: u64, body: &[u8], ping_seq: Option<u32>) {
+        self.send_via(Via::Route, to, run, body, ping_seq);
     }
 
-    fn send_via(&self, via: Via, to: SocketAddr, run: u64, body: &[u8], report: Option<u32>) {
-        OUT.with_borrow_mut(|out| {
-            if !self.wrap(run, body, out) {
+    fn send_via(&self, via: Via, to: SocketAddr, run: u64, body: &[u8], ping_seq: Option<u32>) {
+        OUT.with_borrow_mut(|packet| {
+            let is_encoded = self.wrap(run, body, packet);
+            if !is_encoded {
                 return;
             }
+
             if via == Via::Route && self.uses_stream(to) {
-                self.send_on_stream(to, out);
+                self.send_on_stream(to, packet);
+            } else {
+                self.write_or_hold(to, packet, ping_seq);
+            }
+        });
+    }
+
+    /// Writes an encoded packet to the socket, or queues it for a retry if the socket would block.
+    fn write_or_hold(&self, to: SocketAddr, packet: &[u8], ping_seq: Option<u32>) {
+        let is_blocked = self.held_packets.borrow().is_blocked();
+        let sent =
+            if is_blocked { Err(io::ErrorKind::WouldBlock.into()) } else { self.write_packet(to, packet) };
+        let Err(error) = sent else { return };
+
+        if error.kind() == io::ErrorKind::WouldBlock {
+            let held = HeldPacket { to, bytes: Bytes::copy_from_slice(packet), ping_seq };
+            let is_queued = self.held_packets.borrow_mut().push(held);
+            if is_queued {
                 return;
             }
-            let blocked = self.held_packets.borrow().is_blocked();
-            let sent = if blocked { Err(io::ErrorKind::WouldBlock.into()) } else { self.hand_over(to, out) };
-            let Err(error) = sent else { return };
-            if error.kind() == io::ErrorKind::WouldBlock {
-                let held = HeldPacket { to, bytes: Bytes::copy_from_slice(out), report };
-                if self.held_packets.borrow_mut().hold(held) {
-                    return;
-                }
-            }
-            self.not_sent(to, out, report, &error);
-        });
+        }
+        self.report_unsent(to, packet, ping_seq, &error);
     }
 
     /// Sends `body` in a packet, without retrying. Returns whether the packet was sent.
     pub(crate) fn send_now(&self, to: SocketAddr, run: u64, body: &[u8]) -> bool {
-        OUT.with_borrow_mut(|out| {
-            if !self.wrap(run, body, out) {
+        OUT.with_borrow_mut(|packet| {
+            let is_encoded = self.wrap(run, body, packet);
+            if !is_encoded {
                 return false;
             }
             if self.uses_stream(to) {
-                return self.send_on_stream(to, out);
+                return self.send_on_stream(to, packet);
             }
-            self.hand_over(to, out).inspect_err(|error| self.not_sent(to, out, None, error)).is_ok()
+
+            let sent = self.write_packet(to, packet);
+            if let Err(error) = &sent {
+                self.report_unsent(to, packet, None, error);
+            }
+            sent.is_ok()
         })
     }
 
@@ -149,10 +169,11 @@ impl NodeLocal {
         is_queued
     }
 
-    /// Wraps `body` in a packet, applying the label, encryption and checksum. Returns whether that succeeded.
-    pub(crate) fn wrap(&self, run: u64, body: &[u8], out: &mut Vec<u8>) -> bool {
-        let run = (run != NodeId::ANY_RUN).then_some(run);
-        let wrapped = self.codec().wrap(self.run(), run, body, out);
+    /// Encodes `body` as a packet for the instance `run`, applying the label, encryption and checksum. Returns
+    /// whether that succeeded.
+    pub(crate) fn wrap(&self, run: u64, body: &[u8], packet: &mut Vec<u8>) -> bool {
+        let receiver_run = (run != NodeId::ANY_RUN).then_some(run);
+        let wrapped = self.codec().wrap(self.run(), receiver_run, body, packet);
         if let Err(error) = wrapped {
             self.core.counters.drop(error);
         }
@@ -160,22 +181,25 @@ impl NodeLocal {
     }
 
     /// Writes an encoded packet to the socket.
-    fn hand_over(&self, to: SocketAddr, bytes: &[u8]) -> io::Result<()> {
-        self.write_packets(to, bytes, bytes.len()).map(drop)
+    fn write_packet(&self, to: SocketAddr, packet: &[u8]) -> io::Result<()> {
+        self.write_packets(to, packet, packet.len())?;
+        Ok(())
     }
 
-    /// Writes consecutive encoded packets to the socket, and returns how many were sent. Each packet is `len`
-    /// bytes long, but the last may be shorter.
-    pub(crate) fn write_packets(&self, to: SocketAddr, bytes: &[u8], len: usize) -> io::Result<usize> {
-        let mut sent = self.endpoint.try_send_many(bytes, len, to);
+    /// Writes consecutive encoded packets to the socket, and returns how many were sent. Each packet is
+    /// `packet_len` bytes long, but the last may be shorter.
+    pub(crate) fn write_packets(&self, to: SocketAddr, bytes: &[u8], packet_len: usize) -> io::Result<usize> {
+        let mut sent = self.endpoint.try_send_many(bytes, packet_len, to);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset) {
             // On Windows, this error refers to an earlier packet to a different host, so retry.
-            sent = self.endpoint.try_send_many(bytes, len, to);
+            sent = self.endpoint.try_send_many(bytes, packet_len, to);
         }
+
         match &sent {
-            Ok(taken) => {
-                self.core.counters.packets_sent.fetch_add(*taken as u64, Relaxed);
-                self.core.counters.bytes_sent.fetch_add(bytes.len().min(taken * len) as u64, Relaxed);
+            Ok(packet_count) => {
+                self.core.counters.packets_sent.fetch_add(*packet_count as u64, Relaxed);
+                let byte_count = bytes.len().min(packet_count * packet_len);
+                self.core.counters.bytes_sent.fetch_add(byte_count as u64, Relaxed);
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.held_packets.borrow_mut().block();
@@ -185,17 +209,18 @@ impl NodeLocal {
         sent
     }
 
-    /// Counts, logs and reports a packet that was not sent.
-    fn not_sent(&self, to: SocketAddr, bytes: &[u8], report: Option<u32>, error: &io::Error) {
-        let len = bytes.len();
+    /// Counts and logs a packet that was not sent. If the packet contains a ping, also notifies FailureDetector.
+    fn report_unsent(&self, to: SocketAddr, packet: &[u8], ping_seq: Option<u32>, error: &io::Error) {
         if error.kind() == io::ErrorKind::WouldBlock {
             self.core.counters.drop(DropReason::WouldBlock);
             log!(self.core, LogLine::WouldBlock, debug, %to, "packet dropped: send buffer is full");
         } else {
             self.core.counters.drop(DropReason::SendFailed);
+            let len = packet.len();
             log!(self.core, LogLine::NotSent, warn[DatagramNotSent], %to, %error, len, "failed to send packet");
         }
-        if let Some(seq) = report {
+
+        if let Some(seq) = ping_seq {
             self.shared.command(ToDetector::SendFailed { seq });
         }
     }
@@ -205,12 +230,13 @@ impl NodeLocal {
         loop {
             let next = self.held_packets.borrow_mut().next();
             let Some(held) = next else { return };
-            match self.hand_over(held.to, &held.bytes) {
+            match self.write_packet(held.to, &held.bytes) {
+                Ok(()) => {}
+                // The socket is now marked as blocked, which ends the loop.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.held_packets.borrow_mut().put_back(held);
                 }
-                Err(error) => self.not_sent(held.to, &held.bytes, held.report, &error),
-                Ok(()) => {}
+                Err(error) => self.report_unsent(held.to, &held.bytes, held.ping_seq, &error),
             }
         }
     }

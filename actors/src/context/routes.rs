@@ -18,23 +18,36 @@ impl NodeLocal {
     pub(crate) fn uses_stream(&self, to: SocketAddr) -> bool {
         let streams = self.packet_streams.borrow();
         if !streams.lacks_udp() {
+            // This node has UDP, so it uses a stream only if the peer has asked for one.
             return streams.to(to).any(|stream| stream.remote_lacks_udp.get());
         }
-        if streams.to(to).next().is_some() {
-            return true;
-        }
+
+        let has_stream = streams.to(to).next().is_some();
+        has_stream || self.can_open_stream(to)
+    }
+
+    /// Returns whether both this node and the node at `addr` support packet streams. If no member is known at
+    /// that address, support is assumed only in TCP-only mode.
+    fn can_open_stream(&self, addr: SocketAddr) -> bool {
+        let wire = self.core.config.wire;
         let view = self.core.view.borrow();
-        let member = view.all().filter(|member| member.addr == to).max_by_key(|m| m.state.is_present());
-        let supports_streams = |versions| self.core.config.wire.has_version_4(versions);
-        supports_streams(view.local().versions)
-            && member.map_or(self.shared.is_tcp_only, |member| supports_streams(member.versions))
+        if !wire.has_version_4(view.local().versions) {
+            return false;
+        }
+
+        // Several members can be listed at one address. Prefer one that is still present.
+        let members = view.all().filter(|member| member.addr == addr);
+        match members.max_by_key(|member| member.state.is_present()) {
+            Some(member) => wire.has_version_4(member.versions),
+            None => self.shared.is_tcp_only,
+        }
     }
 
     /// Returns what is known about the route to `to`.
     pub(crate) fn route(&self, to: SocketAddr) -> Route {
         let mut route = Route::default();
-        (route.is_proxied, route.has_udp) =
-            (self.packet_streams.borrow().is_proxied(to), !self.uses_stream(to));
+        route.is_proxied = self.packet_streams.borrow().is_proxied(to);
+        route.has_udp = !self.uses_stream(to);
         route
     }
 
@@ -43,14 +56,21 @@ impl NodeLocal {
     pub(super) fn queue_on_stream(&self, to: SocketAddr, packet: &[u8]) -> bool {
         let stream = self.packet_streams.borrow_mut().get_or_dial(to);
         self.dial_new_streams();
-        let (reason, why) = match stream {
-            Some(stream) if stream.push_packet(packet, self.core.config.udp_buffer_size) => return true,
-            Some(_) => (DropReason::PacketStreamFull, "the peer is not reading its stream"),
-            None => (DropReason::TooManyPacketStreams, "too many packet streams are open"),
+        let Some(stream) = stream else {
+            self.report_stream_drop(to, DropReason::TooManyPacketStreams, "too many packet streams are open");
+            return false;
         };
+
+        let is_queued = stream.push_packet(packet, self.core.config.udp_buffer_size);
+        if !is_queued {
+            self.report_stream_drop(to, DropReason::PacketStreamFull, "the peer is not reading its stream");
+        }
+        is_queued
+    }
+
+    fn report_stream_drop(&self, to: SocketAddr, reason: DropReason, why: &str) {
         self.core.counters.drop(reason);
         log!(self.core, LogLine::NotSent.of(Subject::At(to)), warn, %to, "packet dropped: {why}");
-        false
     }
 
     /// Keeps an idle stream open to the member that the failure detector watches.
@@ -59,6 +79,7 @@ impl NodeLocal {
         self.dial_new_streams();
     }
 
+    /// Wakes Transport if there are streams for it to dial.
     fn dial_new_streams(&self) {
         if self.packet_streams.borrow().has_undialled() {
             self.shared.mailboxes.transport.nudge();
@@ -69,7 +90,8 @@ impl NodeLocal {
     /// outage, a new connection works sooner than TCP's next retransmission on the old one.
     pub(crate) fn abandon_stream(&self, id: &NodeId, addr: SocketAddr) {
         let mut streams = self.packet_streams.borrow_mut();
-        if let Some(stream) = streams.get(addr).filter(|stream| stream.is_with(id)).cloned() {
+        let stalled = streams.get(addr).filter(|stream| stream.is_with(id)).cloned();
+        if let Some(stream) = stalled {
             streams.close(&stream);
         }
     }
@@ -79,16 +101,21 @@ impl NodeLocal {
         let mut streams = self.packet_streams.borrow_mut();
         let open: Vec<_> =
             streams.to(member.addr).filter(|stream| stream.is_with(&member.id)).cloned().collect();
-        open.iter().for_each(|stream| streams.close(stream));
+        for stream in &open {
+            streams.close(stream);
+        }
     }
 
     /// Records whether a ping over UDP was answered, and logs a resulting switch between UDP and streams.
-    pub(crate) fn note_udp(&self, works: bool) {
-        if !self.packet_streams.borrow_mut().note_udp(works, self.core.config.probe_interval, now()) {
+    pub(crate) fn note_udp(&self, is_answered: bool) {
+        let interval = self.core.config.probe_interval;
+        let has_switched = self.packet_streams.borrow_mut().note_udp(is_answered, interval, now());
+        if !has_switched {
             return;
         }
-        self.core.counters.udp_fallback.store(u64::from(!works), Relaxed);
-        if works {
+
+        if is_answered {
+            self.core.counters.udp_fallback.store(0, Relaxed);
             log!(
                 self.core,
                 LogLine::UdpRestored,
@@ -96,6 +123,7 @@ impl NodeLocal {
                 "UDP works again; no longer sending packets over TCP"
             );
         } else {
+            self.core.counters.udp_fallback.store(1, Relaxed);
             log!(
                 self.core,
                 LogLine::UdpFallback,

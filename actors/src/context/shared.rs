@@ -1,21 +1,26 @@
 //! The node state that the actors share with the cluster handle and with application threads.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
+use std::time::Duration;
 
 use bytes::Bytes;
+use memberlist_protocol::detector::round_trip::ProbeStats;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::accusation::AccusationHistory;
-use memberlist_protocol::membership::{Evidence, Member, Name};
+use memberlist_protocol::membership::member::check_addr;
+use memberlist_protocol::membership::{Evidence, Member, NodeId, canonical, check_name};
 use memberlist_protocol::wire::shared_state;
+use tokio::sync::oneshot;
 
-use crate::context::actor_messages::{Addressed, Mailboxes};
+use crate::context::actor_messages::{Addressed, AfterPing, Mailboxes, ToDetector};
 use crate::context::datagrams::{Target, UserDatagrams};
+use crate::context::probation::ProbationNotice;
 use crate::metrics::DropReason;
-use crate::public_types::SendError;
+use crate::public_types::{AskError, Cause, NotSent, SendError};
 use crate::runtime::{Core, InboxRefusal, LogLine, log};
 use crate::security::Credentials;
 
@@ -29,14 +34,15 @@ pub(crate) struct NodeShared {
     pub(crate) credentials: Credentials,
     /// Recent suspicions and deaths of members, with their outcomes.
     history: Mutex<AccusationHistory>,
-    /// The peer that most recently reported that this node is on probation, and the time of that report.
-    pub(super) probation: Mutex<Option<(Name, Instant)>>,
+    /// The most recent report from a peer that this node is on probation.
+    pub(super) probation: Mutex<Option<ProbationNotice>>,
     /// The application-defined payload that this node includes when it acknowledges a ping.
     ping_payload: Mutex<Bytes>,
+    /// Maximum size of an encoded message that fits into a gossip packet, in bytes.
     pub(crate) max_broadcast: AtomicUsize,
-    /// The cached result of [`all_have_version_4`](Self::all_have_version_4), with the revision of the
-    /// membership view for which it was computed.
-    all_have_version_4: Mutex<Option<(u64, bool)>>,
+    /// A revision of the membership view, and the result of [`all_have_version_4`](Self::all_have_version_4) for
+    /// that revision.
+    version_4_cache: Mutex<Option<(u64, bool)>>,
     /// Whether the application has declared that the network has no UDP.
     pub(crate) is_tcp_only: bool,
     /// The faults that a test injects into this node's network.
@@ -53,8 +59,8 @@ impl NodeShared {
             history: Mutex::default(),
             probation: Mutex::default(),
             ping_payload: Mutex::default(),
-            max_broadcast: 0.into(),
-            all_have_version_4: Mutex::default(),
+            max_broadcast: AtomicUsize::new(0),
+            version_4_cache: Mutex::default(),
             is_tcp_only,
             #[cfg(feature = "testing")]
             faults: None,
@@ -68,11 +74,11 @@ impl NodeShared {
     }
 
     /// Tells the test fault injector which peer a stream belongs to. Then waits until no injected fault
-    /// blocks that peer. `seen` is the stream's remote address, and `addr` is the peer's advertised address.
+    /// blocks that peer. `remote` is the stream's remote address, and `advertised` is the peer's own address.
     #[cfg(feature = "testing")]
-    pub(crate) async fn pass_injected_faults(&self, seen: SocketAddr, addr: SocketAddr) {
+    pub(crate) async fn pass_injected_faults(&self, remote: SocketAddr, advertised: SocketAddr) {
         if let Some(faults) = &self.faults {
-            faults.met(seen, addr).await;
+            faults.met(remote, advertised).await;
         }
     }
 
@@ -87,8 +93,8 @@ impl NodeShared {
     /// since.
     pub(crate) fn is_declared_gone(&self, name: &str) -> bool {
         let history = self.history();
-        let last = history.of(name).and_then(|why| why.accusations.last());
-        last.is_some_and(|(last, _)| last.evidence == Evidence::ForceLeave)
+        let latest = history.of(name).and_then(|record| record.accusations.last());
+        latest.is_some_and(|(accusation, _)| accusation.evidence == Evidence::ForceLeave)
     }
 
     pub(crate) fn ping_payload(&self) -> MutexGuard<'_, Bytes> {
@@ -97,87 +103,132 @@ impl NodeShared {
 
     /// Queues a command in the inbox of the actor that handles it. If the inbox is full, the command is
     /// dropped, and the drop is counted and logged.
-    pub(crate) fn command<T: Addressed>(&self, item: T) {
-        if T::inbox(&self.mailboxes).command(item) == Err(InboxRefusal::Busy) {
+    pub(crate) fn command<T: Addressed>(&self, command: T) {
+        let queued = T::inbox(&self.mailboxes).command(command);
+        if queued == Err(InboxRefusal::Busy) {
             self.core.counters.drop(DropReason::InboxControl);
-            let item = kind_of::<T>();
-            log!(self.core, LogLine::InboxFull, warn, inbox = item, "actor inbox is full; dropped a command");
+            let inbox = short_type_name::<T>();
+            log!(self.core, LogLine::InboxFull, warn, inbox, "actor inbox is full; dropped a command");
         }
     }
 
     /// Queues an update in the inbox of the actor that handles it. If the inbox is full, the oldest updates
     /// are dropped, and the drop is counted and logged.
-    pub(crate) fn push_update<T: Addressed>(&self, item: T) {
-        if T::inbox(&self.mailboxes).push_update(item) {
+    pub(crate) fn push_update<T: Addressed>(&self, update: T) {
+        let has_overflowed = T::inbox(&self.mailboxes).push_update(update);
+        if has_overflowed {
             self.core.counters.drop(DropReason::InboxNews);
-            let item = kind_of::<T>();
+            let inbox = short_type_name::<T>();
             log!(
                 self.core,
                 LogLine::InboxFull,
                 warn,
-                inbox = item,
+                inbox,
                 "actor inbox is full; dropped the oldest updates"
             );
         }
     }
 
+    /// Asks FailureDetector to ping the node `name` at `addr`. Returns the round-trip time.
+    pub(crate) async fn ping(&self, name: &str, addr: SocketAddr) -> Result<Duration, AskError> {
+        let addr = canonical(addr);
+        check_name(name).map_err(AskError::Target)?;
+        check_addr(addr, addr).map_err(AskError::Target)?;
+        if !self.core.config.allows(addr.ip()) {
+            return Err(AskError::Send(SendError::NotAllowed(addr)));
+        }
+
+        let (reply, response) = oneshot::channel();
+        let id = NodeId::new(name, NodeId::ANY_RUN);
+        let request =
+            ToDetector::Ping { target: Box::new((id, addr)), then: Box::new(AfterPing::Report(reply)) };
+        self.mailboxes.detector.command(request).map_err(|refusal| AskError::Send(refusal.into()))?;
+        response.await.map_err(|_| self.lost_response())?
+    }
+
+    /// Asks FailureDetector for the probe statistics of all members.
+    pub(crate) async fn probe_stats(&self) -> Result<BTreeMap<NodeId, ProbeStats>, AskError> {
+        let (reply, response) = oneshot::channel();
+        let request = ToDetector::Stats { reply };
+        self.mailboxes.detector.command(request).map_err(|refusal| AskError::Send(refusal.into()))?;
+        response.await.map_err(|_| self.lost_response())
+    }
+
+    /// Returns the error to report when an internal actor stopped or panicked before responding.
+    fn lost_response(&self) -> AskError {
+        let cause = if self.core.is_stopped() { Cause::Stopped } else { Cause::Lost };
+        AskError::NotSent(NotSent::Unknown(cause))
+    }
+
     /// Returns the maximum size of a message that is sent in a single datagram, in bytes. Not every network
     /// path can carry a datagram of this size.
     pub(crate) fn longest_datagram(&self) -> usize {
-        self.max_broadcast.load(Relaxed) + self.core.config.udp_buffer_size - self.core.config.packet_size()
+        let config = &self.core.config;
+        self.max_broadcast.load(Relaxed) + config.udp_buffer_size - config.packet_size()
     }
 
     /// Sends untyped bytes in a datagram.
     pub(crate) fn cast(&self, to: &Target, bytes: &[u8]) -> Result<(), SendError> {
-        self.datagrams.push_bytes(to, bytes, self.max_broadcast.load(Relaxed), self.longest_datagram())
+        let usual_size = self.max_broadcast.load(Relaxed);
+        self.datagrams.push_bytes(to, bytes, usual_size, self.longest_datagram())
     }
 
     /// Checks that the cluster's wire protocol can carry a message of this `kind`. A message is typed if
     /// `kind` is not empty. Returns an error if the message is typed but the protocol supports only untyped
     /// messages.
     pub(crate) fn check_kind(&self, kind: &'static str) -> Result<(), SendError> {
-        let known = kind.is_empty() || self.core.config.wire.has_typed_messages();
-        if known { Ok(()) } else { Err(SendError::Untyped(kind)) }
+        let is_supported = kind.is_empty() || self.core.config.wire.has_typed_messages();
+        if is_supported { Ok(()) } else { Err(SendError::Untyped(kind)) }
     }
 
     /// Returns whether both this node and `member` support version 4 of the wire protocol.
     pub(crate) fn both_have_version_4(&self, member: &Member) -> bool {
-        [member, self.core.view.borrow().local()]
-            .iter()
-            .all(|node| self.core.config.wire.has_version_4(node.versions))
+        let wire = self.core.config.wire;
+        let view = self.core.view.borrow();
+        wire.has_version_4(member.versions) && wire.has_version_4(view.local().versions)
     }
 
     /// Returns whether both this node and `member` support version 5 of the wire protocol.
     pub(crate) fn both_have_version_5(&self, member: &Member) -> bool {
-        [member, self.core.view.borrow().local()]
-            .iter()
-            .all(|node| self.core.config.wire.has_version_5(node.versions))
+        let wire = self.core.config.wire;
+        let view = self.core.view.borrow();
+        wire.has_version_5(member.versions) && wire.has_version_5(view.local().versions)
     }
 
     /// Returns whether this node and all live members support version 4 of the wire protocol. The result is
     /// cached, because it is needed for every broadcast.
     pub(crate) fn all_have_version_4(&self) -> bool {
         let view = self.core.view();
-        let mut cached = lock(&self.all_have_version_4);
-        cached.take_if(|(rev, _)| *rev != view.rev());
-        let has_it = |member: &Arc<Member>| self.core.config.wire.has_version_4(member.versions);
-        cached.get_or_insert_with(|| (view.rev(), has_it(view.local()) && view.alive().all(has_it))).1
+        let mut cache = lock(&self.version_4_cache);
+        if let Some((revision, is_supported)) = *cache
+            && revision == view.rev()
+        {
+            return is_supported;
+        }
+
+        let has_version_4 = |member: &Arc<Member>| self.core.config.wire.has_version_4(member.versions);
+        let is_supported = has_version_4(view.local()) && view.alive().all(has_version_4);
+        *cache = Some((view.rev(), is_supported));
+        is_supported
     }
 
     /// Returns the maximum size of a user message, in bytes. HashiCorp's memberlist silently drops messages
     /// that exceed its size limit. So if the cluster uses HashiCorp's wire protocol, the result is capped at
     /// that limit.
     pub(crate) fn max_message(&self) -> usize {
-        let has_keys = self.credentials.keyring.is_some();
+        let config = &self.core.config;
         // Allow for encryption even while it is off, because it may be enabled before the message is sent.
-        let max = self.core.config.wire.max_message(self.core.config.hashicorp_protocol, has_keys);
-        self.core.config.max_message_size.min(max)
+        let may_encrypt = self.credentials.keyring.is_some();
+        let wire_limit = config.wire.max_message(config.hashicorp_protocol, may_encrypt);
+        config.max_message_size.min(wire_limit)
     }
 
-    /// Returns the size limit for all shared states together, in bytes.
+    /// Returns the size limit for all of the application's shared states together, in bytes. They may fill at
+    /// most half of the state that a push/pull carries.
     pub(crate) fn max_shares(&self) -> usize {
-        let state = self.core.config.max_state_size.min(self.core.config.wire.max_state());
-        self.core.config.max_shared_state.min(state / 2)
+        let config = &self.core.config;
+        let max_state_size = config.max_state_size.min(config.wire.max_state());
+        config.max_shared_state.min(max_state_size / 2)
     }
 
     /// Returns the maximum size of the shared state stored under `key`, in bytes. The result assumes that the
@@ -196,8 +247,8 @@ impl NodeShared {
     }
 }
 
-/// Returns the name of an inbox's message type, for the log.
-fn kind_of<T>() -> &'static str {
-    let name = std::any::type_name::<T>();
-    name.rsplit("::").next().unwrap_or(name)
+/// Returns the name of a type without its module path.
+fn short_type_name<T>() -> &'static str {
+    let path = std::any::type_name::<T>();
+    path.rsplit("::").next().unwrap_or(path)
 }

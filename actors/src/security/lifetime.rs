@@ -19,32 +19,43 @@ const WARNING_PERIOD_DIVISOR: u32 = 5;
 impl Lifetime {
     /// Returns a warning if the certificate is invalid at `now` or expires soon.
     pub(super) fn warning(self, now: Duration) -> Option<String> {
-        let soon = MAX_WARNING_PERIOD.min(self.until.saturating_sub(self.from) / WARNING_PERIOD_DIVISOR);
-        if let Some(over) = now.checked_sub(self.until).filter(|over| !over.is_zero()) {
-            Some(format!("this node's certificate expired {} ago, so peers reject it", format_duration(over)))
-        } else if now < self.from {
-            let early = format_duration(self.from - now);
-            Some(format!(
-                "this node's certificate is not valid for another {early}, so peers reject it; check the clock"
-            ))
-        } else {
-            let left = self.until - now;
-            (left < soon).then(|| {
-                format!(
-                    "this node's certificate expires in {}, after which peers will reject it",
-                    format_duration(left)
-                )
-            })
+        if now > self.until {
+            let elapsed = format_duration(now - self.until);
+            return Some(format!("this node's certificate expired {elapsed} ago, so peers reject it"));
         }
+        if now < self.from {
+            let wait = format_duration(self.from - now);
+            return Some(format!(
+                "this node's certificate is not valid for another {wait}, so peers reject it; check the clock"
+            ));
+        }
+
+        let remaining = self.until - now;
+        if remaining >= self.warning_period() {
+            return None;
+        }
+        let remaining = format_duration(remaining);
+        Some(format!("this node's certificate expires in {remaining}, after which peers will reject it"))
+    }
+
+    /// Returns how long before the expiry the warnings begin.
+    fn warning_period(self) -> Duration {
+        let validity = self.until.saturating_sub(self.from);
+        MAX_WARNING_PERIOD.min(validity / WARNING_PERIOD_DIVISOR)
     }
 }
 
+/// Formats a duration in the largest unit of which it has at least two.
 fn format_duration(duration: Duration) -> String {
     let minutes = duration.as_secs() / 60;
-    match minutes {
-        0..120 => format!("{minutes} min"),
-        120..2880 => format!("{} h", minutes / 60),
-        _ => format!("{} days", minutes / 1440),
+    let hours = minutes / 60;
+    let days = hours / 24;
+    if days >= 2 {
+        format!("{days} days")
+    } else if hours >= 2 {
+        format!("{hours} h")
+    } else {
+        format!("{minutes} min")
     }
 }
 
@@ -52,20 +63,27 @@ fn format_duration(duration: Duration) -> String {
 mod tests {
     use super::*;
 
+    const HOUR: u64 = 3600;
+    const DAY: u64 = 24 * HOUR;
+
+    /// Returns the warning, or an empty string if there is none. All times are in seconds.
+    fn warning(from: u64, until: u64, now: u64) -> String {
+        let lifetime = Lifetime { from: Duration::from_secs(from), until: Duration::from_secs(until) };
+        lifetime.warning(Duration::from_secs(now)).unwrap_or_default()
+    }
+
     #[test]
     fn certificate_warning_begins_with_the_last_part_of_its_validity() {
-        const HOUR: u64 = 3600;
-        const DAY: u64 = 24 * HOUR;
-        let warning = |from: u64, until: u64, now: u64| {
-            let [from, until, now] = [from, until, now].map(Duration::from_secs);
-            Lifetime { from, until }.warning(now).unwrap_or_default()
-        };
         // Certificates valid for a year, for a day and for decades.
         assert_eq!(warning(0, 365 * DAY, 330 * DAY), "");
         assert!(warning(0, 365 * DAY, 340 * DAY).contains("expires in 25 days"));
         assert_eq!(warning(0, DAY, 18 * HOUR), "");
         assert!(warning(0, DAY, 20 * HOUR).contains("expires in 4 h"));
         assert_eq!(warning(0, 30_000 * DAY, 20_000 * DAY), "");
+    }
+
+    #[test]
+    fn certificate_outside_its_validity_causes_a_warning() {
         assert!(warning(0, DAY, DAY + 3 * 60).contains("expired 3 min ago"));
         assert!(warning(10 * DAY, 20 * DAY, 3 * DAY).contains("not valid for another 7 days"));
     }

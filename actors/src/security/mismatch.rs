@@ -1,13 +1,13 @@
 //! Explains why packets and streams are dropped. Each explanation compares the sender's label, key or
 //! protocol version with this node's, and suggests what to check.
 
-use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
 
 use memberlist_protocol::keyring::{Key, KeyId};
 use memberlist_protocol::membership::{NodeId, VersionRange, Versions};
 use memberlist_protocol::util::text::{list, name};
 use memberlist_protocol::wire::WireError;
+use memberlist_protocol::wire::packet::Labels;
 use memberlist_protocol::wire::packet::header::{LABEL, PacketHeader, SEALED};
 
 use crate::Refusal;
@@ -28,11 +28,13 @@ impl<'a> PacketClaims<'a> {
     /// Reads the label and key id from a packet's header. A value that is absent or cannot be parsed is
     /// `None`.
     pub(crate) fn of(packet: &'a [u8]) -> Self {
-        if let Ok(head) = PacketHeader::of(packet) {
-            let id = packet.get(head.len..).and_then(|rest| rest.first_chunk());
-            let key = id.filter(|_| head.flags & SEALED != 0).map(|id| KeyId::from_bytes(*id));
-            return Self { label: Some(head.label), key };
+        if let Ok(header) = PacketHeader::of(packet) {
+            // In an encrypted packet, the key id follows the header.
+            let is_encrypted = header.flags & SEALED != 0;
+            let key = if is_encrypted { key_id_at(packet, header.len) } else { None };
+            return Self { label: Some(header.label), key };
         }
+
         // In HashiCorp's wire format, only the label precedes the encrypted part.
         let label = match packet {
             [LABEL, len, rest @ ..] => rest.get(..usize::from(*len)),
@@ -42,35 +44,34 @@ impl<'a> PacketClaims<'a> {
     }
 }
 
+fn key_id_at(packet: &[u8], offset: usize) -> Option<KeyId> {
+    let bytes = packet.get(offset..)?.first_chunk()?;
+    Some(KeyId::from_bytes(*bytes))
+}
+
 /// Describes how a dropped packet's key or label differs from this node's, and suggests what to check.
 pub(crate) fn compared(credentials: &Credentials, error: WireError, claims: PacketClaims<'_>) -> String {
-    let mut text = String::new();
-    let own = credentials.read();
-    let _ = match (error, claims.label) {
+    let local = credentials.read();
+    let difference = match (error, claims.label) {
         (WireError::Sealed, _) => {
-            let theirs = claims.key.map_or("a key".to_owned(), |id| format!("key {id}"));
-            let has = keys(&own.keys);
-            write!(
-                text,
-                "the sender encrypts with {theirs}, which this node does not have (installed keys: {has}); "
+            let sender_key = claims.key.map_or("a key".to_owned(), |id| format!("key {id}"));
+            let local_keys = describe_keys(&local.keys);
+            format!(
+                "the sender encrypts with {sender_key}, which this node does not have (installed keys: {local_keys}); "
             )
         }
         (WireError::Unsealed, _) => {
-            write!(text, "the sender does not encrypt (this node's keys: {}); ", keys(&own.keys))
+            let local_keys = describe_keys(&local.keys);
+            format!("the sender does not encrypt (this node's keys: {local_keys}); ")
         }
         (WireError::Label, Some(label)) => {
-            let accepted = std::iter::once(&own.labels.own).chain(&own.labels.accepted);
-            let accepted: Vec<_> = accepted.map(|label| labelled(label.as_bytes())).collect();
-            write!(
-                text,
-                "the sender uses {}, but this node accepts {}; ",
-                labelled(label),
-                list(accepted.iter())
-            )
+            let sender_label = labelled(label);
+            let local_labels = describe_labels(&local.labels);
+            format!("the sender uses {sender_label}, but this node accepts {local_labels}; ")
         }
-        _ => Ok(()),
+        _ => String::new(),
     };
-    text + hint(error)
+    difference + hint(error)
 }
 
 /// Returns a one-line explanation of why a packet or stream was dropped.
@@ -86,6 +87,7 @@ pub(crate) const OTHER_NETWORK: &str = "the sender's address is not in cidrs_all
 pub(crate) fn refused_stream(core: &Core, from: IpAddr, bound: IpAddr) {
     core.counters.drop(DropReason::NotAllowedStream);
     core.refused.note(&Subject::Host(from), || OTHER_NETWORK.to_owned());
+
     let advertised = core.view.borrow().local().addr.ip();
     if is_local_proxy(from, bound, advertised) {
         core.rewritten.note_refused(from);
@@ -100,66 +102,91 @@ pub(crate) fn refused_stream(core: &Core, from: IpAddr, bound: IpAddr) {
     }
 }
 
-/// Counts and logs a peer that this node refuses. In a push/pull, the peer sends its `versions`, and `addr` is
-/// its advertised address if known. For a link, `addr` is the source of the stream.
+/// Counts, records and logs a peer that this node refuses.
+///
+/// In a push/pull, the peer sends its `peer_versions`, and `addr` is its advertised address if known. For a link,
+/// `peer_versions` is `None`, and `addr` is the source of the stream.
 pub(crate) fn refused(
     core: &Core,
     refusal: &Refusal,
     peer: &NodeId,
     addr: SocketAddr,
-    versions: Option<Versions>,
+    peer_versions: Option<Versions>,
 ) {
     core.counters.drop(DropReason::refused(refusal));
-    let port = if versions.is_some() { addr.port() } else { 0 };
-    let listed = Subject::node(peer, SocketAddr::new(addr.ip(), port));
-    let differ = versions.filter(|_| *refusal == Refusal::Version);
-    let versions = differ.map(|theirs| self::versions(theirs, core.view.borrow().local().versions));
-    let holder = core.view.borrow().get(peer.name()).map(|member| member.addr);
-    let holder = holder.filter(|_| *refusal == Refusal::NameTaken);
-    let (who, peer, why) = (Subject::node(peer, addr), logs::node(peer), logs::text(refusal));
-    core.refused
-        .note(&listed, || versions.as_ref().map_or(why.to_string(), |versions| format!("{why}: {versions}")));
-    core.refused.set_name_taken(&listed, *refusal == Refusal::NameTaken);
+
+    let version_difference = match (refusal, peer_versions) {
+        (Refusal::Version, Some(peer_versions)) => {
+            let local_versions = core.view.borrow().local().versions;
+            Some(compare_versions(peer_versions, local_versions))
+        }
+        _ => None,
+    };
+    let is_name_taken = *refusal == Refusal::NameTaken;
+    let name_holder =
+        if is_name_taken { core.view.borrow().get(peer.name()).map(|member| member.addr) } else { None };
+    let reason = logs::text(refusal);
+
+    // The source port of a link is not the peer's own port. The list of refused peers shows 0 as unknown.
+    let is_link = peer_versions.is_none();
+    let listed_port = if is_link { 0 } else { addr.port() };
+    let listed_peer = Subject::node(peer, SocketAddr::new(addr.ip(), listed_port));
+    core.refused.note(&listed_peer, || match &version_difference {
+        Some(difference) => format!("{reason}: {difference}"),
+        None => reason.to_string(),
+    });
+    core.refused.set_name_taken(&listed_peer, is_name_taken);
+
+    let subject = Subject::node(peer, addr);
     log!(
-            core,
-        LogLine::Refused.of(who),
+        core,
+        LogLine::Refused.of(subject),
         warn[RefusedPeer],
-        %peer,
+        peer = %logs::node(peer),
         %addr,
-        %why,
-        versions = versions.map(display),
-        holder = holder.map(display),
+        why = %reason,
+        versions = version_difference.map(display),
+        holder = name_holder.map(display),
         "refused a peer's join or push/pull"
     );
 }
 
-/// Returns a description of the protocol versions of this node and of an incompatible peer.
-pub(crate) fn versions(theirs: Versions, own: Versions) -> String {
-    let range = |range: VersionRange| match (range.min, range.max) {
-        (min, max) if min == max => format!("{max}"),
-        (min, max) => format!("{} (supports {min} to {max})", range.current),
-    };
-    let describe = |v: Versions| format!("protocol {}, delegate {}", range(v.protocol), range(v.delegate));
-    format!("the peer uses {}; this node uses {}", describe(theirs), describe(own))
+/// Returns a description of the protocol versions of an incompatible peer and of this node.
+fn compare_versions(peer: Versions, local: Versions) -> String {
+    format!("the peer uses {}; this node uses {}", describe_versions(peer), describe_versions(local))
 }
 
-fn keys(keys: &[Key]) -> String {
-    match keys {
-        [] => "none".to_owned(),
-        keys => list(keys.iter().map(Key::id)),
-    }
+fn describe_versions(versions: Versions) -> String {
+    format!("protocol {}, delegate {}", describe_range(versions.protocol), describe_range(versions.delegate))
+}
+
+fn describe_range(range: VersionRange) -> String {
+    let VersionRange { min, max, current } = range;
+    if min == max { max.to_string() } else { format!("{current} (supports {min} to {max})") }
+}
+
+fn describe_keys(keys: &[Key]) -> String {
+    if keys.is_empty() { "none".to_owned() } else { list(keys.iter().map(Key::id)) }
+}
+
+/// Lists every label that this node accepts, starting with its own.
+fn describe_labels(labels: &Labels) -> String {
+    let all_labels = std::iter::once(&labels.own).chain(&labels.accepted);
+    let descriptions: Vec<_> = all_labels.map(|label| labelled(label.as_bytes())).collect();
+    list(descriptions.iter())
 }
 
 /// Formats a cluster label so that it can be inserted into a diagnostic message.
 pub(crate) fn labelled(label: &[u8]) -> String {
-    match label {
-        b"" => "no label".to_owned(),
-        label => format!("the label \"{}\"", name(&String::from_utf8_lossy(label))),
+    if label.is_empty() {
+        return "no label".to_owned();
     }
+    let label = String::from_utf8_lossy(label);
+    format!("the label \"{}\"", name(&label))
 }
 
 /// Returns troubleshooting advice for packets or streams that are dropped with this error.
-pub(crate) fn hint(error: WireError) -> &'static str {
+fn hint(error: WireError) -> &'static str {
     match error {
         WireError::Label => "check that all nodes have the same label",
         WireError::ForeignMemberlist => {

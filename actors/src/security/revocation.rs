@@ -14,25 +14,31 @@ use tokio::sync::oneshot;
 #[error("the connection's key was removed, or encryption became required")]
 pub(crate) struct Revoked;
 
-/// The open connections, each with the ID of its key, or `None` if it is unencrypted.
+/// The open connections. Each entry has the ID of the connection's key, or `None` if it is unencrypted. Dropping
+/// the entry's sender revokes the connection.
 #[derive(Debug, Default)]
 pub(super) struct Connections(Vec<(Option<KeyId>, oneshot::Sender<()>)>);
 
 impl Connections {
+    /// Adds a connection, and returns the future that tells it when to end.
     pub(super) fn register(&mut self, key: Option<KeyId>) -> Revocation {
-        // Closed connections are pruned only when the list is full, so the amortized cost is constant.
-        if self.0.len() == self.0.capacity() {
-            self.0.retain(|(_, sender)| !sender.is_closed());
-            self.0.reserve(self.0.len());
+        let Self(entries) = self;
+        // Closed connections are pruned only when the list is full. The list then gets room for twice the
+        // remaining entries, so the amortized cost is constant.
+        if entries.len() == entries.capacity() {
+            entries.retain(|(_, sender)| !sender.is_closed());
+            entries.reserve(entries.len());
         }
+
         let (sender, receiver) = oneshot::channel();
-        self.0.push((key, sender));
+        entries.push((key, sender));
         Revocation::Pending(receiver)
     }
 
     /// Revokes each connection for which `is_accepted` returns false.
     pub(super) fn retain(&mut self, is_accepted: impl Fn(Option<KeyId>) -> bool) {
-        self.0.retain(|(key, _)| is_accepted(*key));
+        let Self(entries) = self;
+        entries.retain(|(key, _)| is_accepted(*key));
     }
 }
 

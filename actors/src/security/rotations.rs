@@ -1,5 +1,8 @@
 //! Tracks the key and label rotations in progress on this node.
 //!
+//! A rotation arrives as three commands, which add the new value, switch to it, and remove the old values. For a
+//! key, these are `Install`, `Use` and `Keep`. For a label, they are `Hear`, `Say` and `HearOnly`.
+//!
 //! Only one rotation of each kind may run at a time. Two concurrent rotations would remove each other's new
 //! key or label, and split the cluster.
 
@@ -13,11 +16,18 @@ use memberlist_protocol::wire::key_rotation::RotationCommand;
 /// from the rotation's most recent command.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The new key and the new label to which the rotations in progress are switching.
+/// The key rotation and the label rotation that are in progress, if any.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveRotations {
-    key: Option<(KeyId, Instant)>,
-    label: Option<(String, Instant)>,
+    key: Option<Rotation<KeyId>>,
+    label: Option<Rotation<String>>,
+}
+
+#[derive(Debug)]
+struct Rotation<T> {
+    /// The key or label to which the rotation is switching.
+    target: T,
+    last_command_at: Instant,
 }
 
 impl ActiveRotations {
@@ -27,10 +37,12 @@ impl ActiveRotations {
     /// Fails if a rotation to a different key or label is in progress.
     pub(crate) fn begin(&mut self, command: &RotationCommand, now: Instant) -> Result<(), String> {
         match command {
-            RotationCommand::Install(key) => enter(&mut self.key, key.id(), now),
-            RotationCommand::Use(id) | RotationCommand::Keep(id) => enter(&mut self.key, *id, now),
+            RotationCommand::Install(key) => start_or_continue(&mut self.key, key.id(), now),
+            RotationCommand::Use(id) | RotationCommand::Keep(id) => {
+                start_or_continue(&mut self.key, *id, now)
+            }
             RotationCommand::Hear(label) | RotationCommand::Say(label) | RotationCommand::HearOnly(label) => {
-                enter(&mut self.label, label.clone(), now)
+                start_or_continue(&mut self.label, label.clone(), now)
             }
             RotationCommand::Tell | RotationCommand::Seal(_) => Ok(()),
         }
@@ -53,18 +65,19 @@ impl ActiveRotations {
     }
 }
 
-fn enter<T: PartialEq + Display>(
-    active: &mut Option<(T, Instant)>,
-    wanted: T,
+/// Makes the rotation to `target` the `active` one, unless a rotation to another target is still in progress.
+fn start_or_continue<T: PartialEq + Display>(
+    active: &mut Option<Rotation<T>>,
+    target: T,
     now: Instant,
 ) -> Result<(), String> {
-    if let Some((other, last)) = active
-        && *other != wanted
-        && now.saturating_duration_since(*last) < ROTATION_TIMEOUT
+    if let Some(other) = active
+        && other.target != target
+        && now.saturating_duration_since(other.last_command_at) < ROTATION_TIMEOUT
     {
-        return Err(format!("a rotation to {other} is already in progress; wait for it to finish"));
+        return Err(format!("a rotation to {} is already in progress; wait for it to finish", other.target));
     }
-    *active = Some((wanted, now));
+    *active = Some(Rotation { target, last_command_at: now });
     Ok(())
 }
 
@@ -74,18 +87,24 @@ mod tests {
 
     #[test]
     fn rotation_blocks_other_rotations_until_it_ends_or_times_out() {
-        let (mut changes, start) = (ActiveRotations::default(), Instant::now());
-        let (say, hear) =
-            (|label: &str| RotationCommand::Say(label.into()), RotationCommand::Hear("b".into()));
-        assert_eq!(changes.begin(&say("a"), start), Ok(()));
-        assert!(changes.begin(&hear, start + ROTATION_TIMEOUT / 2).unwrap_err().contains("rotation to a is"));
-        assert_eq!(changes.begin(&say("a"), start + ROTATION_TIMEOUT / 2), Ok(()));
+        let mut rotations = ActiveRotations::default();
+        let start = Instant::now();
+        let to_a = RotationCommand::Say("a".into());
+        let to_b = RotationCommand::Hear("b".into());
+        let to_c = RotationCommand::Say("c".into());
+
+        assert_eq!(rotations.begin(&to_a, start), Ok(()));
+        let conflict = rotations.begin(&to_b, start + ROTATION_TIMEOUT / 2).unwrap_err();
+        assert!(conflict.contains("rotation to a is"));
+
+        assert_eq!(rotations.begin(&to_a, start + ROTATION_TIMEOUT / 2), Ok(()));
         assert!(
-            changes.begin(&hear, start + ROTATION_TIMEOUT).is_err(),
+            rotations.begin(&to_b, start + ROTATION_TIMEOUT).is_err(),
             "the first rotation is still active"
         );
-        assert_eq!(changes.begin(&hear, start + ROTATION_TIMEOUT * 2), Ok(()));
-        changes.applied(&RotationCommand::HearOnly("b".into()));
-        assert_eq!(changes.begin(&say("c"), start + ROTATION_TIMEOUT * 2), Ok(()));
+        assert_eq!(rotations.begin(&to_b, start + ROTATION_TIMEOUT * 2), Ok(()));
+
+        rotations.applied(&RotationCommand::HearOnly("b".into()));
+        assert_eq!(rotations.begin(&to_c, start + ROTATION_TIMEOUT * 2), Ok(()));
     }
 }

@@ -1,4 +1,4 @@
-//! Messages for the BroadcastQueue actor.
+//! Messages for the BroadcastQueue actor, which spreads membership updates and the application's broadcasts.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::runtime::{Inbox, Reply};
 use super::{Addressed, Mailboxes};
 
 messages! {
-    /// A message to BroadcastQueue.
+    /// A message to BroadcastQueue. The string before each variant is its name in traces and fail points.
     ToQueue => queue;
 
     /// Queues a member's latest alive message for gossip, replacing any queued update about the same instance
@@ -78,12 +78,15 @@ pub(crate) enum WhenAlone {
 
 /// A request to queue a user broadcast.
 pub(crate) struct BroadcastRequest {
+    /// The name by which a later broadcast can replace this one.
     pub(crate) name: Option<Arc<str>>,
+    /// The names of the queued broadcasts that this broadcast replaces.
     pub(crate) replaces: Vec<String>,
     pub(crate) message: UserBroadcast,
     /// Whether the broadcast is small enough for gossip. Larger broadcasts are sent over streams.
     pub(crate) gossiped: bool,
     pub(crate) when_alone: WhenAlone,
+    /// Tells the caller whether the broadcast has spread.
     pub(crate) spread: Reply<Result<(), NotSent>>,
     /// A reference-counted token that is held until the broadcast has been sent. A leaving node checks the
     /// token's reference count to find out whether any of its own broadcasts are still unsent.
@@ -94,11 +97,23 @@ impl Item for ToQueue {
     fn weight(&self) -> usize {
         match self {
             Self::Record(member) => meta_len(&member.meta, &member.tags),
-            Self::Written(update) => update.1.len(),
-            Self::Forward(m) | Self::Adopt(m) => m.kind.len() + m.bytes.len(),
-            Self::Relay { relayed, .. } => relayed.0.kind.len() + relayed.0.bytes.len(),
-            Self::Missing(missing) => missing.1.len() * size_of::<BroadcastId>(),
-            Self::Graft(graft) => graft.1.len() * size_of::<BroadcastId>(),
+            Self::Written(update) => {
+                let (_, encoded) = &**update;
+                encoded.len()
+            }
+            Self::Forward(broadcast) | Self::Adopt(broadcast) => broadcast.kind.len() + broadcast.bytes.len(),
+            Self::Relay { relayed, .. } => {
+                let (broadcast, _) = &**relayed;
+                broadcast.kind.len() + broadcast.bytes.len()
+            }
+            Self::Missing(announcement) => {
+                let (_, ids) = &**announcement;
+                ids.len() * size_of::<BroadcastId>()
+            }
+            Self::Graft(request) => {
+                let (_, ids) = &**request;
+                ids.len() * size_of::<BroadcastId>()
+            }
             _ => 0,
         }
     }

@@ -1,4 +1,4 @@
-//! Messages for the Delegates actor.
+//! Messages for the Delegates actor, which passes events, broadcasts and questions on to the application's actors.
 
 use std::sync::Arc;
 
@@ -35,12 +35,16 @@ pub(crate) enum Backlog {
 
 /// The registration of an application actor whose state is exchanged with peers during push/pull.
 pub(crate) struct SharedStateRegistration {
+    /// The registration ID, by which [`ToDelegates::Unsubscribe`] removes the registration.
     pub(crate) number: u64,
     pub(crate) key: &'static str,
     /// The message type of the state, or `None` if the application encodes the state itself.
     pub(crate) of: Option<MessageType>,
+    /// Asked for the current state when a peer needs it.
     pub(crate) export: Recipient<Export>,
+    /// The peers' copies of the state, which wait to be merged.
     pub(crate) merges: Arc<SubscriberQueue<Merge>>,
+    /// The task that forwards `merges` to the actor, until that task is started.
     pub(crate) pump: Option<Pump>,
     /// Whether this shared state was omitted from the last push/pull because it did not fit within the size
     /// limit for shared states.
@@ -55,7 +59,7 @@ impl Drop for SharedStateRegistration {
 }
 
 messages! {
-    /// A message to Delegates.
+    /// A message to Delegates. The string before each variant is its name in traces and fail points.
     ToDelegates => delegates;
 
     /// Delivers a batch of membership changes, together with the view that results from them. Sent by

@@ -1,4 +1,4 @@
-//! Messages for the FailureDetector actor.
+//! Messages for the FailureDetector actor, which probes members and reports those that do not answer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -43,7 +43,7 @@ pub(crate) struct ClosedStream {
 }
 
 messages! {
-    /// A message to FailureDetector.
+    /// A message to FailureDetector. The string before each variant is its name in traces and fail points.
     ToDetector => detector;
 
     /// Reports that a peer has asked this node to ping a third node on the peer's behalf. Sent by
@@ -92,10 +92,13 @@ messages! {
 impl Item for ToDetector {
     fn weight(&self) -> usize {
         match self {
-            Self::IndirectPing(ping) => ping.0.target.name().len() + ping.0.from.name().len(),
+            Self::IndirectPing(request) => {
+                let (ping, _) = &**request;
+                ping.target.name().len() + ping.from.name().len()
+            }
             Self::Ack { payload, .. } => payload.len(),
-            Self::Ping { then, .. } => match &**then {
-                AfterPing::Send(cast) => cast.bytes.len(),
+            Self::Ping { then: after_ping, .. } => match &**after_ping {
+                AfterPing::Send(datagram) => datagram.bytes.len(),
                 AfterPing::Report(_)
                 | AfterPing::FallBackToStreams(_)
                 | AfterPing::ReportBlockedUdp(_)

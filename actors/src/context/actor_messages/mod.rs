@@ -14,11 +14,6 @@ use crate::metrics::actor_names::{DELEGATES, DETECTOR, QUEUE, REPLICATOR, STATE,
 use crate::runtime::Inbox;
 use crate::runtime::inbox::Item;
 
-/// A message type that has an inbox in [`Mailboxes`].
-pub(crate) trait Addressed: Item + Sized {
-    fn inbox(mailboxes: &Mailboxes) -> &Inbox<Self>;
-}
-
 mod broadcast_queue;
 mod delegates;
 mod failure_detector;
@@ -40,6 +35,11 @@ pub(crate) use self::transport::{Answer, JoinFailure, MemberCommand, OutboundUpl
 const _: () =
     assert!(size_of::<ToState>() <= 32 && size_of::<ToDetector>() <= 32 && size_of::<ToQueue>() <= 16);
 
+/// A message type that has an inbox in [`Mailboxes`].
+pub(crate) trait Addressed: Item + Sized {
+    fn inbox(mailboxes: &Mailboxes) -> &Inbox<Self>;
+}
+
 /// The inboxes of a node's actors. The inboxes of `PeerLink` actors are not included, because each of them is
 /// stored in the link that its actor manages.
 pub(crate) struct Mailboxes {
@@ -53,14 +53,15 @@ pub(crate) struct Mailboxes {
 
 impl Mailboxes {
     pub(crate) fn new(config: &Config) -> Self {
-        let (control, updates) = (config.control_queue_depth, config.handoff_queue_depth);
+        let max_commands = config.control_queue_depth;
+        let max_updates = config.handoff_queue_depth;
         Self {
-            state: Inbox::new(control, updates),
-            detector: Inbox::new(control, updates),
-            queue: Inbox::new(control, updates),
-            transport: Inbox::new(control, updates),
-            delegates: Inbox::new(control, updates),
-            replicator: Inbox::new(control, updates),
+            state: Inbox::new(max_commands, max_updates),
+            detector: Inbox::new(max_commands, max_updates),
+            queue: Inbox::new(max_commands, max_updates),
+            transport: Inbox::new(max_commands, max_updates),
+            delegates: Inbox::new(max_commands, max_updates),
+            replicator: Inbox::new(max_commands, max_updates),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Messages for the NodeState actor.
+//! Messages for the NodeState actor, which owns the member table and applies the membership rules to it.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use crate::runtime::{Inbox, Reply};
 use super::{Addressed, Mailboxes, PushPull};
 
 messages! {
-    /// A message to NodeState.
+    /// A message to NodeState. The string before each variant is its name in traces and fail points.
     ToState => state;
 
     /// Delivers an alive message that `Transport` received.
@@ -95,9 +95,11 @@ pub(crate) struct FailedProbe {
 impl Item for ToState {
     fn weight(&self) -> usize {
         match self {
-            Self::Alive { alive: m, .. } => m.id.name().len() + m.meta.len() + m.tags.as_bytes().len(),
-            Self::Suspect(m) => m.id.name().len() + m.from.len(),
-            Self::Dead(m) => m.id.name().len() + m.from.len() + m.by.len(),
+            Self::Alive { alive, .. } => {
+                alive.id.name().len() + alive.meta.len() + alive.tags.as_bytes().len()
+            }
+            Self::Suspect(suspect) => suspect.id.name().len() + suspect.from.len(),
+            Self::Dead(dead) => dead.id.name().len() + dead.from.len() + dead.by.len(),
             _ => 0,
         }
     }

@@ -1,5 +1,6 @@
-//! Messages for the Replicator actor. A shared map is identified by a numeric ID, which is assigned when the
-//! map is opened.
+//! Messages for the Replicator actor, which keeps shared maps in sync with peers and with their files.
+//!
+//! In the messages, `map` is the ID that a shared map is assigned when it is opened, and `within` is a timeout.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::runtime::{Inbox, Reply};
 use super::{Addressed, Mailboxes};
 
 messages! {
-    /// A message to Replicator.
+    /// A message to Replicator. The string before each variant is its name in traces and fail points.
     ToReplicator => replicator;
 
     /// Reports that a shared map was opened or has changed, so the map may need to be replicated. Sent by a

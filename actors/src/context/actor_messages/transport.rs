@@ -1,4 +1,4 @@
-//! Messages for the Transport actor.
+//! Messages for the Transport actor, which receives packets, and opens and accepts streams.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use memberlist_protocol::sync::differences;
 use memberlist_protocol::wire::Wire;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::key_rotation::{RotationCommand, RotationStatus};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::public_types::message_type::MessageType;
@@ -16,7 +17,6 @@ use crate::public_types::upload::BodyPiece;
 use crate::public_types::{AskError, JoinError};
 use crate::runtime::inbox::{Item, Named, messages};
 use crate::runtime::{Inbox, Reply};
-use tokio::sync::mpsc;
 
 use super::{Addressed, Mailboxes};
 
@@ -84,10 +84,14 @@ pub(crate) enum MemberCommand {
 
 impl MemberCommand {
     /// Replies with an error because the command could not be sent.
-    pub(crate) fn fail(self, why: &str) {
+    pub(crate) fn fail(self, reason: &str) {
         match self {
-            Self::Rotation(_, reply) => drop(reply.send(Err(why.into()))),
-            Self::Dead(reply) => drop(reply.send(Err(why.into()))),
+            Self::Rotation(_, reply) => {
+                let _ = reply.send(Err(reason.into()));
+            }
+            Self::Dead(reply) => {
+                let _ = reply.send(Err(reason.into()));
+            }
         }
     }
 }
@@ -96,14 +100,17 @@ impl MemberCommand {
 pub(crate) struct OutboundUpload {
     pub(crate) to: NodeId,
     pub(crate) handler: HandlerName<'static>,
+    /// The type of the message that accompanies the body.
     pub(crate) of: MessageType,
+    /// That message, encoded.
     pub(crate) head: Bytes,
+    /// The body, as the application writes it.
     pub(crate) pieces: mpsc::Receiver<BodyPiece>,
     pub(crate) reply: Reply<Result<Bytes, AskError>>,
 }
 
 messages! {
-    /// A message to Transport.
+    /// A message to Transport. The string before each variant is its name in traces and fail points.
     ToTransport => transport;
 
     /// Requests a ping over a stream, because the target did not answer datagram pings. Sent by

@@ -1,5 +1,7 @@
-//! The table of packet streams: persistent connections that carry packets where UDP is not available. A further,
-//! idle stream reveals a crash of this node's successor.
+//! The table of packet streams: persistent connections that carry packets where UDP is not available.
+//!
+//! The node also keeps an idle stream open to one *watched* member, its successor on the ring of members. If that
+//! member crashes, the stream closes, which reveals the crash.
 //!
 //! This module decides which streams exist. Transport [runs](crate::membership::transport) each of them in a task.
 
@@ -35,15 +37,15 @@ pub(crate) struct PacketStreams {
     current: SortedMap<(SocketAddr, Purpose), Rc<PacketStream>>,
     /// The streams that Transport has yet to dial.
     undialled: Vec<Rc<PacketStream>>,
-    /// Each dialled stream holds a clone, so the reference count is the number of those streams.
-    dialled: Rc<()>,
+    /// Each dialled stream holds a clone, so the reference count tells how many of those streams exist.
+    dial_token: Rc<()>,
     /// Counts uses of streams, to find the least recently used stream.
-    uses: u64,
+    use_count: u64,
     is_tcp_only: bool,
     /// Number of failed UDP checks since the last ack that arrived over UDP.
     udp_failures: u32,
-    /// The time from which the next failed UDP check counts.
-    next_udp_failure: Option<Instant>,
+    /// See [`note_udp`](Self::note_udp).
+    udp_failures_ignored_until: Option<Instant>,
     watch: Option<Watch>,
 }
 
@@ -54,6 +56,22 @@ struct Watch {
     /// The delays between dials. `None` until the first dial, after which the node may redial immediately.
     backoff: Option<Backoff>,
     next_dial: Instant,
+}
+
+impl Watch {
+    fn new(member: &Member, now: Instant) -> Self {
+        Self { id: member.id.clone(), addr: member.addr, backoff: None, next_dial: now }
+    }
+
+    /// Records a dial, and sets the earliest time of the next one.
+    fn note_dial(&mut self, probe_interval: Duration, now: Instant) {
+        if let Some(backoff) = &mut self.backoff {
+            self.next_dial = now + backoff.next_delay();
+        } else {
+            self.next_dial = now;
+            self.backoff = Some(Backoff::new(probe_interval, probe_interval * MAX_WATCH_BACKOFF));
+        }
+    }
 }
 
 impl PacketStreams {
@@ -79,21 +97,25 @@ impl PacketStreams {
     /// Records whether a ping over UDP was answered. Returns `true` if the node has just fallen back to
     /// streams, or has just returned to UDP.
     ///
-    /// Failures within most of a probe `interval` count as one, because a single member without UDP can cause
+    /// Failures within most of a `probe_interval` count as one, because a single member without UDP can cause
     /// several before another member's ack arrives.
-    pub(crate) fn note_udp(&mut self, works: bool, interval: Duration, now: Instant) -> bool {
-        let before = self.has_fallen_back();
-        if works || self.is_tcp_only {
+    pub(crate) fn note_udp(&mut self, is_answered: bool, probe_interval: Duration, now: Instant) -> bool {
+        let had_fallen_back = self.has_fallen_back();
+        if is_answered || self.is_tcp_only {
             self.udp_failures = 0;
-        } else if self.next_udp_failure.is_none_or(|next| now >= next) {
+        } else if self.udp_failures_ignored_until.is_none_or(|until| now >= until) {
             self.udp_failures = self.udp_failures.saturating_add(1);
-            self.next_udp_failure = Some(now + interval * 3 / 4);
+            self.udp_failures_ignored_until = Some(now + probe_interval * 3 / 4);
         }
-        let lacks_udp = self.has_fallen_back();
-        if lacks_udp != before {
-            self.current.values().for_each(|stream| stream.push_status(lacks_udp));
+
+        let has_fallen_back = self.has_fallen_back();
+        let has_switched = has_fallen_back != had_fallen_back;
+        if has_switched {
+            for stream in self.all() {
+                stream.push_status(has_fallen_back);
+            }
         }
-        lacks_udp != before
+        has_switched
     }
 
     /// Returns the stream that carries packets to `addr`.
@@ -103,8 +125,9 @@ impl PacketStreams {
 
     /// Returns the streams to `addr`, whatever their purpose.
     pub(crate) fn to(&self, addr: SocketAddr) -> impl Iterator<Item = &Rc<PacketStream>> {
-        let streams = self.current.iter_from(&(addr, Purpose::Packets));
-        streams.take_while(move |((other, _), _)| *other == addr).map(|(_, stream)| stream)
+        // The table is sorted by address, and `Packets` is the first purpose.
+        let entries = self.current.iter_from(&(addr, Purpose::Packets));
+        entries.take_while(move |((entry_addr, _), _)| *entry_addr == addr).map(|(_, stream)| stream)
     }
 
     fn all(&self) -> impl Iterator<Item = &Rc<PacketStream>> {
@@ -113,30 +136,39 @@ impl PacketStreams {
 
     /// Returns the stream to `addr`, and creates it if necessary. Returns `None` if too many streams are open.
     pub(crate) fn get_or_dial(&mut self, addr: SocketAddr) -> Option<Rc<PacketStream>> {
-        self.uses += 1;
+        self.use_count += 1;
         let stream = match self.get(addr) {
             Some(stream) => stream.clone(),
             None => self.dial(addr, Purpose::Packets)?,
         };
-        stream.last_use.set(self.uses);
+        stream.last_use.set(self.use_count);
         Some(stream)
     }
 
+    /// Creates a stream for Transport to dial. Returns `None` if too many streams are open.
     fn dial(&mut self, addr: SocketAddr, purpose: Purpose) -> Option<Rc<PacketStream>> {
-        let dialled = Rc::strong_count(&self.dialled) - 1;
-        if dialled >= EVICT_FROM {
-            let evictable = self.all().filter(|stream| stream.is_dialled() && !self.is_watched(stream));
-            if let Some(oldest) = evictable.min_by_key(|stream| stream.last_use.get()).cloned() {
-                self.close(&oldest);
-            }
+        // One reference is the table's own.
+        let dialled_count = Rc::strong_count(&self.dial_token) - 1;
+        if dialled_count >= EVICT_FROM {
+            self.close_least_recently_used();
         }
-        if dialled >= MAX_DIALLED {
+        if dialled_count >= MAX_DIALLED {
             return None;
         }
-        let stream = Rc::new(PacketStream::new(addr, purpose, Some(self.dialled.clone())));
+
+        let dial_token = self.dial_token.clone();
+        let stream = Rc::new(PacketStream::new(addr, purpose, Some(dial_token)));
         self.current.insert((addr, purpose), stream.clone());
         self.undialled.push(stream.clone());
         Some(stream)
+    }
+
+    fn close_least_recently_used(&mut self) {
+        let evictable = self.all().filter(|stream| stream.is_dialled() && !self.is_watched(stream));
+        let oldest = evictable.min_by_key(|stream| stream.last_use.get()).cloned();
+        if let Some(stream) = oldest {
+            self.close(&stream);
+        }
     }
 
     pub(crate) fn has_undialled(&self) -> bool {
@@ -163,7 +195,10 @@ impl PacketStreams {
 
     /// Removes a stream from the table. Returns `false` if it had already been closed or replaced.
     pub(crate) fn remove(&mut self, stream: &Rc<PacketStream>) -> bool {
-        self.is_current(stream) && self.current.remove(&(stream.addr, stream.purpose)).is_some()
+        if !self.is_current(stream) {
+            return false;
+        }
+        self.current.remove(&(stream.addr, stream.purpose)).is_some()
     }
 
     fn is_current(&self, stream: &Rc<PacketStream>) -> bool {
@@ -172,40 +207,48 @@ impl PacketStreams {
 
     /// Returns whether the stream must stay open while it is idle.
     pub(crate) fn is_watched(&self, stream: &Rc<PacketStream>) -> bool {
-        let is_wanted = self.watch.as_ref().is_some_and(|watch| watch.addr == stream.addr);
-        is_wanted && stream.purpose == Purpose::Watch && self.is_current(stream)
+        let is_to_watched_member = self.watch.as_ref().is_some_and(|watch| watch.addr == stream.addr);
+        is_to_watched_member && stream.purpose == Purpose::Watch && self.is_current(stream)
     }
 
     /// Keeps a stream to `member` open, and no longer to the member of the previous call. Call this regularly,
     /// because it also replaces a stream that has ended.
-    pub(crate) fn watch(&mut self, member: Option<&Member>, interval: Duration, now: Instant) {
-        let Some(Member { id, addr, .. }) = member else { return self.watch = None };
-        let same = self.watch.take().filter(|watch| watch.id == *id && watch.addr == *addr);
-        let mut watch =
-            same.unwrap_or_else(|| Watch { id: id.clone(), addr: *addr, backoff: None, next_dial: now });
-        let key = (*addr, Purpose::Watch);
-        match self.current.get(&key).map(|stream| (stream.clone(), stream.is_with(id))) {
-            Some((_, true)) => (watch.backoff, watch.next_dial) = (None, now),
-            // The stream leads to an earlier instance at this address.
-            Some((stream, false)) if stream.remote().is_some() && now >= watch.next_dial => {
-                self.close(&stream)
+    pub(crate) fn watch(&mut self, member: Option<&Member>, probe_interval: Duration, now: Instant) {
+        let previous = self.watch.take();
+        let Some(member) = member else { return };
+        let mut watch = match previous {
+            Some(watch) if watch.id == member.id && watch.addr == member.addr => watch,
+            _ => Watch::new(member, now),
+        };
+
+        let key = (member.addr, Purpose::Watch);
+        if let Some(stream) = self.current.get(&key).cloned() {
+            if stream.is_with(&member.id) {
+                watch.backoff = None;
+                watch.next_dial = now;
+            } else if stream.remote().is_some() && now >= watch.next_dial {
+                // The stream leads to an earlier instance at this address.
+                self.close(&stream);
             }
-            _ => {}
         }
+
         if !self.current.contains_key(&key) && now >= watch.next_dial {
-            watch.next_dial = now + watch.backoff.as_mut().map_or(Duration::ZERO, Backoff::next_delay);
-            watch.backoff.get_or_insert(Backoff::new(interval, interval * MAX_WATCH_BACKOFF));
-            self.dial(*addr, Purpose::Watch);
+            watch.note_dial(probe_interval, now);
+            self.dial(member.addr, Purpose::Watch);
         }
         self.watch = Some(watch);
     }
 
-    /// Returns whether connections to `addr` probably pass through a proxy. Without a stream to that address,
-    /// this is assumed if all other streams do.
+    /// Returns whether connections to `addr` probably pass through a proxy. Without an established stream to that
+    /// address, this is assumed if all other established streams do.
     pub(crate) fn is_proxied(&self, addr: SocketAddr) -> bool {
-        let is_proxied = |stream: &Rc<PacketStream>| stream.remote().map(|remote| remote.is_proxied);
-        let mut others = self.all().filter_map(is_proxied).peekable();
-        self.to(addr).find_map(is_proxied).unwrap_or_else(|| others.peek().is_some() && others.all(|is| is))
+        if let Some(remote) = self.to(addr).find_map(|stream| stream.remote()) {
+            return remote.is_proxied;
+        }
+
+        let mut remotes = self.all().filter_map(|stream| stream.remote()).peekable();
+        let has_remotes = remotes.peek().is_some();
+        has_remotes && remotes.all(|remote| remote.is_proxied)
     }
 }
 
@@ -213,8 +256,10 @@ impl PacketStreams {
 mod tests {
     use super::*;
 
-    fn addr(n: usize) -> SocketAddr {
-        ([10, 0, 0, 1], n as u16).into()
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn addr(port: usize) -> SocketAddr {
+        ([10, 0, 0, 1], port as u16).into()
     }
 
     #[test]
@@ -235,13 +280,16 @@ mod tests {
 
     #[test]
     fn node_falls_back_after_consecutive_udp_failures_and_returns_at_the_first_ack() {
-        let (mut streams, start, second) =
-            (PacketStreams::new(false), Instant::now(), Duration::from_secs(1));
-        let mut note =
-            |at: u32, works| (streams.note_udp(works, second, start + at * second), streams.lacks_udp());
-        for (at, works) in [(0, false), (1, false), (1, false), (1, false), (2, true), (3, false), (4, false)]
-        {
-            assert_eq!(note(at, works), (false, false), "after {at} s");
+        let mut streams = PacketStreams::new(false);
+        let start = Instant::now();
+        let mut note = |seconds: u32, is_answered| {
+            let has_switched = streams.note_udp(is_answered, SECOND, start + seconds * SECOND);
+            (has_switched, streams.lacks_udp())
+        };
+
+        let checks = [(0, false), (1, false), (1, false), (1, false), (2, true), (3, false), (4, false)];
+        for (seconds, is_answered) in checks {
+            assert_eq!(note(seconds, is_answered), (false, false), "after {seconds} s");
         }
         assert_eq!(
             [note(5, false), note(6, false), note(7, true)],
@@ -251,13 +299,18 @@ mod tests {
 
     #[test]
     fn watch_redials_with_a_growing_delay() {
-        let (mut streams, start, second) =
-            (PacketStreams::new(false), Instant::now(), Duration::from_secs(1));
+        let mut streams = PacketStreams::new(false);
+        let start = Instant::now();
         let member = Member::new(NodeId::new("n", 1), addr(1), 1, start);
-        let dials = (0..100).filter(|n| {
-            streams.watch(Some(&member), second, start + *n * second);
-            streams.next_undialled().is_some_and(|stream| streams.remove(&stream))
-        });
-        assert_eq!(dials.collect::<Vec<_>>(), [0, 1, 2, 4, 8, 16, 32, 64, 96]);
+
+        let mut dial_times = Vec::new();
+        for seconds in 0..100 {
+            streams.watch(Some(&member), SECOND, start + seconds * SECOND);
+            if let Some(stream) = streams.next_undialled() {
+                assert!(streams.remove(&stream));
+                dial_times.push(seconds);
+            }
+        }
+        assert_eq!(dial_times, [0, 1, 2, 4, 8, 16, 32, 64, 96]);
     }
 }

@@ -1,4 +1,5 @@
-//! One packet stream's send queue. Each stream has its own queue, so a stalled peer delays no other peer.
+//! The send queue of one packet stream, a persistent connection that carries packets in place of UDP. Each
+//! stream has its own queue, so a stalled peer delays no other peer.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::net::SocketAddr;
@@ -18,6 +19,7 @@ const RESERVED_PACKETS: usize = 64;
 /// The purpose of a packet stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
+    /// The stream carries packets.
     Packets,
     /// The stream stays idle, so that a crash at either end closes it with a FIN.
     Watch,
@@ -49,23 +51,33 @@ pub(crate) struct PacketStream {
     pub(crate) addr: SocketAddr,
     pub(crate) purpose: Purpose,
     /// Counts this stream against the limit on dialled streams. `None` for an accepted stream.
-    dialled: Option<Rc<()>>,
+    dial_token: Option<Rc<()>>,
     remote: OnceCell<Remote>,
     /// Whether the peer wants its packets over a stream instead of UDP.
     pub(crate) remote_lacks_udp: Cell<bool>,
+    /// The value of the stream table's use counter when this stream was last used.
     pub(super) last_use: Cell<u64>,
     queue: RefCell<Batch>,
+    /// Notified when a record is added to an empty queue.
     queued: Notify,
 }
 
 impl PacketStream {
-    pub(super) fn new(addr: SocketAddr, purpose: Purpose, dialled: Option<Rc<()>>) -> Self {
-        let (remote, remote_lacks_udp, last_use, queue, queued) = Default::default();
-        Self { addr, purpose, dialled, remote, remote_lacks_udp, last_use, queue, queued }
+    pub(super) fn new(addr: SocketAddr, purpose: Purpose, dial_token: Option<Rc<()>>) -> Self {
+        Self {
+            addr,
+            purpose,
+            dial_token,
+            remote: OnceCell::new(),
+            remote_lacks_udp: Cell::new(false),
+            last_use: Cell::new(0),
+            queue: RefCell::default(),
+            queued: Notify::new(),
+        }
     }
 
     pub(crate) fn is_dialled(&self) -> bool {
-        self.dialled.is_some()
+        self.dial_token.is_some()
     }
 
     /// Returns the other end of the stream, or `None` until the handshake has completed.
@@ -85,12 +97,19 @@ impl PacketStream {
 
     /// Queues a packet. Returns `false` if the queue is full. `max_len` is the size of the largest packet.
     pub(crate) fn push_packet(&self, packet: &[u8], max_len: usize) -> bool {
-        let has_room = self.queue.borrow().bytes.len() < BUSY_FROM_BYTES + RESERVED_PACKETS * max_len;
-        let is_queued = has_room && self.push(Record::Packet(packet));
-        self.queue.borrow_mut().packets += usize::from(is_queued);
+        let capacity = BUSY_FROM_BYTES + RESERVED_PACKETS * max_len;
+        if self.queue.borrow().bytes.len() >= capacity {
+            return false;
+        }
+
+        let is_queued = self.push(Record::Packet(packet));
+        if is_queued {
+            self.queue.borrow_mut().packets += 1;
+        }
         is_queued
     }
 
+    /// Tells the peer whether this node wants its packets over a stream instead of UDP.
     pub(crate) fn push_status(&self, lacks_udp: bool) {
         self.push(Record::Status { lacks_udp });
     }
@@ -100,6 +119,7 @@ impl PacketStream {
         self.queue.borrow_mut().is_last = true;
     }
 
+    /// Appends a record, and returns whether it was queued. Nothing is queued after the goodbye record.
     fn push(&self, record: Record<&[u8]>) -> bool {
         let mut queue = self.queue.borrow_mut();
         if queue.is_last {
@@ -111,8 +131,8 @@ impl PacketStream {
         record.append_to(&mut queue.bytes)
     }
 
-    /// Returns `true` if user datagrams to the instance `run` must wait. The batch that makes room for them
-    /// then names that instance.
+    /// Returns `true` if user datagrams to the instance `run` must wait because the queue is busy. The instance
+    /// is then recorded in [`Batch::deferred`], so that the stream's task can resume its datagrams.
     pub(crate) fn defers(&self, run: u64) -> bool {
         let mut queue = self.queue.borrow_mut();
         let is_busy = queue.bytes.len() >= BUSY_FROM_BYTES;

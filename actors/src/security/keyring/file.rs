@@ -44,11 +44,12 @@ impl KeyringFile {
     }
 
     /// Returns true if accessing the file may block.
-    pub(super) fn blocks(&self) -> bool {
+    pub(super) fn may_block(&self) -> bool {
         matches!(self, Self::Disk(_))
     }
 
-    pub(super) fn place(&self) -> String {
+    /// Returns the file's location, for log lines and errors.
+    pub(super) fn location(&self) -> String {
         match self {
             Self::Disk(file) => logs::text(file.place()).to_string(),
             #[cfg(feature = "testing")]
@@ -57,7 +58,7 @@ impl KeyringFile {
     }
 
     /// Returns true if other users on this host can read the file.
-    fn is_open(&self) -> bool {
+    fn is_readable_by_others(&self) -> bool {
         match self {
             Self::Disk(file) => file.is_open(),
             #[cfg(feature = "testing")]
@@ -65,13 +66,14 @@ impl KeyringFile {
         }
     }
 
+    /// Returns the file's contents, or `None` if the file does not exist.
     fn load(&mut self) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
-        let record = match self {
-            Self::Disk(file) => file.load(),
+        let contents = match self {
+            Self::Disk(file) => file.load()?,
             #[cfg(feature = "testing")]
-            Self::Memory(store) => store.load_now(),
+            Self::Memory(store) => store.load_now()?,
         };
-        Ok(record?.map(Zeroizing::new))
+        Ok(contents.map(Zeroizing::new))
     }
 
     fn write(&mut self, text: &str) -> io::Result<()> {
@@ -87,16 +89,21 @@ impl KeyringFile {
     }
 
     pub(super) fn save_replaced(&self, ids: &[KeyId]) -> io::Result<()> {
-        self.replaced_keys_file().write(&ids.iter().map(|id| format!("{id}\n")).collect::<String>())
+        let text: String = ids.iter().map(|id| format!("{id}\n")).collect();
+        self.replaced_keys_file().write(&text)
     }
 
     fn load_replaced(&self) -> io::Result<Vec<KeyId>> {
-        let text = self.replaced_keys_file().load()?.unwrap_or_default();
-        let id = |line: &str| {
-            u32::from_str_radix(line.trim(), 16).ok().map(|id| KeyId::from_bytes(id.to_be_bytes()))
-        };
-        Ok(String::from_utf8_lossy(&text).lines().filter_map(id).collect())
+        let contents = self.replaced_keys_file().load()?.unwrap_or_default();
+        let text = String::from_utf8_lossy(&contents);
+        Ok(text.lines().filter_map(parse_key_id).collect())
     }
+}
+
+/// Parses a key id from its hexadecimal form.
+fn parse_key_id(line: &str) -> Option<KeyId> {
+    let number = u32::from_str_radix(line.trim(), 16).ok()?;
+    Some(KeyId::from_bytes(number.to_be_bytes()))
 }
 
 /// Loads the keys from the keyring file at startup. If the file does not exist, creates it from the
@@ -104,63 +111,93 @@ impl KeyringFile {
 pub(crate) async fn open(
     file: KeyringFile,
     configured: Option<Keyring>,
-    node: &str,
+    node_name: &str,
 ) -> Result<Keyring, StartError> {
-    let (place, node) = (file.place(), logs::name(node).to_string());
-    let bad = |why: String| StartError::KeyringFile { file: place.clone(), why };
-    if !file.blocks() {
-        return read(file, configured, &node).map_err(bad);
-    }
-    let reading = on_own_thread("keyring file", move || read(file, configured, &node));
-    match tokio::time::timeout(READ_TIMEOUT, reading).await {
-        Ok(Ok(read)) => read.map_err(bad),
-        Ok(Err(trouble)) => Err(bad(format!("cannot be read: {trouble}"))),
-        Err(_) => Err(bad(format!("cannot be read: timed out after {READ_TIMEOUT:?}"))),
+    let location = file.location();
+    let node = logs::name(node_name).to_string();
+    let result = if file.may_block() {
+        load_off_thread(file, configured, node).await
+    } else {
+        load_or_create(file, configured, &node)
+    };
+    result.map_err(|why| StartError::KeyringFile { file: location, why })
+}
+
+async fn load_off_thread(
+    file: KeyringFile,
+    configured: Option<Keyring>,
+    node: String,
+) -> Result<Keyring, String> {
+    let loading = on_own_thread("keyring file", move || load_or_create(file, configured, &node));
+    match tokio::time::timeout(READ_TIMEOUT, loading).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(thread_error)) => Err(format!("cannot be read: {thread_error}")),
+        Err(_) => Err(format!("cannot be read: timed out after {READ_TIMEOUT:?}")),
     }
 }
 
-fn read(mut file: KeyringFile, configured: Option<Keyring>, node: &str) -> Result<Keyring, String> {
-    let place = file.place();
-    let found = file.load().map_err(|error| format!("cannot be read: {error}"))?;
-    let Some(text) = found else {
-        let ring = configured
-            .ok_or("does not exist yet; for the first start, also provide the cluster's key with .key(..)")?;
-        let key = ring.keys().primary().id();
-        ring.store_in(file, None)?;
-        tracing::info!(%node, file = %place, %key, "created the keyring file from the configured key");
-        return Ok(ring);
-    };
-    let keys = Keys::decode(&text).map_err(|error| {
+/// Returns the keyring that `file` backs. An error is a phrase that completes a sentence about the file.
+fn load_or_create(mut file: KeyringFile, configured: Option<Keyring>, node: &str) -> Result<Keyring, String> {
+    let contents = file.load().map_err(|error| format!("cannot be read: {error}"))?;
+    let Some(contents) = contents else { return create(file, configured, node) };
+    let stored_keys = Keys::decode(&contents).map_err(|error| {
         format!(
             "is invalid: {error}. Repair the file, or replace its contents with the cluster's current key; without the \
              file, the node would start with its configured key, which may be outdated"
         )
     })?;
-    if file.is_open() {
-        tracing::warn!(%node, file = %place, "keyring file is readable by other users; run chmod 600");
+
+    if file.is_readable_by_others() {
+        tracing::warn!(%node, file = %file.location(), "keyring file is readable by other users; run chmod 600");
     }
-    let in_use = keys.primary().id();
-    let ring = configured.unwrap_or_else(|| Keyring::new(keys.primary().clone()));
-    let key = ring.keys().primary().clone();
-    let configured = key.id();
+    restore(file, stored_keys, configured, node)
+}
+
+/// Creates the file from the configured keys.
+fn create(file: KeyringFile, configured: Option<Keyring>, node: &str) -> Result<Keyring, String> {
+    let keyring = configured
+        .ok_or("does not exist yet; for the first start, also provide the cluster's key with .key(..)")?;
+    let key_id = keyring.keys().primary().id();
+    let location = file.location();
+    keyring.store_in(file, None)?;
+    tracing::info!(%node, file = %location, key = %key_id, "created the keyring file from the configured key");
+    Ok(keyring)
+}
+
+/// Replaces the configured keys with the `stored_keys` from the file.
+fn restore(
+    file: KeyringFile,
+    stored_keys: Keys,
+    configured: Option<Keyring>,
+    node: &str,
+) -> Result<Keyring, String> {
+    let keyring = configured.unwrap_or_else(|| Keyring::new(stored_keys.primary().clone()));
+    let configured_key = keyring.keys().primary().clone();
+    let configured_id = configured_key.id();
+
     // If the list is unreadable, assume that every key has been replaced.
-    let replaced = file
-        .load_replaced()
-        .unwrap_or_else(|_| keys.list().iter().map(Key::id).chain([configured]).collect());
-    if configured != in_use {
-        let advice = match replaced.contains(&configured) {
-            true => "which has been replaced; update the configuration",
-            false => "which remains as a fallback",
+    let replaced_ids = match file.load_replaced() {
+        Ok(ids) => ids,
+        Err(_) => stored_keys.list().iter().map(Key::id).chain([configured_id]).collect(),
+    };
+
+    let primary_id = stored_keys.primary().id();
+    if configured_id != primary_id {
+        let advice = if replaced_ids.contains(&configured_id) {
+            "which has been replaced; update the configuration"
+        } else {
+            "which remains as a fallback"
         };
         tracing::warn!(
             name: crate::LogCause::KeyInUse.event_name(),
-            %node, file = %place, %in_use, %configured,
+            %node, file = %file.location(), in_use = %primary_id, configured = %configured_id,
             "using the key from the keyring file instead of the configured key, {advice}"
         );
     }
-    ring.remember(key, replaced);
-    ring.store_in(file, Some(keys))?;
-    Ok(ring)
+
+    keyring.set_history(configured_key, replaced_ids);
+    keyring.store_in(file, Some(stored_keys))?;
+    Ok(keyring)
 }
 
 #[cfg(test)]
@@ -177,7 +214,7 @@ mod tests {
         let configured = Key::from_bytes(&[1; 32]).unwrap();
         let fallback_keys = || {
             let ring = Keyring::new(configured.clone());
-            read(KeyringFile::new(path.clone()), Some(ring), "a").unwrap().others()
+            load_or_create(KeyringFile::new(path.clone()), Some(ring), "a").unwrap().others()
         };
         assert_eq!(fallback_keys(), std::slice::from_ref(&configured));
         // The id of the configured key.

@@ -1,5 +1,10 @@
-//! A node's keys, label and encryption mode, all of which can change at run time.
+//! A node's keys, labels and encryption mode, all of which can change at run time.
+//!
+//! [`Keyring`] is the public handle to the keys. [`Credentials`] adds the cluster labels and the encryption mode,
+//! which is also called `sealing`. It applies the [`RotationCommand`]s with which one node changes the key or the
+//! label of a whole cluster.
 
+use std::io;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -63,6 +68,7 @@ struct KeyringState {
     keys: Mutex<Keys>,
     /// The connections that use the keys. Locked only while `keys` is locked, so none can miss a removal.
     connections: Mutex<Connections>,
+    /// The number of times that the keys have changed.
     changes: AtomicU64,
     /// The keyring file. This lock is held while a change to the keys is being saved. Reading the keys does
     /// not take the lock.
@@ -85,7 +91,7 @@ impl Keyring {
     }
 
     pub(crate) fn of(keys: Keys) -> Self {
-        Self(Arc::new(KeyringState {
+        let state = KeyringState {
             keys: Mutex::new(keys),
             connections: Mutex::default(),
             changes: AtomicU64::new(0),
@@ -94,51 +100,49 @@ impl Keyring {
             write_permit: Arc::new(Semaphore::new(1)),
             configured: Mutex::default(),
             replaced: Mutex::default(),
-        }))
+        };
+        Self(Arc::new(state))
     }
 
-    fn keys(&self) -> MutexGuard<'_, Keys> {
-        lock(&self.0.keys)
+    /// Adds a key, which the node then accepts on incoming traffic. Installing a key again has no effect.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::Full`] if the keyring is full, [`KeyError::SameId`] if a different key has the
+    /// same id, or [`KeyError::NotKept`] if the keyring file cannot be written.
+    pub fn install(&self, key: Key) -> Result<(), KeyError> {
+        self.change(|keys| keys.install(key))
     }
 
-    fn change(&self, change: impl FnOnce(&mut Keys) -> Result<(), KeyError>) -> Result<(), KeyError> {
-        let mut file = lock(&self.0.file);
-        let before = self.keys().clone();
-        let mut keys = before.clone();
-        change(&mut keys)?;
-        if before != keys {
-            let replaced = replaced(&lock(&self.0.replaced), &before, &keys);
-            if let Some(file) = &mut *file {
-                let is_known = *lock(&self.0.replaced) == replaced;
-                let saved = if is_known { Ok(()) } else { file.save_replaced(&replaced) };
-                saved.and_then(|()| file.save(&keys)).map_err(|error| KeyError::NotKept(error.kind()))?;
-            }
-            *lock(&self.0.replaced) = replaced;
-            self.set(keys);
-        }
-        Ok(())
+    /// Makes `key` the primary key, which encrypts all subsequent outgoing traffic.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::Unknown`] if the key is not installed, or [`KeyError::NotKept`] if the keyring
+    /// file cannot be written.
+    pub fn use_key(&self, key: &Key) -> Result<(), KeyError> {
+        self.change(|keys| keys.use_key(key.id()))
     }
 
-    fn set(&self, keys: Keys) {
-        let mut current = self.keys();
-        *current = keys;
-        self.0.changes.fetch_add(1, Release);
-        lock(&self.0.connections).retain(|key| key.is_some_and(|id| current.find(id).is_some()));
+    /// Removes a key, so that messages encrypted with it are refused. Removing an unknown key has no effect.
+    ///
+    /// Every connection that was opened with the key is closed. Links reconnect with the primary key and lose
+    /// no messages, but uploads in progress on those connections fail.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::IsPrimary`] for the primary key, or [`KeyError::NotKept`] if the keyring file
+    /// cannot be written.
+    pub fn remove(&self, key: &Key) -> Result<(), KeyError> {
+        self.change(|keys| keys.remove(key.id()))
     }
 
-    fn revocation(&self, id: KeyId) -> Revocation {
-        let keys = self.keys();
-        match keys.find(id) {
-            Some(_) => lock(&self.0.connections).register(Some(id)),
-            None => Revocation::Revoked,
-        }
+    /// Returns true if the keys are persisted in a [keyring file](crate::ClusterBuilder::keyring_file).
+    #[doc(alias = "is_persisted")]
+    pub fn is_kept(&self) -> bool {
+        self.state().blocks.load(Acquire)
     }
 
-    /// Records the key from the node's configuration. Also records the ids of the keys that were replaced
-    /// before the node started.
-    fn remember(&self, configured: Key, replaced: Vec<KeyId>) {
-        *lock(&self.0.configured) = Some(configured);
-        *lock(&self.0.replaced) = replaced;
+    /// Returns all keys, starting with the primary key.
+    pub fn list(&self) -> Vec<Key> {
+        self.keys().list().to_vec()
     }
 
     /// Returns the fallback keys to try if peers reject the primary key.
@@ -146,12 +150,13 @@ impl Keyring {
     /// The fallback keys are the configured key and the keyring's non-primary keys. One of these keys may
     /// work if this node missed the end of a key rotation. Keys that a rotation has replaced are excluded.
     pub(crate) fn others(&self) -> Vec<Key> {
-        let configured = lock(&self.0.configured).clone();
-        let keys = self.list();
-        let replaced = lock(&self.0.replaced).clone();
-        let configured = configured.filter(|key| !keys.contains(key));
-        let others = keys.iter().skip(1).cloned().chain(configured);
-        others.filter(|key| !replaced.contains(&key.id())).collect()
+        let configured_key = lock(&self.state().configured).clone();
+        let installed_keys = self.list();
+        let replaced_ids = lock(&self.state().replaced).clone();
+
+        let non_primary_keys = installed_keys.iter().skip(1).cloned();
+        let uninstalled_key = configured_key.filter(|key| !installed_keys.contains(key));
+        non_primary_keys.chain(uninstalled_key).filter(|key| !replaced_ids.contains(&key.id())).collect()
     }
 
     /// Replaces all keys with `key`. Used after peers have refused the previous keys.
@@ -163,127 +168,206 @@ impl Keyring {
         self.change_off_thread(replace).await
     }
 
-    /// Applies a change to the keyring. If the change must be written to disk, it runs on a separate thread.
+    /// Adds a key that a peer has sent.
+    async fn learn(&self, key: Key) -> Result<(), String> {
+        self.change_off_thread(move |keys| keys.learn(key)).await
+    }
+
+    async fn make_primary(&self, id: KeyId) -> Result<(), String> {
+        if self.keys().find(id).is_none() {
+            return Err(format!("key {id} is not installed"));
+        }
+        self.change_off_thread(move |keys| keys.use_key(id)).await
+    }
+
+    /// Removes all keys except `id`, which must be the primary key.
+    async fn keep_only(&self, id: KeyId) -> Result<(), String> {
+        let primary_id = self.keys().primary().id();
+        if primary_id != id {
+            return Err(format!("the primary key is {primary_id}, not {id}"));
+        }
+
+        let remove_others = move |keys: &mut Keys| {
+            // The primary key may have changed since the check above.
+            if keys.primary().id() != id {
+                return Err(KeyError::Unknown);
+            }
+            let other_ids: Vec<_> = keys.list()[1..].iter().map(Key::id).collect();
+            for other_id in other_ids {
+                keys.remove(other_id)?;
+            }
+            Ok(())
+        };
+        self.change_off_thread(remove_others).await
+    }
+
+    /// Like [`change`](Self::change), but runs on a separate thread if the change must be written to disk.
     async fn change_off_thread(
         &self,
-        change: impl FnOnce(&mut Keys) -> Result<(), KeyError> + Send + 'static,
+        edit: impl FnOnce(&mut Keys) -> Result<(), KeyError> + Send + 'static,
     ) -> Result<(), String> {
-        if !self.0.blocks.load(Acquire) {
-            return self.change(change).map_err(|error| error.to_string());
+        let may_block = self.state().blocks.load(Acquire);
+        if !may_block {
+            return self.change(edit).map_err(|error| error.to_string());
         }
-        let (ring, write_permit) = (self.clone(), self.0.write_permit.clone().acquire_owned());
-        let written = timeout(WRITE_TIMEOUT, async move {
-            let write_permit = write_permit.await;
-            let changed = on_own_thread("keyring file", move || {
-                let changed = ring.change(change);
-                drop(write_permit);
-                changed
-            });
-            changed.await
-        });
-        match written.await {
-            Ok(Ok(changed)) => changed.map_err(|error| error.to_string()),
-            Ok(Err(trouble)) => Err(format!("cannot write the keyring file: {trouble}")),
+
+        let keyring = self.clone();
+        let writing = async move {
+            let permit = keyring.state().write_permit.clone().acquire_owned().await;
+            // The thread holds the permit, because it continues after a timeout.
+            let write = move || {
+                let result = keyring.change(edit);
+                drop(permit);
+                result
+            };
+            on_own_thread("keyring file", write).await
+        };
+
+        match timeout(WRITE_TIMEOUT, writing).await {
+            Ok(Ok(result)) => result.map_err(|error| error.to_string()),
+            Ok(Err(thread_error)) => Err(format!("cannot write the keyring file: {thread_error}")),
             Err(_) => Err(format!("writing the keyring file timed out after {WRITE_TIMEOUT:?}")),
         }
     }
 
-    /// Makes `file` the backing file of this keyring. If the file already contains keys, the caller passes
-    /// them in `found`, and they replace the current keys. If `found` is `None`, the current keys are saved
-    /// to the file.
-    fn store_in(&self, mut file: KeyringFile, found: Option<Keys>) -> Result<(), String> {
-        let mut current = lock(&self.0.file);
-        if let Some(current) = current.as_ref().filter(|current| current.place() != file.place()) {
-            return Err(format!(
-                "cannot be used because the keyring is already stored in {}; give each node its own \
-                    keyring",
-                current.place()
-            ));
+    /// Applies `edit` to a copy of the keys, saves that copy to the keyring file, and only then puts it to use.
+    fn change(&self, edit: impl FnOnce(&mut Keys) -> Result<(), KeyError>) -> Result<(), KeyError> {
+        let state = self.state();
+        let mut file = lock(&state.file);
+        let old_keys = self.keys().clone();
+        let mut new_keys = old_keys.clone();
+        edit(&mut new_keys)?;
+        if old_keys == new_keys {
+            return Ok(());
         }
-        match found {
-            Some(keys) => self.set(keys),
-            None => file.save(&self.keys().clone()).map_err(|error| format!("cannot be written: {error}"))?,
+
+        let replaced_ids = updated_replaced_ids(&lock(&state.replaced), &old_keys, &new_keys);
+        if let Some(file) = &mut *file {
+            self.save(file, &new_keys, &replaced_ids).map_err(|error| KeyError::NotKept(error.kind()))?;
         }
-        self.0.blocks.store(file.blocks(), Release);
-        *current = Some(file);
+
+        *lock(&state.replaced) = replaced_ids;
+        self.set(new_keys);
         Ok(())
     }
 
-    /// Adds a key, which the node then accepts on incoming traffic. Installing a key again has no effect.
-    ///
-    /// # Errors
-    /// Returns [`KeyError::Full`] if the keyring is full, [`KeyError::SameId`] if a different key has the
-    /// same id, or [`KeyError::NotKept`] if the keyring file cannot be written.
-    pub fn install(&self, k: Key) -> Result<(), KeyError> {
-        self.change(|keys| keys.install(k))
+    fn save(&self, file: &mut KeyringFile, keys: &Keys, replaced_ids: &[KeyId]) -> io::Result<()> {
+        let have_ids_changed = *lock(&self.state().replaced) != replaced_ids;
+        if have_ids_changed {
+            file.save_replaced(replaced_ids)?;
+        }
+        file.save(keys)
     }
 
-    /// Makes `k` the primary key, which encrypts all subsequent outgoing traffic.
-    ///
-    /// # Errors
-    /// Returns [`KeyError::Unknown`] if the key is not installed, or [`KeyError::NotKept`] if the keyring
-    /// file cannot be written.
-    pub fn use_key(&self, k: &Key) -> Result<(), KeyError> {
-        self.change(|keys| keys.use_key(k.id()))
+    /// Replaces the keys, and revokes the connections whose key is gone.
+    fn set(&self, new_keys: Keys) {
+        let mut keys = self.keys();
+        *keys = new_keys;
+        self.state().changes.fetch_add(1, Release);
+
+        let is_installed = |id| keys.find(id).is_some();
+        lock(&self.state().connections).retain(|key_id| key_id.is_some_and(is_installed));
     }
 
-    /// Removes a key, so that messages encrypted with it are refused. Removing an unknown key has no effect.
-    ///
-    /// Every connection that was opened with the key is closed. Links reconnect with the primary key and lose
-    /// no messages, but uploads in progress on those connections fail.
-    ///
-    /// # Errors
-    /// Returns [`KeyError::IsPrimary`] for the primary key, or [`KeyError::NotKept`] if the keyring file
-    /// cannot be written.
-    pub fn remove(&self, k: &Key) -> Result<(), KeyError> {
-        self.change(|keys| keys.remove(k.id()))
+    /// Returns a future that completes when the key `id` is removed.
+    fn revocation(&self, id: KeyId) -> Revocation {
+        let keys = self.keys();
+        match keys.find(id) {
+            Some(_) => lock(&self.state().connections).register(Some(id)),
+            None => Revocation::Revoked,
+        }
     }
 
-    /// Returns true if the keys are persisted in a [keyring file](crate::ClusterBuilder::keyring_file).
-    #[doc(alias = "is_persisted")]
-    pub fn is_kept(&self) -> bool {
-        self.0.blocks.load(Acquire)
+    /// Records the key from the node's configuration, and the ids of the keys that were replaced before the node
+    /// started.
+    fn set_history(&self, configured_key: Key, replaced_ids: Vec<KeyId>) {
+        *lock(&self.state().configured) = Some(configured_key);
+        *lock(&self.state().replaced) = replaced_ids;
     }
 
-    /// Returns all keys, starting with the primary key.
-    pub fn list(&self) -> Vec<Key> {
-        self.keys().list().to_vec()
+    /// Makes `file` the backing file of this keyring. If the file already contains keys, the caller passes
+    /// them in `stored_keys`, and they replace the current keys. Otherwise, the current keys are saved to the
+    /// file.
+    fn store_in(&self, mut file: KeyringFile, stored_keys: Option<Keys>) -> Result<(), String> {
+        let mut backing_file = lock(&self.state().file);
+        if let Some(other_file) = &*backing_file
+            && other_file.location() != file.location()
+        {
+            return Err(format!(
+                "cannot be used because the keyring is already stored in {}; give each node its own \
+                    keyring",
+                other_file.location()
+            ));
+        }
+
+        if let Some(keys) = stored_keys {
+            self.set(keys);
+        } else {
+            file.save(&self.keys().clone()).map_err(|error| format!("cannot be written: {error}"))?;
+        }
+
+        self.state().blocks.store(file.may_block(), Release);
+        *backing_file = Some(file);
+        Ok(())
+    }
+
+    fn keys(&self) -> MutexGuard<'_, Keys> {
+        lock(&self.state().keys)
+    }
+
+    fn state(&self) -> &KeyringState {
+        &self.0
     }
 }
 
-/// Returns the updated list of replaced key ids after the keyring has changed from `before` to `keys`. The
-/// result starts with `last`, the previous list. It adds the id of each removed key. If the primary key has
-/// changed, it also adds the id of the old primary key.
-fn replaced(last: &[KeyId], before: &Keys, keys: &Keys) -> Vec<KeyId> {
-    let in_use = keys.primary().id();
-    let is_replaced = |id: &KeyId| keys.find(*id).is_none() || *id == before.primary().id();
-    let new = before.list().iter().map(Key::id).filter(is_replaced);
-    let mut all = Vec::new();
-    for id in last.iter().copied().chain(new).filter(|id| *id != in_use) {
-        all.retain(|known| *known != id);
-        all.push(id);
+/// Returns the ids of the replaced keys, oldest first, after a change from `old_keys` to `new_keys`.
+///
+/// The result starts with `previous_ids`. It adds the id of each removed key, and the id of the old primary key.
+/// It never contains the id of the new primary key.
+fn updated_replaced_ids(previous_ids: &[KeyId], old_keys: &Keys, new_keys: &Keys) -> Vec<KeyId> {
+    let is_replaced = |id: &KeyId| new_keys.find(*id).is_none() || *id == old_keys.primary().id();
+    let newly_replaced = old_keys.list().iter().map(Key::id).filter(is_replaced);
+
+    let mut ids = Vec::new();
+    for id in previous_ids.iter().copied().chain(newly_replaced) {
+        if id != new_keys.primary().id() {
+            // A key that is replaced again moves to the end.
+            ids.retain(|known_id| *known_id != id);
+            ids.push(id);
+        }
     }
-    all.split_off(all.len().saturating_sub(MAX_REPLACED))
+
+    let excess = ids.len().saturating_sub(MAX_REPLACED);
+    ids.split_off(excess)
 }
 
 /// A node's keys, labels and encryption mode, which the `Cluster` handle can change at run time.
 #[derive(Debug)]
 pub(crate) struct Credentials {
     pub(crate) keyring: Option<Keyring>,
+    /// The labels from the node's configuration, which a rotation does not change.
     pub(crate) configured: Labels,
     /// Whether the key and the label come from variables or an agent's settings, and not from the application's code.
     pub(crate) are_from_settings: bool,
     /// Maximum length of a label set at run time, in bytes. Packets reserve no space for a longer label.
     pub(crate) max_label: usize,
-    now: Mutex<(Labels, EncryptionMode)>,
-    /// The unencrypted connections. Locked only while `now` is locked, so none can miss a change of mode.
+    current: Mutex<LabelsAndMode>,
+    /// The unencrypted connections. Locked only while `current` is locked, so none can miss a change of mode.
     unencrypted: Mutex<Connections>,
+    /// The number of times that `current` has changed.
     changes: AtomicU64,
     rotations: Mutex<ActiveRotations>,
     /// Notified when a changed label must be saved to the rejoin file.
     pub(crate) relabelled: Notify,
 }
 
+#[derive(Clone, Debug)]
+struct LabelsAndMode {
+    labels: Labels,
+    sealing: EncryptionMode,
+}
+
+/// A copy of a node's [`Credentials`] at one moment.
 pub(crate) struct CurrentCredentials {
     pub(crate) labels: Labels,
     pub(crate) sealing: EncryptionMode,
@@ -297,57 +381,56 @@ impl Credentials {
         sealing: EncryptionMode,
         max_label: usize,
     ) -> Self {
-        let configured = labels.clone();
-        let (now, changes, relabelled) = (Mutex::new((labels, sealing)), AtomicU64::new(0), Notify::new());
-        let (rotations, unencrypted) = Default::default();
         Self {
             keyring,
-            configured,
+            configured: labels.clone(),
             are_from_settings: false,
             max_label,
-            now,
-            unencrypted,
-            changes,
-            rotations,
-            relabelled,
+            current: Mutex::new(LabelsAndMode { labels, sealing }),
+            unencrypted: Mutex::default(),
+            changes: AtomicU64::new(0),
+            rotations: Mutex::default(),
+            relabelled: Notify::new(),
         }
     }
 
     /// Returns a future that completes when this node no longer accepts connections that use `key`. `None`
     /// stands for an unencrypted connection.
     pub(crate) fn revocation(&self, key: Option<KeyId>) -> Revocation {
-        let Some(ring) = &self.keyring else { return Revocation::Never };
+        let Some(keyring) = &self.keyring else { return Revocation::Never };
         if let Some(id) = key {
-            return ring.revocation(id);
+            return keyring.revocation(id);
         }
-        let (_, sealing) = &*lock(&self.now);
-        match sealing {
+
+        let current = lock(&self.current);
+        match current.sealing {
             EncryptionMode::Required => Revocation::Revoked,
             _ => lock(&self.unencrypted).register(None),
         }
     }
 
-    /// Returns a revision number that increases whenever the keys, the labels or the encryption mode change.
-    pub(crate) fn changes(&self) -> u64 {
-        let keys = self.keyring.as_ref().map_or(0, |ring| ring.0.changes.load(Acquire));
-        self.changes.load(Acquire) + keys
+    /// Returns a number that increases whenever the keys, the labels or the encryption mode change.
+    pub(crate) fn revision(&self) -> u64 {
+        let key_changes = self.keyring.as_ref().map_or(0, |keyring| keyring.state().changes.load(Acquire));
+        self.changes.load(Acquire) + key_changes
     }
 
     pub(crate) fn read(&self) -> CurrentCredentials {
-        let (labels, sealing) = lock(&self.now).clone();
+        let LabelsAndMode { labels, sealing } = lock(&self.current).clone();
         let keys = self.keyring.as_ref().map(Keyring::list).unwrap_or_default();
         CurrentCredentials { labels, sealing, keys }
     }
 
-    /// Returns true if the key may be sent to peers. A manually installed key is never sent.
+    /// Returns true if the key may be sent to peers, because it has already travelled in a rotation command. A
+    /// manually installed key is never sent.
     pub(crate) fn may_be_sent(&self, id: KeyId) -> bool {
-        self.keyring.as_ref().is_some_and(|ring| ring.keys().has_travelled(id))
+        self.keyring.as_ref().is_some_and(|keyring| keyring.keys().has_travelled(id))
     }
 
     /// Returns true if this node encrypts outgoing traffic.
     pub(crate) fn encrypts(&self) -> bool {
-        let (_, sealing) = &*lock(&self.now);
-        self.keyring.is_some() && *sealing >= EncryptionMode::Outgoing
+        let sealing = lock(&self.current).sealing;
+        self.keyring.is_some() && sealing >= EncryptionMode::Outgoing
     }
 
     /// Returns this node's current key, label and encryption status, which is sent in response to a rotation
@@ -365,13 +448,14 @@ impl Credentials {
     /// that key or label would undo those steps.
     pub(crate) fn is_ahead_of(&self, command: &RotationCommand) -> bool {
         match command {
-            RotationCommand::Use(id) => self.keyring.as_ref().is_some_and(|ring| {
-                let keys = ring.keys();
+            RotationCommand::Use(id) => {
+                let Some(keyring) = &self.keyring else { return false };
+                let keys = keyring.keys();
                 keys.find(*id).is_some() && !keys.has_travelled(*id)
-            }),
+            }
             RotationCommand::Say(label) => {
-                let (labels, _) = &*lock(&self.now);
-                labels.own == self.configured.own && self.configured.accepted.contains(label)
+                let has_configured_label = lock(&self.current).labels.own == self.configured.own;
+                has_configured_label && self.configured.accepted.contains(label)
             }
             _ => false,
         }
@@ -383,24 +467,14 @@ impl Credentials {
     /// Returns a description of the failure, in which case nothing has changed.
     pub(crate) async fn apply(&self, command: &RotationCommand) -> Result<(), String> {
         // A command that has no effect cannot conflict with another rotation.
-        if self.uses(command) {
+        if self.already_uses(command) {
             return Ok(());
         }
+
         self.rotations().begin(command, now())?;
-        self.apply_to_keys(command).await?;
+        self.execute(command).await?;
         self.rotations().applied(command);
         Ok(())
-    }
-
-    /// Returns true if this node already uses the command's key or label for outgoing traffic.
-    fn uses(&self, command: &RotationCommand) -> bool {
-        match command {
-            RotationCommand::Use(id) => {
-                self.keyring.as_ref().is_some_and(|ring| ring.keys().primary().id() == *id)
-            }
-            RotationCommand::Say(label) => self.keyring.is_some() && lock(&self.now).0.own == *label,
-            _ => false,
-        }
     }
 
     /// Returns the key and label rotations in progress on this node.
@@ -408,89 +482,86 @@ impl Credentials {
         lock(&self.rotations)
     }
 
-    async fn apply_to_keys(&self, command: &RotationCommand) -> Result<(), String> {
-        let ring = self.keyring.as_ref().ok_or("no key is configured")?;
+    /// Returns true if this node already uses the command's key or label for outgoing traffic.
+    fn already_uses(&self, command: &RotationCommand) -> bool {
+        let Some(keyring) = &self.keyring else { return false };
         match command {
+            RotationCommand::Use(id) => keyring.keys().primary().id() == *id,
+            RotationCommand::Say(label) => lock(&self.current).labels.own == *label,
+            _ => false,
+        }
+    }
+
+    async fn execute(&self, command: &RotationCommand) -> Result<(), String> {
+        let keyring = self.keyring.as_ref().ok_or("no key is configured")?;
+        match command {
+            // This command only asks for the status.
             RotationCommand::Tell => Ok(()),
-            RotationCommand::Install(key) => {
-                let key = key.clone();
-                ring.change_off_thread(move |keys| keys.learn(key)).await
-            }
-            RotationCommand::Use(id) => {
-                let id = *id;
-                if ring.keys().find(id).is_none() {
-                    return Err(format!("key {id} is not installed"));
-                }
-                ring.change_off_thread(move |keys| keys.use_key(id)).await
-            }
-            RotationCommand::Keep(id) => {
-                let (id, in_use) = (*id, ring.keys().primary().id());
-                if in_use != id {
-                    return Err(format!("the primary key is {in_use}, not {id}"));
-                }
-                let keep = move |keys: &mut Keys| {
-                    if keys.primary().id() != id {
-                        return Err(KeyError::Unknown);
-                    }
-                    let others: Vec<_> = keys.list()[1..].iter().map(Key::id).collect();
-                    others.into_iter().try_for_each(|other| keys.remove(other))
-                };
-                ring.change_off_thread(keep).await
-            }
-            RotationCommand::Hear(_)
-            | RotationCommand::Say(_)
-            | RotationCommand::HearOnly(_)
-            | RotationCommand::Seal(_) => self.apply_to_labels(command),
+            RotationCommand::Install(key) => keyring.learn(key.clone()).await,
+            RotationCommand::Use(id) => keyring.make_primary(*id).await,
+            RotationCommand::Keep(id) => keyring.keep_only(*id).await,
+            RotationCommand::Hear(label) => self.accept_label(label),
+            RotationCommand::Say(label) => self.use_label(label),
+            RotationCommand::HearOnly(label) => self.accept_only_label(label),
+            RotationCommand::Seal(sealing) => self.strengthen_sealing(*sealing),
         }
     }
 
-    fn apply_to_labels(&self, command: &RotationCommand) -> Result<(), String> {
-        let mut now = lock(&self.now);
-        let (mut labels, mut sealing) = now.clone();
-        match command {
-            RotationCommand::Hear(label) if labels.own != *label && !labels.accepted.contains(label) => {
-                labels.accepted.push(label.clone());
-            }
-            RotationCommand::Say(label) if labels.own != *label => {
-                if !labels.accepted.contains(label) {
-                    return Err("the label is not accepted yet".into());
-                }
-                labels.accepted.retain(|accepted| accepted != label);
-                labels.accepted.push(std::mem::replace(&mut labels.own, label.clone()));
-            }
-            RotationCommand::HearOnly(label) => {
-                if labels.own != *label {
-                    return Err("a different label is in use".into());
-                }
-                labels.accepted.clear();
-            }
-            RotationCommand::Seal(wanted) => {
-                // A command never weakens encryption, and repeating it has no effect.
-                sealing = sealing.max(*wanted);
-            }
-            _ => return Ok(()),
-        }
-        self.check(&labels).map_err(|error| error.to_string())?;
-        *now = (labels, sealing);
-        self.changed(sealing);
-        Ok(())
-    }
-
-    /// Publishes a change of the labels or the encryption mode. The caller holds the lock on `now`.
-    fn changed(&self, sealing: EncryptionMode) {
-        self.changes.fetch_add(1, Release);
-        lock(&self.unencrypted).retain(|_| sealing != EncryptionMode::Required);
-        self.relabelled.notify_one();
-    }
-
-    fn check(&self, labels: &Labels) -> Result<(), ConfigError> {
-        labels.check()?;
-        let (longest, max) = (labels.longest(), self.max_label);
-        if longest <= max {
+    /// Accepts `label` on incoming traffic, in addition to the current labels.
+    fn accept_label(&self, label: &String) -> Result<(), String> {
+        let mut current = lock(&self.current);
+        if current.labels.own == *label || current.labels.accepted.contains(label) {
             return Ok(());
         }
-        let limit = format!("at most {max} bytes at run time, because packets reserve no more space");
-        Err(ConfigError::new("label", format!("{longest} bytes long"), limit))
+
+        let mut updated = current.clone();
+        updated.labels.accepted.push(label.clone());
+        self.commit(&mut current, updated)
+    }
+
+    /// Uses `label` for outgoing traffic. The former label remains accepted.
+    fn use_label(&self, label: &String) -> Result<(), String> {
+        let mut current = lock(&self.current);
+        if current.labels.own == *label {
+            return Ok(());
+        }
+        if !current.labels.accepted.contains(label) {
+            return Err("the label is not accepted yet".into());
+        }
+
+        let mut updated = current.clone();
+        let former_label = std::mem::replace(&mut updated.labels.own, label.clone());
+        updated.labels.accepted.retain(|accepted| accepted != label);
+        updated.labels.accepted.push(former_label);
+        self.commit(&mut current, updated)
+    }
+
+    /// Stops accepting all labels except `label`, which must be in use.
+    fn accept_only_label(&self, label: &str) -> Result<(), String> {
+        let mut current = lock(&self.current);
+        if current.labels.own != label {
+            return Err("a different label is in use".into());
+        }
+
+        let mut updated = current.clone();
+        updated.labels.accepted.clear();
+        self.commit(&mut current, updated)
+    }
+
+    /// Raises the encryption mode to at least `sealing`. A rotation command never weakens encryption.
+    fn strengthen_sealing(&self, sealing: EncryptionMode) -> Result<(), String> {
+        let mut current = lock(&self.current);
+        let mut updated = current.clone();
+        updated.sealing = current.sealing.max(sealing);
+        self.commit(&mut current, updated)
+    }
+
+    /// Replaces the locked value `current` with `updated`, unless its labels are invalid.
+    fn commit(&self, current: &mut LabelsAndMode, updated: LabelsAndMode) -> Result<(), String> {
+        self.check_labels(&updated.labels).map_err(|error| error.to_string())?;
+        *current = updated;
+        self.publish_change(current);
+        Ok(())
     }
 
     /// Changes the labels.
@@ -498,18 +569,37 @@ impl Credentials {
     /// # Errors
     /// Returns [`ConfigError`] if the labels are invalid or too long.
     pub(crate) fn set_labels(&self, labels: Labels) -> Result<(), ConfigError> {
-        self.check(&labels)?;
-        self.change(|now, _| *now = labels);
+        self.check_labels(&labels)?;
+        let mut current = lock(&self.current);
+        current.labels = labels;
+        self.publish_change(&current);
         Ok(())
     }
 
     pub(crate) fn set_sealing(&self, sealing: EncryptionMode) {
-        self.change(|_, now| *now = sealing);
+        let mut current = lock(&self.current);
+        current.sealing = sealing;
+        self.publish_change(&current);
     }
 
-    fn change(&self, change: impl FnOnce(&mut Labels, &mut EncryptionMode)) {
-        let (labels, sealing) = &mut *lock(&self.now);
-        change(labels, sealing);
-        self.changed(*sealing);
+    fn check_labels(&self, labels: &Labels) -> Result<(), ConfigError> {
+        labels.check()?;
+        let longest = labels.longest();
+        if longest > self.max_label {
+            let limit = format!(
+                "at most {} bytes at run time, because packets reserve no more space",
+                self.max_label
+            );
+            return Err(ConfigError::new("label", format!("{longest} bytes long"), limit));
+        }
+        Ok(())
+    }
+
+    /// Publishes a change of the labels or the encryption mode. The caller holds the lock on `current`.
+    fn publish_change(&self, current: &LabelsAndMode) {
+        self.changes.fetch_add(1, Release);
+        let accepts_unencrypted = current.sealing != EncryptionMode::Required;
+        lock(&self.unencrypted).retain(|_| accepts_unencrypted);
+        self.relabelled.notify_one();
     }
 }

@@ -34,7 +34,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
@@ -48,11 +48,10 @@ use crate::security::lifetime::Lifetime;
 
 pub use tokio_rustls::rustls;
 
+use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem as pki_pem};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
@@ -71,8 +70,8 @@ pub struct Tls(Arc<Mutex<TlsSettings>>);
 
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TlsSettings { expect, how, .. } = self.settings();
-        f.debug_struct("Tls").field("expect", &expect).field("use", &how).finish_non_exhaustive()
+        let TlsSettings { peer_identity, mode, .. } = self.settings();
+        f.debug_struct("Tls").field("expect", &peer_identity).field("use", &mode).finish_non_exhaustive()
     }
 }
 
@@ -80,12 +79,12 @@ impl fmt::Debug for Tls {
 struct TlsSettings {
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
-    expect: Expect,
-    how: TlsUse,
+    peer_identity: PeerIdentity,
+    mode: TlsUse,
     /// The validity period of this node's certificate, if known.
-    own: Option<Lifetime>,
+    lifetime: Option<Lifetime>,
     /// The last certificate warning that was logged.
-    warned: Option<String>,
+    last_warning: Option<String>,
 }
 
 /// The interval between checks of the certificate's validity period.
@@ -122,7 +121,7 @@ impl TlsUse {
 /// The identity that this node expects in the certificate of a peer that it dials: either a fixed name or the
 /// peer's IP address.
 #[derive(Clone, Debug)]
-enum Expect {
+enum PeerIdentity {
     Name(ServerName<'static>),
     Address,
 }
@@ -183,46 +182,24 @@ impl Tls {
         authorities: Vec<CertificateDer<'static>>,
     ) -> Result<Self, TlsError> {
         let name = server_name(name)?;
-        let (own, intermediates) = certificates.split_first().ok_or(TlsError::NoCertificate)?;
+        let (certificate, intermediates) = certificates.split_first().ok_or(TlsError::NoCertificate)?;
+        let roots = root_store(authorities)?;
         let provider = provider();
-        let mut roots = RootCertStore::empty();
-        for authority in authorities {
-            roots.add(authority).map_err(TlsError::Authority)?;
-        }
-        if roots.is_empty() {
-            return Err(TlsError::NoAuthority);
-        }
-        let roots = Arc::new(roots);
-        let unusable = |error: rustls::server::VerifierBuilderError| {
-            TlsError::Authority(Error::General(error.to_string()))
-        };
-        let dialled = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let dialled = dialled.build().map_err(unusable)?;
-        let accepted = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
-        // Do not reveal the trusted CAs to unauthenticated clients.
-        let accepted = accepted.clear_root_hint_subjects().build().map_err(unusable)?;
-        let verifier = Arc::new(ClusterVerifier { dialled, accepted, name: name.clone() });
+        let verifier = ClusterVerifier::new(name.clone(), roots, &provider)
+            .map_err(|error| TlsError::Authority(Error::General(error.to_string())))?;
 
+        // Check this node's own certificate as its peers will, both as a client and as a server.
         let now = UnixTime::now();
-        ignore_validity_period(verifier.verify_client_cert(own, intermediates, now).map(drop))?;
-        ignore_validity_period(verifier.verify_server_cert(own, intermediates, &name, &[], now).map(drop))?;
-        let lifetime = Lifetime::of(|time| verifier.verify_client_cert(own, intermediates, time).map(drop));
+        ignore_validity_period(verifier.verify_client_cert(certificate, intermediates, now))?;
+        ignore_validity_period(verifier.verify_server_cert(certificate, intermediates, &name, &[], now))?;
+        let lifetime =
+            Lifetime::discover(|time| verifier.verify_client_cert(certificate, intermediates, time));
 
-        let versions = [&TLS13];
-        let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&versions);
-        // rustls marks every custom verifier as dangerous. This verifier is stricter than the default.
-        let client = client.map_err(TlsError::Key)?.dangerous();
-        let client = client.with_custom_certificate_verifier(verifier.clone());
-        let client = client.with_client_auth_cert(certificates.clone(), key.clone_key());
-        let mut client = client.map_err(TlsError::Key)?;
-        // Disable session resumption. All nodes share one server name, but a session ticket is valid for only
-        // one node. A ticket could also outlive that node's certificate.
-        client.resumption = Resumption::disabled();
-        let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions);
-        let server = server.map_err(TlsError::Key)?.with_client_cert_verifier(verifier);
-        let mut server = server.with_single_cert(certificates, key).map_err(TlsError::Key)?;
-        server.send_tls13_tickets = 0;
-        Ok(Self::of(client, server, Expect::Name(name), lifetime))
+        let verifier = Arc::new(verifier);
+        let client = client_config(provider.clone(), verifier.clone(), certificates.clone(), key.clone_key())
+            .map_err(TlsError::Key)?;
+        let server = server_config(provider, verifier, certificates, key).map_err(TlsError::Key)?;
+        Ok(Self::new(client, server, PeerIdentity::Name(name), lifetime))
     }
 
     /// Creates [mutual TLS](Self::mutual) settings from three PEM files: the node's certificate chain, its
@@ -242,16 +219,10 @@ impl Tls {
         key: impl AsRef<Path>,
         authorities: impl AsRef<Path>,
     ) -> Result<Self, TlsError> {
-        let read = |path: &Path| {
-            if pem::is_pem(path.as_os_str().as_encoded_bytes()) {
-                return Err(TlsError::Unusable("an argument".into(), Unusable::NoPath));
-            }
-            std::fs::read(path).map(Zeroizing::new).map_err(|error| TlsError::Read(path.to_owned(), error))
-        };
-        let (certificates, key, authorities) = (certificates.as_ref(), key.as_ref(), authorities.as_ref());
-        let own = pem::certificates(certificates, &read(certificates)?)?;
-        let trusted = pem::certificates(authorities, &read(authorities)?)?;
-        Self::mutual(name, own, pem::key(key, &read(key)?)?, trusted)
+        let certificates = load(certificates.as_ref(), pem::certificates)?;
+        let authorities = load(authorities.as_ref(), pem::certificates)?;
+        let key = load(key.as_ref(), pem::key)?;
+        Self::mutual(name, certificates, key, authorities)
     }
 
     /// Creates [mutual TLS](Self::mutual) settings from PEM data in memory, for example from environment
@@ -273,9 +244,10 @@ impl Tls {
         key: impl AsRef<[u8]>,
         authorities: impl AsRef<[u8]>,
     ) -> Result<Self, TlsError> {
-        let own = pem::certificates("the certificates".as_ref(), certificates.as_ref())?;
-        let trusted = pem::certificates("the authorities".as_ref(), authorities.as_ref())?;
-        Self::mutual(name, own, pem::key("the key".as_ref(), key.as_ref())?, trusted)
+        let certificates = pem::certificates(Path::new("the certificates"), certificates.as_ref())?;
+        let authorities = pem::certificates(Path::new("the authorities"), authorities.as_ref())?;
+        let key = pem::key(Path::new("the key"), key.as_ref())?;
+        Self::mutual(name, certificates, key, authorities)
     }
 
     /// Creates settings from custom rustls configurations, for example to use other verifiers, revocation
@@ -291,20 +263,32 @@ impl Tls {
     /// # Errors
     /// Returns [`TlsError::Name`] if `name` is not a valid DNS name.
     pub fn with_configs(name: &str, client: ClientConfig, server: ServerConfig) -> Result<Self, TlsError> {
-        Ok(Self::of(client, server, Expect::Name(server_name(name)?), None))
+        let name = server_name(name)?;
+        Ok(Self::new(client, server, PeerIdentity::Name(name), None))
     }
 
     /// Creates settings like [`with_configs`](Self::with_configs), except that `client` verifies the dialled
     /// IP address instead of a name. Each certificate must list its node's address among its subject
     /// alternative names.
     pub fn with_configs_by_address(client: ClientConfig, server: ServerConfig) -> Self {
-        Self::of(client, server, Expect::Address, None)
+        Self::new(client, server, PeerIdentity::Address, None)
     }
 
-    fn of(client: ClientConfig, server: ServerConfig, expect: Expect, own: Option<Lifetime>) -> Self {
-        let (client, server) = (Arc::new(client), Arc::new(server));
-        let how = TlsUse::Required;
-        Self(Arc::new(Mutex::new(TlsSettings { client, server, expect, how, own, warned: None })))
+    fn new(
+        client: ClientConfig,
+        server: ServerConfig,
+        peer_identity: PeerIdentity,
+        lifetime: Option<Lifetime>,
+    ) -> Self {
+        let settings = TlsSettings {
+            client: Arc::new(client),
+            server: Arc::new(server),
+            peer_identity,
+            mode: TlsUse::Required,
+            lifetime,
+            last_warning: None,
+        };
+        Self(Arc::new(Mutex::new(settings)))
     }
 
     /// Sets the TLS mode. The default is [`TlsUse::Required`]. Streams that are already open are not
@@ -317,13 +301,13 @@ impl Tls {
     /// 2. Set each node to [`TlsUse::Preferred`].
     /// 3. Set each node to [`TlsUse::Required`]. Until this step, plaintext streams are still accepted.
     #[doc(alias = "set_mode")]
-    pub fn set_use(&self, how: TlsUse) {
-        lock(&self.0).how = how;
+    pub fn set_use(&self, mode: TlsUse) {
+        self.lock().mode = mode;
     }
 
     /// Returns the TLS mode. See [`set_use`](Self::set_use).
     pub fn uses(&self) -> TlsUse {
-        lock(&self.0).how
+        self.lock().mode
     }
 
     /// Replaces the settings for all new streams, for example to reload a renewed certificate. Open streams
@@ -335,29 +319,33 @@ impl Tls {
     /// To change the CA of a running cluster, first make all nodes trust both CAs. Then give each node a
     /// certificate from the new CA. Finally, remove the old CA.
     #[doc(alias = "reload")]
-    pub fn replace(&self, with: &Tls) {
-        let settings = with.settings();
-        let mut own = lock(&self.0);
-        *own = TlsSettings { how: own.how, ..settings };
-        drop(own);
+    pub fn replace(&self, replacement: &Tls) {
+        let new_settings = replacement.settings();
+        let mut settings = self.lock();
+        *settings = TlsSettings { mode: settings.mode, ..new_settings };
+        drop(settings);
         self.warn();
     }
 
     /// Returns the expiry time of this node's certificate, if known.
     pub(crate) fn expiry(&self) -> Option<SystemTime> {
-        self.settings().own.and_then(Lifetime::end)
+        self.settings().lifetime?.expiry()
     }
 
     /// Returns a warning if this node's certificate is not currently valid or expires soon.
     pub(crate) fn warning(&self) -> Option<String> {
-        self.settings().own.and_then(|own| own.warning(Duration::from_secs(UnixTime::now().as_secs())))
+        let lifetime = self.settings().lifetime?;
+        let now = Duration::from_secs(UnixTime::now().as_secs());
+        lifetime.warning(now)
     }
 
     /// Logs the certificate warning, unless it is identical to the previous warning.
     pub(crate) fn warn(&self) {
         let warning = self.warning();
-        let before = std::mem::replace(&mut lock(&self.0).warned, warning.clone());
-        if let Some(warning) = warning.filter(|warning| before.as_ref() != Some(warning)) {
+        let previous = std::mem::replace(&mut self.lock().last_warning, warning.clone());
+        if warning != previous
+            && let Some(warning) = warning
+        {
             tracing::warn!(name: LogCause::Certificate.event_name(), "TLS certificate warning: {warning}");
         }
     }
@@ -372,29 +360,88 @@ impl Tls {
         }
     }
 
+    /// Returns a copy of the current settings.
     fn settings(&self) -> TlsSettings {
-        lock(&self.0).clone()
+        self.lock().clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, TlsSettings> {
+        lock(&self.0)
     }
 
     /// Returns the TLS acceptor and the TLS mode to use for an incoming stream.
     pub(crate) fn server(&self) -> (TlsAcceptor, TlsUse) {
         let settings = self.settings();
-        (settings.server.into(), settings.how)
+        (settings.server.into(), settings.mode)
     }
 
     /// Returns two values for an outgoing stream: the TLS client configuration, and the name that the peer's
     /// certificate must contain. Returns `None` if the stream should not use TLS.
     pub(crate) fn client(&self, to: SocketAddr) -> Option<(Arc<ClientConfig>, ServerName<'static>)> {
         let settings = self.settings();
-        if settings.how == TlsUse::Allowed {
+        if settings.mode == TlsUse::Allowed {
             return None;
         }
-        let name = match settings.expect {
-            Expect::Name(name) => name,
-            Expect::Address => ServerName::IpAddress(to.ip().to_canonical().into()),
+
+        let name = match settings.peer_identity {
+            PeerIdentity::Name(name) => name,
+            PeerIdentity::Address => ServerName::IpAddress(to.ip().to_canonical().into()),
         };
         Some((settings.client, name))
     }
+}
+
+/// Reads the file at `path`, and parses its contents with `parse`.
+fn load<T>(path: &Path, parse: fn(&Path, &[u8]) -> Result<T, TlsError>) -> Result<T, TlsError> {
+    // The caller may have passed a private key in place of its path, and that must not appear in the error.
+    if pem::is_pem(path.as_os_str().as_encoded_bytes()) {
+        return Err(TlsError::Unusable("an argument".into(), Unusable::NoPath));
+    }
+    let contents = std::fs::read(path).map_err(|error| TlsError::Read(path.to_owned(), error))?;
+    parse(path, &Zeroizing::new(contents))
+}
+
+fn root_store(authorities: Vec<CertificateDer<'static>>) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for authority in authorities {
+        roots.add(authority).map_err(TlsError::Authority)?;
+    }
+    if roots.is_empty() { Err(TlsError::NoAuthority) } else { Ok(roots) }
+}
+
+/// Returns the configuration for the streams that this node dials.
+fn client_config(
+    provider: Arc<CryptoProvider>,
+    verifier: Arc<ClusterVerifier>,
+    certificates: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<ClientConfig, Error> {
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&TLS13])?
+        // rustls marks every custom verifier as dangerous. This verifier is stricter than the default.
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_client_auth_cert(certificates, key)?;
+
+    // All nodes share one server name, but a session ticket is valid for only one node. A ticket could also
+    // outlive that node's certificate.
+    config.resumption = Resumption::disabled();
+    Ok(config)
+}
+
+/// Returns the configuration for the streams that this node accepts.
+fn server_config(
+    provider: Arc<CryptoProvider>,
+    verifier: Arc<ClusterVerifier>,
+    certificates: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<ServerConfig, Error> {
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(certificates, key)?;
+    config.send_tls13_tickets = 0;
+    Ok(config)
 }
 
 /// Returns the ring crypto provider.
@@ -418,12 +465,13 @@ fn server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
 /// Converts the result of verifying this node's own certificate, treating "expired" and "not yet valid" as
 /// success. These errors are ignored because the local clock may be wrong, or the certificate may have been
 /// issued in advance. Peers still check the validity period.
-fn ignore_validity_period(verified: Result<(), Error>) -> Result<(), TlsError> {
+fn ignore_validity_period<T>(verified: Result<T, Error>) -> Result<(), TlsError> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
-    match verified {
-        Err(Error::InvalidCertificate(
+    let Err(error) = verified else { return Ok(()) };
+    match error {
+        Error::InvalidCertificate(
             Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. },
-        )) => Ok(()),
-        verified => verified.map_err(TlsError::Own),
+        ) => Ok(()),
+        _ => Err(TlsError::Own(error)),
     }
 }

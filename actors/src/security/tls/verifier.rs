@@ -5,9 +5,13 @@ use std::time::{Duration, SystemTime};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+};
 use tokio_rustls::rustls;
 use webpki::EndEntityCert;
 
@@ -19,21 +23,40 @@ use crate::security::lifetime::Lifetime;
 /// `*.shop.example` for `gossip.shop.example`, because that would admit a web server's certificate.
 #[derive(Debug)]
 pub(super) struct ClusterVerifier {
-    pub(super) dialled: Arc<WebPkiServerVerifier>,
-    pub(super) accepted: Arc<dyn ClientCertVerifier>,
-    pub(super) name: ServerName<'static>,
+    /// Verifies the certificate chain of a node that this node has dialled.
+    dialled: Arc<WebPkiServerVerifier>,
+    /// Verifies the certificate chain of a node whose stream this node has accepted.
+    accepted: Arc<dyn ClientCertVerifier>,
+    /// The cluster name.
+    name: ServerName<'static>,
 }
 
 impl ClusterVerifier {
+    pub(super) fn new(
+        name: ServerName<'static>,
+        roots: RootCertStore,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Self, VerifierBuilderError> {
+        let roots = Arc::new(roots);
+        let dialled = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
+        let accepted = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
+            // Do not reveal the trusted CAs to unauthenticated clients.
+            .clear_root_hint_subjects()
+            .build()?;
+        Ok(Self { dialled, accepted, name })
+    }
+
+    /// Checks that the certificate contains the cluster name.
     fn check_name(&self, end_entity: &CertificateDer<'_>) -> Result<(), Error> {
-        let end_entity = EndEntityCert::try_from(end_entity).map_err(|_| CertificateError::BadEncoding)?;
-        let expected = self.name.to_str();
+        let certificate = EndEntityCert::try_from(end_entity).map_err(|_| CertificateError::BadEncoding)?;
+        let cluster_name = self.name.to_str();
         // A trailing dot does not change the name.
-        let name = expected.strip_suffix('.').unwrap_or(&expected);
-        if end_entity.valid_dns_names().any(|presented| presented.eq_ignore_ascii_case(name)) {
+        let expected = cluster_name.strip_suffix('.').unwrap_or(&cluster_name);
+        if certificate.valid_dns_names().any(|name| name.eq_ignore_ascii_case(expected)) {
             return Ok(());
         }
-        let presented = end_entity.valid_dns_names().map(|presented| format!("{presented:?}")).collect();
+
+        let presented = certificate.valid_dns_names().map(|name| format!("{name:?}")).collect();
         Err(CertificateError::NotValidForNameContext { expected: self.name.clone(), presented }.into())
     }
 }
@@ -106,23 +129,25 @@ impl Lifetime {
     /// Determines a certificate's validity period without parsing the certificate. Calls `verify` once with
     /// the earliest possible time and once with the latest. The resulting errors contain the start and the
     /// end of the validity period.
-    pub(super) fn of(verify: impl Fn(UnixTime) -> Result<(), Error>) -> Option<Self> {
+    pub(super) fn discover<T>(verify: impl Fn(UnixTime) -> Result<T, Error>) -> Option<Self> {
         use CertificateError::{ExpiredContext, NotValidYetContext};
-        let at = |time| verify(UnixTime::since_unix_epoch(time));
-        let from = match at(Duration::ZERO) {
+
+        let earliest = UnixTime::since_unix_epoch(Duration::ZERO);
+        let from = match verify(earliest) {
             Err(Error::InvalidCertificate(NotValidYetContext { not_before, .. })) => not_before.as_secs(),
             _ => 0,
         };
-        match at(Duration::from_secs(u64::MAX)) {
-            Err(Error::InvalidCertificate(ExpiredContext { not_after, .. })) => {
-                let [from, until] = [from, not_after.as_secs()].map(Duration::from_secs);
-                Some(Self { from, until })
-            }
-            _ => None,
-        }
+
+        let latest = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
+        let until = match verify(latest) {
+            Err(Error::InvalidCertificate(ExpiredContext { not_after, .. })) => not_after.as_secs(),
+            _ => return None,
+        };
+
+        Some(Self { from: Duration::from_secs(from), until: Duration::from_secs(until) })
     }
 
-    pub(super) fn end(self) -> Option<SystemTime> {
+    pub(super) fn expiry(self) -> Option<SystemTime> {
         SystemTime::UNIX_EPOCH.checked_add(self.until)
     }
 }
