@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use memberlist_protocol::sync::lww_map::Write;
+use memberlist_protocol::sync::lww_map::LwwMap;
 use memberlist_protocol::wire::native;
 
 use super::encoding::{decode, encode};
@@ -24,9 +24,10 @@ use crate::public_types::ShareError;
 /// memory only when the tombstones expire.
 #[derive(Clone)]
 pub struct SharedCounter {
-    shares: SharedMap<u64, i64>,
+    /// The subtotal of each copy of the counter, keyed by the copy's `writer_id`.
+    subtotals: SharedMap<u64, i64>,
     /// The encoded map key under which this node stores its own subtotal of the counter.
-    own_share: Arc<[u8]>,
+    local_key: Arc<[u8]>,
 }
 
 impl SharedCounter {
@@ -39,26 +40,23 @@ impl SharedCounter {
         }
     }
 
-    pub(crate) fn new(shares: SharedMap<u64, i64>) -> Result<Self, ShareError> {
-        let replica = shares.replica();
+    pub(crate) fn new(subtotals: SharedMap<u64, i64>) -> Result<Self, ShareError> {
+        let replica = subtotals.replica();
         Self::check_options(&replica.options)?;
-        let own_share = encode(&replica.writer_id)?.into();
-        Ok(Self { shares, own_share })
+        let local_key = encode(&replica.writer_id)?.into();
+        Ok(Self { subtotals, local_key })
     }
 
     fn replica(&self) -> &Arc<Replica> {
-        self.shares.replica()
+        self.subtotals.replica()
     }
 
     /// Returns the sum of all additions that this node has seen. The sum saturates at the limits of `i64`.
     pub fn get(&self) -> i64 {
-        let shares: Vec<_> = self.replica().read(|map| map.entries().collect());
-        let sum: i128 = shares
-            .iter()
-            .filter_map(|share| decode::<i64>(self.replica(), share.value()?))
-            .map(i128::from)
-            .sum();
-        i64::try_from(sum).unwrap_or(if sum < 0 { i64::MIN } else { i64::MAX })
+        let entries: Vec<_> = self.replica().read(|map| map.entries().collect());
+        let subtotals = entries.iter().filter_map(|entry| decode::<i64>(self.replica(), entry.value()?));
+        let sum: i128 = subtotals.map(i128::from).sum();
+        sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64
     }
 
     /// Adds a number, which may be negative.
@@ -66,14 +64,16 @@ impl SharedCounter {
     /// # Errors
     /// The same errors as [`SharedMap::insert`].
     pub fn add(&self, number: i64) -> Result<(), ShareError> {
-        self.replica().write(&self.own_share, |map| {
-            let share = map.get(&self.own_share);
-            let share = share
-                .as_ref()
-                .and_then(Write::value)
-                .and_then(|share| native::decode_payload::<i64>(share).ok());
-            encode(&share.unwrap_or_default().saturating_add(number)).ok()
+        self.replica().write(&self.local_key, |map| {
+            let old_subtotal = self.local_subtotal(map).unwrap_or(0);
+            let new_subtotal = old_subtotal.saturating_add(number);
+            encode(&new_subtotal).ok()
         })
+    }
+
+    fn local_subtotal(&self, map: &LwwMap) -> Option<i64> {
+        let write = map.get(&self.local_key)?;
+        native::decode_payload(write.value()?).ok()
     }
 
     /// Resets the counter to zero on every node that has it open. Several nodes may reset the counter
@@ -85,7 +85,7 @@ impl SharedCounter {
     /// # Errors
     /// Returns the same errors as [`SharedMap::remove`].
     pub fn clear(&self) -> Result<(), ShareError> {
-        self.shares.clear()
+        self.subtotals.clear()
     }
 }
 

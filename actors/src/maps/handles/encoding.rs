@@ -36,35 +36,40 @@ pub(super) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, SendEr
 /// because any of them could be nested too deeply. For other types, only a sample of the values is checked.
 pub(super) fn encode_readable<T: Shareable>(value: &T, is_recursive: bool) -> Result<Vec<u8>, SendError> {
     let bytes = encode(value)?;
+
     // Check `(T,)` rather than `T`, because `T` may also be a message type. The send path registers a message
     // type for links on its first check, so that check must not happen here.
     readable::check::<(T,)>(&bytes).map_err(SendError::Encode)?;
-    if is_recursive
-        && matches!(catch(|| native::diagnose::<T>(&bytes)), Ok(Err(why)) if why.contains("nested too deep"))
-    {
+    if is_recursive && is_nested_too_deeply::<T>(&bytes) {
         let why = format!("the value is nested more than 128 levels deep ({})", std::any::type_name::<T>());
         return Err(SendError::Encode(why));
     }
     Ok(bytes)
 }
 
+fn is_nested_too_deeply<T: Shareable>(bytes: &[u8]) -> bool {
+    let diagnosis = catch(|| native::diagnose::<T>(bytes));
+    matches!(diagnosis, Ok(Err(why)) if why.contains("nested too deep"))
+}
+
 /// Decodes a key or a value. A failure is counted and logged.
 pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Option<T> {
-    let decoded = native::decode_payload(bytes).ok();
-    if decoded.is_none() {
-        let (node, name, read) = (replica.node(), &*replica.name, std::any::type_name::<T>());
-        node.core.counters.drop(DropReason::Undecodable);
-        log!(
-            node.core,
-            LogLine::Undecodable,
-            warn,
-            name,
-            read,
-            why = readable::why_not::<T>(bytes),
-            "cannot decode an entry of a shared value"
-        );
+    if let Ok(decoded) = native::decode_payload(bytes) {
+        return Some(decoded);
     }
-    decoded
+
+    let core = &replica.node().core;
+    core.counters.drop(DropReason::Undecodable);
+    log!(
+        core,
+        LogLine::Undecodable,
+        warn,
+        name = &*replica.name,
+        read = std::any::type_name::<T>(),
+        why = readable::why_not::<T>(bytes),
+        "cannot decode an entry of a shared value"
+    );
+    None
 }
 
 /// Returns whether a type may be recursive. Schema inference cannot follow recursive types. So if a type's
@@ -82,15 +87,18 @@ pub(super) fn may_be_unordered(shape: &Shape) -> bool {
     })
 }
 
+/// Returns whether `shape`, or any shape that is nested in it, satisfies `is_wanted`.
 fn has_part(shape: &Shape, is_wanted: &impl Fn(&Shape) -> bool) -> bool {
-    is_wanted(shape)
-        || match shape {
-            Shape::Unknown | Shape::Scalar(_) => false,
-            Shape::Optional(inner) | Shape::List(inner) => has_part(inner, is_wanted),
-            Shape::Fields(parts) | Shape::Variants(parts) => {
-                parts.iter().any(|(_, part)| has_part(part, is_wanted))
-            }
+    if is_wanted(shape) {
+        return true;
+    }
+    match shape {
+        Shape::Unknown | Shape::Scalar(_) => false,
+        Shape::Optional(inner) | Shape::List(inner) => has_part(inner, is_wanted),
+        Shape::Fields(parts) | Shape::Variants(parts) => {
+            parts.iter().any(|(_, part)| has_part(part, is_wanted))
         }
+    }
 }
 
 /// Returns whether the type name of `K` contains `HashMap` or `HashSet`. This detects such a collection in
@@ -102,17 +110,26 @@ pub(crate) fn names_unordered_collection<K>() -> bool {
 /// Logs a warning if decoding and re-encoding `key` produces different bytes. Keys are compared by their
 /// encoding, so a lookup could fail to find such a key.
 pub(super) fn warn_if_unordered<K: Shareable>(replica: &Replica, key: &[u8]) {
-    let round_trip = || encode(&native::decode_payload::<K>(key).ok()?).ok();
-    if (0..ROUND_TRIPS).any(|_| round_trip().is_some_and(|again| again != key)) {
-        let (name, key_type) = (&*replica.name, std::any::type_name::<K>());
-        log!(
-            replica.node().core,
-            LogLine::MapKeys.of(Subject::Map(replica.name.clone(), None)),
-            warn,
-            name,
-            key_type,
-            "equal keys have different encodings, so lookups will miss; replace HashMap and HashSet in the key by BTreeMap \
-             and BTreeSet"
-        );
+    let is_unstable = (0..ROUND_TRIPS).any(|_| changes_in_round_trip::<K>(key));
+    if !is_unstable {
+        return;
     }
+
+    let name = &*replica.name;
+    let key_type = std::any::type_name::<K>();
+    let line = LogLine::MapKeys.of(Subject::Map(replica.name.clone(), None));
+    log!(
+        replica.node().core,
+        line,
+        warn,
+        name,
+        key_type,
+        "equal keys have different encodings, so lookups will miss; replace HashMap and HashSet in the key by BTreeMap \
+         and BTreeSet"
+    );
+}
+
+fn changes_in_round_trip<K: Shareable>(key: &[u8]) -> bool {
+    let Ok(decoded) = native::decode_payload::<K>(key) else { return false };
+    encode(&decoded).is_ok_and(|encoded| encoded != key)
 }

@@ -1,4 +1,7 @@
 //! Low-level access to this node's copy of a map, for the session store and the admin routes.
+//!
+//! A *holder* is another node that has the map open. An *evicting* map drops old entries when it is full, and
+//! prefers to drop *unprotected* entries rather than *protected* entries.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,12 +21,14 @@ const PAGE_BYTES: usize = 64 << 10;
 
 /// This node's copy of a map or set, with encoded keys and values. Times are microseconds since 1970.
 #[derive(Clone)]
-pub struct LocalCopy(Arc<Replica>);
+pub struct LocalCopy {
+    replica: Arc<Replica>,
+}
 
 impl LocalCopy {
     /// Returns the copy behind a map.
     pub fn of_map<K, V>(map: &SharedMap<K, V>) -> Self {
-        Self(map.replica.clone())
+        Self { replica: map.replica.clone() }
     }
 
     /// Returns the copy behind a set.
@@ -33,7 +38,7 @@ impl LocalCopy {
 
     /// Returns the name of the map.
     pub fn name(&self) -> &str {
-        &self.0.name
+        &self.replica.name
     }
 
     /// Checks that the map has room for these insertions and removals, without making them.
@@ -44,141 +49,157 @@ impl LocalCopy {
         &self,
         changes: &[(K, Option<V>)],
     ) -> Result<(), (usize, ShareError)> {
-        let encode = |(key, value): &(K, Option<V>)| {
-            Ok((
-                encode_readable(key, true)?,
-                value.as_ref().map(|value| encode_readable(value, true)).transpose()?,
-            ))
-        };
-        let encoded =
-            changes.iter().enumerate().map(|(index, change)| encode(change).map_err(|error| (index, error)));
-        self.0.check_changes(&encoded.collect::<Result<Vec<_>, (usize, ShareError)>>()?)
+        let mut encoded_changes = Vec::new();
+        for (index, (key, value)) in changes.iter().enumerate() {
+            let encoded = encode_change(key, value.as_ref()).map_err(|error| (index, error))?;
+            encoded_changes.push(encoded);
+        }
+        self.replica.check_changes(&encoded_changes)
     }
 
     /// Returns a number that no other copy has.
     pub fn id(&self) -> u64 {
-        self.0.writer_id
+        self.replica.writer_id
     }
 
     /// Returns the node's wall-clock time.
     pub fn now(&self) -> u64 {
-        self.0.now()
+        self.replica.now()
     }
 
     /// Returns how long a tombstone is kept after its timestamp if the map has no TTL, in microseconds.
     pub fn retention(&self) -> u64 {
-        self.0.retention()
+        self.replica.retention()
     }
 
     /// Returns the latest write to a key, which may be a tombstone.
     pub fn get(&self, key: &[u8]) -> Option<Write> {
-        self.0.read(|map| map.get(key))
+        self.replica.read(|map| map.get(key))
     }
 
     /// Works like [`get`](Self::get) for several keys, but takes the lock and reads the clock only once.
     pub fn get_each<const N: usize>(&self, keys: [&[u8]; N]) -> [Option<Write>; N] {
-        self.0.read(|map| keys.map(|key| map.get(key)))
+        self.replica.read(|map| keys.map(|key| map.get(key)))
     }
 
     /// Returns whether one of the keys has a value.
     pub fn contains_any(&self, keys: &[impl AsRef<[u8]>]) -> bool {
-        self.0.read(|map| {
+        self.replica.read(|map| {
             keys.iter().filter_map(|key| map.get(key.as_ref())).any(|write| write.value().is_some())
         })
     }
 
     /// Decodes a key or a value. A failure is counted and logged.
     pub fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Option<T> {
-        decode(&self.0, bytes)
+        decode(&self.replica, bytes)
     }
 
     /// Returns all entries, without tombstones.
     pub fn entries(&self) -> Vec<Write> {
-        self.0.entries()
+        self.replica.entries()
     }
 
     /// Returns the next few writes after the key `after`.
     pub fn page(&self, after: Option<&[u8]>) -> Page {
-        self.0.peek(|map| map.page(&Digest::default(), after, PAGE_BYTES))
+        self.replica.peek(|map| map.page(&Digest::default(), after, PAGE_BYTES))
     }
 
     /// Returns the memory that the entries use, in bytes.
     pub fn memory(&self) -> usize {
-        self.0.peek(|map| map.memory())
+        self.replica.peek(|map| map.memory())
     }
 
     /// Returns a counter of the changes that readers can see.
     pub fn revision(&self) -> u64 {
-        self.0.visible_changes()
+        self.replica.visible_changes()
     }
 
     /// Returns the time from which this copy, or the copies that it descends from, have existed.
     pub fn origin(&self) -> u64 {
-        self.0.origin()
+        self.replica.origin()
     }
 
     /// Returns the number of other members that have the map open.
     pub fn holders(&self) -> u64 {
-        self.0.holders()
+        self.replica.holders()
     }
 
     /// Returns whether the most recent attempt to save the map failed.
     pub fn is_save_failing(&self) -> bool {
-        self.0.is_save_failing()
+        self.replica.is_save_failing()
     }
 
     /// Returns the time before which all writes have expired.
     pub fn expired_before(&self) -> u64 {
-        self.0.peek(|map| map.expired_before())
+        self.replica.peek(|map| map.expired_before())
     }
 
     /// Returns the latest time before which the writes on some holder have expired, as far as pulls have shown.
     pub fn highest_cutoff(&self) -> u64 {
-        self.0.highest_cutoff.load(Relaxed)
+        self.replica.highest_cutoff.load(Relaxed)
     }
 
     /// Fetches the writes that this copy lacks from all reachable holders.
     pub async fn refresh(&self, within: Duration) -> FlushReport {
-        self.0.refresh(within).await
+        self.replica.refresh(within).await
     }
 
     /// Returns the time of the write that has `count` older writes.
     pub fn nth_oldest(&self, count: usize) -> Option<u64> {
-        self.0.peek(|map| map.nth_oldest(count))
+        self.replica.peek(|map| map.nth_oldest(count))
     }
 
     /// Lets the writes before `time` expire early on this node, and counts them as evicted.
     pub fn evict_before(&self, time: u64) {
-        self.0.evict_before(time);
+        self.replica.evict_before(time);
     }
 
     /// Removes the key of `write`, unless a later write to that key exists on any node.
     pub fn remove_version(&self, write: &Write) {
-        self.0.remove_version(write);
+        self.replica.remove_version(write);
     }
 
     /// Returns the times before which an evicting map has dropped entries.
     pub fn cutoffs(&self) -> Cutoffs {
-        self.0.peek(|map| map.cutoffs())
+        self.replica.peek(|map| map.cutoffs())
     }
 
     /// Returns whether another holder of an evicting map may have entries that this copy lacks. With
     /// `protected_only`, unprotected entries are disregarded.
     pub fn may_lack_entries(&self, protected_only: bool) -> bool {
-        let has_evicted = || {
-            let cutoffs = self.cutoffs();
-            if protected_only { cutoffs.protected > 0 } else { cutoffs.unprotected > 0 }
-        };
-        self.0.has_unread_holder.load(Relaxed) || self.0.has_larger_holder.load(Relaxed) && has_evicted()
+        if self.replica.has_unread_holder.load(Relaxed) {
+            return true;
+        }
+        if !self.replica.has_larger_holder.load(Relaxed) {
+            return false;
+        }
+
+        // A cutoff above zero means that this copy has evicted entries of that class.
+        let cutoffs = self.cutoffs();
+        if protected_only { cutoffs.protected > 0 } else { cutoffs.unprotected > 0 }
     }
 
     /// Returns whether this copy has evicted protected entries, while a holder has a larger budget.
     pub fn has_evicted_for_smaller_budget(&self) -> bool {
-        self.0.has_larger_holder.load(Relaxed) && self.cutoffs().protected > 0
+        self.replica.has_larger_holder.load(Relaxed) && self.cutoffs().protected > 0
     }
 
     /// Asks a holder that may have more entries for the latest writes to `keys`. Returns `None` if no such holder responds.
     pub async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
-        self.0.look_up(keys).await
+        self.replica.look_up(keys).await
     }
+}
+
+/// Encodes an insertion, or a removal if `value` is `None`.
+fn encode_change<K: Shareable, V: Shareable>(
+    key: &K,
+    value: Option<&V>,
+) -> Result<(Vec<u8>, Option<Vec<u8>>), ShareError> {
+    let may_be_recursive = true;
+    let key = encode_readable(key, may_be_recursive)?;
+    let value = match value {
+        Some(value) => Some(encode_readable(value, may_be_recursive)?),
+        None => None,
+    };
+    Ok((key, value))
 }

@@ -3,7 +3,7 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use memberlist_protocol::sync::lww_map::LwwMap;
+use memberlist_protocol::sync::lww_map::{LwwMap, Write};
 use serde::Serialize;
 
 use super::encoding::{self, Shareable, decode, encode, encode_readable};
@@ -59,11 +59,13 @@ struct Checks {
 
 impl<K, V> SharedMap<K, V> {
     pub(crate) fn new(replica: Arc<Replica>) -> Self {
-        let (key, value) = (&replica.types.message, &replica.types.result);
+        // A map's schema describes the keys as its message, and the values as its result.
+        let key_shape = &replica.types.message;
+        let value_shape = &replica.types.result;
         let checks = Checks {
-            is_key_recursive: encoding::may_be_recursive(key),
-            is_value_recursive: encoding::may_be_recursive(value),
-            may_key_be_unordered: encoding::may_be_unordered(key),
+            is_key_recursive: encoding::may_be_recursive(key_shape),
+            is_value_recursive: encoding::may_be_recursive(value_shape),
+            may_key_be_unordered: encoding::may_be_unordered(key_shape),
         };
         Self { replica, checks, types: PhantomData }
     }
@@ -81,12 +83,14 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// entry, but `len` and `contains_key` include it.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
         let key = encode(key).ok()?;
-        decode(&self.replica, self.replica.read(|map| map.get(&key))?.value()?)
+        let write = self.replica.read(|map| map.get(&key))?;
+        decode(&self.replica, write.value()?)
     }
 
     /// Returns whether the map contains a value for the key.
     pub fn contains_key<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
-        let write = encode(key).ok().and_then(|key| self.replica.read(|map| map.get(&key)));
+        let Ok(key) = encode(key) else { return false };
+        let write = self.replica.read(|map| map.get(&key));
         write.is_some_and(|write| write.value().is_some())
     }
 
@@ -154,13 +158,13 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     ///
     /// A map of more than 1 MiB is read in several steps, so the result may include only some concurrent changes.
     pub fn to_vec(&self) -> Vec<(K, V)> {
-        self.replica
-            .entries()
-            .iter()
-            .filter_map(|write| {
-                Some((decode(&self.replica, write.key())?, decode(&self.replica, write.value()?)?))
-            })
-            .collect()
+        self.replica.entries().iter().filter_map(|write| self.decode_entry(write)).collect()
+    }
+
+    fn decode_entry(&self, write: &Write) -> Option<(K, V)> {
+        let key = decode(&self.replica, write.key())?;
+        let value = decode(&self.replica, write.value()?)?;
+        Some((key, value))
     }
 
     /// Returns the number of entries.

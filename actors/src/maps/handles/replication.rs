@@ -63,13 +63,15 @@ macro_rules! replication_methods {
         impl$(<$($element),+>)? From<&$handle$(<$($element),+>)?> for $crate::ReadinessCheck {
             fn from(handle: &$handle$(<$($element),+>)?) -> Self {
                 let replica = std::sync::Arc::clone(handle.replica());
-                Self::new(format!("the shared value {:?}", &*replica.name), move || replica.sync_state().is_synced())
+                let description = format!("the shared value {:?}", &*replica.name);
+                Self::new(description, move || replica.sync_state().is_synced())
             }
         }
 
         impl$(<$($element),+>)? std::fmt::Debug for $handle$(<$($element),+>)? {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.debug_tuple(stringify!($handle)).field(&&*self.replica().name).finish()
+                let name: &str = &self.replica().name;
+                f.debug_tuple(stringify!($handle)).field(&name).finish()
             }
         }
     };

@@ -87,18 +87,14 @@ impl<K: Shareable> MapEvents<K> {
                 received = self.events.recv() => received,
                 _ = self.closing.until(|closing| *closing) => return None,
             };
+
+            // An event whose key cannot be decoded is skipped.
             let event = match received {
                 Ok(MapEvent::Written(key)) => decode(&self.replica, &key).map(MapEvent::Written),
                 Ok(MapEvent::Removed(key)) => decode(&self.replica, &key).map(MapEvent::Removed),
                 Ok(MapEvent::Expired(key)) => decode(&self.replica, &key).map(MapEvent::Expired),
                 Ok(MapEvent::Lagged { missed }) | Err(RecvError::Lagged(missed)) => {
-                    if self.counts_lag {
-                        self.replica
-                            .node()
-                            .core
-                            .counters
-                            .drop_many(DropReason::SubscriberLagged, missed as usize);
-                    }
+                    self.count_missed_events(missed);
                     Some(MapEvent::Lagged { missed })
                 }
                 Err(RecvError::Closed) => return None,
@@ -108,10 +104,18 @@ impl<K: Shareable> MapEvents<K> {
             }
         }
     }
+
+    fn count_missed_events(&self, missed: u64) {
+        if self.counts_lag {
+            let counters = &self.replica.node().core.counters;
+            counters.drop_many(DropReason::SubscriberLagged, missed as usize);
+        }
+    }
 }
 
 impl<K> fmt::Debug for MapEvents<K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("MapEvents").field(&&*self.replica.name).finish()
+        let name: &str = &self.replica.name;
+        f.debug_tuple("MapEvents").field(&name).finish()
     }
 }
