@@ -1,4 +1,5 @@
-//! Determines the "last sync" of a map's file: the time until which all other holders received its writes.
+//! Determines the "last sync" of a map's file: the time until which all *holders* received its writes. The holders
+//! are the other nodes that have the map open.
 //!
 //! An entry of an outdated file is dropped if it is older than the last sync and a more recent copy lacks it.
 //! The last sync must therefore not advance while a holder is absent that may return with its own file.
@@ -9,7 +10,7 @@
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::{MemberState, Name, View};
 
-use super::holders::{Holders, Presence};
+use super::holders::Holders;
 
 /// Maximum number of holders that are tracked for one map. Only the earliest absence matters, so further
 /// holders are ignored.
@@ -19,11 +20,12 @@ const MAX_TRACKED: usize = 1024;
 #[derive(Default)]
 pub(super) struct Absences {
     /// The holders by name, because a holder that restarts with its file usually keeps its name.
-    holders: SortedMap<Name, Contact>,
+    contacts: SortedMap<Name, Contact>,
     /// The last sync of the restored file, if that file had later writes.
-    before_restart: Option<u64>,
+    last_sync_before_restart: Option<u64>,
 }
 
+/// The last contact with one holder.
 struct Contact {
     /// The holder has all writes up to this time.
     last_sync: u64,
@@ -33,49 +35,75 @@ struct Contact {
 }
 
 impl Absences {
-    pub(super) fn after_restart(before_restart: Option<u64>) -> Self {
-        Self { holders: SortedMap::new(), before_restart }
+    pub(super) fn after_restart(last_sync_before_restart: Option<u64>) -> Self {
+        Self { contacts: SortedMap::new(), last_sync_before_restart }
     }
 
     /// Returns the time since which some holder has missed writes, or `None` if no holder is absent.
     pub(super) fn earliest(&self) -> Option<u64> {
-        let absent = self.holders.values().filter(|contact| contact.is_absent);
-        absent.map(|contact| contact.last_sync).chain(self.before_restart).min()
+        let absent = self.contacts.values().filter(|contact| contact.is_absent);
+        absent.map(|contact| contact.last_sync).chain(self.last_sync_before_restart).min()
     }
 
     /// Records which holders are in sync at `now`. `log_end` is the end of this node's write log.
     pub(super) fn update(&mut self, holders: &Holders, view: &View, log_end: u64, now: u64, retention: u64) {
-        self.holders.values_mut().for_each(|contact| contact.is_absent = true);
-        for (id, holder) in &holders.all {
-            if holder.presence != Presence::Reachable
-                || holder.is_suspect
-                || holder.failure.is_some()
-                || !holder.is_required()
-            {
+        for contact in self.contacts.values_mut() {
+            contact.is_absent = true;
+        }
+        self.record_present_holders(holders, log_end, now);
+        self.record_deaths(view);
+
+        // After the retention, the absent holder's own file is outdated, and cannot cause entries to be dropped.
+        if !self.is_isolated() {
+            self.forget_absences_before(now.saturating_sub(retention));
+        }
+    }
+
+    fn record_present_holders(&mut self, holders: &Holders, log_end: u64, now: u64) {
+        for (id, holder) in holders.reachable() {
+            let is_healthy = !holder.is_suspect && holder.failure.is_none() && holder.is_required();
+            if !is_healthy {
                 continue;
             }
+
+            // Broadcasts are not confirmed, so they are assumed to arrive.
+            let gets_broadcasts = holder.is_legacy || holders.are_many();
+            let has_all_writes = holder.confirmed >= log_end || gets_broadcasts;
             // A write may follow within the same microsecond.
             let in_sync = Contact { last_sync: now.saturating_sub(1), is_absent: false, is_dead: false };
-            // Broadcasts are not confirmed.
-            let has_all = holder.confirmed >= log_end || holder.is_legacy || holders.are_many();
-            let has_room = self.holders.len() < MAX_TRACKED;
-            match self.holders.get_mut(id.name()) {
-                Some(contact) if has_all => *contact = in_sync,
+            let has_room = self.contacts.len() < MAX_TRACKED;
+            match self.contacts.get_mut(id.name()) {
+                Some(contact) if has_all_writes => *contact = in_sync,
                 // An absence ends only when the holder has caught up.
                 Some(contact) => contact.is_absent = holder.has_gap(),
-                None if has_room => drop(self.holders.insert(id.shared_name().clone(), in_sync)),
+                None if has_room => {
+                    self.contacts.insert(id.shared_name().clone(), in_sync);
+                }
                 None => {}
             }
         }
-        for (name, contact) in self.holders.iter_mut().filter(|(_, contact)| contact.is_absent) {
-            contact.is_dead =
-                view.get(name).map_or(contact.is_dead, |member| member.state == MemberState::Dead);
+    }
+
+    fn record_deaths(&mut self, view: &View) {
+        for (name, contact) in self.contacts.iter_mut() {
+            if contact.is_absent
+                && let Some(member) = view.get(name)
+            {
+                contact.is_dead = member.state == MemberState::Dead;
+            }
         }
-        let is_isolated = self.holders.values().all(|contact| contact.is_absent)
-            && self.holders.values().any(|contact| contact.is_dead);
-        // After the retention, the absent holder's own file is outdated, and cannot cause entries to be dropped.
-        let is_recent = |last_sync: u64| is_isolated || last_sync >= now.saturating_sub(retention);
-        self.holders.retain(|_, contact| !contact.is_absent || is_recent(contact.last_sync));
-        self.before_restart = self.before_restart.filter(|last_sync| is_recent(*last_sync));
+    }
+
+    /// Returns whether this node may be cut off by a partition from all holders.
+    fn is_isolated(&self) -> bool {
+        self.contacts.values().all(|contact| contact.is_absent)
+            && self.contacts.values().any(|contact| contact.is_dead)
+    }
+
+    fn forget_absences_before(&mut self, cutoff: u64) {
+        self.contacts.retain(|_, contact| !contact.is_absent || contact.last_sync >= cutoff);
+        if self.last_sync_before_restart.is_some_and(|last_sync| last_sync < cutoff) {
+            self.last_sync_before_restart = None;
+        }
     }
 }

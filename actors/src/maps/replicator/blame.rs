@@ -1,4 +1,5 @@
-//! Decides which holder is at fault when a synced copy of a map refuses the writes of another synced copy.
+//! Decides which side is at fault when a synced copy of a map refuses the writes of another synced copy. The nodes
+//! that have a copy are called *holders*.
 //!
 //! The copy that is at fault becomes unsynced, so that flushes no longer fail because of it. A refusal alone
 //! proves nothing, because the writer may be the one with the wrong clock or the unusual budget. The synced
@@ -16,12 +17,40 @@ use rand::seq::IteratorRandom;
 
 use super::budget::Writer;
 use super::clocks::ClockSkew;
-use super::holders::{MAX_DIRECT, Presence};
+use super::fill::Fill;
+use super::holders::MAX_DIRECT_HOLDERS;
 use super::pull::GREETING_TIMEOUT;
-use super::replication::{Fill, Replication};
+use super::replication::Replication;
 use super::wire::{GetLimits, Limits};
 use crate::public_types::{MissingReason, SyncState};
 use crate::runtime::{LogLine, join_all, log, logs};
+
+/// The setting because of which this copy has refused writes.
+#[derive(Clone, Copy)]
+enum Dispute {
+    Budget,
+    MessageSize,
+    Clock(ClockSkew),
+}
+
+impl Dispute {
+    /// Returns whether a holder with the limits `voter` votes against this copy, or `None` if it abstains.
+    fn votes_against(self, local: &Limits, voter: &Limits) -> Option<bool> {
+        match self {
+            Self::Budget => Some(voter.max_bytes > local.max_bytes),
+            Self::MessageSize => Some(voter.max_message > local.max_message),
+            Self::Clock(skew) => skew.sides_with_peer(local.clock, voter.clock),
+        }
+    }
+}
+
+struct Voter {
+    id: NodeId,
+    /// Whether the holder supports [`GetLimits`].
+    can_be_asked: bool,
+    /// Whether the holder's copy was synced before this copy.
+    is_older: bool,
+}
 
 /// The outcome of a vote among the synced holders, including this node.
 struct Votes {
@@ -47,63 +76,84 @@ impl Replication {
         skew: Option<ClockSkew>,
         reason: MissingReason,
     ) {
-        if self.is_at_fault(skew, reason).await && self.fill.replace(Fill::Incomplete) == Fill::Complete {
-            self.replica.set_sync_state(SyncState::Unsynced);
-            self.search.borrow_mut().job.reset_backoff();
-            let (name, peer) = (&*self.replica.name, logs::node(from));
-            let line = LogLine::MapUnsynced.of(self.subject());
-            log!(
-                self.node.core, line, warn, name, %peer, %reason,
-                "a shared value is no longer synced because it refuses a holder's writes"
-            );
+        let dispute = match (reason, skew) {
+            (MissingReason::Full, _) => Dispute::Budget,
+            (MissingReason::TooLarge, _) => Dispute::MessageSize,
+            (MissingReason::Deferred | MissingReason::Expired, Some(skew)) => Dispute::Clock(skew),
+            _ => return,
+        };
+        if !self.is_at_fault(dispute).await {
+            return;
         }
+
+        let old_fill = self.fill.replace(Fill::Incomplete);
+        if old_fill != Fill::Complete {
+            return;
+        }
+        self.replica.set_sync_state(SyncState::Unsynced);
+        self.search.borrow_mut().job.reset_backoff();
+
+        let name = &*self.replica.name;
+        let peer = logs::node(from);
+        let line = LogLine::MapUnsynced.of(self.subject());
+        log!(
+            self.node.core, line, warn, name, %peer, %reason,
+            "a shared value is no longer synced because it refuses a holder's writes"
+        );
     }
 
-    async fn is_at_fault(&self, skew: Option<ClockSkew>, reason: MissingReason) -> bool {
-        let (votes, has_clock_changed) = match (reason, skew) {
-            (MissingReason::Full, _) => {
-                (self.vote(&|own, other| Some(other.max_bytes > own.max_bytes)).await, None)
-            }
-            (MissingReason::TooLarge, _) => {
-                (self.vote(&|own, other| Some(other.max_message > own.max_message)).await, None)
-            }
-            (MissingReason::Deferred | MissingReason::Expired, Some(skew)) => (
-                self.vote(&|own, other| skew.sides_with_peer(own.clock, other.clock)).await,
-                skew.is_from_own_step,
-            ),
-            _ => return false,
-        };
+    async fn is_at_fault(&self, dispute: Dispute) -> bool {
+        let votes = self.vote(dispute).await;
         match votes.against.cmp(&votes.for_this_copy) {
             Ordering::Greater => true,
-            // The side that has changed is more likely to be wrong.
-            Ordering::Equal => has_clock_changed.unwrap_or(votes.is_opponent_older),
             Ordering::Less => false,
+            // The side that has changed is more likely to be wrong.
+            Ordering::Equal => match dispute {
+                Dispute::Clock(skew) => skew.is_from_local_step.unwrap_or(votes.is_opponent_older),
+                Dispute::Budget | Dispute::MessageSize => votes.is_opponent_older,
+            },
         }
     }
 
-    /// Asks the synced holders for their limits. `is_against` gets this node's limits and those of a holder,
-    /// and returns `None` if that holder abstains.
-    async fn vote(&self, is_against: &dyn Fn(&Limits, &Limits) -> Option<bool>) -> Votes {
-        let mut voters: Vec<_> = {
-            let holders = self.holders.borrow();
-            let reachable = holders.all.iter().filter(|(_, holder)| holder.presence == Presence::Reachable);
-            let voters =
-                reachable.map(|(id, holder)| (id.clone(), holder.reports_sync, holder.was_synced_first));
-            voters.sample(&mut *lock(&self.node.core.shared_rng), MAX_DIRECT)
-        };
-        // A holder that cannot be asked gives no reason to give way.
-        let earlier_releases = voters.extract_if(.., |(_, can_ask, _)| !*can_ask).count();
-        let mut votes = Votes { for_this_copy: 1 + earlier_releases, against: 0, is_opponent_older: false };
+    /// Asks the synced holders for their limits, and counts their votes.
+    async fn vote(&self, dispute: Dispute) -> Votes {
+        let mut voters = self.sample_voters();
+        let sample_size = voters.len();
+        voters.retain(|voter| voter.can_be_asked);
+        // A holder that cannot be asked gives no reason to give way, so it votes for this copy, as this node does.
+        let unasked_voters = sample_size - voters.len();
+        let mut votes = Votes { for_this_copy: 1 + unasked_voters, against: 0, is_opponent_older: false };
+
         let request = GetLimits { name: self.name() };
-        let ask = async |(id, _, is_older): &(NodeId, bool, bool)| {
-            let other = self.node.messaging.ask(id, &request, GREETING_TIMEOUT).await.ok()??;
-            Some((is_against(&self.limits(), &other)?, *is_older))
-        };
-        for (is_against, is_older) in join_all(voters.iter().map(&ask)).await.into_iter().flatten() {
-            votes.against += usize::from(is_against);
-            votes.for_this_copy += usize::from(!is_against);
-            votes.is_opponent_older |= is_against && is_older;
+        let responses = join_all(voters.iter().map(|voter| self.ask_voter(voter, &request, dispute))).await;
+        for (voter, is_against) in voters.iter().zip(responses) {
+            match is_against {
+                Some(true) => {
+                    votes.against += 1;
+                    votes.is_opponent_older |= voter.is_older;
+                }
+                Some(false) => votes.for_this_copy += 1,
+                None => {}
+            }
         }
         votes
+    }
+
+    /// Returns a random sample of the reachable holders.
+    fn sample_voters(&self) -> Vec<Voter> {
+        let holders = self.holders.borrow();
+        let voters = holders.reachable().map(|(id, holder)| Voter {
+            id: id.clone(),
+            can_be_asked: holder.has_version_5,
+            is_older: holder.was_synced_first,
+        });
+        voters.sample(&mut *lock(&self.node.core.shared_rng), MAX_DIRECT_HOLDERS)
+    }
+
+    /// Returns whether `voter` votes against this copy. Returns `None` if it abstains, is unsynced or does not respond.
+    async fn ask_voter(&self, voter: &Voter, request: &GetLimits, dispute: Dispute) -> Option<bool> {
+        let response = self.node.messaging.ask(&voter.id, request, GREETING_TIMEOUT).await;
+        let Ok(Some(voter_limits)) = response else { return None };
+        dispute.votes_against(&self.limits(), &voter_limits)
     }
 }

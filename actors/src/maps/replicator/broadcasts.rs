@@ -1,6 +1,6 @@
-//! Broadcasts this node's writes to a shared map, instead of sending them to each replica. Broadcasts are
-//! used if many members have the map open. They are also used if any member runs version 0.1.2, because that
-//! version does not announce which maps it has open.
+//! Broadcasts this node's writes to a shared map, instead of sending them to each *holder* (a member that has the
+//! map open). Broadcasts are used if the map has many holders. They are also used if any member runs version
+//! 0.1.2, because that version does not announce which maps it has open.
 //!
 //! The first write is sent immediately, and subsequent writes are batched. The batching delay is one
 //! millisecond for each member of the cluster, and at least 10 ms. For a large batch, the delay is
@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::sync::lww_map::Write;
 
 use super::job::Turn;
 use super::legacy::{Changes, MapChanges};
@@ -26,7 +27,7 @@ use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{Cause, NotSent};
 
 /// Maximum number of broadcasts that are sent together in one batch (a round) of map writes.
-const MAX_ROUND: usize = 16;
+const MAX_ROUND_BROADCASTS: usize = 16;
 
 /// The number of writes after which a round ends early, because the node's thread looks up each of them.
 const MAX_ROUND_WRITES: usize = 16_384;
@@ -34,130 +35,173 @@ const MAX_ROUND_WRITES: usize = 16_384;
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The size of a [`MapChanges`] excluding its name and writes, in bytes.
-const OVERHEAD: usize = 12;
+const MAP_CHANGES_OVERHEAD: usize = 12;
 
 #[derive(Default)]
 pub(super) struct Broadcasts {
-    /// The maps that have writes to broadcast, keyed by their IDs (`Replica::number`).
-    due: SortedMap<u64, Weak<Replication>>,
-    /// The broadcasts that were sent in the last round. Each broadcast is stored with the maps whose writes
-    /// it contains.
-    sent: Vec<(BroadcastSent, Vec<Weak<Replication>>)>,
+    /// The maps that have writes to broadcast, keyed by `Replica::map_id`.
+    queued_maps: SortedMap<u64, Weak<Replication>>,
+    last_round: Vec<SentBroadcast>,
     next_round: Option<Instant>,
+}
+
+struct SentBroadcast {
+    outcome: BroadcastSent,
+    /// The maps whose writes the broadcast contains.
+    maps: Vec<Weak<Replication>>,
 }
 
 impl Broadcasts {
     /// Adds `map` to the next broadcast round if it has new writes that must be broadcast.
-    pub(super) fn consider(&mut self, map: &Rc<Replication>) {
+    pub(super) fn enqueue_if_needed(&mut self, map: &Rc<Replication>) {
         let log_end = map.log_end();
-        if map.broadcast.get() == log_end {
+        if map.broadcast_position.get() == log_end {
             return;
         }
-        if map.holders.borrow().are_many() || !map.node.shared.all_have_version_4() {
-            self.due.insert(map.replica.number, Rc::downgrade(map));
+
+        let needs_broadcasts = map.holders.borrow().are_many() || !map.node.shared.all_have_version_4();
+        if needs_broadcasts {
+            self.queued_maps.insert(map.replica.map_id, Rc::downgrade(map));
         } else {
-            map.broadcast.set(log_end);
+            map.broadcast_position.set(log_end);
         }
     }
 
     /// Broadcasts pending map writes when they are due. The first write is sent immediately, and writes that
     /// follow it are batched into rounds.
     pub(super) fn advance(&mut self, node: &MessagingNode, turn: &mut Turn) {
-        if self.due.is_empty() && self.sent.is_empty()
-            || self.next_round.is_some_and(|next| !turn.has_reached(next))
+        if self.queued_maps.is_empty() && self.last_round.is_empty() {
+            return;
+        }
+        if let Some(next_round) = self.next_round
+            && !turn.is_due_or_wake_at(next_round)
         {
             return;
         }
-        for (spread, maps) in self.sent.drain(..) {
-            if spread.now_or_never() == Some(Err(NotSent::Never(Cause::Busy))) {
-                send_directly(&maps);
-            }
+
+        self.handle_rejections();
+        let sent_bytes = self.send_round(node);
+        if sent_bytes == 0 && self.queued_maps.is_empty() {
+            return;
         }
-        let interval = match self.send_round(node) {
-            0 if self.due.is_empty() => return,
-            // Large broadcasts travel over links, whose queues are limited.
-            bytes if bytes > node.core.config.gossiped_broadcast_size => node.core.config.gossip_interval,
-            // Wait one millisecond per member. This limits the cluster to about 1,000 broadcasts per second,
-            // even if all members write.
-            _ => Duration::from_millis(node.core.view.borrow().alive_count() as u64),
-        };
-        let next_round = turn.now + interval.max(MIN_ROUND_INTERVAL);
-        turn.has_reached(next_round);
+
+        let next_round = turn.now + round_interval(node, sent_bytes);
+        turn.wake_at(next_round);
         self.next_round = Some(next_round);
     }
 
-    pub(super) fn is_due(&self, map: &Replication) -> bool {
-        self.due.contains_key(&map.replica.number)
+    /// Falls back to direct sends for the broadcasts of the last round that a full queue has rejected.
+    fn handle_rejections(&mut self) {
+        for SentBroadcast { outcome, maps } in self.last_round.drain(..) {
+            let is_rejected = outcome.now_or_never() == Some(Err(NotSent::Never(Cause::Busy)));
+            if is_rejected {
+                send_directly(&maps);
+            }
+        }
+    }
+
+    pub(super) fn is_queued(&self, map: &Replication) -> bool {
+        self.queued_maps.contains_key(&map.replica.map_id)
     }
 
     /// Sends one round of broadcasts, and returns the number of bytes sent.
     pub(super) fn send_round(&mut self, node: &MessagingNode) -> usize {
-        let (mut total, mut writes) = (0, 0);
-        for _ in 0..MAX_ROUND {
-            if self.due.is_empty() || writes >= MAX_ROUND_WRITES {
+        let mut sent_bytes = 0;
+        let mut sent_writes = 0;
+        for _ in 0..MAX_ROUND_BROADCASTS {
+            if self.queued_maps.is_empty() || sent_writes >= MAX_ROUND_WRITES {
                 break;
             }
             let (changes, maps) = self.take_changes();
-            if changes.0.is_empty() {
+            if changes.is_empty() {
                 continue;
             }
-            writes += changes.0.iter().map(|changes| changes.writes.len()).sum::<usize>();
-            let spread = peer_message::encode(&changes).and_then(|bytes| {
-                total += bytes.len();
-                node.broadcast(Changes::KIND, Broadcast::new(bytes))
-            });
-            match spread {
-                Ok(spread) => self.sent.push((spread, maps)),
-                Err(_) => {
-                    node.core.counters.drop(DropReason::Undelivered);
-                    send_directly(&maps);
+            sent_writes += changes.iter().map(|map_changes| map_changes.writes.len()).sum::<usize>();
+
+            let result = match peer_message::encode(&Changes(changes)) {
+                Ok(bytes) => {
+                    sent_bytes += bytes.len();
+                    node.broadcast(Changes::KIND, Broadcast::new(bytes))
                 }
+                Err(error) => Err(error),
+            };
+            if let Ok(outcome) = result {
+                self.last_round.push(SentBroadcast { outcome, maps });
+            } else {
+                node.core.counters.drop(DropReason::Undelivered);
+                send_directly(&maps);
             }
         }
-        total
+        sent_bytes
     }
 
-    /// Takes as many pending map writes as fit into one broadcast. Returns the broadcast message, and the
-    /// maps to which those writes belong.
-    fn take_changes(&mut self) -> (Changes, Vec<Weak<Replication>>) {
-        let (mut changes, mut maps, mut size) = (Vec::new(), Vec::new(), 0);
-        while let Some((_, first)) = self.due.first_key_value() {
-            let Some(map) = first.upgrade() else {
-                self.due.pop_first();
+    /// Takes as many pending map writes as fit into one broadcast. Also returns the maps to which those writes
+    /// belong.
+    fn take_changes(&mut self) -> (Vec<MapChanges>, Vec<Weak<Replication>>) {
+        let mut changes = Vec::new();
+        let mut maps = Vec::new();
+        let mut used_bytes = 0;
+        while let Some((_, first_map)) = self.queued_maps.first_key_value() {
+            let Some(map) = first_map.upgrade() else {
+                self.queued_maps.pop_first();
                 continue;
             };
-            let Some(room) = map.page_size(usize::MAX).checked_sub(size) else { break };
-            let contents = map.replica.contents();
-            if map.broadcast.get() < contents.log.start() {
-                map.send_directly_before.set(contents.log.start());
-            }
-            let (writes, end) = contents.batch(map.broadcast.get(), room);
-            let is_done = end >= contents.log.end() || end == map.broadcast.get();
-            map.broadcast.set(if is_done { contents.log.end() } else { end });
-            map.replica.schedule();
+            let Some(free_bytes) = map.max_page_size(usize::MAX).checked_sub(used_bytes) else { break };
+
+            let (writes, is_map_done) = take_writes(&map, free_bytes);
             if !writes.is_empty() {
-                size += OVERHEAD
-                    + map.replica.name.len()
-                    + writes.iter().map(|write| write.size()).sum::<usize>();
+                let write_bytes: usize = writes.iter().map(Write::size).sum();
+                used_bytes += MAP_CHANGES_OVERHEAD + map.replica.name.len() + write_bytes;
                 changes.push(MapChanges { name: map.name(), fingerprint: map.replica.fingerprint, writes });
                 maps.push(Rc::downgrade(&map));
             }
-            if !is_done {
+
+            if !is_map_done {
                 break;
             }
-            self.due.pop_first();
+            self.queued_maps.pop_first();
         }
-        (Changes(changes), maps)
+        (changes, maps)
     }
 }
 
-/// Handles a failed broadcast by scheduling its writes to be sent directly to each replica.
+/// Takes the next writes to broadcast from the write log of `map`. Also returns whether these are the last writes.
+fn take_writes(map: &Replication, max_bytes: usize) -> (Vec<Write>, bool) {
+    let contents = map.replica.contents();
+    let start = map.broadcast_position.get();
+    // Writes that have left the log can no longer be broadcast.
+    if start < contents.log.start() {
+        map.send_directly_before.set(contents.log.start());
+    }
+
+    let (writes, end) = contents.batch(start, max_bytes);
+    let is_done = end >= contents.log.end() || end == start;
+    map.broadcast_position.set(if is_done { contents.log.end() } else { end });
+    map.replica.schedule();
+    (writes, is_done)
+}
+
+/// Returns the delay after a round that has sent `sent_bytes`.
+fn round_interval(node: &MessagingNode, sent_bytes: usize) -> Duration {
+    let interval = if sent_bytes > node.core.config.gossiped_broadcast_size {
+        // Large broadcasts travel over links, whose queues are limited.
+        node.core.config.gossip_interval
+    } else {
+        // Wait one millisecond per member. This limits the cluster to about 1,000 broadcasts per second,
+        // even if all members write.
+        let members = node.core.view.borrow().alive_count();
+        Duration::from_millis(members as u64)
+    };
+    interval.max(MIN_ROUND_INTERVAL)
+}
+
+/// Handles a failed broadcast by scheduling its writes to be sent directly to each holder.
 ///
 /// Large broadcasts share a single queue limit, and one slow member can exhaust that limit. Each link has its
 /// own limit, so direct sends can still succeed.
 fn send_directly(maps: &[Weak<Replication>]) {
     for map in maps.iter().filter_map(Weak::upgrade) {
-        map.send_directly_before.set(map.broadcast.get());
+        map.send_directly_before.set(map.broadcast_position.get());
         map.replica.schedule();
     }
 }

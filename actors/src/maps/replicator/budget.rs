@@ -1,9 +1,10 @@
 //! The memory budget of this node's copy of a shared map. A map either has its own budget or shares
-//! `max_shared_state` with other maps.
+//! `max_shared_state` with other maps, in which case the budget is called *pooled*.
 
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use memberlist_protocol::sync::lww_map::{Applied, NoRoom, Room, Write};
+use memberlist_protocol::sync::lww_map::{Applied, LwwMap, NoRoom, Room, Write};
 
 use super::contents::Contents;
 use super::options::Budget;
@@ -19,12 +20,12 @@ impl Replica {
     /// Applies a write from a peer or a file to the map if the result fits into the map's memory budget.
     pub(super) fn apply(&self, contents: &mut Contents, write: Write) -> Result<Applied, NoRoom> {
         let room = self.room(contents, Writer::Peer);
-        self.account(contents, |contents| contents.apply(write, room))
+        self.with_accounting(contents, |contents| contents.apply(write, room))
     }
 
     /// Returns by how much a write from `writer` may grow the map.
     pub(super) fn room(&self, contents: &Contents, writer: Writer) -> Room {
-        // Other entries make room afterwards, but a single write must not displace most of them.
+        // An evicting map drops other entries afterwards, but a single write must not displace most of them.
         if self.options.eviction.is_some() {
             return Room::Memory(self.budget() / 4);
         }
@@ -51,6 +52,11 @@ impl Replica {
         }
     }
 
+    /// Returns the size of `map` in the measure of this map's budget, in bytes.
+    pub(super) fn budgeted_size(&self, map: &LwwMap) -> usize {
+        if self.options.has_own_budget() { map.memory() } else { map.size() }
+    }
+
     pub(super) fn budget_used(&self, contents: &Contents) -> usize {
         match self.options.budget {
             Budget::Own(_) => contents.map.memory(),
@@ -63,25 +69,34 @@ impl Replica {
         contents.map.protected_memory().unwrap_or_else(|| self.budget_used(contents))
     }
 
-    /// Runs `change` on the map's contents, and then evicts entries if necessary. If the map shares the `max_shared_state` budget with other maps,
-    /// also updates the total byte and tombstone counts of those maps.
-    pub(super) fn account<R>(&self, contents: &mut Contents, change: impl FnOnce(&mut Contents) -> R) -> R {
-        let (bytes, tombstones) = (contents.map.size(), contents.map.tombstones());
+    /// Runs `change` on the map's contents, and then evicts entries if necessary. If the budget is pooled, also
+    /// updates the total byte and tombstone counts of the pool.
+    pub(super) fn with_accounting<R>(
+        &self,
+        contents: &mut Contents,
+        change: impl FnOnce(&mut Contents) -> R,
+    ) -> R {
+        let old_size = contents.map.size();
+        let old_tombstones = contents.map.tombstones();
+
         let result = change(contents);
         if self.options.eviction.is_some() && contents.map.memory() > self.budget() {
             contents.evict(self.budget(), self.now());
         }
+
         if self.options.budget == Budget::Pooled {
-            for (total, before, after) in [
-                (&self.common.pooled_bytes, bytes, contents.map.size()),
-                (&self.common.pooled_tombstones, tombstones, contents.map.tombstones()),
-            ] {
-                if before != after {
-                    // Atomic addition wraps, so this also subtracts.
-                    total.fetch_add(after.wrapping_sub(before), Relaxed);
-                }
-            }
+            update_total(&self.common.pooled_bytes, old_size, contents.map.size());
+            update_total(&self.common.pooled_tombstones, old_tombstones, contents.map.tombstones());
         }
         result
+    }
+}
+
+/// Replaces one map's share of a `total` of all pooled maps.
+#[inline]
+fn update_total(total: &AtomicUsize, old_share: usize, new_share: usize) {
+    if old_share != new_share {
+        // Atomic addition wraps, so this also subtracts.
+        total.fetch_add(new_share.wrapping_sub(old_share), Relaxed);
     }
 }

@@ -1,8 +1,8 @@
-//! Compares this node's wall clock with the clock of another holder of a map.
+//! Compares this node's wall clock with the clock of a *holder*, which is another node that has a map open.
 //!
 //! A new write overrides the writes that its node has seen, even if their timestamps are from a clock that is
 //! ahead. A node never modifies the timestamps that it receives, because they are part of the map's checksum.
-//! A default has the earliest possible timestamp, so it loses on nodes of every version.
+//! A default value has the earliest possible timestamp, so it loses on nodes of every version.
 //!
 //! A write to an unknown key is deferred if it is dated more than an hour in the future. A future-dated write
 //! to an existing key is accepted, so that a node whose own clock is behind still receives removals. A node
@@ -13,12 +13,24 @@
 //! If a node's clock is set back by more than the TTL, the node lowers its expiry cutoff and pulls the
 //! entries again.
 
+use std::time::Instant;
+
 use memberlist_protocol::membership::NodeId;
 
 use super::replica::{MAX_CLOCK_SKEW, MIN_CLOCK_TOLERANCE, Replica};
-use super::replication::{ClockReading, Replication};
+use super::replication::Replication;
 use super::wire::Profile;
 use crate::runtime::{LogLine, log, logs, now};
+
+const MICROS_PER_SECOND: i128 = 1_000_000;
+
+/// The wall clock and the monotonic clock at the same moment.
+#[derive(Clone, Copy)]
+pub(super) struct ClockReading {
+    /// Microseconds since 1970.
+    wall: u64,
+    monotonic: Instant,
+}
 
 impl ClockReading {
     fn of(replica: &Replica) -> Self {
@@ -27,8 +39,9 @@ impl ClockReading {
 
     /// Returns by how many microseconds the wall clock was set forward since the `earlier` reading.
     fn step_since(self, earlier: Self) -> i128 {
-        let elapsed = self.monotonic.saturating_duration_since(earlier.monotonic);
-        i128::from(self.wall) - i128::from(earlier.wall) - elapsed.as_micros() as i128
+        let wall_elapsed = i128::from(self.wall) - i128::from(earlier.wall);
+        let real_elapsed = self.monotonic.saturating_duration_since(earlier.monotonic);
+        wall_elapsed - real_elapsed.as_micros() as i128
     }
 }
 
@@ -36,46 +49,70 @@ impl ClockReading {
 #[derive(Clone, Copy)]
 pub(super) struct ClockSkew {
     /// By how much the peer's clock is ahead, in microseconds.
-    ahead: i128,
+    peer_offset: i128,
     tolerance: i128,
     /// Whether the clocks would agree if this node's clock had not been set since it last agreed with a peer.
     /// It is `None` if this node's clock has never agreed with a peer.
-    pub(super) is_from_own_step: Option<bool>,
+    pub(super) is_from_local_step: Option<bool>,
 }
 
 impl ClockSkew {
     /// Returns whether a third clock is closer to the peer's clock than to this node's clock. Returns `None` if
     /// it agrees with neither.
-    pub(super) fn sides_with_peer(self, own: u64, third: u64) -> Option<bool> {
-        let ahead = i128::from(third) - i128::from(own);
-        let (from_own, from_peer) = (ahead.abs(), (ahead - self.ahead).abs());
-        (from_own.min(from_peer) <= self.tolerance).then_some(from_peer < from_own)
+    pub(super) fn sides_with_peer(self, local_clock: u64, third_clock: u64) -> Option<bool> {
+        let third_offset = i128::from(third_clock) - i128::from(local_clock);
+        let distance_to_local = third_offset.abs();
+        let distance_to_peer = (third_offset - self.peer_offset).abs();
+        if distance_to_local.min(distance_to_peer) > self.tolerance {
+            return None;
+        }
+        Some(distance_to_peer < distance_to_local)
     }
 }
 
 impl Replication {
-    /// Compares the peer's clock with this node's clock, and logs a difference. `sent` is the local time at
+    /// Compares the peer's clock with this node's clock, and logs a difference. `sent_at` is the local time at
     /// which this node sent its request to the peer.
-    pub(super) fn compare_clocks(&self, from: &NodeId, peer: &Profile, sent: u64) -> Option<ClockSkew> {
-        let own = ClockReading::of(&self.replica);
-        let ahead =
-            i128::from(peer.clock.saturating_sub(own.wall)) - i128::from(sent.saturating_sub(peer.clock));
-        let ttl = self.replica.ttl().into_iter().chain(peer.ttl).min();
-        let tolerance = i128::from(ttl.unwrap_or(u64::MAX).clamp(MIN_CLOCK_TOLERANCE, MAX_CLOCK_SKEW));
-        if ahead.abs() <= tolerance {
-            // A clock that is already far off must not become the reference for later steps.
-            if ahead.abs() <= tolerance / 2 {
-                self.agreed_clock.set(Some(own));
-            }
+    pub(super) fn compare_clocks(&self, from: &NodeId, peer: &Profile, sent_at: u64) -> Option<ClockSkew> {
+        let local = ClockReading::of(&self.replica);
+        // The peer read its clock between the request and the response, so any time in that range is no offset.
+        let time_after_response = peer.clock.saturating_sub(local.wall);
+        let time_before_request = sent_at.saturating_sub(peer.clock);
+        let peer_offset = i128::from(time_after_response) - i128::from(time_before_request);
+
+        let tolerance = self.clock_tolerance(peer);
+        let strict_tolerance = tolerance / 2;
+        // A clock that is already far off must not become the reference for later steps.
+        if peer_offset.abs() <= strict_tolerance {
+            self.agreed_clock.set(Some(local));
+        }
+        if peer_offset.abs() <= tolerance {
             return None;
         }
-        let (name, peer_name, seconds_ahead) = (&*self.replica.name, logs::node(from), ahead / 1_000_000);
+
+        self.log_skew(from, peer_offset);
+        let is_from_local_step = self.agreed_clock.get().map(|agreed| {
+            let offset_without_step = peer_offset + local.step_since(agreed);
+            offset_without_step.abs() <= strict_tolerance
+        });
+        Some(ClockSkew { peer_offset, tolerance, is_from_local_step })
+    }
+
+    /// Returns by how many microseconds the clocks may differ: the shorter TTL of the two copies, within limits.
+    fn clock_tolerance(&self, peer: &Profile) -> i128 {
+        let local_ttl = self.replica.ttl().unwrap_or(u64::MAX);
+        let peer_ttl = peer.ttl.unwrap_or(u64::MAX);
+        i128::from(local_ttl.min(peer_ttl).clamp(MIN_CLOCK_TOLERANCE, MAX_CLOCK_SKEW))
+    }
+
+    fn log_skew(&self, from: &NodeId, peer_offset: i128) {
+        let name = &*self.replica.name;
+        let peer = logs::node(from);
+        let seconds_ahead = peer_offset / MICROS_PER_SECOND;
         let line = LogLine::MapClock.of(self.subject_with(from));
         log!(
-            self.node.core, line, warn, name, peer = %peer_name, seconds_ahead,
+            self.node.core, line, warn, name, %peer, seconds_ahead,
             "a holder's clock differs from this node's"
         );
-        let is_explained = |agreed| (ahead + own.step_since(agreed)).abs() <= tolerance / 2;
-        Some(ClockSkew { ahead, tolerance, is_from_own_step: self.agreed_clock.get().map(is_explained) })
     }
 }

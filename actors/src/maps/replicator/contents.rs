@@ -1,4 +1,5 @@
-//! The mutable state of one copy of a map. Times are microseconds since 1970.
+//! The mutable state of one copy of a shared map: its entries, and the records of their changes that replication,
+//! saving and subscribers need. Times are microseconds since 1970.
 
 use std::mem::take;
 
@@ -15,7 +16,7 @@ use crate::runtime::slices::drop_in_background;
 const MAX_EVENTS: usize = 1024;
 
 /// The number of unsaved keys that are tracked in addition to the number of entries.
-const MIN_UNSAVED: usize = 1024;
+const EXTRA_UNSAVED_KEYS: usize = 1024;
 
 pub(super) struct Contents {
     pub(super) map: LwwMap,
@@ -29,7 +30,7 @@ pub(super) struct Contents {
     /// Whether the last update has left expired entries or tombstones for later.
     pub(super) has_expiry_backlog: bool,
     /// The keys that have changed since the last save, or `None` if the next save must write all entries.
-    unsaved: Option<Vec<Key>>,
+    unsaved_keys: Option<Vec<Key>>,
     /// The channel for change events. It is created when the application first subscribes.
     events: Option<broadcast::Sender<MapEvent<Key>>>,
 }
@@ -44,16 +45,15 @@ pub(super) enum Phase {
 
 impl Contents {
     pub(super) fn new(map: LwwMap, origin: u64) -> Self {
-        let (log, history) = (WriteLog::default(), History { origin, gap: None });
         Self {
             map,
-            log,
-            history,
+            log: WriteLog::default(),
+            history: History { origin, gap: None },
             revision: 0,
             visible_changes: 0,
             phase: Phase::Running,
             has_expiry_backlog: false,
-            unsaved: None,
+            unsaved_keys: None,
             events: None,
         }
     }
@@ -61,13 +61,17 @@ impl Contents {
     /// Frees all memory, and closes the event channel.
     pub(super) fn close(&mut self) {
         let len = self.map.len() + self.map.tombstones();
-        drop_in_background((take(&mut self.map), take(&mut self.log), self.unsaved.take()), len);
-        (self.phase, self.events) = (Phase::Closed, None);
+        let collections = (take(&mut self.map), take(&mut self.log), self.unsaved_keys.take());
+        drop_in_background(collections, len);
+
+        self.phase = Phase::Closed;
+        self.events = None;
     }
 
     pub(super) fn subscribe(&mut self) -> broadcast::Receiver<MapEvent<Key>> {
         if self.phase == Phase::Closed {
-            return broadcast::channel(1).1;
+            let (_, closed_receiver) = broadcast::channel(1);
+            return closed_receiver;
         }
         self.events.get_or_insert_with(|| broadcast::Sender::new(MAX_EVENTS)).subscribe()
     }
@@ -88,15 +92,19 @@ impl Contents {
         room: Room,
     ) -> Result<Applied, NoRoom> {
         let (applied, key) = self.map.set(key, value, now, room)?;
-        self.record(applied, self.needs_keys().then(|| key.clone()));
-        if !matches!(applied, Applied::Outdated | Applied::Expired) {
+        let tracked_key = self.needs_keys().then(|| key.clone());
+        self.record(applied, tracked_key);
+
+        let is_stored = !matches!(applied, Applied::Outdated | Applied::Expired);
+        if is_stored {
             self.log.push(key, &self.map);
         }
         Ok(applied)
     }
 
+    /// Returns whether subscribers or the next save need to know which keys have changed.
     fn needs_keys(&self) -> bool {
-        self.events.is_some() || self.unsaved.is_some()
+        self.events.is_some() || self.unsaved_keys.is_some()
     }
 
     /// Records the effect of a write. `key` is set if the map [needs it](Self::needs_keys).
@@ -107,33 +115,41 @@ impl Contents {
             Applied::Written => self.publish(key.clone().map(MapEvent::Written)),
             Applied::Removed => self.publish(key.clone().map(MapEvent::Removed)),
         }
+
         self.revision += 1;
-        self.unsaved.iter_mut().zip(key).for_each(|(unsaved, key)| unsaved.push(key));
+        if let Some(unsaved_keys) = &mut self.unsaved_keys
+            && let Some(key) = key
+        {
+            unsaved_keys.push(key);
+        }
+
         // The list must not grow without limit while the disk hangs.
-        let max = MIN_UNSAVED + self.map.len() + self.map.tombstones();
-        if let Some(keys) = self.unsaved.take_if(|keys| keys.len() > max) {
-            drop_in_background(keys, max);
+        let max_keys = EXTRA_UNSAVED_KEYS + self.map.len() + self.map.tombstones();
+        if let Some(keys) = self.unsaved_keys.take_if(|keys| keys.len() > max_keys) {
+            drop_in_background(keys, max_keys);
         }
     }
 
-    /// Returns the keys that have changed since the last call, or `None` if all entries must be saved. Changes are
-    /// tracked only while the map has at least the size `journal_from`.
+    /// Returns the keys that have changed since the last call, or `None` if all entries must be saved. Further
+    /// changes are tracked only if the map has a size of at least `journal_from` bytes.
     pub(super) fn take_unsaved(&mut self, journal_from: usize) -> Option<Vec<Key>> {
-        std::mem::replace(&mut self.unsaved, (self.map.size() >= journal_from).then(Vec::new))
+        let keys = self.unsaved_keys.take();
+        if self.map.size() >= journal_from {
+            self.unsaved_keys = Some(Vec::new());
+        }
+        keys
     }
 
     /// Evicts entries until the map fits into `budget`.
     pub(super) fn evict(&mut self, budget: usize, now: u64) {
-        let visible_changes = &mut self.visible_changes;
-        self.map.evict(budget, now, |_| *visible_changes += 1);
+        self.map.evict(budget, now, |_| self.visible_changes += 1);
     }
 
     /// Removes all writes with a timestamp earlier than `before`, and rejects such writes from then on.
     pub(super) fn expire(&mut self, before: u64) {
-        let (events, visible_changes) = (&self.events, &mut self.visible_changes);
         self.map.expire_writes(before, |key| {
-            *visible_changes += 1;
-            if let Some(events) = events {
+            self.visible_changes += 1;
+            if let Some(events) = &self.events {
                 let _ = events.send(MapEvent::Expired(key));
             }
         });
@@ -142,72 +158,90 @@ impl Contents {
     /// Removes a write that was restored from an outdated file, without leaving a tombstone.
     pub(super) fn forget(&mut self, write: &Write) {
         self.map.forget(write.key());
-        // A journal cannot express this.
-        self.unsaved = None;
+        // A journal cannot express a removal without a tombstone, so the next save must write all entries.
+        self.unsaved_keys = None;
         self.revision += 1;
+
         if write.value().is_some() {
-            self.publish(Some(MapEvent::Removed(write.shared_key())));
+            let event = MapEvent::Removed(write.shared_key());
+            self.publish(Some(event));
         }
     }
 
     pub(super) fn set_history(&mut self, history: History) {
-        self.revision += u64::from(history != self.history);
-        self.history = history;
+        if history != self.history {
+            self.history = history;
+            self.revision += 1;
+        }
     }
 
-    /// Returns the checksum of the writes from `since` and `cutoffs` onwards.
+    /// Returns the checksum of the writes from the time `since` and the eviction `cutoffs` onwards.
     ///
-    /// If too many writes are older, for example because a peer has a much shorter TTL, this method and the next two
-    /// do not leave them out. The copies then appear to differ, and a repair transfers all newer writes.
+    /// If too many writes are older, for example because a peer has a much shorter TTL, the checksum includes
+    /// them. The copies then appear to differ, and a repair transfers all newer writes.
     pub(super) fn checksum_within(&self, since: u64, cutoffs: Cutoffs) -> u64 {
-        self.map.checksum_within(if self.map.is_quick_to_compare(since) { since } else { 0 }, cutoffs)
+        let since = if self.map.is_quick_to_compare(since) { since } else { 0 };
+        self.map.checksum_within(since, cutoffs)
     }
 
-    pub(super) fn digest_within(&self, since: u64, cutoffs: Cutoffs, max: usize) -> Digest {
+    /// Summarizes the writes from `since` and `cutoffs` onwards for a peer. If too many writes are older, returns
+    /// the empty digest, which requests all of the peer's writes.
+    pub(super) fn digest_within(&self, since: u64, cutoffs: Cutoffs, max_buckets: usize) -> Digest {
         if self.map.is_quick_to_compare(since) {
-            self.map.digest_within(since, cutoffs, max)
+            self.map.digest_within(since, cutoffs, max_buckets)
         } else {
             Digest::default()
         }
     }
 
+    /// Returns the next page of the writes from `since` and `cutoffs` onwards that differ from `peer_digest`. If
+    /// too many writes are older, the digest is ignored, and all writes count as different.
     pub(super) fn page_within(
         &self,
         since: u64,
         cutoffs: Cutoffs,
-        other: &Digest,
+        peer_digest: &Digest,
         after: Option<&[u8]>,
-        max: usize,
+        max_bytes: usize,
     ) -> Page {
-        let other = if self.map.is_quick_to_compare(since) { other } else { &Digest::default() };
-        self.map.page_within(since, cutoffs, other, after, max)
+        let digest = if self.map.is_quick_to_compare(since) { peer_digest } else { &Digest::default() };
+        self.map.page_within(since, cutoffs, digest, after, max_bytes)
     }
 
-    /// Reads a batch of writes from the write log, starting at position `from`. Returns the batch and the
+    /// Reads a batch of writes from the write log, starting at position `start`. Returns the batch and the
     /// start position of the next batch.
     ///
     /// The batch contains only the latest write for each key. Its size is at most `max_bytes`, unless it
     /// consists of a single larger write.
-    pub(super) fn batch(&self, from: u64, max_bytes: usize) -> (Vec<Write>, u64) {
-        let (mut writes, mut bytes, mut end) = (Vec::new(), 0, from);
-        for (after, key) in self.log.since(from) {
-            // An expired write counts too, so that the number of lookups is limited.
+    pub(super) fn batch(&self, start: u64, max_bytes: usize) -> (Vec<Write>, u64) {
+        let mut writes = Vec::new();
+        let mut bytes = 0;
+        let mut end = start;
+        for (position_after, key) in self.log.since(start) {
             let write = self.map.get(key);
+            // An expired write counts too, so that the number of lookups is limited.
             bytes += write.as_ref().map_or(OVERHEAD + key.len(), Write::size);
-            if bytes > max_bytes && end > from {
+            let is_first = end == start;
+            if bytes > max_bytes && !is_first {
                 break;
             }
-            writes.extend(write);
-            end = *after;
+            if let Some(write) = write {
+                writes.push(write);
+            }
+            end = *position_after;
         }
-        writes.sort_unstable_by(|one, other| one.key().cmp(other.key()));
-        writes.dedup_by(|one, other| one.key() == other.key());
+
+        writes.sort_unstable_by(|left, right| left.key().cmp(right.key()));
+        writes.dedup_by(|left, right| left.key() == right.key());
         (writes, end)
     }
 
+    /// Counts a change that readers can see, and sends its event to any subscribers.
     fn publish(&mut self, event: Option<MapEvent<Key>>) {
         self.visible_changes += 1;
-        if let (Some(events), Some(event)) = (&self.events, event) {
+        if let Some(events) = &self.events
+            && let Some(event) = event
+        {
             // This fails only if all receivers were dropped.
             let _ = events.send(event);
         }

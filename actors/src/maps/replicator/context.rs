@@ -9,7 +9,7 @@ use crate::joining::JoiningNode;
 use crate::messaging::context::MessagingNode;
 use crate::runtime::Core;
 
-/// What Replicator and its tasks use.
+/// The parts of the node that the Replicator actor and its tasks use.
 pub(crate) struct MapsNode {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,

@@ -1,11 +1,12 @@
-//! The additional requests between the holders of an evicting map. Each holder evicts according to its own budget,
-//! so a small budget does not affect the other holders. A holder with a small budget asks its peers for the entries
-//! that it may have evicted.
+//! The additional requests between the *holders* of an evicting map, which are the nodes that have the map open.
+//! Each holder evicts according to its own budget, so a small budget does not affect the other holders. A holder
+//! with a small budget asks its peers for the entries that it may have evicted.
 //!
-//! The map of a session store evicts entries instead of refusing writes. Its entries have two classes, and a
-//! holder evicts by raising a cutoff for the write time of one class. As with a TTL, this leaves no
-//! tombstones. A third cutoff applies to the expiry time that each entry has. A holder dates its writes after
-//! those that it has received, up to 15 minutes ahead, so that a slow clock does not cause early evictions.
+//! The map of a session store evicts entries instead of refusing writes. Its entries have two classes, and it
+//! prefers to evict *unprotected* entries rather than *protected* entries. A holder evicts by raising a *cutoff* for
+//! the write time of one class. As with a TTL, this leaves no tombstones. A third cutoff applies to the expiry time
+//! that each entry has. A holder dates its writes after those that it has received, up to 15 minutes ahead, so that
+//! a slow clock does not cause early evictions.
 //!
 //! Each holder has its own cutoffs, and no holder adopts those of another. Before a pull, the two holders
 //! exchange their cutoffs and budgets, and then compare only the entries that both keep. The exchange
@@ -19,7 +20,7 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 
-use super::holders::{Holder, Presence};
+use super::holders::Holder;
 use super::replication::Replication;
 use super::transfer::PullError;
 use super::wire::{Capacity, Compare, Compared, LookUp};
@@ -29,7 +30,15 @@ use crate::runtime::{LogLine, log};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of holders that a lookup tries, one after the other.
-const MAX_ASKED: usize = 2;
+const MAX_LOOKUP_ATTEMPTS: usize = 2;
+
+/// A holder that a lookup can ask. The greatest candidate is the best, so the order of the fields matters.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LookupCandidate {
+    is_unsuspected: bool,
+    budget: Option<u64>,
+    id: NodeId,
+}
 
 impl Replication {
     fn capacity(&self) -> Capacity {
@@ -39,27 +48,40 @@ impl Replication {
 
     /// Asks a peer for the checksum of the writes from `since` onwards that both copies keep. Returns `None` if
     /// one of the copies does not evict.
-    pub(super) async fn compare(&self, from: &NodeId, since: u64) -> Result<Option<Compared>, PullError> {
-        let can_ask = self.holder(from).is_some_and(|holder| holder.reports_sync);
+    pub(super) async fn compare_evicting_copies(
+        &self,
+        from: &NodeId,
+        since: u64,
+    ) -> Result<Option<Compared>, PullError> {
+        let can_ask = self.holder(from).is_some_and(|holder| holder.has_version_5);
         if self.replica.options.eviction.is_none() || !can_ask {
             return Ok(None);
         }
-        let request = Compare { name: self.name(), from: self.instance(), since, capacity: self.capacity() };
-        let compared = self.node.messaging.ask(from, &request, REQUEST_TIMEOUT).await?;
-        compared.iter().for_each(|compared| self.learn_capacity(from, compared.capacity));
-        Ok(compared)
+
+        let request =
+            Compare { name: self.name(), from: self.local_instance(), since, capacity: self.capacity() };
+        let response = self.node.messaging.ask(from, &request, REQUEST_TIMEOUT).await?;
+        if let Some(response) = &response {
+            self.record_capacity(from, response.capacity);
+        }
+        Ok(response)
     }
 
-    pub(super) fn on_compare(&self, request: &Compare) -> Option<Compared> {
-        self.replica.options.eviction?;
-        self.learn_capacity(&request.from.id(), request.capacity);
+    /// Responds to a peer's comparison. Returns `None` if this copy does not evict.
+    pub(super) fn respond_to_compare(&self, request: &Compare) -> Option<Compared> {
+        let is_evicting = self.replica.options.eviction.is_some();
+        if !is_evicting {
+            return None;
+        }
+        self.record_capacity(&request.from.id(), request.capacity);
+
         let capacity = self.capacity();
         let cutoffs = capacity.cutoffs.max(request.capacity.cutoffs);
         let checksum = self.replica.contents().map.checksum_within(request.since, cutoffs);
         Some(Compared { capacity, cutoffs, checksum })
     }
 
-    fn learn_capacity(&self, from: &NodeId, capacity: Capacity) {
+    fn record_capacity(&self, from: &NodeId, capacity: Capacity) {
         if let Some(mut holder) = self.holder(from) {
             holder.budget = Some(capacity.budget);
         }
@@ -69,20 +91,27 @@ impl Replication {
     /// Fails if this copy is not synced yet, and is too small for the protected entries of a synced peer. A
     /// rollout with such a budget then stops, instead of losing the entries when the last old replica leaves.
     pub(super) fn check_capacity(&self, peer: Option<Capacity>) -> Result<(), PullError> {
-        let (own, (lost, kept)) =
-            (self.capacity(), self.replica.peek(|map| (map.evicted().protected, map.len() as u64)));
+        let local = self.capacity();
+        let (evicted, kept) = self.replica.peek(|map| (map.evicted().protected, map.len() as u64));
         let is_too_small = match peer {
             Some(peer) => {
-                own.budget < peer.budget && own.cutoffs.protected > peer.cutoffs.protected && lost > 0
+                let keeps_less = local.cutoffs.protected > peer.cutoffs.protected;
+                local.budget < peer.budget && keeps_less && evicted > 0
             }
             // Version 0.1.3 does not report its budget, and its entries need a little less memory.
-            None => lost > kept / 2,
+            None => evicted > kept / 2,
         };
-        if is_too_small && !self.is_filled() { Err(PullError::Refused(MissingReason::Full)) } else { Ok(()) }
+
+        if is_too_small && !self.is_filled() {
+            return Err(PullError::Refused(MissingReason::Full));
+        }
+        Ok(())
     }
 
-    fn is_larger(&self, holder: &Holder) -> bool {
-        holder.is_synced == Some(true) && holder.budget > Some(self.replica.budget() as u64)
+    /// Returns whether the holder has a synced copy with a larger budget than this copy.
+    fn has_larger_copy(&self, holder: &Holder) -> bool {
+        let local_budget = self.replica.budget() as u64;
+        holder.is_synced == Some(true) && holder.budget.is_some_and(|budget| budget > local_budget)
     }
 
     /// Tells the map's handles whether a lookup can find anything, and logs the loss of protected entries.
@@ -90,17 +119,25 @@ impl Replication {
         if self.replica.options.eviction.is_none() {
             return;
         }
-        let holders = self.holders.borrow();
-        let reachable = || holders.all.values().filter(|holder| holder.presence == Presence::Reachable);
-        self.replica.has_larger_holder.store(reachable().any(|holder| self.is_larger(holder)), Relaxed);
-        let is_unread = |holder: &Holder| self.has_evicting_source.get() && holder.is_unread_source();
-        self.replica.has_unread_holder.store(reachable().any(is_unread), Relaxed);
 
+        let holders = self.holders.borrow();
+        let has_larger_holder = holders.reachable().any(|(_, holder)| self.has_larger_copy(holder));
+        self.replica.has_larger_holder.store(has_larger_holder, Relaxed);
+        let has_unread_holder = self.has_evicting_source.get()
+            && holders.reachable().any(|(_, holder)| holder.is_unread_source());
+        self.replica.has_unread_holder.store(has_unread_holder, Relaxed);
+
+        self.log_new_evictions();
+    }
+
+    fn log_new_evictions(&self) {
         let total = self.replica.contents().map.evicted().protected;
-        let evicted =
-            total - std::mem::replace(&mut lock(&self.replica.health).evictions_in_use, total).min(total);
+        let old_total = std::mem::replace(&mut lock(&self.replica.health).evictions_in_use, total);
+        let evicted = total.saturating_sub(old_total);
+
         if evicted > 0 {
-            let (name, budget) = (&*self.replica.name, self.replica.budget());
+            let name = &*self.replica.name;
+            let budget = self.replica.budget();
             let line = LogLine::MapEvicted.of(self.subject());
             log!(
                 self.node.core,
@@ -115,39 +152,54 @@ impl Replication {
     }
 
     /// Records that this copy has all entries that a synced peer keeps and that fit here.
-    pub(super) fn record_source(&self, from: &NodeId, Cutoffs { unprotected, .. }: Cutoffs) {
+    pub(super) fn record_finished_pull(&self, from: &NodeId, peer_cutoffs: Cutoffs) {
         if let Some(mut holder) = self.holder(from) {
-            holder.is_read = true;
+            holder.has_been_pulled = true;
         }
-        self.has_evicting_source.set(self.has_evicting_source.get() || unprotected > 0);
+        let has_peer_evicted = peer_cutoffs.unprotected > 0;
+        if has_peer_evicted {
+            self.has_evicting_source.set(true);
+        }
     }
 
     /// Asks the holder with the largest budget for the latest writes to `keys`. Returns `None` if holders may have
     /// the writes, but no such holder responds.
     pub(super) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
-        let mut candidates: Vec<_> = {
-            let holders = self.holders.borrow();
-            let reachable = holders.all.iter().filter(|(_, holder)| holder.presence == Presence::Reachable);
-            let useful = reachable.filter(|(_, holder)| self.is_larger(holder) || holder.is_unread_source());
-            useful.map(|(id, holder)| (!holder.is_suspect, holder.budget, id.clone())).collect()
-        };
+        let candidates = self.lookup_candidates();
         if candidates.is_empty() {
             return Some(Vec::new());
         }
-        candidates.sort_unstable();
+
         let request = LookUp { name: self.name(), keys };
-        for (_, _, id) in candidates.iter().rev().take(MAX_ASKED) {
-            if let Ok(Some(writes)) = self.node.messaging.ask(id, &request, REQUEST_TIMEOUT).await {
+        for candidate in candidates.iter().rev().take(MAX_LOOKUP_ATTEMPTS) {
+            let response = self.node.messaging.ask(&candidate.id, &request, REQUEST_TIMEOUT).await;
+            if let Ok(Some(writes)) = response {
                 return Some(writes);
             }
         }
         None
+    }
+
+    /// Returns the holders that may have entries that this copy lacks, with the best candidate last.
+    fn lookup_candidates(&self) -> Vec<LookupCandidate> {
+        let holders = self.holders.borrow();
+        let mut candidates: Vec<_> = holders
+            .reachable()
+            .filter(|(_, holder)| self.has_larger_copy(holder) || holder.is_unread_source())
+            .map(|(id, holder)| LookupCandidate {
+                is_unsuspected: !holder.is_suspect,
+                budget: holder.budget,
+                id: id.clone(),
+            })
+            .collect();
+        candidates.sort_unstable();
+        candidates
     }
 }
 
 impl Holder {
     /// Returns whether the peer had a synced copy before this node, and no pull from it has finished yet.
     fn is_unread_source(&self) -> bool {
-        self.was_synced_first && self.budget.is_some() && !self.is_read
+        self.was_synced_first && self.budget.is_some() && !self.has_been_pulled
     }
 }

@@ -1,4 +1,7 @@
-//! Tracks which revision of a map has been saved to its file.
+//! Tracks which revision of a map has been saved to its files.
+//!
+//! The *base* file has all entries as of some earlier time. A large map appends its later changes to a *journal*,
+//! which a *compaction* merges into the base.
 
 use std::cell::{Cell, RefCell};
 use std::time::Instant;
@@ -16,19 +19,25 @@ const MIN_COMPACTED_LEN: usize = 64 << 10;
 /// If compactions fail or cannot keep up, a journal that is this many times too long makes a save rewrite the base.
 const MAX_JOURNAL_FACTOR: usize = 4;
 
+/// The assumed length of a journal that exists when the map is opened. Any value above zero makes the first save
+/// remove that journal.
+const UNKNOWN_JOURNAL_LEN: usize = 1;
+
 pub(super) struct FileState {
     pub(super) store: MapStore,
     /// A save or a compaction holds this lock while it changes the files.
     pub(super) files: Mutex<Files>,
-    pub(super) job: RefCell<Job>,
-    pub(super) compaction: RefCell<Job>,
+    pub(super) save_job: RefCell<Job>,
+    pub(super) compaction_job: RefCell<Job>,
     pub(super) is_compaction_due: Cell<bool>,
     pub(super) saved: Cell<SavedState>,
     pub(super) saved_at: Cell<Instant>,
     /// The last time at which the saved copy was known to be in sync with peers. Measured in microseconds
     /// since 1970.
     pub(super) last_sync: Cell<u64>,
+    /// The peers whose absence keeps `last_sync` from advancing.
     pub(super) absences: RefCell<Absences>,
+    /// The error of the last save, if that save failed.
     pub(super) last_error: RefCell<Option<String>>,
 }
 
@@ -40,8 +49,8 @@ pub(super) struct Files {
     pub(super) journal_len: usize,
     /// Whether the last change has succeeded. Otherwise the next save rewrites the base.
     pub(super) is_intact: bool,
-    /// During a compaction, the records that were appended since it began.
-    pub(super) tail: Option<Vec<u8>>,
+    /// The encoded records that were appended since the running compaction began, or `None` if none is running.
+    pub(super) records_during_compaction: Option<Vec<u8>>,
 }
 
 impl Files {
@@ -50,7 +59,8 @@ impl Files {
     }
 
     pub(super) fn needs_compaction(&self) -> bool {
-        self.tail.is_none() && self.journal_len > self.max_journal_len()
+        let is_compacting = self.records_during_compaction.is_some();
+        !is_compacting && self.journal_len > self.max_journal_len()
     }
 
     pub(super) fn is_journal_overlong(&self) -> bool {
@@ -63,47 +73,63 @@ impl Files {
 pub(super) struct SavedState {
     pub(super) revision: u64,
     pub(super) is_synced: bool,
-    /// The result of [`Absences::earliest`].
+    /// The time since which some peer has missed writes, from [`Absences::earliest`].
     pub(super) absent_since: Option<u64>,
 }
 
 impl FileState {
-    /// Creates the state of files that have just been read. `has_later_writes` refers to `last_sync`.
+    /// Creates the state of files that have just been read. `has_later_writes` is true if they have writes from
+    /// after `last_sync`.
     pub(super) fn new(store: MapStore, last_sync: u64, has_later_writes: bool, has_journal: bool) -> Self {
+        let journal_len = if has_journal { UNKNOWN_JOURNAL_LEN } else { 0 };
+        let absences = Absences::after_restart(has_later_writes.then_some(last_sync));
+
         Self {
             store,
-            files: Mutex::new(Files { journal_len: has_journal.into(), ..Files::default() }),
-            job: RefCell::default(),
-            compaction: RefCell::default(),
+            files: Mutex::new(Files { journal_len, ..Files::default() }),
+            save_job: RefCell::default(),
+            compaction_job: RefCell::default(),
             is_compaction_due: Cell::new(false),
             saved: Cell::default(),
             saved_at: Cell::new(now()),
             last_sync: Cell::new(last_sync),
-            absences: RefCell::new(Absences::after_restart(has_later_writes.then_some(last_sync))),
+            absences: RefCell::new(absences),
             last_error: RefCell::default(),
         }
     }
 
     pub(super) fn may_have_journal(&self) -> bool {
-        !self.files.try_lock().is_ok_and(|files| files.journal_len == 0)
+        match self.files.try_lock() {
+            Ok(files) => files.journal_len > 0,
+            // A save or a compaction is changing the files.
+            Err(_) => true,
+        }
     }
 
     /// Returns true if the given revision of the map has been saved to its file. Also returns true if the
     /// last save failed and no retry is running.
     pub(super) fn is_settled(&self, revision: u64) -> bool {
-        self.saved.get().revision >= revision
-            || self.last_error.borrow().is_some() && !self.job.borrow().is_running()
+        if self.is_saved(revision) {
+            return true;
+        }
+        self.last_error.borrow().is_some() && !self.save_job.borrow().is_running()
     }
 
     /// Returns an error message if the given revision of the map has not been saved to its file.
-    pub(super) fn error(&self, revision: u64) -> Option<String> {
-        (self.saved.get().revision < revision).then(|| {
-            let error = self.last_error.borrow();
-            format!("cannot save {}: {}", self.store.place(), error.as_deref().unwrap_or("timed out"))
-        })
+    pub(super) fn save_error(&self, revision: u64) -> Option<String> {
+        if self.is_saved(revision) {
+            return None;
+        }
+        let last_error = self.last_error.borrow();
+        let cause = last_error.as_deref().unwrap_or("timed out");
+        Some(format!("cannot save {}: {}", self.store.place(), cause))
     }
 
-    pub(super) fn reset_backoff(&self) {
-        self.job.borrow_mut().reset_backoff();
+    fn is_saved(&self, revision: u64) -> bool {
+        self.saved.get().revision >= revision
+    }
+
+    pub(super) fn reset_save_backoff(&self) {
+        self.save_job.borrow_mut().reset_backoff();
     }
 }

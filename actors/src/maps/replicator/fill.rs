@@ -1,4 +1,6 @@
-//! Decides when this node's copy of a map becomes synced.
+//! Decides when this node's copy of a map becomes synced. To *fill* a copy is to fetch all entries from the
+//! *holders*, which are the other nodes that have the map open. A copy's *expiry cutoff* is the time before which
+//! all of its writes have expired.
 //!
 //! Flushes on other nodes do not wait for an unsynced copy, so that a broken node cannot delay or fail them.
 //! A copy therefore becomes synced in three steps. It fetches all entries, asks the other holders to wait for
@@ -18,8 +20,8 @@ use std::time::Duration;
 use memberlist_protocol::membership::NodeId;
 use tokio::time::timeout_at;
 
-use super::holders::{Holder, Presence};
-use super::replication::{Fill, Replication};
+use super::holders::Holder;
+use super::replication::Replication;
 use super::wire::Profile;
 use crate::public_types::SyncState;
 use crate::runtime::{after, now};
@@ -30,13 +32,23 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long pulls from a holder must fail before its unknown expiry cutoff is disregarded.
 const CUTOFF_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The progress of fetching a map's entries from its other holders.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fill {
+    Incomplete,
+    /// The copy has a synced holder's writes from this time onwards. The time is an expiry cutoff.
+    Since(u64),
+    /// Peers may rely on the copy. The application may do so once the peers know that.
+    Complete,
+}
+
 impl Replication {
     pub(super) fn is_filled(&self) -> bool {
         self.fill.get() == Fill::Complete
     }
 
     /// Returns whether this copy has received all entries that it should have from synced holders.
-    pub(super) fn has_source(&self) -> bool {
+    pub(super) fn has_all_entries(&self) -> bool {
         match self.fill.get() {
             Fill::Incomplete => false,
             Fill::Since(cutoff) => self.is_lowest_cutoff(cutoff),
@@ -47,35 +59,36 @@ impl Replication {
     /// Returns false if a synced holder may have writes from before `cutoff` that this copy would keep.
     /// Otherwise one holder with a short TTL would pass its cutoff on to all later holders.
     fn is_lowest_cutoff(&self, cutoff: u64) -> bool {
-        if cutoff <= self.replica.update(|contents, _| contents.map.expired_before()) {
+        let local_cutoff = self.replica.update(|contents, _| contents.map.expired_before());
+        if cutoff <= local_cutoff {
             return true;
         }
+
         let holders = self.holders.borrow();
         let may_have_older_writes = |holder: &Holder| match holder.expired_before {
-            Some(other) => other < cutoff,
+            Some(holder_cutoff) => holder_cutoff < cutoff,
             // Only a sample of many holders is asked.
-            None if holders.are_many() || holder.is_legacy || holder.has_other_types => false,
-            None => {
-                holder.is_required()
-                    && holder.pulls_fail_since.is_none_or(|since| now() < since + CUTOFF_TIMEOUT)
-            }
+            None if holders.are_many() => false,
+            None => may_still_report_cutoff(holder),
         };
-        let mut reachable = holders.all.values().filter(|holder| holder.presence == Presence::Reachable);
-        !reachable.any(may_have_older_writes)
+        !holders.reachable().any(|(_, holder)| may_have_older_writes(holder))
     }
 
     /// Records and returns the expiry cutoff of a synced peer whose clock agrees with this node's clock.
-    pub(super) fn learn_cutoff(&self, from: &NodeId, peer: &Profile) -> u64 {
+    pub(super) fn record_peer_cutoff(&self, from: &NodeId, peer: &Profile) -> u64 {
         let cutoff = self.replica.update(|contents, now| {
             // The peer's clock may be slightly ahead, which must not shorten the life of entries here.
-            let age = peer.clock.saturating_sub(peer.expired_before);
-            let cutoff = peer.expired_before.min(now.saturating_sub(age));
+            let cutoff_age = peer.clock.saturating_sub(peer.expired_before);
+            let cutoff_on_local_clock = now.saturating_sub(cutoff_age);
+            let cutoff = peer.expired_before.min(cutoff_on_local_clock);
+
             // The map's file may be from a release with a shorter TTL that was rolled back.
             if !self.is_filled() && !self.has_made_room.get() {
                 contents.map.reset_expired_before(cutoff);
             }
             cutoff
         });
+
         if let Some(mut holder) = self.holder(from) {
             holder.expired_before = Some(cutoff);
         }
@@ -86,7 +99,7 @@ impl Replication {
     pub(super) fn record_fill(&self, cutoff: u64) {
         match self.fill.get() {
             Fill::Incomplete => self.fill.set(Fill::Since(cutoff)),
-            Fill::Since(known) => self.fill.set(Fill::Since(known.min(cutoff))),
+            Fill::Since(old_cutoff) => self.fill.set(Fill::Since(old_cutoff.min(cutoff))),
             // This copy started empty, and has now met an older copy.
             Fill::Complete if self.replica.sync_state().is_synced() => {
                 if self.is_lowest_cutoff(cutoff) {
@@ -96,18 +109,21 @@ impl Replication {
             }
             Fill::Complete => {}
         }
-        // Only the search completes a fill, and this pull may have had another cause.
-        let search = &mut self.search.borrow_mut().job;
-        if !search.is_running() {
-            search.reset_backoff();
+
+        // Only the search for holders completes a fill, and this pull may have had another cause.
+        let search_job = &mut self.search.borrow_mut().job;
+        if !search_job.is_running() {
+            search_job.reset_backoff();
         }
     }
 
     /// Keeps entries that have expired on all other holders from coming back after the TTL was raised.
     fn inherit_cutoff(&self, cutoff: u64) {
         self.replica.update(|contents, _| {
-            contents.revision += u64::from(cutoff > contents.map.expired_before());
-            self.replica.account(contents, |contents| contents.expire(cutoff));
+            if cutoff > contents.map.expired_before() {
+                contents.revision += 1;
+            }
+            self.replica.with_accounting(contents, |contents| contents.expire(cutoff));
         });
     }
 
@@ -122,25 +138,38 @@ impl Replication {
 
     /// Notifies the other holders that this copy is complete, and then reports `state` to the application.
     pub(super) async fn become_synced(&self, state: SyncState) {
-        if let Fill::Since(cutoff) = self.fill.replace(Fill::Complete) {
+        let old_fill = self.fill.replace(Fill::Complete);
+        if let Fill::Since(cutoff) = old_fill {
             self.inherit_cutoff(cutoff);
         }
-        self.holders.borrow_mut().all.values_mut().for_each(|holder| holder.pull.reset_backoff());
+
+        // The next turn starts a pull from each holder that needs the notice.
+        for holder in self.holders.borrow_mut().all.values_mut() {
+            holder.pull_job.reset_backoff();
+        }
         self.replica.schedule();
-        let deadline = after(NOTICE_TIMEOUT).into();
-        let is_pending = |holder: &Holder| holder.is_notice_due() && holder.presence == Presence::Reachable;
-        while self.holders.borrow().all.values().any(is_pending)
-            && timeout_at(deadline, self.progress.notified()).await.is_ok()
-        {}
+
+        let deadline = after(NOTICE_TIMEOUT);
+        while self.has_pending_sync_notices() {
+            if timeout_at(deadline.into(), self.turn_ended.notified()).await.is_err() {
+                break;
+            }
+        }
+
         if self.is_filled() {
             self.replica.set_sync_state(state);
         }
     }
+
+    fn has_pending_sync_notices(&self) -> bool {
+        self.holders.borrow().reachable().any(|(_, holder)| holder.is_sync_notice_due())
+    }
 }
 
-impl Holder {
-    /// Returns whether the peer's flushes leave this node out until it is greeted again.
-    pub(super) fn is_notice_due(&self) -> bool {
-        self.needs_sync_notice && self.reports_sync
+/// Returns whether it is worth waiting for a holder whose expiry cutoff is unknown.
+fn may_still_report_cutoff(holder: &Holder) -> bool {
+    if holder.is_legacy || holder.has_other_types || !holder.is_required() {
+        return false;
     }
+    holder.pulls_fail_since.is_none_or(|since| now() < since + CUTOFF_TIMEOUT)
 }

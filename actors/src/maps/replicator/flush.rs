@@ -1,5 +1,9 @@
 //! Waits until other members have received this node's writes to a shared map. An explicit flush uses this
 //! module. So does the handoff that precedes closing the map or leaving the cluster.
+//!
+//! A *holder* is another member that has the map open. A flush is *settled* when it has nothing left to wait for:
+//! each holder has confirmed the writes or is not expected to, and the same applies to the map's file. The
+//! Replicator actor checks this at the end of each *turn*, which is one scheduling pass over the map.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -12,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep_until, timeout_at};
 
 use super::holders::{Holder, Presence, STALL_TIMEOUT};
-use super::replication::{FlushTarget, Replication};
+use super::replication::Replication;
 use super::wire::Receipt;
 use crate::metrics::DropReason;
 use crate::public_types::{FlushReport, MissingReason};
@@ -36,7 +40,7 @@ const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reason why a map is being handed off. The reason determines how long this node waits for another
 /// member to take over the map.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum HandoffReason {
     /// The node is leaving the cluster. During a deploy, a replacement node may be starting, so this node
     /// waits for another member to open the map.
     Leave,
@@ -44,33 +48,99 @@ pub(super) enum Ending {
     Close,
 }
 
+/// The outcome of a handoff.
+pub(super) struct Handoff {
+    pub(super) report: FlushReport,
+    /// Whether dropping this node's copy would lose entries.
+    pub(super) is_lost: bool,
+}
+
+/// The writes that a flush covers.
+#[derive(Clone, Copy)]
+pub(super) struct FlushTarget {
+    /// The end of the write log.
+    position: u64,
+    /// The revision that the file must reach.
+    revision: u64,
+}
+
+/// The holders that a handoff has asked to take over the map.
+struct AskedHolders {
+    awaiting_response: SortedSet<NodeId>,
+    /// The holders whose requests have timed out, each with the time of the next attempt.
+    retry_at: SortedMap<NodeId, Instant>,
+    /// The holders that are leaving or have refused. Asking them again would give the same answer.
+    declined: SortedSet<NodeId>,
+}
+
+impl AskedHolders {
+    fn new() -> Self {
+        Self { awaiting_response: SortedSet::new(), retry_at: SortedMap::new(), declined: SortedSet::new() }
+    }
+
+    fn contains(&self, id: &NodeId) -> bool {
+        self.retry_at.contains_key(id) || self.declined.contains(id) || self.awaiting_response.contains(id)
+    }
+
+    /// Returns whether one of the holders may still accept.
+    fn has_undecided(&self) -> bool {
+        !self.awaiting_response.is_empty() || !self.retry_at.is_empty()
+    }
+
+    fn record_response(&mut self, id: NodeId, receipt: Receipt) {
+        self.awaiting_response.remove(&id);
+        match receipt {
+            Receipt::Refused(MissingReason::Timeout) => {
+                self.retry_at.insert(id, after(HANDOFF_RETRY_BACKOFF));
+            }
+            Receipt::MergedButLeaving | Receipt::Refused(_) => {
+                self.declined.insert(id);
+            }
+            Receipt::Merged | Receipt::NotOpen => {}
+        }
+    }
+}
+
 impl Replication {
     /// Waits until every reachable, synced replica has acknowledged this node's earlier writes. If the map has a
     /// file, also waits until those writes are saved. Stops waiting at `deadline`.
     pub(super) async fn flush(&self, deadline: Instant) -> FlushReport {
-        let (_flushing, start) = (self.flushes.clone(), now());
-        let (position, revision) = {
-            let contents = self.replica.contents();
-            (contents.log.end(), contents.revision)
-        };
-        let is_confirmed = self.holders.borrow().all.values().all(|holder| holder.confirmed >= position);
+        let _flushing = self.flushes.clone();
+        let start = now();
+        let target = self.current_flush_target();
+
+        let is_confirmed =
+            self.holders.borrow().all.values().all(|holder| holder.confirmed >= target.position);
         if !is_confirmed || self.file.get().is_some() {
             // Wait for at least one turn, so that failed requests can be retried before their failure is
             // reported.
             self.replica.schedule();
             self.flush_began.notify_waiters();
-            let target = FlushTarget { position, revision };
-            while timeout_at(deadline.into(), self.settled(target)).await.is_ok() && !self.is_settled(target)
-            {
+            loop {
+                let has_timed_out = timeout_at(deadline.into(), self.until_settled(target)).await.is_err();
+                if has_timed_out || self.is_settled(target) {
+                    break;
+                }
             }
         }
+
+        self.build_flush_report(target, start)
+    }
+
+    fn current_flush_target(&self) -> FlushTarget {
+        let contents = self.replica.contents();
+        FlushTarget { position: contents.log.end(), revision: contents.revision }
+    }
+
+    /// Classifies each holder at the end of a flush that began at `start`.
+    fn build_flush_report(&self, target: FlushTarget, start: Instant) -> FlushReport {
         let mut report = FlushReport::empty(self.replica.sync_state());
         for (id, holder) in self.holders.borrow_mut().all.iter_mut() {
             let has_dropped_writes = holder.dropped_expired_at.is_some_and(|time| time >= start);
-            if holder.confirmed >= position && !has_dropped_writes {
+            if holder.confirmed >= target.position && !has_dropped_writes {
                 report.confirmed.push(id.clone());
             } else if !holder.is_required() && !holder.is_stalled() {
-                // The notice of a stalled holder may be lost, so such a holder may be synced by now.
+                // A stalled holder does not count as unsynced, because its notice that it is synced may be lost.
                 report.unsynced.push(id.clone());
             } else if has_dropped_writes {
                 report.missing.push((id.clone(), MissingReason::Expired));
@@ -84,27 +154,28 @@ impl Replication {
                 }
             }
         }
-        report.save_error = self.file.get().and_then(|file| file.error(revision));
+
+        report.save_error = self.file.get().and_then(|file| file.save_error(target.revision));
         report
     }
 
-    fn is_settled(&self, FlushTarget { position, revision }: FlushTarget) -> bool {
-        self.holders.borrow().all.values().all(|holder| holder.is_settled(position))
-            && self.file.get().is_none_or(|file| file.is_settled(revision))
+    fn is_settled(&self, target: FlushTarget) -> bool {
+        self.holders.borrow().all.values().all(|holder| holder.is_settled(target.position))
+            && self.file.get().is_none_or(|file| file.is_settled(target.revision))
     }
 
     /// Completes after the first turn at whose end `target` is settled.
-    fn settled(&self, target: FlushTarget) -> oneshot::Receiver<()> {
+    fn until_settled(&self, target: FlushTarget) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.waiting_flushes.borrow_mut().push((target, sender));
         receiver
     }
 
-    /// Each response of a holder causes a turn, so waking all flushes would cost a poll for each flush and holder.
+    /// Wakes the settled flushes by dropping their senders. Each response of a holder causes a turn, so waking all
+    /// flushes would cost a poll for each flush and holder.
     pub(super) fn wake_settled_flushes(&self) {
-        self.waiting_flushes
-            .borrow_mut()
-            .retain(|(target, sender)| !sender.is_closed() && !self.is_settled(*target));
+        let mut waiting_flushes = self.waiting_flushes.borrow_mut();
+        waiting_flushes.retain(|(target, sender)| !sender.is_closed() && !self.is_settled(*target));
     }
 
     /// Records that a holder has kept a flush waiting since `start`.
@@ -113,9 +184,11 @@ impl Replication {
         if start + STALL_TIMEOUT <= now() {
             holder.unanswered_since.get_or_insert(start);
         }
-        // The failure detector reports a suspect.
+
+        // A suspect needs no warning here, because the failure detector reports it.
         if holder.is_stalled() && !holder.is_suspect {
-            let (name, peer) = (&*self.replica.name, logs::node(id));
+            let name = &*self.replica.name;
+            let peer = logs::node(id);
             let line = LogLine::MapNotTaken.of(self.subject_with(id));
             log!(
                 self.node.core, line, warn, name, %peer,
@@ -127,61 +200,74 @@ impl Replication {
     /// Hands the map off to another member, and then flushes the map. The handoff is complete once a member
     /// has all of this node's entries. That member must not be leaving. The caller must disable local writes
     /// first.
-    ///
-    /// Returns the flush report and a flag. The flag is true if dropping this node's copy would lose entries.
-    pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {
-        let (deadline, flushing) = (after(within), self.flushes.clone());
+    pub(super) async fn hand_over(&self, within: Duration, reason: HandoffReason) -> Handoff {
+        let deadline = after(within);
+        let flushing = self.flushes.clone();
         self.flush_began.notify_waiters();
-        let _wait =
-            self.node.core.waits.begin(format!("the handoff of the shared value {:?}", &*self.replica.name));
+        let description = format!("the handoff of the shared value {:?}", &*self.replica.name);
+        let _wait = self.node.core.waits.begin(description);
         self.retry_now();
+
         let has_writes = self.replica.peek(|map| map.size() > 0);
-        let is_taken =
-            has_writes && timeout_at(deadline.into(), self.find_successor(ending)).await == Ok(true);
-        let mut report =
-            self.flush(if is_taken { deadline.min(after(LAST_WRITES_TIMEOUT)) } else { deadline }).await;
+        let mut has_successor = false;
+        if has_writes {
+            has_successor = timeout_at(deadline.into(), self.find_successor(reason)).await.unwrap_or(false);
+        }
+
+        let flush_deadline = if has_successor { deadline.min(after(LAST_WRITES_TIMEOUT)) } else { deadline };
+        let mut report = self.flush(flush_deadline).await;
         // Saving the file may take longer than the holders' timeout.
         report.save_error = self.wait_until_saved(deadline).await;
         self.wait_until_compacted(deadline).await;
         drop(flushing);
+
         let is_saved = self.file.get().is_some() && report.save_error.is_none();
         let entries = self.replica.peek(|map| map.len());
-        let is_lost = entries > 0 && !is_taken && !is_saved;
-        if is_lost && ending == Ending::Leave {
-            self.node.core.counters.drop(DropReason::LostMap);
-            let (name, line) = (&*self.replica.name, LogLine::NotHandedOver.of(self.subject()));
-            // A node that stops alone logs all of its losses in one line.
-            if !self.node.core.waits.stops_alone.load(Relaxed) {
-                log!(
-                    self.node.core,
-                    line,
-                    warn,
-                    name,
-                    entries,
-                    "no member confirmed the handoff of a shared value"
-                );
-            }
+        let is_lost = entries > 0 && !has_successor && !is_saved;
+        if is_lost && reason == HandoffReason::Leave {
+            self.report_lost_map(entries);
         }
-        if has_writes && !is_taken {
-            // These holders have refused a part of this node's copy, even if they have its own writes.
-            for holders in [&mut report.confirmed, &mut report.unsynced] {
-                holders.retain(|id| {
-                    let failure = self.holder(id).and_then(|holder| holder.failure);
-                    report.missing.extend(failure.map(|failure| (id.clone(), failure)));
-                    failure.is_none()
-                });
-            }
+        if has_writes && !has_successor {
+            self.list_failed_holders_as_missing(&mut report);
         }
-        (report, is_lost)
+        Handoff { report, is_lost }
     }
 
     fn retry_now(&self) {
         for holder in self.holders.borrow_mut().all.values_mut() {
-            holder.push.reset_backoff();
-            holder.confirm.reset_backoff();
+            holder.push_job.reset_backoff();
+            holder.confirm_job.reset_backoff();
         }
-        self.file.get().inspect(|file| file.reset_backoff());
+        if let Some(file) = self.file.get() {
+            file.reset_save_backoff();
+        }
         self.replica.schedule();
+    }
+
+    fn report_lost_map(&self, entries: usize) {
+        self.node.core.counters.drop(DropReason::LostMap);
+        // A node that stops alone logs all of its losses in one line.
+        if self.node.core.waits.stops_alone.load(Relaxed) {
+            return;
+        }
+
+        let name = &*self.replica.name;
+        let line = LogLine::NotHandedOver.of(self.subject());
+        log!(self.node.core, line, warn, name, entries, "no member confirmed the handoff of a shared value");
+    }
+
+    /// Corrects the report of a failed handoff. A holder with a failure has refused a part of this node's copy,
+    /// even if it has the writes that this node made itself.
+    fn list_failed_holders_as_missing(&self, report: &mut FlushReport) {
+        for ids in [&mut report.confirmed, &mut report.unsynced] {
+            ids.retain(|id| {
+                let failure = self.holder(id).and_then(|holder| holder.failure);
+                if let Some(reason) = failure {
+                    report.missing.push((id.clone(), reason));
+                }
+                failure.is_none()
+            });
+        }
     }
 
     /// Looks for a successor to take over the map, among the members that have the map open. A member that is
@@ -189,58 +275,64 @@ impl Replication {
     ///
     /// Returns true once a successor has all of this node's entries. Returns false if no member can take
     /// them.
-    async fn find_successor(&self, ending: Ending) -> bool {
-        let (mut requests, mut asking) = (FuturesUnordered::new(), SortedSet::new());
-        // Asking a holder that is leaving or has refused would give the same answer again.
-        let (mut retry_at, mut declined) = (SortedMap::<NodeId, Instant>::new(), SortedSet::new());
-        let mut next_search = (ending == Ending::Leave).then(now);
+    async fn find_successor(&self, reason: HandoffReason) -> bool {
+        let mut requests = FuturesUnordered::new();
+        let mut asked = AskedHolders::new();
+        let mut next_search = if reason == HandoffReason::Leave { Some(now()) } else { None };
         loop {
-            retry_at.retain(|_, time| *time > now());
-            let is_candidate = |id: &NodeId| !retry_at.contains_key(id) && !declined.contains(id);
-            while asking.len() < MAX_HANDOFF_CANDIDATES
-                && let Some(id) = self.pick_holder(|id| is_candidate(id) && !asking.contains(id))
-            {
-                asking.insert(id.clone());
+            asked.retry_at.retain(|_, time| *time > now());
+            while asked.awaiting_response.len() < MAX_HANDOFF_CANDIDATES {
+                let Some(id) = self.pick_candidate(&asked) else { break };
+                asked.awaiting_response.insert(id.clone());
                 requests.push(async move { (self.confirm(&id).await, id) });
             }
-            if asking.is_empty() && retry_at.is_empty() {
-                let view = self.node.core.view();
-                let others_stay =
-                    view.alive().any(|other| other.id != view.local().id && !declined.contains(&other.id));
-                if ending == Ending::Close || !others_stay {
+
+            // If no known holder is left, a leaving node waits for another member to open the map.
+            if !asked.has_undecided() {
+                if reason == HandoffReason::Close || !self.has_member_except(&asked.declined) {
                     return false;
                 }
                 if next_search.is_some_and(|time| time <= now()) {
-                    // An introduction can be lost, and a successor that runs version 0.1.2 sends none.
-                    self.ask_all_members();
-                    next_search = (!self.node.shared.all_have_version_4()).then(|| after(SEARCH_INTERVAL));
+                    next_search = self.search_for_new_holders();
                 }
                 // If the map contains only tombstones, do not wait for another member to open it.
                 if !self.has_unasked_members() && self.replica.peek(|map| map.is_empty()) {
                     return false;
                 }
             }
-            let timers = retry_at.values().copied().chain(next_search.filter(|time| *time > now()));
-            let next_timer = timers.min().unwrap_or_else(|| after(Duration::MAX));
+
+            let future_search = next_search.filter(|time| *time > now());
+            let next_timer = asked.retry_at.values().copied().chain(future_search).min();
+            let wake_at = next_timer.unwrap_or_else(|| after(Duration::MAX));
             tokio::select! {
                 biased;
                 Some((receipt, id)) = requests.next() => {
-                    asking.remove(&id);
-                    match receipt {
-                        Receipt::Merged => return true,
-                        Receipt::Refused(MissingReason::Timeout) => drop(retry_at.insert(id, after(HANDOFF_RETRY_BACKOFF))),
-                        Receipt::MergedButLeaving | Receipt::Refused(_) => drop(declined.insert(id)),
-                        Receipt::NotOpen => {}
+                    if receipt == Receipt::Merged {
+                        return true;
                     }
+                    asked.record_response(id, receipt);
                 }
-                () = self.progress.notified() => {}
-                () = sleep_until(next_timer.into()) => {}
+                () = self.turn_ended.notified() => {}
+                () = sleep_until(wake_at.into()) => {}
             }
         }
     }
 
-    fn pick_holder(&self, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
-        self.holders.borrow().pick(&self.node.shared.core, is_wanted)
+    fn pick_candidate(&self, asked: &AskedHolders) -> Option<NodeId> {
+        self.holders.borrow().pick_random(&self.node.shared.core, |id| !asked.contains(id))
+    }
+
+    /// Returns whether the cluster has a live member other than this node and the `excluded` members.
+    fn has_member_except(&self, excluded: &SortedSet<NodeId>) -> bool {
+        let view = self.node.core.view();
+        view.alive().any(|member| member.id != view.local().id && !excluded.contains(&member.id))
+    }
+
+    /// Asks all members whether they have opened the map, because their greetings can be lost. Returns the time
+    /// of the next search, if one is needed for members that run version 0.1.2 and send no greetings.
+    fn search_for_new_holders(&self) -> Option<Instant> {
+        self.ask_all_members();
+        if self.node.shared.all_have_version_4() { None } else { Some(after(SEARCH_INTERVAL)) }
     }
 }
 
@@ -251,7 +343,8 @@ impl Holder {
         let has_failed = match self.failure {
             // Otherwise one stalled holder would make every flush last until its deadline.
             None | Some(MissingReason::Timeout) => self.is_stalled(),
-            Some(_refusal) => self.pushed >= position && !self.confirm.is_running(),
+            // A refusal is final once all writes were sent and no further request is running.
+            Some(_refusal) => self.pushed >= position && !self.confirm_job.is_running(),
         };
         let is_awaited = self.is_required() && self.presence != Presence::Unreachable && !self.is_suspect;
         self.confirmed >= position || !is_awaited || has_failed

@@ -1,11 +1,10 @@
-//! The metrics and warnings of one map.
+//! The metrics and warnings of one shared map. A *holder* is another member that has the map open.
 
 use std::time::Duration;
 
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::{Name, NodeId};
 
-use super::holders::Holder;
 use super::job::Turn;
 use super::replication::Replication;
 use super::writes::Merged;
@@ -14,16 +13,42 @@ use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, Subject, log, logs};
 
 /// How long a peer's copy of the map must differ from this node's copy before a warning is logged.
-const MAX_DIFFERENCE: Duration = Duration::from_secs(60);
+const DIFFERENCE_WARNING_DELAY: Duration = Duration::from_secs(60);
 
 impl Replication {
     /// Updates the map's metrics. Logs a warning if the map is nearly full, or if a peer's copy has differed
     /// for too long.
-    pub(super) fn report(&self, turn: &mut Turn) {
-        let (name, holders) = (&*self.replica.name, self.holders.borrow());
-        let (used, budget) = (self.replica.budget_needed(&self.replica.contents()), self.replica.budget());
+    pub(super) fn report_health(&self, turn: &mut Turn) {
+        self.warn_if_nearly_full();
+        let differing = self.differing_holders(turn);
+        let without_ttl = self.nodes_without_ttl();
+
+        let mut health = lock(&self.replica.health);
+        let has_new_difference = differing.iter().any(|holder| !health.differing_holders.contains(holder));
+        health.holders = self.holders.borrow().members().count() as u64;
+        health.holders_without_ttl = without_ttl;
+        health.differing_holders.clone_from(&differing);
+        drop(health);
+
+        if has_new_difference {
+            let name = &*self.replica.name;
+            let holders = logs::names(&differing);
+            let line = LogLine::MapDiffers.of(self.subject());
+            log!(
+                self.node.core, line, warn[SharedMap], name, %holders,
+                "copies of a shared value have differed for over a minute"
+            );
+        }
+    }
+
+    /// Logs a warning each time that the map grows to 80 % of its budget.
+    fn warn_if_nearly_full(&self) {
+        let used = self.replica.budget_needed(&self.replica.contents());
+        let budget = self.replica.budget();
         let is_nearly_full = used >= budget - budget / 5;
+
         if is_nearly_full && !self.is_nearly_full.get() {
+            let name = &*self.replica.name;
             let line = LogLine::MapNearlyFull.of(self.subject());
             log!(
                 self.node.core,
@@ -36,46 +61,55 @@ impl Replication {
             );
         }
         self.is_nearly_full.set(is_nearly_full);
-
-        let names = |is_named: &mut dyn FnMut(&Holder) -> bool| -> Vec<Name> {
-            let named = holders.all.iter().filter(|(_, holder)| holder.is_member() && is_named(holder));
-            named.map(|(id, _)| id.shared_name().clone()).collect()
-        };
-        let differing = names(&mut |holder| {
-            let since = holder.lacks_writes_since.into_iter().chain(holder.pulls_fail_since).min();
-            since.is_some_and(|since| turn.has_reached(since + MAX_DIFFERENCE))
-        });
-        let has_ttl = self.replica.options.ttl.is_some();
-        let mut without_ttl = Vec::new();
-        if has_ttl || holders.all.values().any(|holder| holder.has_ttl == Some(true)) {
-            without_ttl = names(&mut |holder| holder.is_legacy || holder.has_ttl == Some(false));
-            without_ttl
-                .extend((!has_ttl).then(|| self.node.core.view.borrow().local().id.shared_name().clone()));
-        }
-
-        let mut health = lock(&self.replica.health);
-        let is_new = differing.iter().any(|holder| !health.differing_holders.contains(holder));
-        health.holders = holders.all.values().filter(|holder| holder.is_member()).count() as u64;
-        health.holders_without_ttl = without_ttl;
-        health.differing_holders.clone_from(&differing);
-        drop(health);
-        if is_new {
-            let (line, holders) = (LogLine::MapDiffers.of(self.subject()), logs::names(&differing));
-            log!(
-                self.node.core, line, warn[SharedMap], name, %holders,
-                "copies of a shared value have differed for over a minute"
-            );
-        }
     }
 
+    /// Returns the holders with which replication has been failing for [`DIFFERENCE_WARNING_DELAY`], in either
+    /// direction.
+    fn differing_holders(&self, turn: &mut Turn) -> Vec<Name> {
+        let mut names = Vec::new();
+        for (id, holder) in self.holders.borrow().members() {
+            let failure_times = [holder.lacks_writes_since, holder.pulls_fail_since];
+            let Some(failing_since) = failure_times.into_iter().flatten().min() else { continue };
+            if turn.is_due_or_wake_at(failing_since + DIFFERENCE_WARNING_DELAY) {
+                names.push(id.shared_name().clone());
+            }
+        }
+        names
+    }
+
+    /// If some copy of the map has a TTL, returns the nodes whose copies have none. This node may be one of them.
+    fn nodes_without_ttl(&self) -> Vec<Name> {
+        let holders = self.holders.borrow();
+        let has_local_ttl = self.replica.options.ttl.is_some();
+        let has_any_ttl = has_local_ttl || holders.all.values().any(|holder| holder.has_ttl == Some(true));
+        if !has_any_ttl {
+            return Vec::new();
+        }
+
+        // A legacy holder runs version 0.1.2, which has no TTLs.
+        let mut names: Vec<_> = holders
+            .members()
+            .filter(|(_, holder)| holder.is_legacy || holder.has_ttl == Some(false))
+            .map(|(id, _)| id.shared_name().clone())
+            .collect();
+        if !has_local_ttl {
+            let local_name = self.node.core.view.borrow().local().id.shared_name().clone();
+            names.push(local_name);
+        }
+        names
+    }
+
+    /// Counts and logs the writes of peer `from` that this copy has refused.
     pub(super) fn report_refusals(&self, from: &NodeId, merged: Merged) {
         let Some(reason) = merged.refusal() else { return };
         let counters = &self.node.core.counters;
         counters.drop_many(DropReason::Unshared, merged.without_room + merged.oversized);
         counters.drop_many(DropReason::DeferredWrite, merged.deferred);
         counters.drop_many(DropReason::ExpiredWrite, merged.expired);
+
         let refused = merged.without_room + merged.oversized + merged.deferred + merged.expired;
-        let (name, peer) = (&*self.replica.name, logs::node(from));
+        let name = &*self.replica.name;
+        let peer = logs::node(from);
         let line = LogLine::MapRefused.of(self.subject_with(from));
         // Only a full map has a finding of its own in `doctor`.
         if reason == MissingReason::Full {
@@ -88,10 +122,12 @@ impl Replication {
         }
     }
 
+    /// Returns the subject of a log line about this map.
     pub(super) fn subject(&self) -> Subject {
         Subject::Map(self.replica.name.clone(), None)
     }
 
+    /// Returns the subject of a log line about this map and one peer.
     pub(super) fn subject_with(&self, peer: &NodeId) -> Subject {
         Subject::Map(self.replica.name.clone(), Some(peer.shared_name().clone()))
     }

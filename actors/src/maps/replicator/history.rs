@@ -5,8 +5,9 @@
 //! marked as *provisional*. They stay provisional in every copy that receives them. A comparison with a more
 //! recent copy decides whether they are kept or dropped.
 //!
-//! Provisional entries are never sent to a holder whose copy is more up to date. Provisional entries become
-//! ordinary entries if no more up-to-date holder appears within another period of `dead_retention`.
+//! Provisional entries are never sent to a *holder* (another node that has the map open) whose copy is more up to
+//! date. Provisional entries become ordinary entries if no more up-to-date holder appears within another period of
+//! `dead_retention`.
 //!
 //! Another holder counts as more up to date than the file only if its data has an unbroken history. That is,
 //! the holder's data must derive from a copy that already existed at the file's last sync. A node that
@@ -61,13 +62,13 @@ impl History {
     ///
     /// If so, returns a cutoff time. This copy must then drop each write that is older than the cutoff,
     /// unless the other copy also has the key.
-    pub(super) fn yields_to(&self, other: &Self, retention: u64) -> Option<u64> {
+    pub(super) fn outdated_before(&self, other: &Self, retention: u64) -> Option<u64> {
         let gap = self.gap?;
         // A copy that started empty during the gap never had the entries, so their absence proves nothing.
         let has_seen_entries = other.origin <= gap.last_sync;
-        let has_seen_removals =
-            other.gap.is_none_or(|other| other.last_sync > gap.last_sync.saturating_add(retention));
-        (has_seen_entries && has_seen_removals).then_some(gap.replicated_before())
+        let retention_end = gap.last_sync.saturating_add(retention);
+        let has_seen_removals = other.gap.is_none_or(|other_gap| other_gap.last_sync > retention_end);
+        if has_seen_entries && has_seen_removals { Some(gap.replicated_before()) } else { None }
     }
 
     /// Clears the record of this copy's offline period. This happens one full tombstone retention period
@@ -77,9 +78,11 @@ impl History {
     /// has outdated data too. The copy has never received the writes of its offline period, so its history
     /// begins again at the time of the restore.
     pub(super) fn end_gap(&mut self, now: u64, retention: u64) {
-        let restored_at = |gap: &Gap| gap.provisional_before.saturating_add(retention);
-        if let Some(gap) = self.gap.take_if(|gap| now > restored_at(gap).saturating_add(retention)) {
-            self.origin = restored_at(&gap);
+        let Some(gap) = self.gap else { return };
+        let restored_at = gap.provisional_before.saturating_add(retention);
+        if now > restored_at.saturating_add(retention) {
+            self.gap = None;
+            self.origin = restored_at;
         }
     }
 }
@@ -97,21 +100,21 @@ mod tests {
     #[test]
     fn only_a_file_older_than_the_retention_yields_to_a_running_copy() {
         let running = History { origin: 10, gap: None };
-        assert_eq!(restored(899).yields_to(&running, RETENTION), Some(900));
-        assert_eq!(restored(900).yields_to(&running, RETENTION), None);
-        assert_eq!(running.yields_to(&restored(899), RETENTION), None);
+        assert_eq!(restored(899).outdated_before(&running, RETENTION), Some(900));
+        assert_eq!(restored(900).outdated_before(&running, RETENTION), None);
+        assert_eq!(running.outdated_before(&restored(899), RETENTION), None);
     }
 
     #[test]
     fn copy_that_started_empty_during_the_gap_is_not_fresher() {
-        assert_eq!(restored(500).yields_to(&History { origin: 501, gap: None }, RETENTION), None);
+        assert_eq!(restored(500).outdated_before(&History { origin: 501, gap: None }, RETENTION), None);
     }
 
     #[test]
     fn old_files_are_equals_unless_one_may_have_forgotten_a_tombstone() {
-        assert_eq!(restored(500).yields_to(&restored(600), RETENTION), None);
-        assert_eq!(restored(500).yields_to(&restored(601), RETENTION), Some(501));
-        assert_eq!(restored(601).yields_to(&restored(500), RETENTION), None);
+        assert_eq!(restored(500).outdated_before(&restored(600), RETENTION), None);
+        assert_eq!(restored(500).outdated_before(&restored(601), RETENTION), Some(501));
+        assert_eq!(restored(601).outdated_before(&restored(500), RETENTION), None);
     }
 
     #[test]

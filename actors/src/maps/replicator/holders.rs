@@ -12,13 +12,12 @@ use rand::seq::IteratorRandom;
 use super::job::{Job, Turn};
 use crate::context::NodeShared;
 use crate::public_types::MissingReason;
-use crate::runtime::Core;
-use crate::runtime::now;
+use crate::runtime::{Core, now};
 
 /// Maximum number of peers to which a map's writes are sent directly. If more peers have the map open, writes
 /// are broadcast instead. With that many peers, a connection from every writing node to every replica would
 /// be too costly.
-pub(super) const MAX_DIRECT: usize = 32;
+pub(super) const MAX_DIRECT_HOLDERS: usize = 32;
 
 /// How long this node tracks a peer that has the map open but is not in the member list. If the peer does not
 /// become a member within this time, it is forgotten.
@@ -26,22 +25,27 @@ const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limits the memory used to track peers that have a map open but are not in the member list. The number of
 /// tracked peers per map is capped at the number of live members plus this value.
-const MAX_UNKNOWN: usize = 1024;
+const MAX_UNKNOWN_HOLDERS: usize = 1024;
 
 /// Maximum number of cached results of comparing a peer's key and value types with this node's types.
-const MAX_COMPARED: usize = 8;
+const MAX_TYPE_COMPARISONS: usize = 8;
 
 /// How long a peer may leave this node's writes unconfirmed before flushes stop waiting for the peer.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
 pub(super) struct Holders {
     pub(super) all: SortedMap<NodeId, Holder>,
-    /// A cache of type comparisons. Each entry pairs the fingerprint of a peer's key and value types with a
-    /// flag. The flag is true if those types are compatible with this node's types.
-    compared: VecDeque<(u32, bool)>,
+    /// The most recent type comparisons, newest first.
+    type_comparisons: VecDeque<TypeComparison>,
     /// The revision of the membership view from which each peer's `presence` was last computed.
-    view_rev: Option<u64>,
+    view_revision: Option<u64>,
+}
+
+/// The result of comparing a peer's key and value types with this node's types.
+struct TypeComparison {
+    /// The hash of the peer's types.
+    fingerprint: u32,
+    is_compatible: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,16 +63,16 @@ pub(super) struct Holder {
     /// Whether the peer runs version 0.1.2.
     pub(super) is_legacy: bool,
     /// Whether both nodes have wire version 5, and so notify each other when a copy becomes synced.
-    pub(super) reports_sync: bool,
+    pub(super) has_version_5: bool,
     pub(super) is_suspect: bool,
-    /// Whether the peer's copy is synced, or `None` if the peer has not yet described its copy.
+    /// Whether the peer's copy has completed its initial sync, or `None` if the peer has not yet described its copy.
     pub(super) is_synced: Option<bool>,
     /// Whether the peer's copy was synced while this node's copy was not.
     pub(super) was_synced_first: bool,
     /// Whether this node has described its own copy to the peer as unsynced, and has not corrected that yet.
     pub(super) needs_sync_notice: bool,
-    /// The expiry cutoff of the peer's copy, or `None` until the peer has responded to a greeting. It is
-    /// `u64::MAX` if that copy is unsynced or the clocks disagree.
+    /// The time before which all writes in the peer's copy have expired, or `None` until the peer has responded to
+    /// a greeting. It is `u64::MAX` if that copy is unsynced or the clocks disagree.
     pub(super) expired_before: Option<u64>,
     pub(super) has_other_types: bool,
     /// Whether the peer's copy of the map has a TTL, or `None` if the peer has not yet described its copy in
@@ -78,8 +82,9 @@ pub(super) struct Holder {
     /// The memory budget of the peer's copy, if both copies evict.
     pub(super) budget: Option<u64>,
     /// Whether a pull from the peer's evicting copy has finished.
-    pub(super) is_read: bool,
-    opening: Option<u64>,
+    pub(super) has_been_pulled: bool,
+    /// The id of the peer's copy of the map, or `None` until the peer has reported it.
+    copy_id: Option<u64>,
     /// The log position of the first write that has not yet been sent to the peer.
     pub(super) pushed: u64,
     /// The peer has acknowledged every write before this log position.
@@ -89,9 +94,9 @@ pub(super) struct Holder {
     pub(super) gap_end: u64,
     /// Why the last attempt to replicate writes to the peer failed.
     pub(super) failure: Option<MissingReason>,
-    /// The time since which the peer has been failing to accept this node's writes. The next field,
-    /// `pulls_fail_since`, records the same for the opposite direction: failed fetches of the peer's writes.
+    /// The time since which the peer has been failing to accept this node's writes.
     pub(super) lacks_writes_since: Option<Instant>,
+    /// The time since which this node has been failing to fetch the peer's writes.
     pub(super) pulls_fail_since: Option<Instant>,
     /// When this node sent the first request that the peer left unanswered. It is reset once the peer has
     /// confirmed or refused all writes that were sent to it.
@@ -100,9 +105,12 @@ pub(super) struct Holder {
     /// writes, so it cannot detect this loss. The time is therefore recorded separately.
     pub(super) dropped_expired_at: Option<Instant>,
     pub(super) is_pull_due: bool,
-    pub(super) push: Job,
-    pub(super) confirm: Job,
-    pub(super) pull: Job,
+    /// Sends batches of this node's writes to the peer.
+    pub(super) push_job: Job,
+    /// Asks the peer to pull the writes before `gap_end`.
+    pub(super) confirm_job: Job,
+    /// Fetches the peer's writes.
+    pub(super) pull_job: Job,
 }
 
 impl Holder {
@@ -110,7 +118,7 @@ impl Holder {
         Self {
             presence: Presence::Expected(now() + MEMBERSHIP_TIMEOUT),
             is_legacy: false,
-            reports_sync: false,
+            has_version_5: false,
             is_suspect: false,
             is_synced: None,
             was_synced_first: false,
@@ -120,8 +128,8 @@ impl Holder {
             has_ttl: None,
             max_message: usize::MAX,
             budget: None,
-            is_read: false,
-            opening: None,
+            has_been_pulled: false,
+            copy_id: None,
             pushed: log_end,
             confirmed: 0,
             gap_end: log_end,
@@ -131,9 +139,9 @@ impl Holder {
             unanswered_since: None,
             dropped_expired_at: None,
             is_pull_due: false,
-            push: Job::default(),
-            confirm: Job::default(),
-            pull: Job::default(),
+            push_job: Job::default(),
+            confirm_job: Job::default(),
+            pull_job: Job::default(),
         }
     }
 
@@ -141,33 +149,53 @@ impl Holder {
         !matches!(self.presence, Presence::Expected(_))
     }
 
-    pub(super) fn opening(&self) -> Option<u64> {
-        self.opening
+    pub(super) fn is_reachable(&self) -> bool {
+        self.presence == Presence::Reachable
     }
 
-    /// Records `opening`, the id of the peer's copy of the map. A changed id means that the peer has closed
-    /// and reopened the map, so its replication state is reset.
-    pub(super) fn set_opening(&mut self, opening: u64, log_end: u64) {
-        if self.opening.is_some_and(|known| known != opening) {
-            let Self { presence, reports_sync, is_suspect, .. } = *self;
-            *self = Self { presence, reports_sync, is_suspect, ..Self::new(log_end) };
+    pub(super) fn copy_id(&self) -> Option<u64> {
+        self.copy_id
+    }
+
+    /// Records the id of the peer's copy of the map. A changed id means that the peer has closed and reopened the
+    /// map, so its replication state is reset.
+    pub(super) fn set_copy_id(&mut self, copy_id: u64, log_end: u64) {
+        let has_reopened = self.copy_id.is_some_and(|old_id| old_id != copy_id);
+        if has_reopened {
+            let Self { presence, has_version_5, is_suspect, .. } = *self;
+            *self = Self { presence, has_version_5, is_suspect, ..Self::new(log_end) };
         }
-        self.opening = Some(opening);
+        self.copy_id = Some(copy_id);
+    }
+
+    /// Returns whether the peer no longer has the copy that `earlier_id` identified, if that id was known.
+    pub(super) fn has_replaced_copy(&self, earlier_id: Option<u64>) -> bool {
+        earlier_id.is_some() && self.copy_id != earlier_id
     }
 
     pub(super) fn set_synced(&mut self, is_synced: bool) {
+        let was_unsynced = self.is_synced == Some(false);
+        self.is_synced = Some(is_synced);
+
         // Failures from the time before the sync must not affect the flushes that now wait for the peer.
-        if self.is_synced.replace(is_synced) == Some(false) && is_synced {
-            (self.failure, self.unanswered_since) = (None, None);
-            self.push.reset_backoff();
-            self.confirm.reset_backoff();
+        if was_unsynced && is_synced {
+            self.failure = None;
+            self.unanswered_since = None;
+            self.push_job.reset_backoff();
+            self.confirm_job.reset_backoff();
         }
     }
 
     /// Returns whether a complete flush needs the peer's confirmation. An unsynced peer is left out only if it
     /// will send a notice before its application relies on the copy.
     pub(super) fn is_required(&self) -> bool {
-        !self.reports_sync || self.is_synced != Some(false)
+        let will_send_notice = self.has_version_5 && self.is_synced == Some(false);
+        !will_send_notice
+    }
+
+    /// Returns whether the peer's flushes leave this node out until this node reports that its copy is synced.
+    pub(super) fn is_sync_notice_due(&self) -> bool {
+        self.needs_sync_notice && self.has_version_5
     }
 
     /// Returns whether the peer has left writes unconfirmed for [`STALL_TIMEOUT`].
@@ -179,10 +207,12 @@ impl Holder {
     /// The peer must pull those writes instead.
     pub(super) fn skip_to(&mut self, position: u64) {
         if self.pushed < position {
-            (self.pushed, self.gap_end) = (position, position);
+            self.pushed = position;
+            self.gap_end = position;
         }
     }
 
+    /// Returns whether the peer may lack writes that it can obtain only by pulling from this node.
     pub(super) fn has_gap(&self) -> bool {
         self.confirmed < self.gap_end
     }
@@ -193,37 +223,83 @@ impl Holder {
         self.pushed = self.pushed.max(position);
         if !self.has_gap() {
             self.confirmed = self.pushed;
-            (self.lacks_writes_since, self.unanswered_since) = (None, None);
+            self.lacks_writes_since = None;
+            self.unanswered_since = None;
         }
         self.failure = None;
     }
 
-    /// Records that a request that was sent at `sent` has failed.
-    pub(super) fn fail(&mut self, reason: MissingReason, sent: Instant) {
-        self.unanswered_since =
-            self.unanswered_since.or(Some(sent)).filter(|_| reason == MissingReason::Timeout);
+    /// Records that the peer has merged a batch of writes that ends at log position `end`.
+    pub(super) fn record_merged_batch(&mut self, end: u64) {
+        if !self.has_gap() {
+            self.confirm_up_to(end);
+            return;
+        }
+
+        self.pushed = self.pushed.max(end);
+        // The peer responds again, so it can be asked immediately to fill the gap.
+        if self.failure == Some(MissingReason::Timeout) {
+            self.failure = None;
+            self.confirm_job.reset_backoff();
+        }
+    }
+
+    /// Records that a request has failed.
+    pub(super) fn record_failure(&mut self, reason: MissingReason, sent_at: Instant) {
+        if reason == MissingReason::Timeout {
+            self.unanswered_since.get_or_insert(sent_at);
+        } else {
+            self.unanswered_since = None;
+        }
         self.failure = Some(reason);
         self.lacks_writes_since.get_or_insert_with(now);
+    }
+
+    /// Updates what the membership view shows about the peer `id`. Returns false if the peer has left, is dead, or
+    /// was replaced by a restarted instance.
+    fn update_from_view(&mut self, shared: &NodeShared, view: &View, id: &NodeId) -> bool {
+        let Some(member) = view.get(id.name()).filter(|member| member.id == *id) else {
+            // A peer that has never been a member may still become one.
+            return !self.is_member();
+        };
+        if !member.state.is_present() {
+            return false;
+        }
+
+        let is_unreachable = view.is_unreachable(id.name());
+        self.presence = if is_unreachable { Presence::Unreachable } else { Presence::Reachable };
+        self.is_suspect = member.state == MemberState::Suspect;
+        self.is_legacy = !shared.both_have_version_4(member);
+        self.has_version_5 = shared.both_have_version_5(member);
+        true
     }
 }
 
 impl Holders {
+    /// `local_fingerprint` is the hash of this node's key and value types.
+    pub(super) fn new(local_fingerprint: u32) -> Self {
+        let mut type_comparisons = VecDeque::new();
+        type_comparisons.push_front(TypeComparison { fingerprint: local_fingerprint, is_compatible: true });
+        Self { all: SortedMap::new(), type_comparisons, view_revision: None }
+    }
+
     /// Returns the replication state of peer `id`, creating it if necessary. Returns `None` in these cases:
     ///
     /// - `id` is this node.
     /// - The peer has left or is dead.
     /// - The peer cannot be tracked.
-    pub(super) fn learn(&mut self, shared: &NodeShared, id: &NodeId, log_end: u64) -> Option<&mut Holder> {
+    pub(super) fn track(&mut self, shared: &NodeShared, id: &NodeId, log_end: u64) -> Option<&mut Holder> {
         if !self.all.contains_key(id) {
             let view = shared.core.view();
-            if id.name() == view.local().name()
-                || check_name(id.name()).is_err()
-                || self.all.len() >= view.alive_count() + MAX_UNKNOWN
-            {
+            let is_this_node = id.name() == view.local().name();
+            let max_holders = view.alive_count() + MAX_UNKNOWN_HOLDERS;
+            if is_this_node || check_name(id.name()).is_err() || self.all.len() >= max_holders {
                 return None;
             }
+
             let mut holder = Holder::new(log_end);
-            if !update_presence(shared, &view, id, &mut holder) {
+            let may_be_running = holder.update_from_view(shared, &view, id);
+            if !may_be_running {
                 return None;
             }
             self.all.insert(id.clone(), holder);
@@ -234,60 +310,64 @@ impl Holders {
     /// Updates the reachability of each tracked peer from the membership view, and removes peers that have
     /// left or are dead.
     pub(super) fn follow_view(&mut self, shared: &NodeShared, turn: &mut Turn) {
-        if self.view_rev != Some(shared.core.view.borrow().rev()) {
+        let current_revision = shared.core.view.borrow().rev();
+        if self.view_revision != Some(current_revision) {
             let view = shared.core.view();
-            self.all.retain(|id, holder| update_presence(shared, &view, id, holder));
-            self.view_rev = Some(view.rev());
+            self.all.retain(|id, holder| holder.update_from_view(shared, &view, id));
+            self.view_revision = Some(view.rev());
         }
+
         self.all.retain(|_, holder| match holder.presence {
-            Presence::Expected(until) => !turn.has_reached(until),
+            Presence::Expected(deadline) => !turn.is_due_or_wake_at(deadline),
             Presence::Reachable | Presence::Unreachable => true,
         });
     }
 
+    /// Returns whether the map has too many holders to send its writes to each of them.
     pub(super) fn are_many(&self) -> bool {
-        self.all.len() > MAX_DIRECT
+        self.all.len() > MAX_DIRECT_HOLDERS
+    }
+
+    /// Returns the holders that are in this node's member list.
+    pub(super) fn members(&self) -> impl Iterator<Item = (&NodeId, &Holder)> {
+        self.all.iter().filter(|(_, holder)| holder.is_member())
+    }
+
+    pub(super) fn members_mut(&mut self) -> impl Iterator<Item = (&NodeId, &mut Holder)> {
+        self.all.iter_mut().filter(|(_, holder)| holder.is_member())
+    }
+
+    pub(super) fn reachable(&self) -> impl Iterator<Item = (&NodeId, &Holder)> {
+        self.all.iter().filter(|(_, holder)| holder.is_reachable())
     }
 
     /// Decides at random whether this node should react to an event. This limits the reaction to a sample of
-    /// the nodes that have the map open. On average, `count` of those nodes get `true`.
-    pub(super) fn is_one_of(&self, count: usize, core: &Core) -> bool {
-        self.all.len() <= count || lock(&core.shared_rng).random_range(0..self.all.len()) < count
+    /// the nodes that have the map open. On average, `sample_size` of those nodes get `true`.
+    pub(super) fn draw_sample(&self, sample_size: usize, core: &Core) -> bool {
+        if self.all.len() <= sample_size {
+            return true;
+        }
+        let draw = lock(&core.shared_rng).random_range(0..self.all.len());
+        draw < sample_size
     }
 
-    /// Returns a random reachable peer that has the map open and satisfies `is_wanted`.
-    pub(super) fn pick(&self, core: &Core, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
-        let reachable = self.all.iter().filter(|(_, holder)| holder.presence == Presence::Reachable);
-        reachable.map(|(id, _)| id).filter(|id| is_wanted(id)).choose(&mut *lock(&core.shared_rng)).cloned()
+    /// Returns a random reachable holder that satisfies `is_wanted`.
+    pub(super) fn pick_random(&self, core: &Core, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
+        let candidates = self.reachable().map(|(id, _)| id).filter(|id| is_wanted(id));
+        candidates.choose(&mut *lock(&core.shared_rng)).cloned()
     }
 
     /// Returns whether a peer's key and value types, identified by `fingerprint`, are compatible with this
     /// node's types. Returns `None` if the types have not been compared yet.
     pub(super) fn are_types_compatible(&self, fingerprint: u32) -> Option<bool> {
-        self.compared.iter().find(|(known, _)| *known == fingerprint).map(|(_, is_compatible)| *is_compatible)
+        let comparison = self.type_comparisons.iter().find(|types| types.fingerprint == fingerprint)?;
+        Some(comparison.is_compatible)
     }
 
     pub(super) fn remember_types(&mut self, fingerprint: u32, is_compatible: bool) {
         if self.are_types_compatible(fingerprint).is_none() {
-            self.compared.push_front((fingerprint, is_compatible));
-            self.compared.truncate(MAX_COMPARED);
+            self.type_comparisons.push_front(TypeComparison { fingerprint, is_compatible });
+            self.type_comparisons.truncate(MAX_TYPE_COMPARISONS);
         }
-    }
-}
-
-/// Updates `holder.presence` from the membership view. Returns false if the peer has left, is dead, or was
-/// replaced by a restarted instance.
-fn update_presence(shared: &NodeShared, view: &View, id: &NodeId, holder: &mut Holder) -> bool {
-    match view.get(id.name()).filter(|member| member.id == *id) {
-        Some(member) if member.state.is_present() => {
-            let is_unreachable = view.is_unreachable(id.name());
-            holder.presence = if is_unreachable { Presence::Unreachable } else { Presence::Reachable };
-            holder.is_suspect = member.state == MemberState::Suspect;
-            holder.is_legacy = !shared.both_have_version_4(member);
-            holder.reports_sync = shared.both_have_version_5(member);
-            true
-        }
-        Some(_) => false,
-        None => !holder.is_member(),
     }
 }

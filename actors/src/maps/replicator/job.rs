@@ -1,4 +1,5 @@
-//! Background work that is retried with backoff until it succeeds, one attempt at a time.
+//! The timing of a map's background work. In each [`Turn`], the Replicator actor starts the work that is due.
+//! A [`Job`] is work that is retried with backoff until it succeeds, one attempt at a time.
 
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
@@ -9,10 +10,10 @@ use crate::runtime::now;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The context of one scheduling pass. In each pass, Replicator starts the work that is due for a map. The
-/// context holds the current time and the time at which the next pass is needed.
+/// One scheduling pass over a map.
 pub(super) struct Turn {
     pub(super) now: Instant,
+    /// The earliest time for which another turn has been requested.
     pub(super) next: Option<Instant>,
 }
 
@@ -21,12 +22,17 @@ impl Turn {
         Self { now: now(), next: None }
     }
 
-    /// Returns true if `time` is not in the future. Otherwise requests another scheduling pass at `time`, and
-    /// returns false.
-    pub(super) fn has_reached(&mut self, time: Instant) -> bool {
+    /// Requests another turn at `time`, if that time is in the future.
+    pub(super) fn wake_at(&mut self, time: Instant) {
         if time > self.now {
-            self.next = Some(self.next.map_or(time, |next| next.min(time)));
+            let earliest = self.next.map_or(time, |next| next.min(time));
+            self.next = Some(earliest);
         }
+    }
+
+    /// Returns true if `time` has come. Otherwise requests another turn at `time`, and returns false.
+    pub(super) fn is_due_or_wake_at(&mut self, time: Instant) -> bool {
+        self.wake_at(time);
         time <= self.now
     }
 }
@@ -35,6 +41,7 @@ impl Turn {
 /// success, so a task that panics is also retried.
 #[derive(Default)]
 pub(super) struct Job {
+    /// Refers to the [`Attempt`] that is running, if any.
     attempt: Weak<()>,
     backoff: Option<Backoff>,
     not_before: Option<Instant>,
@@ -51,11 +58,18 @@ impl Job {
     /// Starts an attempt of the operation. Returns `None` if an attempt is already running or the retry
     /// backoff has not elapsed.
     pub(super) fn try_start(&mut self, turn: &mut Turn, max_backoff: Duration) -> Option<Attempt> {
-        if self.is_running() || self.not_before.is_some_and(|time| !turn.has_reached(time)) {
+        if self.is_running() {
             return None;
         }
+        if let Some(not_before) = self.not_before
+            && !turn.is_due_or_wake_at(not_before)
+        {
+            return None;
+        }
+
         let backoff = self.backoff.get_or_insert(Backoff::new(MIN_BACKOFF, max_backoff));
         self.not_before = Some(turn.now + backoff.next_delay());
+
         let attempt = Rc::new(());
         self.attempt = Rc::downgrade(&attempt);
         Some(Attempt(attempt))
@@ -63,6 +77,7 @@ impl Job {
 
     /// Resets the retry backoff, so that the operation can be retried immediately.
     pub(super) fn reset_backoff(&mut self) {
-        (self.backoff, self.not_before) = (None, None);
+        self.backoff = None;
+        self.not_before = None;
     }
 }

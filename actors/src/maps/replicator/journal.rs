@@ -1,4 +1,5 @@
-//! The [journal] of a large map, to which each save appends its changes.
+//! The [journal] of a large map. Such a map has two files: the *base* has all entries as of some earlier time, and
+//! each save appends its changes to the *journal*.
 //!
 //! A *compaction* writes a new base in the background, and shortens the journal. A power failure at any step leaves
 //! files that have every saved change.
@@ -12,27 +13,35 @@ use tokio::time::timeout_at;
 use super::file_state::{FileState, Files};
 use super::replication::Replication;
 use crate::runtime::ThreadError;
-use crate::runtime::store::FileChange;
+use crate::runtime::store::{Base, FileChange};
 
 /// The limits for one record of the journal, which the node's thread encodes in a few milliseconds.
 const MAX_RECORD_KEYS: usize = 8192;
 const MAX_RECORD_BYTES: usize = 2 << 20;
 
 impl Replication {
-    /// Removes some of the `keys`, and returns their writes for one record of the journal.
-    pub(super) fn take_record(&self, keys: &mut Vec<Key>) -> Vec<Write> {
-        let mut taken = keys.split_off(keys.len().saturating_sub(MAX_RECORD_KEYS));
-        taken.sort_unstable();
-        taken.dedup();
-        let (mut taken, mut writes, mut bytes) = (taken.into_iter(), Vec::new(), 0);
+    /// Removes some of the `unsaved_keys`, and returns their writes for one record of the journal.
+    pub(super) fn take_record(&self, unsaved_keys: &mut Vec<Key>) -> Vec<Write> {
+        let first_index = unsaved_keys.len().saturating_sub(MAX_RECORD_KEYS);
+        let mut record_keys = unsaved_keys.split_off(first_index);
+        record_keys.sort_unstable();
+        record_keys.dedup();
+
+        let mut record_keys = record_keys.into_iter();
+        let mut writes = Vec::new();
         self.replica.peek(|map| {
-            while bytes < MAX_RECORD_BYTES
-                && let Some(key) = taken.next()
-            {
-                writes.extend(map.get(&key).inspect(|write| bytes += write.size()));
+            let mut bytes = 0;
+            while bytes < MAX_RECORD_BYTES {
+                let Some(key) = record_keys.next() else { break };
+                if let Some(write) = map.get(&key) {
+                    bytes += write.size();
+                    writes.push(write);
+                }
             }
         });
-        keys.extend(taken);
+
+        // The keys that did not fit are left for the next record.
+        unsaved_keys.extend(record_keys);
         writes
     }
 
@@ -40,68 +49,88 @@ impl Replication {
     pub(super) async fn wait_until_compacted(&self, deadline: Instant) {
         let Some(file) = self.file.get().filter(|file| file.may_have_journal()) else { return };
         file.is_compaction_due.set(true);
-        file.compaction.borrow_mut().reset_backoff();
+        file.compaction_job.borrow_mut().reset_backoff();
         self.replica.schedule();
-        while (file.is_compaction_due.get() || file.compaction.borrow().is_running())
-            && timeout_at(deadline.into(), self.progress.notified()).await.is_ok()
-        {}
+
+        while file.is_compaction_due.get() || file.compaction_job.borrow().is_running() {
+            if timeout_at(deadline.into(), self.turn_ended.notified()).await.is_err() {
+                break;
+            }
+        }
     }
 
     pub(super) async fn compact_and_report(&self) {
         let Some(file) = self.file.get() else { return };
         let result = self.compact(file).await;
-        file.files.lock().await.tail = None;
+        file.files.lock().await.records_during_compaction = None;
         match result {
-            Ok(()) => file.compaction.borrow_mut().reset_backoff(),
-            Err(error) => self.report_failure(file, &error.to_string()),
+            Ok(()) => file.compaction_job.borrow_mut().reset_backoff(),
+            Err(error) => self.report_save_failure(file, &error.to_string()),
         }
     }
 
     async fn compact(&self, file: &FileState) -> Result<(), ThreadError> {
-        {
-            let files = &mut *file.files.lock().await;
-            if files.journal_len == 0 {
-                return Ok(());
-            }
-            files.tail = Some(Vec::new());
+        let mut files = file.files.lock().await;
+        if files.journal_len == 0 {
+            return Ok(());
         }
-        let (_, mut contents) = self.describe(file);
-        contents.writes = self.all_writes().await;
-        let base = file.store.prepare_base(contents).await?;
+        files.records_during_compaction = Some(Vec::new());
+        // Saves continue while the new base is written.
+        drop(files);
 
-        let files = &mut *file.files.lock().await;
-        // Otherwise a save has failed or has rewritten the base in the meantime.
-        let Some(tail) = files.tail.take().filter(|_| files.is_intact) else { return Ok(()) };
-        files.is_intact = false;
-        // Until the journal is replaced, it is valid for both bases.
-        append(file, files, journal::base_record(base.checksum)).await?;
-        file.store.change(FileChange::SwitchBase).await?;
-        (files.base, files.journal_len) = if tail.is_empty() {
-            file.store.change(FileChange::RemoveJournal).await?;
-            (base, 0)
-        } else {
-            let rest = [journal::start(base.checksum), tail].concat();
-            let len = rest.len();
-            file.store.change(FileChange::ReplaceJournal(rest)).await?;
-            (base, len)
-        };
-        files.is_intact = true;
-        Ok(())
+        let (_, mut map_file) = self.describe(file);
+        map_file.writes = self.all_writes().await;
+        let new_base = file.store.prepare_base(map_file).await?;
+
+        let mut files = file.files.lock().await;
+        let new_records = files.records_during_compaction.take();
+        match new_records {
+            Some(records) if files.is_intact => switch_base(file, &mut files, new_base, records).await,
+            // A save has failed or has rewritten the base in the meantime.
+            _ => Ok(()),
+        }
     }
 }
 
-pub(super) async fn append(
+/// Makes the prepared `new_base` the map's base, with a journal that has only the `new_records`.
+async fn switch_base(
     file: &FileState,
     files: &mut Files,
-    mut record: Vec<u8>,
+    new_base: Base,
+    new_records: Vec<u8>,
 ) -> Result<(), ThreadError> {
-    files.tail.iter_mut().for_each(|tail| tail.extend(&record));
-    let is_first = files.journal_len == 0;
-    if is_first {
-        record = [journal::start(files.base.checksum), record].concat();
+    files.is_intact = false;
+    // This record makes the journal valid for both bases, until the journal is replaced.
+    append(file, files, journal::base_record(new_base.checksum)).await?;
+    file.store.change(FileChange::SwitchBase).await?;
+
+    if new_records.is_empty() {
+        file.store.change(FileChange::RemoveJournal).await?;
+        files.journal_len = 0;
+    } else {
+        let new_journal = [journal::start(new_base.checksum), new_records].concat();
+        let journal_len = new_journal.len();
+        file.store.change(FileChange::ReplaceJournal(new_journal)).await?;
+        files.journal_len = journal_len;
     }
-    files.journal_len += record.len();
-    file.store
-        .change(if is_first { FileChange::ReplaceJournal(record) } else { FileChange::Append(record) })
-        .await
+    files.base = new_base;
+    files.is_intact = true;
+    Ok(())
+}
+
+/// Appends an encoded record to the journal, and creates the journal if there is none.
+pub(super) async fn append(file: &FileState, files: &mut Files, record: Vec<u8>) -> Result<(), ThreadError> {
+    if let Some(records) = &mut files.records_during_compaction {
+        records.extend(&record);
+    }
+
+    let change = if files.journal_len == 0 {
+        let new_journal = [journal::start(files.base.checksum), record].concat();
+        files.journal_len = new_journal.len();
+        FileChange::ReplaceJournal(new_journal)
+    } else {
+        files.journal_len += record.len();
+        FileChange::Append(record)
+    };
+    file.store.change(change).await
 }

@@ -33,7 +33,9 @@ pub(crate) struct Pull {
     pub(super) name: String,
     /// The requester's key and value types, as an encoded `Schema`.
     pub(super) types: Vec<u8>,
+    /// A summary of the requester's copy, from which the responder determines the writes that differ.
     pub(super) digest: Digest,
+    /// The key after which the page starts, or `None` for the first page.
     pub(super) after: Option<Vec<u8>>,
 }
 

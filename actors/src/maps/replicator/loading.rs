@@ -1,9 +1,10 @@
-//! Reads a map's files when the map is opened.
+//! Reads a map's files when the map is opened. The *base* file has all entries as of some earlier time. A large map
+//! also has a *journal* with the changes since then.
 
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::time::Duration;
 
-use memberlist_protocol::sync::lww_map::Room;
+use memberlist_protocol::sync::lww_map::{Room, Write};
 use memberlist_protocol::sync::map_file::journal::{self, Replay};
 use memberlist_protocol::sync::map_file::{MapFile, MapFileError};
 use tokio::task::yield_now;
@@ -15,6 +16,7 @@ use super::history::{Gap, History};
 use super::replication::Replication;
 use crate::public_types::ShareError;
 use crate::runtime::slices::drop_in_background;
+use crate::runtime::store::MapStore;
 use crate::runtime::{LogLine, ThreadError, log};
 
 /// The timeout for the disk operations that run when a map is opened. It applies separately to reading the
@@ -22,136 +24,199 @@ use crate::runtime::{LogLine, ThreadError, log};
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of writes that are restored before the node's other actors get to run.
-const RESTORED_PER_TURN: usize = 1024;
+const RESTORE_BATCH_LEN: usize = 1024;
 
 /// The contents of a map's files.
 struct Loaded {
     /// The base, with the changes from the journal.
     file: Option<MapFile>,
     /// The result of replaying the journal, if there is a journal.
-    journal: Option<Replay>,
-}
-
-fn decode(base: Option<Vec<u8>>, journal: Option<Vec<u8>>) -> Result<Loaded, MapFileError> {
-    let Some(base) = base else {
-        return Ok(Loaded { file: None, journal: journal.map(|_| Replay::OtherBase) });
-    };
-    let (mut file, checksum) = (MapFile::read(&base)?, journal::checksum_of(&base));
-    let journal = journal.map(|journal| journal::replay(&mut file, checksum, &journal)).transpose()?;
-    Ok(Loaded { file: Some(file), journal })
+    replay: Option<Replay>,
 }
 
 impl Replication {
     /// Restores this node's copy of the map from its files, and checks that they can be written.
     pub(super) async fn load(&self) -> Result<(), ShareError> {
-        let Some(file) = self.replica.options.file.as_ref().filter(|_| !self.is_loaded()) else {
+        let Some(location) = &self.replica.options.file else { return Ok(()) };
+        if self.is_loaded() {
             return Ok(());
-        };
-        let store = file.open().map_err(|error| ShareError::Thread(error.to_string()))?;
-        let path = store.place().to_owned();
-        let failed = |why: String| ShareError::File { path: path.clone(), why };
-        let unusable = |why: String| failed(format!("{why}; the file was left unchanged"));
-        let loaded =
-            timeout(DISK_TIMEOUT, store.load(decode)).await.unwrap_or(Err(ThreadError::Late(DISK_TIMEOUT)));
-        let loaded = loaded.map_err(|error| failed(format!("cannot read it: {error}")))?;
-        let Loaded { file, journal } = loaded.map_err(|error| unusable(error.to_string()))?;
-        let (last_sync, has_later_writes) = match file {
-            Some(file) => self.restore(file).await.map_err(unusable)?,
-            None => (self.replica.created, false),
-        };
-        if let Some(outcome @ (Replay::Torn | Replay::OtherBase)) = journal {
-            let cause = if outcome == Replay::Torn {
-                "its last write was interrupted"
-            } else {
-                "the file was replaced"
-            };
-            let (name, line) = (&*self.replica.name, LogLine::MapOutdated.of(self.subject()));
-            log!(
-                self.node.core,
-                line,
-                warn,
-                name,
-                path,
-                cause,
-                "ignoring changes in the journal of a shared value"
-            );
         }
-        let file = FileState::new(store, last_sync, has_later_writes, journal.is_some());
-        let saved =
-            timeout(DISK_TIMEOUT, self.save(&file)).await.unwrap_or(Err(ThreadError::Late(DISK_TIMEOUT)));
-        match saved {
-            // A full disk is no mistake in the settings, and does not stop a running node either.
-            Err(ThreadError::Failed(error)) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
-                self.report_save(&file, Some(error.to_string()));
-            }
-            saved => saved.map_err(|error| failed(format!("cannot write it: {error}")))?,
+
+        let store = location.open().map_err(|error| ShareError::Thread(error.to_string()))?;
+        let decoded = with_disk_timeout(store.load(decode))
+            .await
+            .map_err(|error| file_error(&store, format!("cannot read it: {error}")))?;
+        let Loaded { file, replay } = decoded.map_err(|error| unusable_file(&store, &error.to_string()))?;
+
+        let mut last_sync = self.replica.created;
+        let mut has_later_writes = false;
+        if let Some(file) = file {
+            last_sync = file.last_sync;
+            has_later_writes = file.writes.iter().any(|write| write.time() > last_sync);
+            self.restore(file).await.map_err(|why| unusable_file(&store, &why))?;
         }
-        self.file.get_or_init(|| file);
+        if let Some(replay) = replay {
+            self.log_ignored_changes(replay, store.place());
+        }
+
+        let has_journal = replay.is_some();
+        let file_state = FileState::new(store, last_sync, has_later_writes, has_journal);
+        self.save_first_time(&file_state).await?;
+        self.file.get_or_init(|| file_state);
         Ok(())
     }
 
-    /// Restores this node's copy of the map from `file`. On success, returns the time at which the saved copy
-    /// was last in sync with peers, and whether the file has later writes. On failure, returns the reason why
-    /// the file is unusable.
-    async fn restore(&self, file: MapFile) -> Result<(u64, bool), String> {
+    async fn save_first_time(&self, file: &FileState) -> Result<(), ShareError> {
+        match with_disk_timeout(self.save(file)).await {
+            Ok(()) => Ok(()),
+            // A full disk is no mistake in the settings, and does not stop a running node either.
+            Err(ThreadError::Failed(error)) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
+                self.report_save(file, Some(error.to_string()));
+                Ok(())
+            }
+            Err(error) => Err(file_error(&file.store, format!("cannot write it: {error}"))),
+        }
+    }
+
+    /// Logs a warning if the journal could not be replayed in full.
+    fn log_ignored_changes(&self, replay: Replay, path: &str) {
+        let cause = match replay {
+            Replay::Torn => "its last write was interrupted",
+            Replay::OtherBase => "the file was replaced",
+            _ => return,
+        };
+
+        let name = &*self.replica.name;
+        let line = LogLine::MapOutdated.of(self.subject());
+        log!(
+            self.node.core,
+            line,
+            warn,
+            name,
+            path,
+            cause,
+            "ignoring changes in the journal of a shared value"
+        );
+    }
+
+    /// Restores this node's copy of the map from `file`. The error is the reason why the file is unusable.
+    async fn restore(&self, file: MapFile) -> Result<(), String> {
+        self.check_belongs_to_map(&file)?;
+        self.restore_metadata(&file);
+        self.restore_writes(&file.writes).await;
+
+        let len = file.writes.len();
+        drop_in_background(file.writes, len);
+
+        // The budget is checked at the end, because the journal may remove entries of the base.
+        self.check_restored_size()
+    }
+
+    fn check_belongs_to_map(&self, file: &MapFile) -> Result<(), String> {
         let replica = &self.replica;
         if *file.name != *replica.name {
             return Err(format!("it belongs to the shared value {:?}, not {:?}", file.name, &*replica.name));
         }
-        if !self.node.shared.credentials.read().labels.hears(file.label.as_bytes()) {
+
+        let is_label_accepted = self.node.shared.credentials.read().labels.hears(file.label.as_bytes());
+        if !is_label_accepted {
             return Err(
                 "it belongs to a cluster with another label; use `accept_labels` if the label has changed"
                     .into(),
             );
         }
+
         // Ignore the types of a file without entries. An application release may have created the file,
         // failed to open the map, and then been rolled back.
-        if let Some(why) = replica.mismatch(&file.types).filter(|_| !file.writes.is_empty()) {
+        if !file.writes.is_empty()
+            && let Some(why) = replica.type_mismatch(&file.types)
+        {
             return Err(format!("it has incompatible types: {why}"));
         }
-        let has_later_writes = file.writes.iter().any(|write| write.time() > file.last_sync);
-        replica.update(|contents, now| {
+        Ok(())
+    }
+
+    /// Restores everything except the entries.
+    fn restore_metadata(&self, file: &MapFile) {
+        self.replica.update(|contents, now| {
             // Entries that expired during the downtime must stay expired, even if the TTL has been raised.
-            let expired_before =
-                file.ttl.map_or(0, |ttl| now.saturating_sub(ttl)).max(file.expired_before.min(now));
-            contents.expire(expired_before);
+            let cutoff_of_old_ttl = file.ttl.map_or(0, |ttl| now.saturating_sub(ttl));
+            let saved_cutoff = file.expired_before.min(now);
+            contents.expire(cutoff_of_old_ttl.max(saved_cutoff));
+
             let gap = file.gap.map(|(last_sync, provisional_before)| Gap { last_sync, provisional_before });
-            let history = History { origin: file.origin, gap };
+            let saved_history = History { origin: file.origin, gap };
             // With a TTL, no entry outlives the tombstone that removes it.
-            let retention = if file.ttl.is_some() { u64::MAX } else { replica.retention() };
-            contents.set_history(history.restored(file.last_sync, now, retention));
+            let retention = if file.ttl.is_some() { u64::MAX } else { self.replica.retention() };
+            contents.set_history(saved_history.restored(file.last_sync, now, retention));
+
+            // The file may have writes that no running peer has, so each peer must confirm the whole copy.
             if !file.writes.is_empty() {
-                // The file may have writes that no running holder has, so each holder must confirm the copy.
                 contents.log.push_unlisted();
-                self.broadcast.set(contents.log.end());
+                self.broadcast_position.set(contents.log.end());
             }
         });
-        // The budget is checked at the end, because the journal may remove entries of the base.
-        for (number, writes) in file.writes.chunks(RESTORED_PER_TURN).enumerate() {
-            if number > 0 {
+    }
+
+    async fn restore_writes(&self, writes: &[Write]) {
+        let replica = &self.replica;
+        let no_limit = Room::Memory(usize::MAX);
+
+        for (index, batch) in writes.chunks(RESTORE_BATCH_LEN).enumerate() {
+            if index > 0 {
                 yield_now().await;
             }
             replica.update(|contents, _| {
-                for write in writes {
-                    let _ = replica.account(contents, |contents| {
-                        contents.apply(write.clone(), Room::Memory(usize::MAX))
-                    });
+                for write in batch {
+                    let write = write.clone();
+                    let _ = replica.with_accounting(contents, |contents| contents.apply(write, no_limit));
                 }
             });
         }
-        let len = file.writes.len();
-        drop_in_background(file.writes, len);
-        // The files of a full evicting map also have some entries that were evicted before.
-        let is_too_large = replica.update(|contents, _| {
-            replica.budget_used(contents) > replica.limit(Writer::Peer)
-                || contents.map.evicted().protected > contents.map.len() as u64
-        });
-        if is_too_large {
-            return Err(format!(
-                "its entries exceed the budget of {} bytes: raise `max_bytes`",
-                replica.budget()
-            ));
-        }
-        Ok((file.last_sync, has_later_writes))
     }
+
+    fn check_restored_size(&self) -> Result<(), String> {
+        let replica = &self.replica;
+        let is_too_large = replica.update(|contents, _| {
+            let exceeds_limit = replica.budget_used(contents) > replica.limit(Writer::Peer);
+            // The files of a full evicting map also have some entries that were evicted before.
+            let has_evicted_most = contents.map.evicted().protected > contents.map.len() as u64;
+            exceeds_limit || has_evicted_most
+        });
+
+        if is_too_large {
+            let budget = replica.budget();
+            return Err(format!("its entries exceed the budget of {budget} bytes: raise `max_bytes`"));
+        }
+        Ok(())
+    }
+}
+
+/// Decodes the base, and replays the journal on it. An argument is `None` if that file does not exist.
+fn decode(base: Option<Vec<u8>>, journal_bytes: Option<Vec<u8>>) -> Result<Loaded, MapFileError> {
+    let Some(base) = base else {
+        return Ok(Loaded { file: None, replay: journal_bytes.map(|_| Replay::OtherBase) });
+    };
+
+    let mut file = MapFile::read(&base)?;
+    let checksum = journal::checksum_of(&base);
+    let replay = match journal_bytes {
+        Some(bytes) => Some(journal::replay(&mut file, checksum, &bytes)?),
+        None => None,
+    };
+    Ok(Loaded { file: Some(file), replay })
+}
+
+async fn with_disk_timeout<T>(
+    operation: impl Future<Output = Result<T, ThreadError>>,
+) -> Result<T, ThreadError> {
+    timeout(DISK_TIMEOUT, operation).await.unwrap_or(Err(ThreadError::Late(DISK_TIMEOUT)))
+}
+
+fn file_error(store: &MapStore, why: String) -> ShareError {
+    ShareError::File { path: store.place().to_owned(), why }
+}
+
+fn unusable_file(store: &MapStore, why: &str) -> ShareError {
+    file_error(store, format!("{why}; the file was left unchanged"))
 }

@@ -70,7 +70,7 @@ mod writes;
 use self::broadcasts::Broadcasts;
 use self::contents::Phase;
 pub(crate) use self::context::MapsNode;
-use self::flush::Ending;
+use self::flush::HandoffReason;
 use self::job::Turn;
 pub use self::options::MapOptions;
 pub(crate) use self::replica::{Replica, Status};
@@ -80,11 +80,16 @@ use self::replication::Replication;
 /// The state of Replicator, which survives a restart of the actor.
 #[derive(Default)]
 pub(crate) struct ReplicatorState {
-    /// The open maps, keyed by their IDs (`Replica::number`). Each map is stored with the time at which the
-    /// actor must next process it.
-    maps: SortedMap<u64, (Rc<Replication>, Option<Instant>)>,
-    numbers: SortedMap<Name, u64>,
+    /// The open maps, keyed by [`Replica::map_id`].
+    maps: SortedMap<u64, ScheduledMap>,
+    ids_by_name: SortedMap<Name, u64>,
     broadcasts: Broadcasts,
+}
+
+struct ScheduledMap {
+    map: Rc<Replication>,
+    /// When the map needs its next turn, even if nothing changes in the meantime.
+    next_turn: Option<Instant>,
 }
 
 /// The actor that schedules replication for all maps.
@@ -94,156 +99,185 @@ pub(crate) struct Replicator {
     timer: Timer,
     /// A lock that ensures that only one page of map entries is built at a time. A page is a batch of entries
     /// that is sent to a peer.
-    pages: Rc<tokio::sync::Mutex<()>>,
+    page_lock: Rc<tokio::sync::Mutex<()>>,
 }
 
 impl Replicator {
     pub(crate) fn new(node: Rc<MapsNode>, state: Rc<RefCell<ReplicatorState>>) -> Self {
-        Self { node, state, timer: Timer::default(), pages: Rc::default() }
+        Self { node, state, timer: Timer::default(), page_lock: Rc::default() }
     }
 
     fn on_message(&self, message: ToReplicator) {
         match message {
-            ToReplicator::Advance { map } => self.advance(map),
+            ToReplicator::Advance { map } => self.run_turn(map),
             ToReplicator::Flush { map, within, reply } => self.flush(map, within, reply),
             ToReplicator::Refresh { map, within, reply } => self.refresh(map, within, reply),
             ToReplicator::LookUp { map, keys, reply } => {
-                self.report("lookup", map, reply, async |map| map.look_up(keys).await)
+                self.spawn_request("lookup", map, reply, async |map| map.look_up(keys).await);
             }
             ToReplicator::Close { map, within, reply } => self.close(map, within, reply),
             ToReplicator::HandOver { within, reply } => self.hand_over(within, reply),
         }
     }
 
-    fn get(&self, number: u64) -> Option<Rc<Replication>> {
-        self.state.borrow().maps.get(&number).map(|(map, _)| map.clone())
+    fn get(&self, map_id: u64) -> Option<Rc<Replication>> {
+        self.state.borrow().maps.get(&map_id).map(|scheduled| scheduled.map.clone())
     }
 
-    /// Returns the named map if it is loaded and open.
+    /// Returns the named map if it is loaded and has not been closed.
     fn find(&self, name: &str) -> Option<Rc<Replication>> {
-        let number = *self.state.borrow().numbers.get(name)?;
-        self.get(number).filter(|map| map.is_loaded() && !map.replica.status.borrow().is_closed)
+        let map_id = *self.state.borrow().ids_by_name.get(name)?;
+        self.get(map_id).filter(|map| map.is_loaded() && !map.replica.is_closed())
     }
 
+    /// Returns the maps that have not been closed.
     fn maps(&self) -> Vec<Rc<Replication>> {
         let state = self.state.borrow();
-        let maps = state.maps.values().map(|(map, _)| map);
-        maps.filter(|map| !map.replica.status.borrow().is_closed).cloned().collect()
+        let maps = state.maps.values().map(|scheduled| &scheduled.map);
+        maps.filter(|map| !map.replica.is_closed()).cloned().collect()
     }
 
     /// Starts replicating newly opened maps.
     fn add_new_maps(&self) {
         let state = &mut *self.state.borrow_mut();
         for replica in self.node.replicas.all() {
-            state.numbers.insert(replica.name.clone(), replica.number);
-            let entry = state.maps.entry(replica.number);
-            entry.or_insert_with(|| (Rc::new(Replication::new(self.node.clone(), replica)), None));
+            state.ids_by_name.insert(replica.name.clone(), replica.map_id);
+            state.maps.entry(replica.map_id).or_insert_with(|| {
+                let map = Replication::new(self.node.clone(), replica);
+                ScheduledMap { map: Rc::new(map), next_turn: None }
+            });
         }
     }
 
-    fn advance(&self, number: u64) {
-        if self.get(number).is_none() {
+    /// Starts the work that is due for a map, or forgets the map if it has been closed.
+    fn run_turn(&self, map_id: u64) {
+        if self.get(map_id).is_none() {
             self.add_new_maps();
         }
-        let Some(map) = self.get(number) else { return };
+        let Some(map) = self.get(map_id) else { return };
+
         let state = &mut *self.state.borrow_mut();
-        if map.replica.status.borrow().is_closed {
-            state.maps.remove(&number);
-            state.numbers.retain(|_, known| *known != number);
+        if map.replica.is_closed() {
+            state.maps.remove(&map_id);
+            state.ids_by_name.retain(|_, id| *id != map_id);
             return;
         }
+
         let mut turn = Turn::begin();
         // During a burst the map stays marked as scheduled, so that its writers do not wake this thread.
-        if !map.is_in_burst(&mut turn) {
+        let is_postponed = map.postpone_during_burst(&mut turn);
+        if !is_postponed {
             // Do this before reading the log, so that any later write schedules another turn.
             map.replica.begin_turn();
-            state.broadcasts.consider(&map);
+            state.broadcasts.enqueue_if_needed(&map);
             map.advance(&mut turn);
         }
-        state.maps.insert(number, (map, turn.next));
+        state.maps.insert(map_id, ScheduledMap { map, next_turn: turn.next });
     }
 
-    fn flush(&self, number: u64, within: Duration, reply: Reply<FlushReport>) {
-        self.report("flush", number, reply, async move |map| map.flush(after(within)).await);
+    fn flush(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
+        self.spawn_request("flush", map_id, reply, async move |map| map.flush(after(within)).await);
     }
 
-    fn refresh(&self, number: u64, within: Duration, reply: Reply<FlushReport>) {
-        self.report("refresh", number, reply, async move |map| map.refresh(after(within)).await);
+    fn refresh(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
+        self.spawn_request("refresh", map_id, reply, async move |map| map.refresh(after(within)).await);
     }
 
     /// Spawns `task` to serve a request from a map handle, such as a flush. Sends the result
     /// through `reply`. Closing the map or dropping the receiver of `reply` cancels the task.
-    fn report<T: 'static>(
+    fn spawn_request<T: 'static>(
         &self,
         task_name: &'static str,
-        number: u64,
+        map_id: u64,
         mut reply: Reply<T>,
         task: impl AsyncFnOnce(&Replication) -> T + 'static,
     ) {
-        let Some(map) = self.get(number) else { return };
+        let Some(map) = self.get(map_id) else { return };
         self.node.local.spawn(task_name, async move {
-            let report = tokio::select! {
+            let response = tokio::select! {
                 biased;
                 () = reply.closed() => None,
-                report = map.unless_closed(task(&map)) => report,
+                response = map.unless_closed(task(&map)) => response,
             };
-            if let Some(report) = report {
-                let _ = reply.send(report);
+            if let Some(response) = response {
+                let _ = reply.send(response);
             }
         });
     }
 
-    fn close(&self, number: u64, within: Duration, reply: Reply<FlushReport>) {
-        let Some(map) = self.get(number).filter(|map| !map.replica.status.borrow().is_closed) else { return };
+    fn close(&self, map_id: u64, within: Duration, reply: Reply<FlushReport>) {
+        let Some(map) = self.get(map_id) else { return };
+        if map.replica.is_closed() {
+            return;
+        }
         map.replica.update(|contents, _| contents.phase = Phase::Closing);
+
         let state = self.state.clone();
         self.node.local.spawn("close", async move {
             send_last_broadcasts(&state, std::slice::from_ref(&map)).await;
-            if let Some((report, _)) = map.unless_closed(map.hand_over(within, Ending::Close)).await {
+            let handoff = map.unless_closed(map.hand_over(within, HandoffReason::Close)).await;
+            if let Some(handoff) = handoff {
                 map.node.replicas.remove(&map.replica);
-                let _ = reply.send(report);
+                let _ = reply.send(handoff.report);
             }
         });
     }
 
+    /// Hands off all maps because the node is leaving. Replies with the names of the maps that will be lost.
     fn hand_over(&self, within: Duration, reply: Reply<Vec<String>>) {
         let mut maps = self.maps();
         maps.retain(|map| map.is_loaded());
+
         let state = self.state.clone();
         self.node.local.spawn("hand-over", async move {
             send_last_broadcasts(&state, &maps).await;
-            let lost = join_all(maps.iter().map(async |map| {
-                let (_, is_lost) = map.unless_closed(map.hand_over(within, Ending::Leave)).await?;
-                is_lost.then(|| map.name())
-            }));
-            let _ = reply.send(lost.await.into_iter().flatten().collect());
+            let handoffs = maps.iter().map(async |map| {
+                let handoff = map.unless_closed(map.hand_over(within, HandoffReason::Leave)).await?;
+                handoff.is_lost.then(|| map.name())
+            });
+            let lost_names = join_all(handoffs).await.into_iter().flatten().collect();
+            let _ = reply.send(lost_names);
         });
     }
 
-    /// Processes each map whose timer has expired, and then sets the actor's timer to the earliest remaining
-    /// deadline.
+    /// Runs the turns and the broadcast round that are due, and then sets the actor's timer to the earliest
+    /// remaining deadline.
     fn tick(&self) {
         let mut turn = Turn::begin();
-        let is_due =
-            |(number, (_, next)): (&u64, &(_, Option<Instant>))| (*next)?.le(&turn.now).then_some(*number);
-        let due: Vec<_> = self.state.borrow().maps.iter().filter_map(is_due).collect();
-        for number in due {
+        for map_id in self.due_map_ids(turn.now) {
             self.node.core.hooks.fail_point(REPLICATOR, "tick");
-            self.advance(number);
+            self.run_turn(map_id);
         }
+
         let state = &mut *self.state.borrow_mut();
         state.broadcasts.advance(&self.node.messaging, &mut turn);
-        self.timer.set(state.maps.values().filter_map(|(_, next)| *next).chain(turn.next).min());
+
+        let map_deadlines = state.maps.values().filter_map(|scheduled| scheduled.next_turn);
+        let earliest_deadline = map_deadlines.chain(turn.next).min();
+        self.timer.set(earliest_deadline);
+    }
+
+    fn due_map_ids(&self, now: Instant) -> Vec<u64> {
+        let state = self.state.borrow();
+        state
+            .maps
+            .iter()
+            .filter(|(_, scheduled)| scheduled.next_turn.is_some_and(|time| time <= now))
+            .map(|(map_id, _)| *map_id)
+            .collect()
     }
 }
 
 /// Immediately broadcasts the unsent writes of `maps`, without waiting for the next broadcast round.
 async fn send_last_broadcasts(state: &RefCell<ReplicatorState>, maps: &[Rc<Replication>]) {
-    maps.iter().for_each(|map| state.borrow_mut().broadcasts.consider(map));
     for map in maps {
-        while state.borrow().broadcasts.is_due(map) {
+        state.borrow_mut().broadcasts.enqueue_if_needed(map);
+    }
+
+    for map in maps {
+        while state.borrow().broadcasts.is_queued(map) {
             state.borrow_mut().broadcasts.send_round(&map.node.messaging);
-            if state.borrow().broadcasts.is_due(map) {
+            if state.borrow().broadcasts.is_queued(map) {
                 tokio::task::yield_now().await;
             }
         }
@@ -263,19 +297,20 @@ impl Child for Replicator {
             replica.begin_turn();
             replica.schedule();
         }
-        self.maps().iter().for_each(|map| map.ask_all_members());
-        Self::add_stream(
-            Wakeups::new(self.node.shared.mailboxes.replicator.clone(), self.timer.clone(), None),
-            ctx,
-        );
+        for map in &self.maps() {
+            map.ask_all_members();
+        }
+
+        let inbox = self.node.shared.mailboxes.replicator.clone();
+        let wakeups = Wakeups::new(inbox, self.timer.clone(), None);
+        Self::add_stream(wakeups, ctx);
     }
 }
 
 impl StreamHandler<Wakeup> for Replicator {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
-        self.node
-            .core
-            .turn(REPLICATOR, &self.node.shared.mailboxes.replicator, |message| self.on_message(message));
+        let inbox = &self.node.shared.mailboxes.replicator;
+        self.node.core.turn(REPLICATOR, inbox, |message| self.on_message(message));
         self.tick();
     }
 }
@@ -286,13 +321,14 @@ impl Handler<MemberEvent> for Replicator {
     fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
         for map in self.maps() {
             match &event {
-                MemberEvent::Joined { member, .. }
-                    if member.id != self.node.core.view.borrow().local().id =>
-                {
-                    map.member_joined(&member.id);
+                MemberEvent::Joined { member, .. } => {
+                    let is_this_node = member.id == self.node.core.view.borrow().local().id;
+                    if !is_this_node {
+                        map.ask_joined_member(&member.id);
+                    }
                 }
                 MemberEvent::Left { member, .. } | MemberEvent::Dead { member, .. } => {
-                    map.member_gone(&member.id)
+                    map.stop_asking(&member.id);
                 }
                 // A snapshot replaces missed events.
                 MemberEvent::Snapshot(_) => map.ask_all_members(),

@@ -40,6 +40,7 @@ pub struct MapOptions {
     pub(super) budget: Budget,
     pub(super) file: Option<File>,
     pub(super) allows_other_types: bool,
+    /// Whether a peer's write to an unknown key is accepted even if it is dated more than an hour in the future.
     pub(crate) accepts_future_writes: bool,
     /// If set, the map evicts entries instead of refusing writes. It must have a TTL and its own budget.
     pub(crate) eviction: Option<&'static Policy>,
@@ -47,6 +48,7 @@ pub struct MapOptions {
     pub(crate) expires_early: bool,
     /// Whether this node confirms a peer's write only after it has saved the write.
     pub(crate) confirms_when_saved: bool,
+    /// The size from which a persistent map appends its changes to a journal, in bytes.
     pub(crate) journal_from: usize,
     pub(crate) has_readiness_check: bool,
 }
@@ -63,8 +65,8 @@ pub(super) enum Budget {
 #[derive(Clone, Debug)]
 pub(super) enum File {
     Disk(PathBuf),
-    #[cfg(feature = "testing")]
     /// A store, and the name of the file in it.
+    #[cfg(feature = "testing")]
     Memory(MemoryStore, &'static str),
 }
 
@@ -189,22 +191,26 @@ impl MapOptions {
     }
 
     pub(crate) fn check(&self) -> Result<(), ShareError> {
-        let is_reserved =
-            |path: &Path| path.extension().is_some_and(|suffix| suffix == "new" || suffix == "lock");
         if self.ttl.is_some_and(|ttl| ttl < MIN_TTL) {
-            Err(ShareError::Options("the TTL must be at least one millisecond"))
-        } else if matches!(&self.file, Some(File::Disk(path)) if is_reserved(path)) {
-            Err(ShareError::Options(
-                "file names that end in .new or .lock are reserved for saving and locking",
-            ))
-        } else {
-            Ok(())
+            return Err(ShareError::Options("the TTL must be at least one millisecond"));
         }
+        if let Some(File::Disk(path)) = &self.file
+            && has_reserved_extension(path)
+        {
+            return Err(ShareError::Options(
+                "file names that end in .new or .lock are reserved for saving and locking",
+            ));
+        }
+        Ok(())
     }
 
     pub(super) fn has_own_budget(&self) -> bool {
         self.budget != Budget::Pooled
     }
+}
+
+fn has_reserved_extension(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "new" || extension == "lock")
 }
 
 impl Default for MapOptions {

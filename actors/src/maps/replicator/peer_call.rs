@@ -1,5 +1,5 @@
-//! The messages from peers, as one message type of the Replicator. With a type for each of them, the queue
-//! and the pump of a handler would be compiled a dozen times.
+//! Wraps all messages that the Replicator actor receives from peers in one type, [`PeerCall`]. The code that queues
+//! and delivers messages is generic over the message type, and would otherwise be compiled a dozen times.
 
 use actix::dev::{MessageResponse, OneshotSender};
 use actix::{ActorFutureExt, Context, Handler, Message, ResponseActFuture, fut};
@@ -32,6 +32,7 @@ pub(crate) enum PeerCall {
 }
 
 impl Handled for PeerCall {
+    /// Returns the result unchanged, because [`Response`] has already encoded it.
     fn encode_result(result: HandlerResult, _: usize) -> HandlerResult {
         result
     }
@@ -45,21 +46,25 @@ pub(crate) enum Response {
 
 // These functions take the message type `M`, because peers decode the response as an `M::Result`.
 impl Response {
-    fn ready<M: PeerMessage>(result: M::Result, max: usize) -> Self {
-        Self::Ready(HandlerResult::of::<M>(result, max))
+    fn ready<M: PeerMessage>(result: M::Result, max_size: usize) -> Self {
+        Self::Ready(HandlerResult::of::<M>(result, max_size))
     }
 
-    fn pending<M: PeerMessage>(result: ResponseActFuture<Replicator, M::Result>, max: usize) -> Self {
-        Self::Pending(Box::pin(result.map(move |result, _, _| HandlerResult::of::<M>(result, max))))
+    fn pending<M: PeerMessage>(result: ResponseActFuture<Replicator, M::Result>, max_size: usize) -> Self {
+        let encoded = result.map(move |result, _, _| HandlerResult::of::<M>(result, max_size));
+        Self::Pending(Box::pin(encoded))
     }
 }
 
 impl MessageResponse<Replicator, PeerCall> for Response {
     fn handle(self, ctx: &mut Context<Replicator>, reply: Option<OneshotSender<HandlerResult>>) {
-        match (self, reply) {
-            (Self::Ready(result), Some(reply)) => drop(reply.send(result)),
-            (Self::Ready(_), None) => {}
-            (Self::Pending(result), reply) => MessageResponse::<_, PeerCall>::handle(result, ctx, reply),
+        match self {
+            Self::Ready(result) => {
+                if let Some(reply) = reply {
+                    let _ = reply.send(result);
+                }
+            }
+            Self::Pending(result) => MessageResponse::<_, PeerCall>::handle(result, ctx, reply),
         }
     }
 }
@@ -68,41 +73,46 @@ impl Handler<PeerCall> for Replicator {
     type Result = Response;
 
     fn handle(&mut self, call: PeerCall, _: &mut Context<Self>) -> Response {
-        let max = self.node.core.config.max_message_size;
+        let max_size = self.node.core.config.max_message_size;
+
         match call {
-            PeerCall::Greet(greet) => Response::ready::<Greet>(self.on_greet(greet), max),
-            PeerCall::Fetch(fetch) => {
-                Response::pending::<Fetch>(self.on_fetch(fetch, Cutoffs::default()), max)
+            PeerCall::Greet(request) => Response::ready::<Greet>(self.on_greet(request), max_size),
+            PeerCall::Fetch(request) => {
+                Response::pending::<Fetch>(self.on_fetch(request, Cutoffs::default()), max_size)
             }
-            PeerCall::FetchKept(FetchKept(fetch, cutoffs)) => {
-                Response::pending::<FetchKept>(self.on_fetch(fetch, cutoffs), max)
+            PeerCall::FetchKept(FetchKept(request, cutoffs)) => {
+                Response::pending::<FetchKept>(self.on_fetch(request, cutoffs), max_size)
             }
-            PeerCall::Compare(request) => Response::ready::<Compare>(
-                self.find(&request.name).and_then(|map| map.on_compare(&request)),
-                max,
-            ),
-            PeerCall::LookUp(request) => Response::ready::<LookUp>(self.on_look_up(&request), max),
-            PeerCall::Push(push) => match self.on_push(push) {
-                (receipt, None) => Response::ready::<Push>(receipt, max),
-                (receipt, Some(map)) => {
-                    let saved = fut::wrap_future(async move { map.when_saved(receipt).await });
-                    Response::pending::<Push>(Box::pin(saved), max)
-                }
-            },
-            PeerCall::Confirm(confirm) => Response::pending::<Confirm>(self.on_confirm(confirm), max),
-            PeerCall::GetLimits(request) => Response::ready::<GetLimits>(self.on_get_limits(&request), max),
+            PeerCall::Compare(request) => Response::ready::<Compare>(self.on_compare(&request), max_size),
+            PeerCall::LookUp(request) => Response::ready::<LookUp>(self.on_look_up(&request), max_size),
+            PeerCall::Push(request) => self.respond_to_push(request, max_size),
+            PeerCall::Confirm(request) => Response::pending::<Confirm>(self.on_confirm(request), max_size),
+            PeerCall::GetLimits(request) => {
+                Response::ready::<GetLimits>(self.on_get_limits(&request), max_size)
+            }
             PeerCall::Announce(from, announce) => {
                 self.on_announce(&from, &announce);
-                Response::ready::<Announce>((), max)
+                Response::ready::<Announce>((), max_size)
             }
             PeerCall::Changes(from, changes) => {
                 self.on_changes(&from, changes);
-                Response::ready::<Changes>((), max)
+                Response::ready::<Changes>((), max_size)
             }
-            PeerCall::Pull(from, pull) => Response::pending::<Pull>(self.on_pull(from, pull), max),
-            PeerCall::HandOver(from, maps) => {
-                Response::pending::<HandOver>(self.on_hand_over(from, &maps), max)
+            PeerCall::Pull(from, request) => Response::pending::<Pull>(self.on_pull(from, request), max_size),
+            PeerCall::HandOver(from, request) => {
+                Response::pending::<HandOver>(self.on_hand_over(from, &request), max_size)
             }
         }
+    }
+}
+
+impl Replicator {
+    /// Responds immediately, unless the map confirms writes only after it has saved them.
+    fn respond_to_push(&self, request: Push, max_size: usize) -> Response {
+        let (receipt, map_to_save) = self.on_push(request);
+        let Some(map) = map_to_save else { return Response::ready::<Push>(receipt, max_size) };
+
+        let saved = fut::wrap_future(async move { map.when_saved(receipt).await });
+        Response::pending::<Push>(Box::pin(saved), max_size)
     }
 }

@@ -1,5 +1,5 @@
 //! Fetches missing writes from a peer into this node's copy of a map. This operation is called a pull. It is
-//! used for the initial sync, for repair and for handoff.
+//! used for the initial sync, for repair and for handoff. A peer that has the map open is called a *holder*.
 //!
 //! A pull has these steps:
 //!
@@ -25,21 +25,28 @@
 //! For each map, a node receives at most three transfers of entries at a time. A transfer is aborted if it
 //! delivers nothing new for 30 seconds, or if it exceeds four times the map's size limit plus 4 MiB. Failed
 //! pulls are retried with backoff.
+//!
+//! A pull also serves two special cases. It [*fills*](super::fill) a new copy with all entries of a synced holder.
+//! It drops [*provisional*](super::history) entries, which come from an old file, if a more recent copy lacks them.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::Digest;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
+use tokio::sync::SemaphorePermit;
 
 use super::clocks::ClockSkew;
+use super::fill::Fill;
 use super::history::History;
+use super::holders::Holders;
 use super::job::Turn;
 use super::legacy::{Pull, Pulled};
-use super::replication::{Fill, MAX_PULLS, Replication};
+use super::replication::{MAX_PULLS, Replication};
 use super::transfer::{PullError, Transfer};
-use super::wire::{Fetch, FetchKept, Fetched, Greet, Greeting, Profile};
+use super::wire::{Capacity, Fetch, FetchKept, Fetched, Greet, Greeting, Profile};
 use super::writes::DEFAULT_TIME;
 use crate::metrics::DropReason;
 use crate::public_types::MissingReason;
@@ -54,35 +61,68 @@ const FAILURE_WARNING_DELAY: Duration = Duration::from_secs(20);
 
 const MAX_PULL_BACKOFF: Duration = Duration::from_secs(30);
 
+/// A key that sorts after practically all other keys.
+const END_OF_KEY_RANGE: [u8; 16] = [u8::MAX; 16];
+
+/// The writes that both copies of a map keep, and that a pull therefore compares.
+struct CommonWrites {
+    /// Earlier writes have expired in one of the copies.
+    since: u64,
+    /// Writes before these cutoffs were evicted from one of the copies.
+    cutoffs: Cutoffs,
+    /// The checksum of the common writes in the peer's copy.
+    peer_checksum: u64,
+    /// How much the peer's copy keeps, if both copies evict.
+    peer_capacity: Option<Capacity>,
+}
+
 impl Replication {
+    /// Starts the pulls that are due.
     pub(super) fn plan_pulls(self: &Rc<Self>, turn: &mut Turn) {
-        let (mut holders, interval) = (self.holders.borrow_mut(), self.node.core.config.push_pull_interval);
-        // Pull from a random holder periodically. The regular push/pull is not enough, because it rarely
-        // picks a holder if few members have the map open.
-        if !interval.is_zero() && !holders.all.is_empty() && turn.has_reached(self.next_repair.get()) {
-            self.next_repair.set(after(interval));
-            turn.has_reached(self.next_repair.get());
-            if let Some(holder) =
-                holders.pick(&self.node.shared.core, |_| true).and_then(|id| holders.all.get_mut(&id))
-            {
-                holder.is_pull_due = true;
+        let mut holders = self.holders.borrow_mut();
+        self.plan_periodic_repair(&mut holders, turn);
+
+        for (id, holder) in holders.members_mut() {
+            // The greeting at the start of a pull notifies the holder that this copy is complete.
+            let is_notice_due = holder.is_sync_notice_due() && self.is_filled();
+            let needs_pull = holder.is_pull_due || holder.pulls_fail_since.is_some() || is_notice_due;
+            if !needs_pull {
+                continue;
             }
+
+            let Some(attempt) = holder.pull_job.try_start(turn, MAX_PULL_BACKOFF) else { continue };
+            holder.is_pull_due = false;
+            let id = id.clone();
+            self.spawn(attempt, async move |this| {
+                let _ = this.pull(&id).await;
+            });
         }
-        for (id, holder) in holders.all.iter_mut().filter(|(_, holder)| holder.is_member()) {
-            let is_notice_due = holder.is_notice_due() && self.is_filled();
-            if (holder.is_pull_due || holder.pulls_fail_since.is_some() || is_notice_due)
-                && let Some(attempt) = holder.pull.try_start(turn, MAX_PULL_BACKOFF)
-            {
-                holder.is_pull_due = false;
-                let id = id.clone();
-                self.spawn(attempt, async move |this| _ = this.pull(&id).await);
-            }
+    }
+
+    /// Periodically marks a random holder for a pull. The regular push/pull is not enough, because it rarely
+    /// picks a holder if few members have the map open.
+    fn plan_periodic_repair(&self, holders: &mut Holders, turn: &mut Turn) {
+        let interval = self.node.core.config.push_pull_interval;
+        if interval.is_zero() || holders.all.is_empty() {
+            return;
+        }
+        if !turn.is_due_or_wake_at(self.next_repair.get()) {
+            return;
+        }
+
+        let next_repair = after(interval);
+        self.next_repair.set(next_repair);
+        turn.wake_at(next_repair);
+
+        let Some(id) = holders.pick_random(&self.node.shared.core, |_| true) else { return };
+        if let Some(holder) = holders.all.get_mut(&id) {
+            holder.is_pull_due = true;
         }
     }
 
     /// Schedules a fetch of missing writes from member `id`, which is known to have the map open.
     pub(super) fn pull_later(&self, id: &NodeId) {
-        if let Some(mut holder) = self.learn(id) {
+        if let Some(mut holder) = self.track_holder(id) {
             holder.is_pull_due = true;
             self.replica.schedule();
         }
@@ -92,21 +132,24 @@ impl Replication {
     pub(super) async fn pull(&self, from: &NodeId) -> Result<(), PullError> {
         let is_legacy =
             self.node.core.present(from).is_some_and(|member| !self.node.shared.both_have_version_4(&member));
-        let opening = || self.holder(from).map(|holder| holder.opening());
-        let opening_before = opening();
+        // The result changes when the peer becomes a known holder, and when it reports a new copy.
+        let known_copy = || self.holder(from).map(|holder| holder.copy_id());
+        let known_copy_before = known_copy();
+
         let result = if is_legacy { self.pull_legacy(from).await } else { self.greet_and_fetch(from).await };
+
         match &result {
             Ok(()) => {
                 if let Some(mut holder) = self.holder(from) {
                     holder.pulls_fail_since = None;
-                    holder.pull.reset_backoff();
+                    holder.pull_job.reset_backoff();
                 }
             }
             // Version 0.1.2 never closes a map, but gives this response during its initial sync.
             Err(PullError::NotOpen) if is_legacy => {}
             // The member has opened the map and introduced itself after it sent this response.
-            Err(PullError::NotOpen) if opening() != opening_before => {}
-            Err(PullError::NotOpen) => self.forget(from),
+            Err(PullError::NotOpen) if known_copy() != known_copy_before => {}
+            Err(PullError::NotOpen) => self.forget_holder(from),
             Err(error) => self.report_failed_pull(from, error),
         }
         self.replica.schedule();
@@ -114,25 +157,29 @@ impl Replication {
     }
 
     async fn greet_and_fetch(&self, from: &NodeId) -> Result<(), PullError> {
-        let (own, greeting) = self.exchange_greetings(from).await?;
-        let skew = self.compare_clocks(from, &greeting.profile, own.clock);
-        let result = self.fetch_differences(from, &own, &greeting, skew).await;
+        let (local_profile, greeting) = self.exchange_greetings(from).await?;
+        let skew = self.compare_clocks(from, &greeting.profile, local_profile.clock);
+        let result = self.fetch_differences(from, &local_profile, &greeting, skew).await;
+
         if let Err(PullError::Refused(MissingReason::Full)) = result {
             self.make_room();
         }
-        if own.is_synced
-            && let Err(PullError::Refused(reason)) = result
-        {
+
+        let was_described_as_synced = local_profile.is_synced;
+        if !was_described_as_synced {
+            return result;
+        }
+        if let Err(PullError::Refused(reason)) = result {
             if greeting.profile.is_synced {
                 self.lose_sync_if_at_fault(from, skew, reason).await;
             }
-            // A flush on the peer may be waiting for this pull, and must not fail because of the refusal.
+            // A flush on the peer may be waiting for this pull, and must not fail because of the refusal. The
+            // peer must therefore learn that this copy is no longer synced.
             if !self.is_filled() {
                 self.exchange_greetings(from).await?;
             }
         }
-        if own.is_synced
-            && self.is_filled()
+        if self.is_filled()
             && let Some(mut holder) = self.holder(from)
         {
             holder.needs_sync_notice = false;
@@ -142,130 +189,200 @@ impl Replication {
 
     /// Describes this copy to a peer. Returns that description and the peer's response.
     async fn exchange_greetings(&self, from: &NodeId) -> Result<(Profile, Greeting), PullError> {
-        let (profile, wants_holders) = (self.profile(), !self.holders.borrow().are_many());
-        let greet = Greet { name: self.name(), from: self.instance(), profile, wants_holders };
-        // The greeting may arrive even if its response does not.
+        let profile = self.profile();
+        let wants_holders = !self.holders.borrow().are_many();
+        let request = Greet { name: self.name(), from: self.local_instance(), profile, wants_holders };
+        // The request may arrive even if its response does not.
         if let Some(mut holder) = self.holder(from) {
-            holder.needs_sync_notice |= !greet.profile.is_synced;
+            holder.needs_sync_notice |= !request.profile.is_synced;
         }
-        let greeting =
-            self.node.messaging.ask(from, &greet, GREETING_TIMEOUT).await?.ok_or(PullError::NotOpen)?;
+
+        let response = self.node.messaging.ask(from, &request, GREETING_TIMEOUT).await?;
+        let greeting = response.ok_or(PullError::NotOpen)?;
+        self.record_greeting(from, &request.profile, &greeting)?;
+        Ok((request.profile, greeting))
+    }
+
+    /// Records what a peer's greeting reports about its copy and about further holders.
+    fn record_greeting(
+        &self,
+        from: &NodeId,
+        local_profile: &Profile,
+        greeting: &Greeting,
+    ) -> Result<(), PullError> {
         let peer = &greeting.profile;
-        if let Some(why) = self.learn_profile(from, peer) {
+        let type_mismatch = self.record_profile(from, peer);
+        if let Some(why) = type_mismatch {
             return Err(PullError::OtherTypes { why, is_open: peer.is_open });
         }
+
         if let Some(mut holder) = self.holder(from) {
-            holder.needs_sync_notice |= !greet.profile.is_synced;
+            holder.needs_sync_notice |= !local_profile.is_synced;
             holder.was_synced_first = peer.is_synced && (holder.was_synced_first || !self.is_filled());
+            // `record_peer_cutoff` replaces this value if the peer is synced and the clocks agree.
             holder.expired_before = Some(u64::MAX);
-            // The peer's own greetings may have overtaken this response, and waiting in vain is the safe error.
+            // The peer's own greetings may have overtaken this response, so the response never marks a synced
+            // holder as unsynced. At worst, a flush then waits for the holder in vain.
             if peer.is_synced || holder.is_synced.is_none() {
                 holder.set_synced(peer.is_synced);
             }
         }
-        greeting.holders.iter().for_each(|holder| drop(self.learn(&holder.id())));
-        Ok((greet.profile, greeting))
-    }
 
-    /// Fetches the writes in which the copies differ. `sent` describes this copy, as it was sent to the peer.
-    async fn fetch_differences(
-        &self,
-        from: &NodeId,
-        sent: &Profile,
-        Greeting { profile: peer, checksum, .. }: &Greeting,
-        skew: Option<ClockSkew>,
-    ) -> Result<(), PullError> {
-        // One side would regard all entries of the other side as expired, so the copies would appear equal.
-        if skew.is_some() && (sent.ttl.is_some() || peer.ttl.is_some()) {
-            return Err(PullError::Refused(MissingReason::Expired));
-        }
-        let cutoff = (peer.is_synced && skew.is_none()).then(|| self.learn_cutoff(from, peer));
-        let compared_since = sent.expired_before.max(peer.expired_before);
-        self.replica.highest_cutoff.fetch_max(compared_since, Relaxed);
-        let compared = self.compare(from, compared_since).await?;
-        let (cutoffs, checksum) = compared
-            .map_or((Cutoffs::default(), *checksum), |compared| (compared.cutoffs, compared.checksum));
-        let _permits = self.acquire_permits().await;
-        let (own, retention) = (self.replica.contents().history, self.replica.retention());
-        // If this copy started empty while an older copy existed, treat it as new and fill it from the older
-        // copy.
-        let is_filling = !(self.replica.is_open() && self.replica.sync_state().is_synced())
-            || peer.history.origin < own.origin;
-        let provisional_before = own.yields_to(&peer.history, retention);
-        let peer_provisional_before = peer.history.yields_to(&own, retention);
-        let is_equal = self.replica.update(|contents, _| {
-            // Update the history before merging entries, so that a copy with provisional entries never
-            // appears fresh.
-            if provisional_before.is_none() && peer_provisional_before.is_none() {
-                contents.set_history(History { gap: own.gap.max(peer.history.gap), ..own });
-            }
-            contents.checksum_within(compared_since, cutoffs) == checksum
-        });
-        if !is_equal || provisional_before.is_some() {
-            let transfer = Transfer {
-                since: compared_since.max(peer_provisional_before.unwrap_or(0)),
-                cutoffs,
-                trusts_timestamps: is_filling && cutoff.is_some(),
-                lists_keys: provisional_before.is_some(),
-            };
-            let keys = self
-                .transfer(from, &transfer, async |digest, after| {
-                    let (opening, max_message) = (peer.opening, self.node.shared.max_message() as u64);
-                    let fetch = Fetch {
-                        name: self.name(),
-                        opening,
-                        since: transfer.since,
-                        gap: peer.history.gap,
-                        digest,
-                        after,
-                        max_message,
-                    };
-                    let fetched = match compared {
-                        Some(_) => {
-                            self.node.messaging.ask(from, &FetchKept(fetch, cutoffs), PAGE_TIMEOUT).await?
-                        }
-                        None => self.node.messaging.ask(from, &fetch, PAGE_TIMEOUT).await?,
-                    };
-                    fetched.ok_or(PullError::Interrupted)
-                })
-                .await?;
-            self.drop_provisional(from, provisional_before, keys).await;
-        }
-        if peer.is_synced && self.replica.options.eviction.is_some() {
-            compared.inspect(|compared| self.record_source(from, compared.capacity.cutoffs));
-            self.check_capacity(compared.map(|compared| compared.capacity))?;
-        }
-        self.merge_history(peer.history, provisional_before.is_some());
-        if is_filling && peer.is_synced {
-            self.record_fill(sent.expired_before.max(cutoff.unwrap_or(0)));
+        for other_holder in &greeting.holders {
+            self.track_holder(&other_holder.id());
         }
         Ok(())
     }
 
-    async fn pull_legacy(&self, from: &NodeId) -> Result<(), PullError> {
-        let fetch = async |digest, after| {
-            let pull = Pull { name: self.name(), types: self.replica.types.to_bytes(), digest, after };
-            let (fingerprint, result) = match self.node.messaging.ask(from, &pull, PAGE_TIMEOUT).await? {
-                Pulled::Page(fingerprint, page) => (fingerprint, Ok(Fetched { page, oversized: 0 })),
-                Pulled::OtherTypes(fingerprint, why) => {
-                    (fingerprint, Err(PullError::OtherTypes { why, is_open: true }))
-                }
-                Pulled::Unknown => return Err(PullError::NotOpen),
-            };
-            self.holders.borrow_mut().remember_types(fingerprint, result.is_ok());
-            if let Some(mut holder) = self.learn(from) {
-                holder.has_other_types = result.is_err();
+    /// Fetches the writes in which the copies differ. `local_profile` describes this copy, as it was sent to the
+    /// peer.
+    async fn fetch_differences(
+        &self,
+        from: &NodeId,
+        local_profile: &Profile,
+        greeting: &Greeting,
+        skew: Option<ClockSkew>,
+    ) -> Result<(), PullError> {
+        let peer = &greeting.profile;
+        let has_ttl = local_profile.ttl.is_some() || peer.ttl.is_some();
+        // One side would regard all entries of the other side as expired, so the copies would appear equal.
+        if skew.is_some() && has_ttl {
+            return Err(PullError::Refused(MissingReason::Expired));
+        }
+
+        let is_peer_trusted = peer.is_synced && skew.is_none();
+        let peer_cutoff = if is_peer_trusted { self.record_peer_cutoff(from, peer) } else { 0 };
+        let common = self.determine_common_writes(from, local_profile, greeting).await?;
+        let _permits = self.acquire_permits().await;
+
+        let history = self.replica.contents().history;
+        // If this copy started empty while an older copy existed, treat it as new and fill it from the older
+        // copy.
+        let is_filling = !self.replica.is_open_and_synced() || peer.history.origin < history.origin;
+        let trusts_timestamps = is_filling && is_peer_trusted;
+        let was_outdated = self.reconcile(from, peer, history, &common, trusts_timestamps).await?;
+
+        if peer.is_synced && self.replica.options.eviction.is_some() {
+            if let Some(capacity) = common.peer_capacity {
+                self.record_finished_pull(from, capacity.cutoffs);
             }
-            result
+            self.check_capacity(common.peer_capacity)?;
+        }
+        self.merge_history(peer.history, was_outdated);
+        if is_filling && peer.is_synced {
+            self.record_fill(local_profile.expired_before.max(peer_cutoff));
+        }
+        Ok(())
+    }
+
+    /// Determines which writes both copies keep. This takes another request if this copy evicts.
+    async fn determine_common_writes(
+        &self,
+        from: &NodeId,
+        local_profile: &Profile,
+        greeting: &Greeting,
+    ) -> Result<CommonWrites, PullError> {
+        let since = local_profile.expired_before.max(greeting.profile.expired_before);
+        self.replica.highest_cutoff.fetch_max(since, Relaxed);
+
+        Ok(match self.compare_evicting_copies(from, since).await? {
+            Some(response) => CommonWrites {
+                since,
+                cutoffs: response.cutoffs,
+                peer_checksum: response.checksum,
+                peer_capacity: Some(response.capacity),
+            },
+            None => CommonWrites {
+                since,
+                cutoffs: Cutoffs::default(),
+                peer_checksum: greeting.checksum,
+                peer_capacity: None,
+            },
+        })
+    }
+
+    /// Transfers the peer's entries if the checksums differ. If this copy's `history` is outdated compared with the
+    /// peer's, also drops the provisional entries that the peer lacks, and returns true.
+    async fn reconcile(
+        &self,
+        from: &NodeId,
+        peer: &Profile,
+        history: History,
+        common: &CommonWrites,
+        trusts_timestamps: bool,
+    ) -> Result<bool, PullError> {
+        let retention = self.replica.retention();
+        let outdated_before = history.outdated_before(&peer.history, retention);
+        let peer_outdated_before = peer.history.outdated_before(&history, retention);
+        let is_outdated = outdated_before.is_some();
+
+        let checksum = self.replica.update(|contents, _| {
+            // Update the history before merging entries, so that a copy with provisional entries never
+            // appears fresh.
+            if !is_outdated && peer_outdated_before.is_none() {
+                let gap = history.gap.max(peer.history.gap);
+                contents.set_history(History { gap, ..history });
+            }
+            contents.checksum_within(common.since, common.cutoffs)
+        });
+        if checksum == common.peer_checksum && !is_outdated {
+            return Ok(false);
+        }
+
+        let transfer = Transfer {
+            since: common.since.max(peer_outdated_before.unwrap_or(0)),
+            cutoffs: common.cutoffs,
+            trusts_timestamps,
+            lists_keys: is_outdated,
         };
+        let fetch_page = async |digest, after| {
+            let request = self.page_request(peer, transfer.since, digest, after);
+            self.fetch_page(from, request, common).await
+        };
+        let peer_keys = self.transfer(from, &transfer, fetch_page).await?;
+        self.drop_provisional(from, outdated_before, peer_keys).await;
+        Ok(is_outdated)
+    }
+
+    fn page_request(&self, peer: &Profile, since: u64, digest: Digest, after: Option<Vec<u8>>) -> Fetch {
+        Fetch {
+            name: self.name(),
+            opening: peer.opening,
+            since,
+            gap: peer.history.gap,
+            digest,
+            after,
+            max_message: self.node.shared.max_message() as u64,
+        }
+    }
+
+    async fn fetch_page(
+        &self,
+        from: &NodeId,
+        request: Fetch,
+        common: &CommonWrites,
+    ) -> Result<Fetched, PullError> {
+        let do_both_evict = common.peer_capacity.is_some();
+        let response = if do_both_evict {
+            self.node.messaging.ask(from, &FetchKept(request, common.cutoffs), PAGE_TIMEOUT).await?
+        } else {
+            self.node.messaging.ask(from, &request, PAGE_TIMEOUT).await?
+        };
+        response.ok_or(PullError::Interrupted)
+    }
+
+    /// Pulls from a peer that runs version 0.1.2.
+    async fn pull_legacy(&self, from: &NodeId) -> Result<(), PullError> {
         // Version 0.1.2 has no greeting. Requesting the end of the key range is a cheap way to learn whether
         // the member is a holder.
-        let is_known = self.holder(from).is_some();
-        if !is_known {
-            fetch(self.replica.peek(|map| map.digest(1)), Some(vec![u8::MAX; 16])).await?;
+        let is_known_holder = self.holder(from).is_some();
+        if !is_known_holder {
+            let smallest_digest = self.replica.peek(|map| map.digest(1));
+            self.fetch_legacy_page(from, smallest_digest, Some(END_OF_KEY_RANGE.to_vec())).await?;
         }
+
         let _permits = self.acquire_permits().await;
-        let (own, since) =
+        let (history, since) =
             self.replica.update(|contents, _| (contents.history, contents.map.expired_before()));
         let is_filling = !self.is_filled();
         // Version 0.1.2 accepts any timestamp, so deferring writes during the initial sync would lose them in
@@ -274,50 +391,92 @@ impl Replication {
             since,
             cutoffs: Cutoffs::default(),
             trusts_timestamps: is_filling,
-            lists_keys: own.gap.is_some(),
+            lists_keys: history.gap.is_some(),
         };
-        let keys = self.transfer(from, &transfer, fetch).await?;
+        let fetch_page = async |digest, after| self.fetch_legacy_page(from, digest, after).await;
+        let peer_keys = self.transfer(from, &transfer, fetch_page).await?;
+
         // The peer has no history. Only an old write proves that its copy did not start empty during the gap.
-        let gap = own.gap.filter(|gap| {
-            keys.values().any(|time| (DEFAULT_TIME + 1..gap.provisional_before).contains(time))
-        });
-        self.drop_provisional(from, gap.map(|gap| gap.replicated_before()), keys).await;
-        self.merge_history(History { gap: None, ..own }, gap.is_some());
+        let mut outdated_before = None;
+        if let Some(gap) = history.gap {
+            let old_times = DEFAULT_TIME + 1..gap.provisional_before;
+            if peer_keys.values().any(|time| old_times.contains(time)) {
+                outdated_before = Some(gap.replicated_before());
+            }
+        }
+        self.drop_provisional(from, outdated_before, peer_keys).await;
+
+        let assumed_peer_history = History { gap: None, ..history };
+        self.merge_history(assumed_peer_history, outdated_before.is_some());
         if is_filling {
             self.record_fill(since);
         }
         Ok(())
     }
 
+    async fn fetch_legacy_page(
+        &self,
+        from: &NodeId,
+        digest: Digest,
+        after: Option<Vec<u8>>,
+    ) -> Result<Fetched, PullError> {
+        let request = Pull { name: self.name(), types: self.replica.types.to_bytes(), digest, after };
+        let (fingerprint, result) = match self.node.messaging.ask(from, &request, PAGE_TIMEOUT).await? {
+            Pulled::Page(fingerprint, page) => (fingerprint, Ok(Fetched { page, oversized: 0 })),
+            Pulled::OtherTypes(fingerprint, why) => {
+                (fingerprint, Err(PullError::OtherTypes { why, is_open: true }))
+            }
+            Pulled::Unknown => return Err(PullError::NotOpen),
+        };
+
+        let is_compatible = result.is_ok();
+        self.holders.borrow_mut().remember_types(fingerprint, is_compatible);
+        if let Some(mut holder) = self.track_holder(from) {
+            holder.has_other_types = !is_compatible;
+        }
+        result
+    }
+
     /// Acquires the semaphore permits that are needed to fetch entries from a peer. During the initial sync,
     /// only one transfer runs at a time, so that the same entries are not fetched from several peers.
-    async fn acquire_permits(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
-        let is_first = || !self.replica.is_open() && self.fill.get() == Fill::Incomplete;
-        let mut permits = self.pulls.acquire_many(if is_first() { MAX_PULLS } else { 1 }).await.ok()?;
-        if !is_first() {
-            drop(permits.split(permits.num_permits() - 1));
+    async fn acquire_permits(&self) -> Option<SemaphorePermit<'_>> {
+        let is_initial_sync = || !self.replica.is_open() && self.fill.get() == Fill::Incomplete;
+        let count = if is_initial_sync() { MAX_PULLS } else { 1 };
+        let mut permits = self.pull_permits.acquire_many(count).await.ok()?;
+
+        // The initial sync may have ended while this task was waiting.
+        if !is_initial_sync() {
+            let surplus = permits.split(permits.num_permits() - 1);
+            drop(surplus);
         }
         Some(permits)
     }
 
-    /// Updates this copy's history after all of a peer's writes have been fetched. `peer` is the history of
-    /// that peer's copy.
-    fn merge_history(&self, peer: History, has_yielded: bool) {
+    /// Updates this copy's history after all of a peer's writes have been fetched. `was_outdated` is true if this
+    /// copy has just dropped the provisional entries that the peer lacks.
+    fn merge_history(&self, peer_history: History, was_outdated: bool) {
         self.replica.update(|contents, _| {
-            let own = contents.history;
-            let gap = if has_yielded { peer.gap } else { own.gap };
-            contents.set_history(History { origin: own.origin.min(peer.origin), gap });
+            let origin = contents.history.origin.min(peer_history.origin);
+            let gap = if was_outdated { peer_history.gap } else { contents.history.gap };
+            contents.set_history(History { origin, gap });
         });
     }
 
     fn report_failed_pull(&self, from: &NodeId, error: &PullError) {
-        let failed_before =
-            self.holder(from).map(|mut holder| *holder.pulls_fail_since.get_or_insert_with(now));
-        let (name, peer, subject) = (&*self.replica.name, logs::node(from), self.subject_with(from));
+        let mut failing_since = None;
+        if let Some(mut holder) = self.holder(from) {
+            failing_since = Some(*holder.pulls_fail_since.get_or_insert_with(now));
+        }
+        let is_recent = || failing_since.is_none_or(|since| now() < since + FAILURE_WARNING_DELAY);
+
+        let name = &*self.replica.name;
+        let peer = logs::node(from);
+        let subject = self.subject_with(from);
         match error {
             PullError::OtherTypes { why, .. } => {
                 self.node.core.counters.drop(DropReason::Undecodable);
-                let (line, why) = (LogLine::TypesDiffer.of(subject), logs::text(why));
+                let line = LogLine::TypesDiffer.of(subject);
+                let why = logs::text(why);
                 log!(
                     self.node.core, line, warn, name, %peer, %why,
                     "a member has a shared value with incompatible types"
@@ -325,9 +484,7 @@ impl Replication {
             }
             // Refusals have their own log lines.
             PullError::Refused(_) | PullError::NotOpen => {}
-            PullError::Ask(_) | PullError::Interrupted
-                if failed_before.is_none_or(|since| now() < since + FAILURE_WARNING_DELAY) =>
-            {
+            PullError::Ask(_) | PullError::Interrupted if is_recent() => {
                 log!(
                     self.node.core, LogLine::PushPullFailed, debug, name, %peer, %error,
                     "pull of a shared value failed"

@@ -1,5 +1,9 @@
-//! Sends this node's writes directly to each peer that has the map open. Each peer has its own position in
-//! the write log, so a slow peer does not delay the others.
+//! Sends this node's writes directly to each *holder*, which is a peer that has the map open. Each holder has its
+//! own position in the write log, so a slow holder does not delay the others.
+//!
+//! A holder has a *gap* if it has refused writes, or if writes have left the log before they were sent. A
+//! [`Confirm`] request then asks the holder to fetch what it lacks. So does a [`HandOver`] request for a *legacy*
+//! holder, which runs version 0.1.2.
 //!
 //! Writes are sent directly if the map has at most 32 other holders. While a flush is waiting, up to 64
 //! batches of writes are in flight to a slow holder, at least 10 ms apart. Members that have not opened the
@@ -49,19 +53,21 @@ const KEPT_FOR_FLUSH: u64 = 256;
 /// An encoded [`Push`] request. It is reused for all peers that are at the same position in the write log.
 #[derive(Clone)]
 struct Batch {
-    from: u64,
-    max_bytes: usize,
+    /// The batch has the writes between the log positions `start` and `end`.
+    start: u64,
     end: u64,
+    /// The size limit with which the batch was built.
+    max_bytes: usize,
     request: Result<Bytes, SendError>,
 }
 
-/// The outcome of sending the writes between two log positions to a peer.
-struct Pushed {
-    from: u64,
+/// The outcome of sending a [`Batch`] to a peer.
+struct PushOutcome {
+    start: u64,
     end: u64,
     bytes: usize,
-    sent: Instant,
-    receipt: Result<Receipt, AskError>,
+    sent_at: Instant,
+    response: Result<Receipt, AskError>,
 }
 
 impl Batch {
@@ -71,238 +77,283 @@ impl Batch {
 }
 
 impl Replication {
+    /// Starts the requests that are due for each holder, and drops the writes that no holder needs from the log.
     pub(super) fn plan_pushes(self: &Rc<Self>, turn: &mut Turn) {
-        let (log_start, log_end) = {
-            let log = &self.replica.contents().log;
-            (log.start(), log.end())
-        };
+        let log = self.replica.contents().log.positions();
         let mut holders = self.holders.borrow_mut();
-        let are_many = holders.are_many();
-        let mut keep_from = if are_many { log_end.saturating_sub(KEPT_FOR_FLUSH) } else { log_end };
-        let mut batch = None;
-        for (id, holder) in holders.all.iter_mut().filter(|(_, holder)| holder.is_member()) {
-            let gets_broadcasts = are_many || holder.is_legacy;
-            if gets_broadcasts && !self.is_flushing() && holder.confirmed >= self.send_directly_before.get() {
+        let has_many_holders = holders.are_many();
+        let mut keep_from = if has_many_holders { log.end.saturating_sub(KEPT_FOR_FLUSH) } else { log.end };
+
+        let mut last_batch = None;
+        for (id, holder) in holders.members_mut() {
+            let gets_broadcasts = has_many_holders || holder.is_legacy;
+            if gets_broadcasts && !self.needs_more_than_broadcasts(holder) {
                 // Broadcasts deliver the writes, so an earlier failure does not indicate a lasting
                 // difference.
                 holder.lacks_writes_since = None;
                 continue;
             }
-            // Waiting flushes end at that time.
-            holder.unanswered_since.inspect(|since| _ = turn.has_reached(*since + STALL_TIMEOUT));
-            if holder.is_legacy || holder.has_other_types || holder.pushed < log_start {
-                holder.skip_to(log_end);
+
+            // Flushes stop waiting for the holder when it has stalled.
+            if let Some(unanswered_since) = holder.unanswered_since {
+                turn.wake_at(unanswered_since + STALL_TIMEOUT);
+            }
+
+            let must_pull = holder.is_legacy || holder.has_other_types || holder.pushed < log.start;
+            if must_pull {
+                holder.skip_to(log.end);
             }
             keep_from = keep_from.min(holder.pushed);
-            if holder.pushed < log_end {
-                self.start_push(id, holder, &mut batch, turn);
+
+            if holder.pushed < log.end {
+                self.start_push(id, holder, &mut last_batch, turn);
             }
-            if holder.has_gap()
-                && let Some(attempt) = holder.confirm.try_start(turn, MAX_CONFIRM_BACKOFF)
-            {
-                let id = id.clone();
-                self.spawn(attempt, async move |this| _ = this.confirm(&id).await);
+            if holder.has_gap() {
+                self.start_confirm(id, holder, turn);
             }
         }
         drop(holders);
-        let keep_from = keep_from.min(self.broadcast.get());
-        if keep_from > log_start {
+
+        let keep_from = keep_from.min(self.broadcast_position.get());
+        if keep_from > log.start {
             self.replica.update(|contents, _| contents.log.trim(keep_from));
         }
     }
 
+    /// Returns true if a flush needs the holder's confirmation, or if the holder may have missed a failed broadcast.
+    fn needs_more_than_broadcasts(&self, holder: &Holder) -> bool {
+        self.is_flushing() || holder.confirmed < self.send_directly_before.get()
+    }
+
+    /// Starts a task that sends the next batch to a holder. `last_batch` caches the batch for the next holder.
     fn start_push(
         self: &Rc<Self>,
         id: &NodeId,
         holder: &mut Holder,
-        batch: &mut Option<Batch>,
+        last_batch: &mut Option<Batch>,
         turn: &mut Turn,
     ) {
-        let Some(attempt) = holder.push.try_start(turn, MAX_PUSH_BACKOFF) else { return };
-        let (from, max_bytes) = (holder.pushed, self.page_size(holder.max_message));
-        let shared = batch.take().filter(|batch| (batch.from, batch.max_bytes) == (from, max_bytes));
-        *batch = shared.or_else(|| self.batch(from, max_bytes));
-        let Some(batch) = batch.clone() else {
+        let Some(attempt) = holder.push_job.try_start(turn, MAX_PUSH_BACKOFF) else { return };
+
+        let start = holder.pushed;
+        let max_bytes = self.max_page_size(holder.max_message);
+        let reusable = last_batch.take().filter(|batch| batch.start == start && batch.max_bytes == max_bytes);
+        *last_batch = reusable.or_else(|| self.encode_batch(start, max_bytes));
+        let Some(batch) = last_batch.clone() else {
             // Another thread has overflowed the log during this turn.
             holder.skip_to(self.log_end());
-            return holder.push.reset_backoff();
+            holder.push_job.reset_backoff();
+            return;
         };
-        let (id, opening) = (id.clone(), holder.opening());
+
+        let id = id.clone();
+        let copy_id = holder.copy_id();
         self.spawn(attempt, async move |this| {
-            let (end, bytes) = (batch.end, batch.bytes());
-            let mut first = pin!(this.send(&id, batch));
+            let end = batch.end;
+            let bytes = batch.bytes();
+            let mut first_push = pin!(this.send_batch(&id, batch));
             tokio::select! {
                 biased;
-                pushed = &mut first => {
-                    this.record_push(&id, opening, pushed);
+                outcome = &mut first_push => {
+                    this.record_push(&id, copy_id, outcome);
                 }
                 () = this.until_next_batch_is_due(end) => {
-                    Box::pin(this.pipeline(&id, opening, first.boxed_local(), end, bytes)).await;
+                    Box::pin(this.pipeline(&id, copy_id, first_push.boxed_local(), end, bytes)).await;
                 }
             }
         });
     }
 
-    /// Waits until [`PIPELINE_INTERVAL`] has passed, and a flush may need the writes from log position `from` onwards.
-    async fn until_next_batch_is_due(&self, from: u64) {
+    /// Waits until [`PIPELINE_INTERVAL`] has passed, and a flush may need the writes from log position `start`.
+    async fn until_next_batch_is_due(&self, start: u64) {
         let not_before = after(PIPELINE_INTERVAL);
 
         // The timer comes last, because such a short timer costs a system call, and most pushes do not need it.
-        while !self.is_flushing() || from >= self.log_end() {
+        while !self.may_flush_need(start) {
             self.flush_began.notified().await;
         }
         sleep_until(not_before.into()).await;
     }
 
-    /// Encodes the writes from log position `from` onwards. Returns `None` if they have left the log.
-    fn batch(&self, from: u64, max_bytes: usize) -> Option<Batch> {
-        let contents = self.replica.contents();
-        let (writes, end) = (from >= contents.log.start()).then(|| contents.batch(from, max_bytes))?;
-        drop(contents);
-        let push =
-            Push { name: self.name(), from: self.instance(), fingerprint: self.replica.fingerprint, writes };
-        Some(Batch { from, max_bytes, end, request: peer_message::encode(&push) })
+    /// Returns whether a flush is in progress, and the log has writes from position `start` onwards.
+    fn may_flush_need(&self, start: u64) -> bool {
+        self.is_flushing() && start < self.log_end()
     }
 
-    async fn send(&self, id: &NodeId, batch: Batch) -> Pushed {
-        let (bytes, sent) = (batch.bytes(), now());
-        let receipt = match batch.request {
+    /// Encodes the writes from log position `start` onwards. Returns `None` if they have left the log.
+    fn encode_batch(&self, start: u64, max_bytes: usize) -> Option<Batch> {
+        let contents = self.replica.contents();
+        if start < contents.log.start() {
+            return None;
+        }
+        let (writes, end) = contents.batch(start, max_bytes);
+        drop(contents);
+
+        let fingerprint = self.replica.fingerprint;
+        let push = Push { name: self.name(), from: self.local_instance(), fingerprint, writes };
+        Some(Batch { start, end, max_bytes, request: peer_message::encode(&push) })
+    }
+
+    async fn send_batch(&self, id: &NodeId, batch: Batch) -> PushOutcome {
+        let bytes = batch.bytes();
+        let sent_at = now();
+        let response = match batch.request {
             Ok(request) => self.node.messaging.ask_encoded::<Push>(id, request, STALL_TIMEOUT).await,
             Err(error) => Err(AskError::Send(error)),
         };
-        Pushed { from: batch.from, end: batch.end, bytes, sent, receipt }
+        PushOutcome { start: batch.start, end: batch.end, bytes, sent_at, response }
     }
 
-    /// Sends further batches to a slow peer while `first` is in flight, so that a flush takes one round trip
-    /// instead of two. The first batch ends at log position `end`, and has the size `bytes`.
+    /// Sends further batches to a slow peer while `first_push` is in flight, so that a flush takes one round trip
+    /// instead of two. Initially, `next_start` and `bytes_in_flight` are the end and the size of the first batch.
     async fn pipeline<'a>(
         &'a self,
         id: &'a NodeId,
-        opening: Option<u64>,
-        first: LocalBoxFuture<'a, Pushed>,
-        mut end: u64,
-        mut bytes: usize,
+        copy_id: Option<u64>,
+        first_push: LocalBoxFuture<'a, PushOutcome>,
+        mut next_start: u64,
+        mut bytes_in_flight: usize,
     ) {
-        let (mut in_flight, mut not_before) = (FuturesOrdered::from_iter([first]), now());
+        let mut in_flight = FuturesOrdered::from_iter([first_push]);
+        let mut not_before = now();
         while !in_flight.is_empty() {
-            let has_room = in_flight.len() < MAX_IN_FLIGHT && bytes < MAX_PAGE_BYTES;
-            if has_room
-                && not_before <= now()
-                && let Some(batch) = self.batch_for_flush(id, end)
-            {
-                (end, bytes, not_before) = (batch.end, bytes + batch.bytes(), after(PIPELINE_INTERVAL));
-                in_flight.push_back(self.send(id, batch).boxed_local());
+            let has_room = in_flight.len() < MAX_IN_FLIGHT && bytes_in_flight < MAX_PAGE_BYTES;
+            let may_send = has_room && not_before <= now();
+            if may_send && let Some(batch) = self.batch_for_flush(id, next_start) {
+                next_start = batch.end;
+                bytes_in_flight += batch.bytes();
+                not_before = after(PIPELINE_INTERVAL);
+                in_flight.push_back(self.send_batch(id, batch).boxed_local());
             }
+
             tokio::select! {
                 biased;
-                Some(pushed) = in_flight.next() => {
-                    bytes -= pushed.bytes;
-                    if !self.record_push(id, opening, pushed) {
+                Some(outcome) = in_flight.next() => {
+                    bytes_in_flight -= outcome.bytes;
+                    let may_continue = self.record_push(id, copy_id, outcome);
+                    if !may_continue {
                         return;
                     }
                     self.replica.schedule();
                 }
-                () = self.progress.notified() => {}
+                () = self.turn_ended.notified() => {}
                 () = sleep_until(not_before.into()), if not_before > now() => {}
             }
         }
     }
 
-    /// Returns the writes from log position `from` onwards, if a flush may be waiting for the peer to get them.
-    fn batch_for_flush(&self, id: &NodeId, from: u64) -> Option<Batch> {
-        let holder = self.holder(id).filter(|holder| holder.is_required() && !holder.is_stalled())?;
-        let from = from.max(holder.pushed);
-        if self.is_flushing() && from < self.log_end() {
-            self.batch(from, self.page_size(holder.max_message))
-        } else {
-            None
+    /// Returns the writes from log position `start` onwards, if a flush may be waiting for the peer to get them.
+    fn batch_for_flush(&self, id: &NodeId, start: u64) -> Option<Batch> {
+        let holder = self.holder(id)?;
+        if !holder.is_required() || holder.is_stalled() {
+            return None;
         }
+
+        let start = start.max(holder.pushed);
+        if !self.may_flush_need(start) {
+            return None;
+        }
+        self.encode_batch(start, self.max_page_size(holder.max_message))
     }
 
-    /// Records a peer's response to a batch. Returns false if the responses to later batches are useless.
-    fn record_push(&self, id: &NodeId, opening: Option<u64>, pushed: Pushed) -> bool {
-        let Pushed { from, end, sent, receipt, .. } = pushed;
-        let receipt = match receipt {
+    /// Records a peer's response to a batch that was sent to its copy `copy_id`. Returns false if the responses to
+    /// later batches are useless.
+    fn record_push(&self, id: &NodeId, copy_id: Option<u64>, outcome: PushOutcome) -> bool {
+        let PushOutcome { start, end, sent_at, response, .. } = outcome;
+        let Some(mut holder) = self.holder(id) else { return false };
+        // The response may come from a copy that the holder has since closed.
+        if holder.has_replaced_copy(copy_id) || holder.pushed < start {
+            return false;
+        }
+
+        let receipt = match response {
+            Ok(receipt) => receipt,
             Err(
                 AskError::NotSent(NotSent::Never(Cause::TooLarge))
                 | AskError::Send(SendError::TooLarge { .. }),
-            ) => Ok(Receipt::Refused(MissingReason::TooLarge)),
-            receipt => receipt,
-        };
-        let Some(mut holder) = self.holder(id) else { return false };
-        // The response may come from a copy that the holder has since closed.
-        if opening.is_some_and(|opening| holder.opening() != Some(opening)) || holder.pushed < from {
-            return false;
-        }
-        match receipt {
-            Ok(Receipt::Merged | Receipt::MergedButLeaving) if holder.has_gap() => {
-                holder.pushed = holder.pushed.max(end);
-                if holder.failure.take_if(|failure| *failure == MissingReason::Timeout).is_some() {
-                    holder.confirm.reset_backoff();
-                }
+            ) => Receipt::Refused(MissingReason::TooLarge),
+            Err(_) => {
+                holder.record_failure(MissingReason::Timeout, sent_at);
+                return false;
             }
-            Ok(Receipt::Merged | Receipt::MergedButLeaving) => holder.confirm_up_to(end),
-            // The holder compares the types first, and then pulls.
-            Ok(Receipt::Refused(MissingReason::Timeout)) => holder.skip_to(end),
-            Ok(Receipt::Refused(reason)) => {
+        };
+
+        match receipt {
+            Receipt::Merged | Receipt::MergedButLeaving => holder.record_merged_batch(end),
+            // The holder does not know this node's types yet. It compares them first, and then pulls.
+            Receipt::Refused(MissingReason::Timeout) => holder.skip_to(end),
+            Receipt::Refused(reason) => {
                 if reason == MissingReason::Expired {
                     holder.dropped_expired_at = Some(now());
                 }
                 holder.skip_to(end);
-                holder.fail(reason, sent);
-                self.log_refusal(id, reason);
-            }
-            Ok(Receipt::NotOpen) => {
-                drop(holder);
-                self.forget(id);
-                return false;
-            }
-            Err(_) => {
-                holder.fail(MissingReason::Timeout, sent);
-                return false;
-            }
-        }
-        holder.push.reset_backoff();
-        true
-    }
-
-    /// Asks a peer to fetch every write that it lacks from this node's copy, and records the result.
-    pub(super) async fn confirm(&self, id: &NodeId) -> Receipt {
-        let (log_end, sent) = (self.log_end(), now());
-        let Some((is_legacy, opening)) = self.holder(id).map(|holder| (holder.is_legacy, holder.opening()))
-        else {
-            return Receipt::NotOpen;
-        };
-        let receipt = if is_legacy {
-            let request = HandOver(vec![(self.name(), self.replica.peek(|map| map.checksum()))]);
-            let taken = self.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await;
-            taken.ok().filter(|taken| !taken.is_empty()).map(|_| Receipt::Merged)
-        } else {
-            self.node
-                .messaging
-                .ask(id, &Confirm { name: self.name(), from: self.instance() }, CONFIRM_TIMEOUT)
-                .await
-                .ok()
-        };
-        let receipt = receipt.unwrap_or(Receipt::Refused(MissingReason::Timeout));
-        let is_same_copy = |holder: &Holder| opening.is_none() || holder.opening() == opening;
-        let Some(mut holder) = self.holder(id).filter(|holder| is_same_copy(holder)) else { return receipt };
-        match receipt {
-            Receipt::Merged | Receipt::MergedButLeaving => {
-                holder.confirm_up_to(log_end);
-                holder.confirm.reset_backoff();
-            }
-            Receipt::Refused(reason) => {
-                holder.fail(reason, sent);
+                holder.record_failure(reason, sent_at);
                 self.log_refusal(id, reason);
             }
             Receipt::NotOpen => {
                 drop(holder);
-                self.forget(id);
+                self.forget_holder(id);
+                return false;
+            }
+        }
+        holder.push_job.reset_backoff();
+        true
+    }
+
+    fn start_confirm(self: &Rc<Self>, id: &NodeId, holder: &mut Holder, turn: &mut Turn) {
+        let Some(attempt) = holder.confirm_job.try_start(turn, MAX_CONFIRM_BACKOFF) else { return };
+        let id = id.clone();
+        self.spawn(attempt, async move |this| {
+            this.confirm(&id).await;
+        });
+    }
+
+    /// Asks a peer to fetch every write that it lacks from this node's copy, and records the result.
+    pub(super) async fn confirm(&self, id: &NodeId) -> Receipt {
+        let log_end = self.log_end();
+        let sent_at = now();
+        let (is_legacy, copy_id) = match self.holder(id) {
+            Some(holder) => (holder.is_legacy, holder.copy_id()),
+            None => return Receipt::NotOpen,
+        };
+
+        let receipt = if is_legacy { self.send_hand_over(id).await } else { self.send_confirm(id).await };
+
+        let Some(mut holder) = self.holder(id) else { return receipt };
+        if holder.has_replaced_copy(copy_id) {
+            return receipt;
+        }
+        match receipt {
+            Receipt::Merged | Receipt::MergedButLeaving => {
+                holder.confirm_up_to(log_end);
+                holder.confirm_job.reset_backoff();
+            }
+            Receipt::Refused(reason) => {
+                holder.record_failure(reason, sent_at);
+                self.log_refusal(id, reason);
+            }
+            Receipt::NotOpen => {
+                drop(holder);
+                self.forget_holder(id);
             }
         }
         self.replica.schedule();
         receipt
+    }
+
+    async fn send_confirm(&self, id: &NodeId) -> Receipt {
+        let request = Confirm { name: self.name(), from: self.local_instance() };
+        let response = self.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await;
+        response.unwrap_or(Receipt::Refused(MissingReason::Timeout))
+    }
+
+    async fn send_hand_over(&self, id: &NodeId) -> Receipt {
+        let checksum = self.replica.peek(|map| map.checksum());
+        let request = HandOver(vec![(self.name(), checksum)]);
+        match self.node.messaging.ask(id, &request, CONFIRM_TIMEOUT).await {
+            Ok(taken_maps) if !taken_maps.is_empty() => Receipt::Merged,
+            Ok(_) | Err(_) => Receipt::Refused(MissingReason::Timeout),
+        }
     }
 
     fn log_refusal(&self, id: &NodeId, reason: MissingReason) {
@@ -310,8 +361,10 @@ impl Replication {
         if reason == MissingReason::Timeout {
             return;
         }
-        let (name, peer, line) =
-            (&*self.replica.name, logs::node(id), LogLine::MapNotTaken.of(self.subject_with(id)));
+
+        let name = &*self.replica.name;
+        let peer = logs::node(id);
+        let line = LogLine::MapNotTaken.of(self.subject_with(id));
         // Only a full map has a finding of its own in `doctor`.
         if reason == MissingReason::Full {
             log!(

@@ -1,6 +1,7 @@
 //! Refreshes a map on demand. A refresh fetches missing writes from every reachable member that has the map
-//! open. A node refreshes a map before it takes over a scheduled job.
+//! open. Such a member is called a *holder*. A node refreshes a map before it takes over a scheduled job.
 
+use std::pin::pin;
 use std::time::Instant;
 
 use futures_util::StreamExt;
@@ -8,54 +9,69 @@ use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use tokio::time::timeout_at;
 
-use super::holders::MAX_DIRECT;
+use super::holders::MAX_DIRECT_HOLDERS;
 use super::replication::Replication;
 use super::transfer::PullError;
 use crate::public_types::{FlushReport, MissingReason};
+
+/// The result of the pull from each member that a refresh has considered.
+type PullResults = SortedMap<NodeId, Result<(), MissingReason>>;
 
 impl Replication {
     /// Fetches missing writes from all reachable members that have, or may have, the map open. The returned
     /// report lists a member as confirmed if this node has received all of that member's writes.
     pub(super) async fn refresh(&self, deadline: Instant) -> FlushReport {
-        let mut sources: SortedMap<NodeId, Result<(), MissingReason>> = SortedMap::new();
+        let mut results = PullResults::new();
+        let _ = timeout_at(deadline.into(), self.pull_from_all(&mut results)).await;
+
         let mut report = FlushReport::empty(self.replica.sync_state());
-        let pull_from_all = async {
-            // Repeat, because a response can reveal further holders.
-            loop {
-                let mut unread = self.possible_holders();
-                unread.retain(|id| !sources.contains_key(id));
-                if unread.is_empty() {
-                    return;
-                }
-                sources.extend(unread.iter().map(|id| (id.clone(), Err(MissingReason::Timeout))));
-                unread.retain(|id| !self.node.core.view().is_unreachable(id.name()));
-                let pulls = futures_util::stream::iter(unread).map(async |id| (self.greet(&id).await, id));
-                let mut pulls = std::pin::pin!(pulls.buffer_unordered(MAX_DIRECT));
-                while let Some((result, id)) = pulls.next().await {
-                    match result {
-                        Ok(()) | Err(PullError::NotOpen) => _ = sources.insert(id, Ok(())),
-                        Err(PullError::Refused(reason)) => _ = sources.insert(id, Err(reason)),
-                        Err(_) => {}
-                    }
-                }
+        for (id, result) in results {
+            if self.node.core.present(&id).is_none() {
+                continue;
             }
-        };
-        let _ = timeout_at(deadline.into(), pull_from_all).await;
-        for (id, result) in sources.into_iter().filter(|(id, _)| self.node.core.present(id).is_some()) {
             match result {
                 Ok(()) if self.holder(&id).is_some() => report.confirmed.push(id),
+                // The member does not have the map open.
                 Ok(()) => {}
                 Err(_) if self.node.core.view().is_unreachable(id.name()) => report.unreachable.push(id),
                 Err(reason) => report.missing.push((id, reason)),
             }
         }
-        report.sync_state = self.replica.sync_state();
         report
     }
 
+    async fn pull_from_all(&self, results: &mut PullResults) {
+        // Repeat, because a response can reveal further holders.
+        loop {
+            let mut members = self.possible_holders();
+            members.retain(|id| !results.contains_key(id));
+            if members.is_empty() {
+                return;
+            }
+
+            // Each member counts as timed out until its pull has another result.
+            results.extend(members.iter().map(|id| (id.clone(), Err(MissingReason::Timeout))));
+            members.retain(|id| !self.node.core.view().is_unreachable(id.name()));
+
+            let pulls = futures_util::stream::iter(members).map(async |id| (self.greet(&id).await, id));
+            let mut pulls = pin!(pulls.buffer_unordered(MAX_DIRECT_HOLDERS));
+            while let Some((result, id)) = pulls.next().await {
+                let result = match result {
+                    Ok(()) | Err(PullError::NotOpen) => Ok(()),
+                    Err(PullError::Refused(reason)) => Err(reason),
+                    Err(_) => continue,
+                };
+                results.insert(id, result);
+            }
+        }
+    }
+
+    /// Returns the live members that are holders, or have not yet answered whether they are.
     fn possible_holders(&self) -> Vec<NodeId> {
-        let (holders, search) = (self.holders.borrow(), self.search.borrow());
+        let holders = self.holders.borrow();
+        let search = self.search.borrow();
         let unasked = search.unasked.keys().filter(|id| !holders.all.contains_key(id));
-        holders.all.keys().chain(unasked).filter(|id| self.node.core.present(id).is_some()).cloned().collect()
+        let candidates = holders.all.keys().chain(unasked);
+        candidates.filter(|id| self.node.core.present(id).is_some()).cloned().collect()
     }
 }

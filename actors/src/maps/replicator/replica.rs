@@ -1,5 +1,5 @@
 //! This node's copy of one shared map. The application's threads read and write the copy directly, and the
-//! Replicator actor merges writes from peers into it.
+//! Replicator actor merges writes from peers into it. The other nodes that have the map open are its *holders*.
 
 use std::hash::Hasher;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
 use memberlist_protocol::internal::{ignore_poison, lock};
-use memberlist_protocol::membership::Name;
+use memberlist_protocol::membership::{Name, NodeId};
 use memberlist_protocol::sync::lww_map::{Key, LwwMap};
-use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::schema::compare::compare;
+use memberlist_protocol::wire::schema::{Schema, Shape};
 use siphasher::sip::SipHasher13;
 use tokio::sync::broadcast;
 
@@ -34,7 +34,7 @@ pub(super) const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
 pub(super) const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
 
 /// The number of entries that are expired or removed before the lock is released. This takes about a millisecond.
-pub(super) const MAX_CHANGED_PER_LOCK: usize = 1024;
+const MAX_CHANGED_PER_LOCK: usize = 1024;
 
 /// Controls how many inserted keys are checked for a stable encoding. The first `KEY_SAMPLE` keys are all
 /// checked. After that, one in every `KEY_SAMPLE` keys is checked.
@@ -44,13 +44,13 @@ const KEY_SAMPLE: usize = 64;
 pub(super) struct Common {
     pub(super) node: Arc<MessagingNode>,
     pub(super) clock: Arc<dyn Network>,
-    /// The total size, in bytes, of the maps that share the `max_shared_state` budget. `pooled_tombstones`
-    /// counts their tombstones.
+    /// The total size, in bytes, of the maps that share the `max_shared_state` budget.
     pub(super) pooled_bytes: AtomicUsize,
+    /// The total number of tombstones in the maps that share that budget.
     pub(super) pooled_tombstones: AtomicUsize,
     /// The number of in-progress calls to leave the cluster. Local writes are rejected while this is not
     /// zero.
-    pub(super) leaves: AtomicUsize,
+    pub(super) leaves_in_progress: AtomicUsize,
     /// Whether a graceful shutdown has begun.
     pub(super) is_shutting_down: AtomicBool,
 }
@@ -65,12 +65,13 @@ pub(crate) struct Status {
 
 pub(crate) struct Replica {
     /// The id of this copy within the node. A map that is closed and reopened gets a new id.
-    pub(super) number: u64,
+    pub(super) map_id: u64,
     pub(crate) name: Name,
     pub(crate) options: MapOptions,
     /// The map's key and value types. A `Schema` normally describes a message and its result. Here, the
     /// message part describes the keys, and the result part describes the values.
     pub(crate) types: Schema,
+    /// A hash of `types`.
     pub(super) fingerprint: u32,
     pub(crate) status: Latest<Status>,
     /// The metrics that Replicator maintains.
@@ -86,7 +87,8 @@ pub(crate) struct Replica {
     pub(crate) has_larger_holder: AtomicBool,
     /// Whether this copy was filled from a copy that had evicted entries, and is still fetching from other holders.
     pub(crate) has_unread_holder: AtomicBool,
-    /// The highest expiry cutoff that this copy or a peer had during a pull, in microseconds since 1970.
+    /// The highest expiry cutoff that this copy or a peer had during a pull, in microseconds since 1970. A copy has
+    /// dropped all writes before its expiry cutoff.
     pub(crate) highest_cutoff: AtomicU64,
     pub(super) common: Arc<Common>,
     contents: RwLock<Contents>,
@@ -95,6 +97,7 @@ pub(crate) struct Replica {
     visible_changes: AtomicU64,
     /// Mirrors [`Status::sync_state`].
     sync_state: AtomicU8,
+    /// Notifies watchers of each change that readers can see.
     changed: Latest<()>,
     /// Whether Replicator's inbox already contains an `Advance` message, which asks Replicator to process
     /// this map.
@@ -103,27 +106,25 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(super) fn new(common: Arc<Common>, name: &str, types: Schema, options: MapOptions) -> Self {
-        let mut hasher = SipHasher13::new();
-        hasher.write(&types.to_bytes());
+        let fingerprint = fingerprint(&types);
         let map = match options.eviction {
             Some(policy) => LwwMap::evicting(policy),
             None if options.ttl.is_some() => LwwMap::expiring(),
             None => LwwMap::default(),
         };
-        let (number, created, local) =
-            (common.node.core.number(), common.now(), common.node.core.view().local().id.clone());
-        // Hash more than the instance id, because nodes with the same `rng_seed` get the same id.
-        let mut writer = SipHasher13::new();
-        writer.write(local.name().as_bytes());
-        [local.run(), number, created].into_iter().for_each(|part| writer.write_u64(part));
+
+        let map_id = common.node.core.number();
+        let created = common.now();
+        let writer_id = writer_id(&common.node.core.view().local().id, map_id, created);
+
         Self {
-            number,
-            writer_id: writer.finish(),
+            map_id,
+            writer_id,
             inserted_keys: AtomicUsize::new(0),
             name: name.into(),
             options,
             types,
-            fingerprint: hasher.finish() as u32,
+            fingerprint,
             status: Latest::new(Status { opened: None, sync_state: SyncState::Unsynced, is_closed: false }),
             health: Mutex::default(),
             created,
@@ -184,7 +185,8 @@ impl Replica {
     }
 
     pub(crate) async fn synced(&self) -> Result<(), Stopped> {
-        let (mut status, mut closing) = (self.status.follow(), self.node().core.closing.follow());
+        let mut status = self.status.follow();
+        let mut closing = self.node().core.closing.follow();
         tokio::select! {
             biased;
             _ = status.until(|status| status.sync_state.is_synced() || status.is_closed) => {}
@@ -200,8 +202,17 @@ impl Replica {
         count < KEY_SAMPLE || count.is_multiple_of(KEY_SAMPLE)
     }
 
+    /// Returns whether opening the map has finished, with or without success.
     pub(super) fn is_open(&self) -> bool {
         self.status.borrow().opened.is_some()
+    }
+
+    pub(super) fn is_open_and_synced(&self) -> bool {
+        self.is_open() && self.sync_state().is_synced()
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.status.borrow().is_closed
     }
 
     /// Returns true if the node is leaving or the map is being closed.
@@ -209,34 +220,39 @@ impl Replica {
         self.common.is_leaving() || self.contents().phase != Phase::Running
     }
 
-    /// Calls `look` with the map, after removing all expired entries.
-    pub(crate) fn read<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
+    /// Calls `reader` with the map, after removing all expired entries.
+    pub(crate) fn read<R>(&self, reader: impl FnOnce(&LwwMap) -> R) -> R {
         loop {
-            if let Some(contents) = self.contents_without_expired() {
-                return look(&contents.map);
+            if let Some(contents) = self.contents_if_none_expired() {
+                return reader(&contents.map);
             }
-            if !self.update(|contents, _| contents.has_expiry_backlog) {
-                return look(&self.contents().map);
+
+            // Each update removes a limited number of expired entries.
+            let has_expiry_backlog = self.update(|contents, _| contents.has_expiry_backlog);
+            if !has_expiry_backlog {
+                return reader(&self.contents().map);
             }
             let_waiters_lock();
         }
     }
 
-    /// Replaces [`read`](Self::read) on the node's thread. The map may still have expired entries if thousands have
-    /// expired together.
-    pub(crate) fn peek<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
-        match self.contents_without_expired() {
-            Some(contents) => look(&contents.map),
-            None => self.update(|contents, _| look(&contents.map)),
+    /// A variant of [`read`](Self::read) for the node's thread, which must not sleep. The map may still have expired
+    /// entries if thousands have expired together.
+    pub(crate) fn peek<R>(&self, reader: impl FnOnce(&LwwMap) -> R) -> R {
+        match self.contents_if_none_expired() {
+            Some(contents) => reader(&contents.map),
+            None => self.update(|contents, _| reader(&contents.map)),
         }
     }
 
-    fn contents_without_expired(&self) -> Option<RwLockReadGuard<'_, Contents>> {
-        let before = self.ttl().map(|ttl| self.now().saturating_sub(ttl));
+    /// Takes the read lock. Returns `None` if the map has expired entries, which must be removed first.
+    fn contents_if_none_expired(&self) -> Option<RwLockReadGuard<'_, Contents>> {
+        let Some(ttl) = self.ttl() else { return Some(self.contents()) };
+        let cutoff = self.now().saturating_sub(ttl);
+
         let contents = self.contents();
-        let has_expired =
-            before.is_some_and(|before| contents.map.oldest_indexed().is_some_and(|oldest| oldest < before));
-        (!has_expired).then_some(contents)
+        let has_expired_entries = contents.map.oldest_indexed().is_some_and(|oldest| oldest < cutoff);
+        if has_expired_entries { None } else { Some(contents) }
     }
 
     pub(crate) fn visible_changes(&self) -> u64 {
@@ -268,36 +284,38 @@ impl Replica {
         ignore_poison(self.contents.read())
     }
 
-    /// Removes a limited number of expired writes and then calls `change` with the contents and the current time. If anything
-    /// changed, notifies watchers and Replicator.
+    /// Removes a limited number of expired writes, and then calls `change` with the contents and the current
+    /// time. If anything changed, notifies watchers and Replicator.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut Contents, u64) -> R) -> R {
         let now = self.now();
         let mut contents = ignore_poison(self.contents.write());
-        let (revision, visible_changes) = (contents.revision, contents.visible_changes);
-        self.account(&mut contents, |contents| self.expire(contents, now));
+        let old_revision = contents.revision;
+        let old_visible_changes = contents.visible_changes;
+
+        self.with_accounting(&mut contents, |contents| self.expire(contents, now));
         let result = change(&mut contents, now);
-        let (is_revised, is_visible) =
-            (contents.revision != revision, contents.visible_changes != visible_changes);
+
+        let has_new_revision = contents.revision != old_revision;
+        let has_visible_change = contents.visible_changes != old_visible_changes;
         self.visible_changes.store(contents.visible_changes, Release);
         drop(contents);
+
         // A watcher that is created after this check reads the contents afterwards.
-        if is_visible && self.changed.has_followers() {
+        if has_visible_change && self.changed.has_followers() {
             self.changed.replace(());
         }
-        if is_revised {
+        if has_new_revision {
             self.schedule();
         }
         result
     }
 
+    /// Removes a limited number of expired writes. In a map without a TTL, only tombstones expire.
     fn expire(&self, contents: &mut Contents, now: u64) {
-        let expired_before = self.ttl().map_or(0, |ttl| now.saturating_sub(ttl));
-        // Lower the expiry cutoff if the clock was set back. Otherwise this copy would reject valid writes
-        // until the clock caught up. The clock is read again, because this thread may have waited for the
-        // lock.
-        let is_ahead_of = |now: u64| contents.map.expired_before().saturating_sub(now) > MIN_CLOCK_TOLERANCE;
-        if is_ahead_of(now) && is_ahead_of(self.now()) {
-            contents.map.reset_expired_before(expired_before);
+        let cutoff = self.ttl().map_or(0, |ttl| now.saturating_sub(ttl));
+        if self.was_clock_set_back(contents, now) {
+            // Otherwise this copy would reject valid writes until the clock caught up.
+            contents.map.reset_expired_before(cutoff);
             let name = &*self.name;
             log!(
                 self.node().core,
@@ -308,40 +326,58 @@ impl Replica {
             );
         }
         contents.history.end_gap(now, self.retention());
+
         if self.options.ttl.is_some() {
-            let reached = contents.map.limit_expiry(expired_before, MAX_CHANGED_PER_LOCK);
-            contents.has_expiry_backlog = reached < expired_before;
-            contents.expire(reached);
-            if self.options.eviction.is_some() {
-                contents.evict(self.budget(), now);
-            }
+            self.expire_entries(contents, cutoff, now);
         } else {
-            // Keep a restored copy's tombstones, because other old files may still contain the removed
-            // entries.
-            let last_sync = contents.history.gap.map_or(now, |gap| gap.last_sync);
-            let before = last_sync.saturating_sub(self.retention());
-            let reached = contents.map.limit_expiry(before, MAX_CHANGED_PER_LOCK);
-            contents.has_expiry_backlog = reached < before;
-            contents.map.expire(reached);
+            self.expire_tombstones(contents, now);
         }
+    }
+
+    /// Returns whether the map's expiry cutoff lies in the future.
+    fn was_clock_set_back(&self, contents: &Contents, now: u64) -> bool {
+        let is_before_cutoff =
+            |time: u64| contents.map.expired_before().saturating_sub(time) > MIN_CLOCK_TOLERANCE;
+        // The clock is read again, because this thread may have waited for the lock.
+        is_before_cutoff(now) && is_before_cutoff(self.now())
+    }
+
+    fn expire_entries(&self, contents: &mut Contents, cutoff: u64, now: u64) {
+        let limited_cutoff = contents.map.limit_expiry(cutoff, MAX_CHANGED_PER_LOCK);
+        contents.has_expiry_backlog = limited_cutoff < cutoff;
+        contents.expire(limited_cutoff);
+
+        if self.options.eviction.is_some() {
+            contents.evict(self.budget(), now);
+        }
+    }
+
+    fn expire_tombstones(&self, contents: &mut Contents, now: u64) {
+        // Keep a restored copy's tombstones, because other old files may still contain the removed entries.
+        let last_sync = contents.history.gap.map_or(now, |gap| gap.last_sync);
+        let cutoff = last_sync.saturating_sub(self.retention());
+
+        let limited_cutoff = contents.map.limit_expiry(cutoff, MAX_CHANGED_PER_LOCK);
+        contents.has_expiry_backlog = limited_cutoff < cutoff;
+        contents.map.expire(limited_cutoff);
     }
 
     /// Frees the map's contents, and stops the map's watchers and background tasks.
     pub(super) fn free(&self) {
-        self.update(|contents, _| self.account(contents, Contents::close));
-        self.modify_status(|status| (status.is_closed, status.sync_state) = (true, SyncState::Unsynced));
+        self.update(|contents, _| self.with_accounting(contents, Contents::close));
+        self.modify_status(|status| {
+            status.is_closed = true;
+            status.sync_state = SyncState::Unsynced;
+        });
     }
 
     /// Asks Replicator to process this map, unless such a request is already pending.
     pub(super) fn schedule(&self) {
-        if !self.is_scheduled.swap(true, SeqCst) {
+        let was_scheduled = self.is_scheduled.swap(true, SeqCst);
+        if !was_scheduled {
+            let inbox = &self.node().shared.mailboxes.replicator;
             // This fails only if the node has stopped.
-            let _ = self
-                .node()
-                .shared
-                .mailboxes
-                .replicator
-                .push_unbounded(ToReplicator::Advance { map: self.number });
+            let _ = inbox.push_unbounded(ToReplicator::Advance { map: self.map_id });
         }
     }
 
@@ -353,26 +389,23 @@ impl Replica {
 
     /// Compares a peer's key and value types, encoded in `types`, with this copy's types. Returns a
     /// description of the mismatch if they are incompatible.
-    pub(super) fn mismatch(&self, types: &[u8]) -> Option<String> {
-        let Ok(other) = Schema::read(types) else {
+    pub(super) fn type_mismatch(&self, types: &[u8]) -> Option<String> {
+        let Ok(peer_types) = Schema::read(types) else {
             return Some("the type description is malformed".to_owned());
         };
-        let differs = |what, own, other| {
-            let why = compare(other, own).refused.or_else(|| compare(own, other).refused)?;
-            Some(format!("in the {what} {why}"))
-        };
-        differs("keys", &self.types.message, &other.message)
-            .or_else(|| differs("values", &self.types.result, &other.result))
+        shape_mismatch("keys", &self.types.message, &peer_types.message)
+            .or_else(|| shape_mismatch("values", &self.types.result, &peer_types.result))
     }
 
     pub(super) fn metrics(&self) -> MapMetrics {
-        let (health, is_synced) = (lock(&self.health).clone(), self.sync_state().is_synced());
+        let health = lock(&self.health).clone();
+        let is_synced = self.sync_state().is_synced();
         let contents = self.contents();
-        let bytes = if self.options.has_own_budget() { contents.map.memory() } else { contents.map.size() };
+
         MapMetrics {
             entries: contents.map.len() as u64,
             tombstones: contents.map.tombstones() as u64,
-            bytes: bytes as u64,
+            bytes: self.budgeted_size(&contents.map) as u64,
             budget: self.budget() as u64,
             budget_used: self.budget_needed(&contents) as u64,
             evictions: health.evictions + contents.map.evicted().unprotected,
@@ -385,12 +418,35 @@ impl Replica {
 
 impl Common {
     fn now(&self) -> u64 {
-        microseconds(self.clock.time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+        let since_epoch = self.clock.time_of_day().duration_since(SystemTime::UNIX_EPOCH);
+        microseconds(since_epoch.unwrap_or_default())
     }
 
     pub(super) fn is_leaving(&self) -> bool {
-        self.leaves.load(SeqCst) > 0 || self.node.links.is_leaving()
+        self.leaves_in_progress.load(SeqCst) > 0 || self.node.links.is_leaving()
     }
+}
+
+fn fingerprint(types: &Schema) -> u32 {
+    let mut hasher = SipHasher13::new();
+    hasher.write(&types.to_bytes());
+    hasher.finish() as u32
+}
+
+/// Hashes more than the node's id, because nodes with the same `rng_seed` get the same id.
+fn writer_id(node_id: &NodeId, map_id: u64, created: u64) -> u64 {
+    let mut hasher = SipHasher13::new();
+    hasher.write(node_id.name().as_bytes());
+    hasher.write_u64(node_id.run());
+    hasher.write_u64(map_id);
+    hasher.write_u64(created);
+    hasher.finish()
+}
+
+/// Describes why one of the two nodes cannot decode the other node's keys or values, which `what` names.
+fn shape_mismatch(what: &str, local: &Shape, peer: &Shape) -> Option<String> {
+    let why = compare(peer, local).refused.or_else(|| compare(local, peer).refused)?;
+    Some(format!("in the {what} {why}"))
 }
 
 fn microseconds(time: Duration) -> u64 {

@@ -1,4 +1,5 @@
-//! The open maps of a node, and the requests that map handles send to Replicator.
+//! The open maps of a node, and the requests that map handles send to the Replicator actor. A [`Replica`] is this
+//! node's copy of one map.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -25,7 +26,7 @@ use crate::runtime::Reply;
 const MAX_REPLICAS: usize = 256;
 
 /// Maximum length of a map's name, in bytes.
-const MAX_NAME: usize = 64;
+const MAX_NAME_LEN: usize = 64;
 
 /// Maximum number of times that a map handle sends one request to Replicator. A request is retried if
 /// Replicator panics before it replies.
@@ -37,11 +38,13 @@ pub(crate) struct Replicas {
 }
 
 /// A guard that makes all maps refuse writes until it is dropped.
-pub(crate) struct WritesRefused<'a>(&'a Common);
+pub(crate) struct WritesRefused<'a> {
+    common: &'a Common,
+}
 
 impl Drop for WritesRefused<'_> {
     fn drop(&mut self) {
-        self.0.leaves.fetch_sub(1, SeqCst);
+        self.common.leaves_in_progress.fetch_sub(1, SeqCst);
     }
 }
 
@@ -52,7 +55,7 @@ impl Replicas {
             clock,
             pooled_bytes: 0.into(),
             pooled_tombstones: 0.into(),
-            leaves: 0.into(),
+            leaves_in_progress: 0.into(),
             is_shutting_down: false.into(),
         };
         Self { common: Arc::new(common), by_name: Mutex::default() }
@@ -66,35 +69,49 @@ impl Replicas {
         types: Schema,
         options: Option<MapOptions>,
     ) -> Result<Arc<Replica>, ShareError> {
-        if name.is_empty() || name.len() > MAX_NAME {
-            return Err(ShareError::Name { len: name.len(), max: MAX_NAME });
+        if name.is_empty() || name.len() > MAX_NAME_LEN {
+            return Err(ShareError::Name { len: name.len(), max: MAX_NAME_LEN });
         }
+
         let mut closing = self.common.node.core.closing.follow();
-        let open = async {
-            loop {
-                let replica = self.find_or_add(name, &types, options.as_ref())?;
-                let mut status = replica.status.follow();
-                if replica.contents().phase != Phase::Running {
-                    let _ = status.until(|status| status.is_closed).await;
-                    continue;
-                }
-                if replica.types != types {
-                    return Err(ShareError::Taken);
-                }
-                if options.as_ref().is_some_and(|options| *options != replica.options) {
-                    return Err(ShareError::Options(
-                        "the name is already open on this node with different options",
-                    ));
-                }
-                let _ = status.until(|status| status.opened.is_some()).await;
-                let opened = status.borrow().opened.clone();
-                return opened.unwrap_or(Err(ShareError::Closed)).map(|()| replica);
-            }
-        };
         tokio::select! {
             biased;
             _ = closing.until(|closing| *closing) => Err(SendError::Stopped.into()),
-            opened = open => opened,
+            opened = self.wait_until_open(name, &types, options.as_ref()) => opened,
+        }
+    }
+
+    async fn wait_until_open(
+        &self,
+        name: &str,
+        types: &Schema,
+        options: Option<&MapOptions>,
+    ) -> Result<Arc<Replica>, ShareError> {
+        loop {
+            let replica = self.find_or_add(name, types, options)?;
+            let mut status = replica.status.follow();
+            // A copy that is being closed must release the name before a new copy can be added.
+            if replica.contents().phase != Phase::Running {
+                let _ = status.until(|status| status.is_closed).await;
+                continue;
+            }
+
+            if replica.types != *types {
+                return Err(ShareError::Taken);
+            }
+            if options.is_some_and(|options| *options != replica.options) {
+                return Err(ShareError::Options(
+                    "the name is already open on this node with different options",
+                ));
+            }
+
+            let _ = status.until(|status| status.opened.is_some()).await;
+            let opened = status.borrow().opened.clone();
+            return match opened {
+                Some(Ok(())) => Ok(replica),
+                Some(Err(error)) => Err(error),
+                None => Err(ShareError::Closed),
+            };
         }
     }
 
@@ -105,12 +122,13 @@ impl Replicas {
         options: Option<&MapOptions>,
     ) -> Result<Arc<Replica>, ShareError> {
         let mut by_name = lock(&self.by_name);
-        if let Some(known) = by_name.get(name) {
-            return Ok(known.clone());
+        if let Some(replica) = by_name.get(name) {
+            return Ok(replica.clone());
         }
         if by_name.len() == MAX_REPLICAS {
             return Err(ShareError::TooMany(MAX_REPLICAS));
         }
+
         let options = options.cloned().unwrap_or_else(MapOptions::pooled);
         let replica = Arc::new(Replica::new(self.common.clone(), name, types.clone(), options));
         by_name.insert(replica.name.clone(), replica.clone());
@@ -126,12 +144,14 @@ impl Replicas {
     /// that is still starting could spend the whole shutdown period waiting for a map to open.
     pub(crate) fn begin_shutdown(&self) {
         self.common.is_shutting_down.store(true, SeqCst);
-        self.all().iter().for_each(|replica| replica.schedule());
+        for replica in &self.all() {
+            replica.schedule();
+        }
     }
 
     /// Closes this node's copy of a map and frees its memory, so that the name can be opened again.
     pub(super) fn remove(&self, replica: &Replica) {
-        lock(&self.by_name).retain(|_, known| known.number != replica.number);
+        lock(&self.by_name).retain(|_, other| other.map_id != replica.map_id);
         replica.free();
         replica.schedule();
     }
@@ -143,37 +163,44 @@ impl Replicas {
     /// Disables local writes, and hands off all maps to other members. Returns a guard and a list of map
     /// names. The guard keeps writes disabled. The list names the maps whose entries will be lost.
     pub(crate) async fn hand_over(&self, within: Duration) -> (WritesRefused<'_>, Vec<String>) {
-        self.common.leaves.fetch_add(1, SeqCst);
-        let (refused, all) = (WritesRefused(&self.common), self.all());
-        if all.is_empty() {
-            return (refused, Vec::new());
+        self.common.leaves_in_progress.fetch_add(1, SeqCst);
+        let guard = WritesRefused { common: &self.common };
+
+        let replicas = self.all();
+        if replicas.is_empty() {
+            return (guard, Vec::new());
         }
-        let lost = request(&self.common.node, |reply| ToReplicator::HandOver { within, reply }).await;
-        (refused, lost.unwrap_or_else(|| all.iter().map(|replica| replica.name.to_string()).collect()))
+
+        let response = request(&self.common.node, |reply| ToReplicator::HandOver { within, reply }).await;
+        let lost_names = match response {
+            Some(lost_names) => lost_names,
+            None => replicas.iter().map(|replica| replica.name.to_string()).collect(),
+        };
+        (guard, lost_names)
     }
 }
 
 impl Replica {
     pub(crate) async fn flush(&self, within: Duration) -> FlushReport {
         let report =
-            request(self.node(), |reply| ToReplicator::Flush { map: self.number, within, reply }).await;
+            request(self.node(), |reply| ToReplicator::Flush { map: self.map_id, within, reply }).await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 
     pub(crate) async fn refresh(&self, within: Duration) -> FlushReport {
         let report =
-            request(self.node(), |reply| ToReplicator::Refresh { map: self.number, within, reply }).await;
+            request(self.node(), |reply| ToReplicator::Refresh { map: self.map_id, within, reply }).await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 
     pub(crate) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
-        request(self.node(), |reply| ToReplicator::LookUp { map: self.number, keys: keys.clone(), reply })
-            .await?
+        let message = |reply| ToReplicator::LookUp { map: self.map_id, keys: keys.clone(), reply };
+        request(self.node(), message).await.flatten()
     }
 
     pub(crate) async fn close(&self, within: Duration) -> FlushReport {
         let report =
-            request(self.node(), |reply| ToReplicator::Close { map: self.number, within, reply }).await;
+            request(self.node(), |reply| ToReplicator::Close { map: self.map_id, within, reply }).await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 }
@@ -183,10 +210,11 @@ async fn request<T>(node: &MessagingNode, message: impl Fn(Reply<T>) -> ToReplic
     for _ in 0..MAX_ATTEMPTS {
         let (reply, response) = oneshot::channel();
         node.shared.mailboxes.replicator.push_unbounded(message(reply)).ok()?;
-        match response.await {
-            Ok(response) => return Some(response),
-            Err(_) if node.core.stopped.load(Relaxed) => break,
-            Err(_) => {}
+        if let Ok(response) = response.await {
+            return Some(response);
+        }
+        if node.core.stopped.load(Relaxed) {
+            break;
         }
     }
     None

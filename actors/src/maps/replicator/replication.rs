@@ -1,21 +1,28 @@
-//! Drives the replication of one map. Each scheduling pass compares the current state with the desired state,
-//! and starts any tasks that are needed.
+//! Drives the replication of one map. Each scheduling pass, called a *turn*, compares the current state with the
+//! desired state, and starts any tasks that are needed.
+//!
+//! The other members that have the map open are its *holders*. This node *pushes* its own writes to them, and
+//! *pulls* the writes that it lacks. The sibling modules add these operations to [`Replication`].
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
+use super::clocks::ClockReading;
+use super::contents::Contents;
 use super::context::MapsNode;
 use super::file_state::FileState;
+use super::fill::Fill;
+use super::flush::FlushTarget;
 use super::holders::{Holder, Holders};
-use super::job::{Attempt, Job, Turn};
+use super::job::{Attempt, Turn};
 use super::replica::Replica;
+use super::search::Search;
 use super::wire::{Instance, Profile};
 use super::writes::Merged;
 use crate::runtime::{after, now};
@@ -38,13 +45,12 @@ const BACKLOG_INTERVAL: Duration = Duration::from_millis(1);
 /// noticed.
 const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
 
-/// The minimum delay between two scheduling passes over a map, per peer that has the map open. The delay
-/// applies only if many peers have the map open. It is needed because Replicator visits every such peer in
-/// each pass.
+/// The minimum delay between two turns of a map, per holder. The delay applies only if the map has many holders.
+/// It is needed because each turn visits every holder.
 const TURN_INTERVAL_PER_HOLDER: Duration = Duration::from_micros(20);
 
 /// After `BURST_WRITES` local writes within this time, a map is not processed for the rest of that time. Each
-/// scheduling pass competes with the writers for the map's lock, and fewer passes send larger batches.
+/// turn competes with the writers for the map's lock, and fewer turns send larger batches.
 const BURST_INTERVAL: Duration = Duration::from_millis(1);
 const BURST_WRITES: u64 = 256;
 
@@ -60,13 +66,13 @@ pub(super) struct Replication {
     /// The state of the map's file. It is set once the file has been read.
     pub(super) file: OnceCell<FileState>,
     /// Limits the number of peers from which the map's entries are fetched concurrently.
-    pub(super) pulls: Semaphore,
+    pub(super) pull_permits: Semaphore,
     /// The time of the next anti-entropy comparison with a random peer that has the map open. A push/pull
     /// with such a peer postpones the comparison.
     pub(super) next_repair: Cell<Instant>,
     /// The position in the write log up to which broadcasting is complete. Every earlier write has been
     /// broadcast, or needs no broadcast.
-    pub(super) broadcast: Cell<u64>,
+    pub(super) broadcast_position: Cell<u64>,
     /// Writes before this log position must be sent directly to each peer, because broadcasting them failed.
     pub(super) send_directly_before: Cell<u64>,
     /// Counts the flushes in progress through its reference count. Each flush holds a clone of this `Rc`.
@@ -77,11 +83,11 @@ pub(super) struct Replication {
     pub(super) flush_began: Notify,
     /// The flushes that wait for holders or for the file. Dropping a sender wakes its flush.
     pub(super) waiting_flushes: RefCell<Vec<(FlushTarget, oneshot::Sender<()>)>>,
-    /// Notified each time that Replicator has processed this map.
-    pub(super) progress: Notify,
+    /// Notified at the end of each turn.
+    pub(super) turn_ended: Notify,
     last_turn: Cell<Option<Instant>>,
-    /// The end of the current [`BURST_INTERVAL`], and the position in the write log at its start.
-    burst: Cell<(Instant, u64)>,
+    burst_window: Cell<BurstWindow>,
+    /// Whether the map had used most of its memory budget in the last turn.
     pub(super) is_nearly_full: Cell<bool>,
     /// Whether this copy has fetched entries from a copy that had evicted some.
     pub(super) has_evicting_source: Cell<bool>,
@@ -89,43 +95,12 @@ pub(super) struct Replication {
     pub(super) has_made_room: Cell<bool>,
 }
 
-/// The writes that a flush covers.
+/// A period of [`BURST_INTERVAL`], in which local writes are counted.
 #[derive(Clone, Copy)]
-pub(super) struct FlushTarget {
-    /// The end of the write log.
-    pub(super) position: u64,
-    /// The revision that the file must reach.
-    pub(super) revision: u64,
-}
-
-/// The state of the search for other members that have the map open.
-#[derive(Default)]
-pub(super) struct Search {
-    pub(super) job: Job,
-    pub(super) searches: u32,
-    /// The time at which this node, while opening the map, began to wait for entries from peers.
-    pub(super) began: Option<Instant>,
-    /// The members that have not yet answered whether they have the map open. A member that runs version
-    /// 0.1.2 is queried repeatedly until the `Instant` in its entry.
-    pub(super) unasked: SortedMap<NodeId, Instant>,
-    pub(super) greetings: Job,
-}
-
-/// The progress of fetching a map's entries from its other holders.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fill {
-    Incomplete,
-    /// The copy has a synced holder's writes from this time onwards. The time is an expiry cutoff.
-    Since(u64),
-    /// Peers may rely on the copy. The application may do so once the peers know that.
-    Complete,
-}
-
-/// The wall clock and the monotonic clock at the same moment.
-#[derive(Clone, Copy)]
-pub(super) struct ClockReading {
-    pub(super) wall: u64,
-    pub(super) monotonic: Instant,
+struct BurstWindow {
+    end: Instant,
+    /// The position in the write log at the start of the period.
+    start_position: u64,
 }
 
 /// A guard that makes Replicator process the map again when a task finishes or panics.
@@ -142,25 +117,23 @@ impl Drop for RunningTask {
 
 impl Replication {
     pub(super) fn new(node: Rc<MapsNode>, replica: Arc<Replica>) -> Self {
-        let mut holders = Holders::default();
-        holders.remember_types(replica.fingerprint, true);
         Self {
-            holders: RefCell::new(holders),
+            holders: RefCell::new(Holders::new(replica.fingerprint)),
             search: RefCell::default(),
             fill: Cell::new(Fill::Incomplete),
             agreed_clock: Cell::new(None),
             file: OnceCell::new(),
-            pulls: Semaphore::new(MAX_PULLS as usize),
+            pull_permits: Semaphore::new(MAX_PULLS as usize),
             next_repair: Cell::new(after(node.core.config.push_pull_interval)),
-            broadcast: Cell::new(0),
+            broadcast_position: Cell::new(0),
             send_directly_before: Cell::new(0),
             flushes: Rc::default(),
             provisional_sweeps: Rc::default(),
             waiting_flushes: RefCell::default(),
             flush_began: Notify::new(),
-            progress: Notify::new(),
+            turn_ended: Notify::new(),
             last_turn: Cell::new(None),
-            burst: Cell::new((now(), 0)),
+            burst_window: Cell::new(BurstWindow { end: now(), start_position: 0 }),
             is_nearly_full: Cell::new(false),
             has_evicting_source: Cell::new(false),
             has_made_room: Cell::new(false),
@@ -169,26 +142,32 @@ impl Replication {
         }
     }
 
-    /// Returns whether the next scheduling pass must wait because of a burst of writes. If so, requests that pass.
-    pub(super) fn is_in_burst(&self, turn: &mut Turn) -> bool {
-        let ((end, log_start), log_end) = (self.burst.get(), self.log_end());
-        if end <= turn.now {
-            self.burst.set((turn.now + BURST_INTERVAL, log_end));
+    /// During a burst of writes, requests a later turn instead of this turn, and returns true.
+    pub(super) fn postpone_during_burst(&self, turn: &mut Turn) -> bool {
+        let window = self.burst_window.get();
+        let log_end = self.log_end();
+        if window.end <= turn.now {
+            self.burst_window.set(BurstWindow { end: turn.now + BURST_INTERVAL, start_position: log_end });
             return false;
         }
-        log_end - log_start >= BURST_WRITES && !self.is_flushing() && !turn.has_reached(end)
+
+        let is_burst = log_end - window.start_position >= BURST_WRITES;
+        if !is_burst || self.is_flushing() {
+            return false;
+        }
+        turn.wake_at(window.end);
+        true
     }
 
+    /// Runs one turn: starts all work that is due.
     pub(super) fn advance(self: &Rc<Self>, turn: &mut Turn) {
-        let holders = self.holders.borrow();
-        let interval = holders.are_many().then(|| TURN_INTERVAL_PER_HOLDER * holders.all.len() as u32);
-        drop(holders);
-        if let (Some(last), Some(interval)) = (self.last_turn.get(), interval)
-            && !turn.has_reached(last + interval)
+        if let Some(earliest_turn) = self.earliest_next_turn()
+            && !turn.is_due_or_wake_at(earliest_turn)
         {
             return;
         }
         self.last_turn.set(Some(turn.now));
+
         self.expire(turn);
         self.holders.borrow_mut().follow_view(&self.node.shared, turn);
         self.plan_search(turn);
@@ -196,11 +175,22 @@ impl Replication {
             self.plan_pushes(turn);
             self.plan_pulls(turn);
             self.plan_save(turn);
-            self.report(turn);
+            self.report_health(turn);
             self.report_evictions();
         }
+
         self.wake_settled_flushes();
-        self.progress.notify_waiters();
+        self.turn_ended.notify_waiters();
+    }
+
+    /// Returns the time for which the next turn must wait, if the map has many holders.
+    fn earliest_next_turn(&self) -> Option<Instant> {
+        let holders = self.holders.borrow();
+        if !holders.are_many() {
+            return None;
+        }
+        let interval = TURN_INTERVAL_PER_HOLDER * holders.all.len() as u32;
+        self.last_turn.get().map(|last_turn| last_turn + interval)
     }
 
     /// Returns true if the map has no file, or if its file has been read. A map is not replicated until then.
@@ -214,20 +204,21 @@ impl Replication {
 
     /// Spawns `task` as one attempt of a retried operation. The task is cancelled if the map is closed.
     pub(super) fn spawn(self: &Rc<Self>, attempt: Attempt, task: impl AsyncFnOnce(&Self) + 'static) {
-        let (this, running) =
-            (self.clone(), RunningTask { replica: self.replica.clone(), _attempt: attempt });
+        let this = self.clone();
+        let running = RunningTask { replica: self.replica.clone(), _attempt: attempt };
         self.node.local.spawn("replication", async move {
             let _running = running;
             this.unless_closed(task(&this)).await;
         });
     }
 
+    /// Runs `task`. Returns `None` if the map is closed first.
     pub(super) async fn unless_closed<T>(&self, task: impl Future<Output = T>) -> Option<T> {
         let mut status = self.replica.status.follow();
         tokio::select! {
             biased;
             _ = status.until(|status| status.is_closed) => None,
-            done = task => Some(done),
+            output = task => Some(output),
         }
     }
 
@@ -236,32 +227,36 @@ impl Replication {
     }
 
     /// Returns the replication state of peer `id`, and starts tracking the peer if it is new.
-    pub(super) fn learn(&self, id: &NodeId) -> Option<RefMut<'_, Holder>> {
-        if let Some(known) = self.holder(id) {
-            return Some(known);
+    pub(super) fn track_holder(&self, id: &NodeId) -> Option<RefMut<'_, Holder>> {
+        if let Some(holder) = self.holder(id) {
+            return Some(holder);
         }
+
         self.replica.schedule();
         let log_end = self.log_end();
-        RefMut::filter_map(self.holders.borrow_mut(), |all| all.learn(&self.node.shared, id, log_end)).ok()
+        let holders = self.holders.borrow_mut();
+        RefMut::filter_map(holders, |holders| holders.track(&self.node.shared, id, log_end)).ok()
     }
 
-    pub(super) fn forget(&self, id: &NodeId) {
-        if self.holders.borrow_mut().all.remove(id).is_some() {
+    pub(super) fn forget_holder(&self, id: &NodeId) {
+        let was_tracked = self.holders.borrow_mut().all.remove(id).is_some();
+        if was_tracked {
             self.replica.schedule();
         }
     }
 
     /// Records the `Profile` that a peer has sent for its copy of the map. Returns a description of the
     /// mismatch if the peer's key or value types are incompatible.
-    pub(super) fn learn_profile(&self, id: &NodeId, profile: &Profile) -> Option<String> {
-        let is_same = profile.fingerprint == self.replica.fingerprint;
-        let mismatch = if is_same { None } else { self.replica.mismatch(&profile.types) };
+    pub(super) fn record_profile(&self, id: &NodeId, profile: &Profile) -> Option<String> {
+        let has_same_types = profile.fingerprint == self.replica.fingerprint;
+        let mismatch = if has_same_types { None } else { self.replica.type_mismatch(&profile.types) };
         self.holders.borrow_mut().remember_types(profile.fingerprint, mismatch.is_none());
+
         // A node that is about to fail to open the map is not a holder.
         if mismatch.is_some() && !profile.is_open {
-            self.forget(id);
-        } else if let Some(mut holder) = self.learn(id) {
-            holder.set_opening(profile.opening, self.log_end());
+            self.forget_holder(id);
+        } else if let Some(mut holder) = self.track_holder(id) {
+            holder.set_copy_id(profile.opening, self.log_end());
             holder.has_other_types = mismatch.is_some();
             holder.has_ttl = Some(profile.ttl.is_some());
             holder.max_message = usize::try_from(profile.max_message).unwrap_or(usize::MAX);
@@ -270,12 +265,14 @@ impl Replication {
         mismatch
     }
 
+    /// Describes this node's copy of the map for a peer.
     pub(super) fn profile(&self) -> Profile {
         let replica = &self.replica;
         let (clock, expired_before, history) =
             replica.update(|contents, now| (now, contents.map.expired_before(), contents.history));
+
         Profile {
-            opening: replica.number,
+            opening: replica.map_id,
             types: replica.types.to_bytes(),
             fingerprint: replica.fingerprint,
             ttl: replica.ttl(),
@@ -292,7 +289,7 @@ impl Replication {
         self.replica.name.to_string()
     }
 
-    pub(super) fn instance(&self) -> Instance {
+    pub(super) fn local_instance(&self) -> Instance {
         Instance::from(&self.node.core.view.borrow().local().id)
     }
 
@@ -300,34 +297,44 @@ impl Replication {
         self.replica.contents().log.end()
     }
 
-    /// Returns the maximum size, in bytes, of the map entries in one message to a peer. `max_message` is the
-    /// peer's `max_message_size`.
-    pub(super) fn page_size(&self, max_message: usize) -> usize {
-        MAX_PAGE_BYTES.min(self.node.shared.max_message().min(max_message) / 4)
+    /// Returns the maximum size, in bytes, of the map entries in one message to a peer. The entries may take a
+    /// quarter of the largest message that both nodes allow.
+    pub(super) fn max_page_size(&self, peer_max_message: usize) -> usize {
+        let max_message = self.node.shared.max_message().min(peer_max_message);
+        MAX_PAGE_BYTES.min(max_message / 4)
     }
 
     /// Merges writes that a peer has pushed or broadcast.
     pub(super) fn merge_pushed(&self, from: &NodeId, writes: Vec<Write>) -> Merged {
-        let merged = self.replica.merge(writes, false);
+        let trusts_timestamps = false;
+        let merged = self.replica.merge(writes, trusts_timestamps);
         self.report_refusals(from, merged);
         merged
     }
 
-    /// Removes expired writes, and schedules a wakeup for the next expiry.
+    /// Removes expired writes, as every update of the contents does, and requests a turn for the next expiry.
     fn expire(&self, turn: &mut Turn) {
         let lifetime = self.replica.ttl().unwrap_or_else(|| self.replica.retention());
-        let remaining = self.replica.update(|contents, now| {
-            if contents.has_expiry_backlog {
-                return Some(BACKLOG_INTERVAL);
-            }
-            let remaining = contents.map.oldest_indexed()?.saturating_add(lifetime).checked_sub(now);
-            // Tombstones outlive their retention while a restored copy is provisional.
-            let remaining = remaining
-                .map_or(MAX_EXPIRY_WAIT, |remaining| Duration::from_micros(remaining.saturating_add(1)));
-            Some(remaining.clamp(EXPIRY_INTERVAL, MAX_EXPIRY_WAIT))
-        });
-        if let Some(remaining) = remaining {
-            turn.has_reached(now() + remaining);
+        let delay = self.replica.update(|contents, now| delay_until_next_sweep(contents, lifetime, now));
+        if let Some(delay) = delay {
+            turn.wake_at(now() + delay);
         }
     }
+}
+
+/// Returns when expired writes should be removed next, or `None` if no write can expire. `lifetime` and `now` are
+/// in microseconds.
+fn delay_until_next_sweep(contents: &Contents, lifetime: u64, now: u64) -> Option<Duration> {
+    if contents.has_expiry_backlog {
+        return Some(BACKLOG_INTERVAL);
+    }
+
+    let oldest_write = contents.map.oldest_indexed()?;
+    let last_valid_time = oldest_write.saturating_add(lifetime);
+    let Some(remaining) = last_valid_time.checked_sub(now) else {
+        // Tombstones outlive their retention in a copy that was restored from an old file.
+        return Some(MAX_EXPIRY_WAIT);
+    };
+    let delay = Duration::from_micros(remaining.saturating_add(1));
+    Some(delay.clamp(EXPIRY_INTERVAL, MAX_EXPIRY_WAIT))
 }

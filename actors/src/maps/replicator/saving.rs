@@ -1,17 +1,18 @@
 //! Keeps a map's files up to date.
 //!
-//! A small map rewrites its file for each change. A large map appends its changes to a [journal](super::journal).
+//! The *base* is the file that has all entries. A small map rewrites its base for each change. A large map appends
+//! its changes to a [journal](super::journal) instead, which a *compaction* later merges into the base.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::sync::lww_map::{Digest, Write};
+use memberlist_protocol::sync::lww_map::{Digest, Key, Write};
 use memberlist_protocol::sync::map_file::{MapFile, journal};
 use tokio::task::yield_now;
 use tokio::time::timeout_at;
 
-use super::file_state::{FileState, SavedState};
+use super::file_state::{FileState, Files, SavedState};
 use super::job::Turn;
 use super::journal::append;
 use super::options::DEFAULT_JOURNAL_FROM;
@@ -34,44 +35,63 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Replication {
+    /// Starts the save and the compaction that are due.
     pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
         let Some(file) = self.file.get() else { return };
-        let (revision, log_end) = {
-            let contents = self.replica.contents();
-            (contents.revision, contents.log.end())
-        };
-        let (view, time, retention) = (self.node.core.view(), self.replica.now(), self.replica.retention());
-        file.absences.borrow_mut().update(&self.holders.borrow(), &view, log_end, time, retention);
-        let is_changed = file.saved.get() != self.state_to_save(file, revision);
-        let delay = match (is_changed, self.is_flushing()) {
-            (true, true) => Duration::ZERO,
-            (true, false) => SAVE_INTERVAL,
-            (false, _) => {
-                (self.node.core.config.dead_retention / 8).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)
-            }
-        };
-        if turn.has_reached(file.saved_at.get() + delay)
-            && let Some(attempt) = file.job.borrow_mut().try_start(turn, MAX_SAVE_BACKOFF)
+        let contents = self.replica.contents();
+        let revision = contents.revision;
+        let log_end = contents.log.end();
+        drop(contents);
+        self.update_absences(file, log_end);
+
+        let next_save = file.saved_at.get() + self.save_interval(file, revision);
+        if turn.is_due_or_wake_at(next_save)
+            && let Some(attempt) = file.save_job.borrow_mut().try_start(turn, MAX_SAVE_BACKOFF)
         {
             self.spawn(attempt, Self::save_and_report);
         }
+
         if file.is_compaction_due.get()
-            && let Some(attempt) = file.compaction.borrow_mut().try_start(turn, MAX_COMPACTION_BACKOFF)
+            && let Some(attempt) = file.compaction_job.borrow_mut().try_start(turn, MAX_COMPACTION_BACKOFF)
         {
             file.is_compaction_due.set(false);
             self.spawn(attempt, Self::compact_and_report);
         }
     }
 
+    /// Records which peers are in sync, because the file stores when all of them last were.
+    fn update_absences(&self, file: &FileState, log_end: u64) {
+        let view = self.node.core.view();
+        let now = self.replica.now();
+        let holders = self.holders.borrow();
+        file.absences.borrow_mut().update(&holders, &view, log_end, now, self.replica.retention());
+    }
+
+    /// Returns the time between the last save and the next save.
+    fn save_interval(&self, file: &FileState, revision: u64) -> Duration {
+        let is_unchanged = file.saved.get() == self.state_to_save(file, revision);
+        if is_unchanged {
+            (self.node.core.config.dead_retention / 8).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)
+        } else if self.is_flushing() {
+            Duration::ZERO
+        } else {
+            SAVE_INTERVAL
+        }
+    }
+
     /// Waits until the map's current contents are saved. Returns the error if they are not saved by `deadline`.
     pub(super) async fn wait_until_saved(&self, deadline: Instant) -> Option<String> {
-        let (file, _flushing) = (self.file.get()?, self.flushes.clone());
+        let file = self.file.get()?;
+        let _flushing = self.flushes.clone();
         let revision = self.replica.contents().revision;
         self.replica.schedule();
-        while !file.is_settled(revision)
-            && timeout_at(deadline.into(), self.progress.notified()).await.is_ok()
-        {}
-        file.error(revision)
+
+        while !file.is_settled(revision) {
+            if timeout_at(deadline.into(), self.turn_ended.notified()).await.is_err() {
+                break;
+            }
+        }
+        file.save_error(revision)
     }
 
     fn state_to_save(&self, file: &FileState, revision: u64) -> SavedState {
@@ -93,15 +113,17 @@ impl Replication {
 
         file.last_error.replace(error.clone());
         match error {
-            None => file.reset_backoff(),
-            Some(error) => self.report_failure(file, &error),
+            None => file.reset_save_backoff(),
+            Some(error) => self.report_save_failure(file, &error),
         }
     }
 
-    pub(super) fn report_failure(&self, file: &FileState, error: &str) {
+    pub(super) fn report_save_failure(&self, file: &FileState, error: &str) {
         lock(&self.replica.health).save_failures += 1;
-        let (name, path, line) =
-            (&*self.replica.name, file.store.place(), LogLine::MapNotSaved.of(self.subject()));
+
+        let name = &*self.replica.name;
+        let path = file.store.place();
+        let line = LogLine::MapNotSaved.of(self.subject());
         log!(
             self.node.core,
             line,
@@ -116,77 +138,111 @@ impl Replication {
     pub(super) async fn save(&self, file: &FileState) -> Result<(), ThreadError> {
         let files = &mut *file.files.lock().await;
         // The flag stays off if this save fails or panics, so that nothing is appended to a torn record.
-        let may_append = std::mem::take(&mut files.is_intact) && !files.is_journal_overlong();
-        let (state, mut contents) = self.describe(file);
-        let last_sync = file.last_sync.replace(contents.last_sync);
+        let was_intact = std::mem::replace(&mut files.is_intact, false);
+        let may_append = was_intact && !files.is_journal_overlong();
+
+        let (state, header) = self.describe(file);
+        let old_last_sync = file.last_sync.replace(header.last_sync);
         let journal_from = self.replica.options.journal_from;
-        let mut changes = self.replica.update(|contents, _| contents.take_unsaved(journal_from));
-        if let Some(mut keys) = changes.take_if(|_| may_append) {
-            let mut writes = self.take_record(&mut keys);
-            // The file must not claim to be in sync until it has all changes.
-            while !keys.is_empty() {
-                append(
-                    file,
-                    files,
-                    journal::changes_record(&MapFile { writes, last_sync, ..contents.clone() }),
-                )
-                .await?;
-                writes = self.take_record(&mut keys);
-            }
-            append(file, files, journal::changes_record(&MapFile { writes, ..contents })).await?;
-            file.is_compaction_due.set(file.is_compaction_due.get() || files.needs_compaction());
-        } else {
-            let len = changes.as_ref().map_or(0, Vec::len);
-            drop_in_background(changes, len);
-            files.tail = None;
-            contents.writes = self.all_writes().await;
-            files.base = file.store.replace_base(contents).await?;
-            if files.journal_len > 0 {
-                file.store.change(FileChange::RemoveJournal).await?;
-                files.journal_len = 0;
+        let unsaved_keys = self.replica.update(|contents, _| contents.take_unsaved(journal_from));
+
+        match unsaved_keys {
+            Some(keys) if may_append => self.append_changes(file, files, keys, header, old_last_sync).await?,
+            unneeded_keys => {
+                let len = unneeded_keys.as_ref().map_or(0, Vec::len);
+                drop_in_background(unneeded_keys, len);
+                self.rewrite_base(file, files, header).await?;
             }
         }
+
         files.is_intact = true;
         file.saved.set(state);
         file.saved_at.set(now());
         Ok(())
     }
 
-    /// Returns the map's current state, and a file with everything except the entries.
+    /// Appends the latest writes to `keys` to the journal, in one or more records.
+    async fn append_changes(
+        &self,
+        file: &FileState,
+        files: &mut Files,
+        mut keys: Vec<Key>,
+        header: MapFile,
+        old_last_sync: u64,
+    ) -> Result<(), ThreadError> {
+        let mut writes = self.take_record(&mut keys);
+        while !keys.is_empty() {
+            // The file must not claim to be in sync until it has all changes.
+            let changes = MapFile { writes, last_sync: old_last_sync, ..header.clone() };
+            append(file, files, journal::changes_record(&changes)).await?;
+            writes = self.take_record(&mut keys);
+        }
+        let last_changes = MapFile { writes, ..header };
+        append(file, files, journal::changes_record(&last_changes)).await?;
+
+        if files.needs_compaction() {
+            file.is_compaction_due.set(true);
+        }
+        Ok(())
+    }
+
+    /// Writes all entries to a new base, and removes the journal.
+    async fn rewrite_base(
+        &self,
+        file: &FileState,
+        files: &mut Files,
+        header: MapFile,
+    ) -> Result<(), ThreadError> {
+        // This makes a running compaction give up.
+        files.records_during_compaction = None;
+
+        let writes = self.all_writes().await;
+        files.base = file.store.replace_base(MapFile { writes, ..header }).await?;
+        if files.journal_len > 0 {
+            file.store.change(FileChange::RemoveJournal).await?;
+            files.journal_len = 0;
+        }
+        Ok(())
+    }
+
+    /// Returns the map's current state, and the header for its file: a `MapFile` with everything except the entries.
     pub(super) fn describe(&self, file: &FileState) -> (SavedState, MapFile) {
         let replica = &self.replica;
-        let (label, types) = (self.node.shared.credentials.read().labels.own, replica.types.to_bytes());
+        let label = self.node.shared.credentials.read().labels.own;
+        let types = replica.types.to_bytes();
+
         replica.update(|contents, now| {
             let state = self.state_to_save(file, contents.revision);
-            let description = MapFile {
+            let last_sync =
+                if state.is_synced { state.absent_since.unwrap_or(now) } else { file.last_sync.get() };
+            let header = MapFile {
                 name: self.name(),
                 label,
                 types,
                 ttl: replica.ttl(),
                 expired_before: contents.map.expired_before(),
-                last_sync: if state.is_synced {
-                    state.absent_since.unwrap_or(now)
-                } else {
-                    file.last_sync.get()
-                },
+                last_sync,
                 origin: contents.history.origin,
                 gap: contents.history.gap.map(|gap| (gap.last_sync, gap.provisional_before)),
                 writes: Vec::new(),
             };
-            (state, description)
+            (state, header)
         })
     }
 
     /// Collects the entries page by page, so that the node's thread stays responsive. The next save covers the
     /// changes in the meantime. A map without a journal fits into one page.
     pub(super) async fn all_writes(&self) -> Vec<Write> {
-        let (mut writes, mut after) = (Vec::new(), None);
+        let page_size = DEFAULT_JOURNAL_FROM;
+        let mut writes = Vec::new();
+        let mut cursor = None;
+
         loop {
             let mut page =
-                self.replica.peek(|map| map.page(&Digest::default(), after.as_deref(), DEFAULT_JOURNAL_FROM));
+                self.replica.peek(|map| map.page(&Digest::default(), cursor.as_deref(), page_size));
             writes.append(&mut page.writes);
-            after = page.next;
-            if after.is_none() {
+            cursor = page.next;
+            if cursor.is_none() {
                 return writes;
             }
             yield_now().await;

@@ -1,5 +1,6 @@
 //! Opens a map: reads its file, finds the members that have the map open, and fetches their entries. Once the
-//! map is open, this module asks each newly joined member whether it also has the map open.
+//! map is open, this module asks each newly joined member whether it also has the map open. A member that does is
+//! called a *holder*. To *greet* a member is to ask it, and to fetch its entries if it is a holder.
 //!
 //! When a node opens a map, it asks the cluster members, 32 at a time, whether they hold that map. The search
 //! ends when the node finds a holder with a synced copy, or has asked every member. Each holder responds with
@@ -18,14 +19,15 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use memberlist_protocol::internal::{SortedSet, lock};
+use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::holders::{Holder, MAX_DIRECT};
-use super::job::Turn;
-use super::replication::{Fill, Replication};
+use super::fill::Fill;
+use super::holders::MAX_DIRECT_HOLDERS;
+use super::job::{Job, Turn};
+use super::replication::Replication;
 use super::transfer::PullError;
 use super::wire::Announce;
 use crate::joining::decision::{Basis, SEARCH_PERIOD};
@@ -57,7 +59,7 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of members that are asked concurrently whether they have the map open.
-const MAX_CONCURRENT: usize = MAX_DIRECT;
+const MAX_CONCURRENT_GREETINGS: usize = MAX_DIRECT_HOLDERS;
 
 /// Maximum number of members to query in a search for a synced copy of the map. The limit applies only if
 /// many members have the map open.
@@ -84,54 +86,86 @@ const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 /// node has become a cluster of its own.
 const MAX_BACKOFF_ALONE: Duration = Duration::from_secs(1);
 
+/// The state of the search for the holders of one map.
+#[derive(Default)]
+pub(super) struct Search {
+    /// Searches for a synced copy, until this node's copy is synced too.
+    pub(super) job: Job,
+    finished_searches: u32,
+    /// The time at which this node, while opening the map, began to wait for entries from peers.
+    waiting_since: Option<Instant>,
+    /// The members that have not yet answered whether they have the map open. A member that runs version
+    /// 0.1.2 is queried repeatedly until the `Instant` in its entry.
+    pub(super) unasked: SortedMap<NodeId, Instant>,
+    /// Greets the `unasked` members, once this node's copy is synced.
+    greeting_job: Job,
+}
+
+/// The peers that one search can ask, and those that it has asked.
+struct Candidates {
+    /// The remaining members, in random order.
+    members: Vec<NodeId>,
+    asked: SortedSet<NodeId>,
+    /// How many of the `asked` peers were chosen because they are known holders.
+    holders_asked: usize,
+}
+
 /// The combined results of one search for members that have the map open.
 #[derive(Default)]
 struct Findings {
+    /// Whether the search may have missed a holder with entries.
     has_failures: bool,
     /// The number of holders whose entries were fetched.
-    fetched: usize,
+    fetched_holders: usize,
     /// The number of unsynced holders whose clock differs from this node's clock.
-    skewed: usize,
-    other_types: Option<ShareError>,
+    skewed_holders: usize,
+    /// The error for a holder with incompatible key or value types.
+    type_error: Option<ShareError>,
 }
 
 impl Replication {
+    /// Starts the search or the greetings that are due, and ends the opening of the map when it has timed out.
     pub(super) fn plan_search(self: &Rc<Self>, turn: &mut Turn) {
         let mut search = self.search.borrow_mut();
         if !self.replica.is_open() && self.is_loaded() {
-            let is_shutting_down = self.replica.common.is_shutting_down.load(SeqCst);
-            let open_timeout = if is_shutting_down { SHUTDOWN_OPEN_TIMEOUT } else { OPEN_TIMEOUT };
-            if turn.has_reached(*search.began.get_or_insert(turn.now) + open_timeout) {
+            let open_timeout = if self.is_shutting_down() { SHUTDOWN_OPEN_TIMEOUT } else { OPEN_TIMEOUT };
+            let waiting_since = *search.waiting_since.get_or_insert(turn.now);
+            if turn.is_due_or_wake_at(waiting_since + open_timeout) {
                 self.finish_opening(Ok(()));
             }
         }
-        if !(self.replica.is_open() && self.replica.sync_state().is_synced()) {
+
+        if !self.replica.is_open_and_synced() {
             let is_alone = self.node.core.view.borrow().alive_count() == 1;
             let max_backoff = if is_alone { MAX_BACKOFF_ALONE } else { MAX_SEARCH_BACKOFF };
             if let Some(attempt) = search.job.try_start(turn, max_backoff) {
                 self.spawn(attempt, Self::open);
             }
         } else if !search.unasked.is_empty()
-            && let Some(attempt) = search.greetings.try_start(turn, MAX_SEARCH_BACKOFF)
+            && let Some(attempt) = search.greeting_job.try_start(turn, MAX_SEARCH_BACKOFF)
         {
             self.spawn(attempt, Self::greet_unasked);
         }
     }
 
-    /// Records that a member has joined or returned. The member may have opened the map on the other side of
+    fn is_shutting_down(&self) -> bool {
+        self.replica.common.is_shutting_down.load(SeqCst)
+    }
+
+    /// Plans to greet a member that has joined or returned. The member may have opened the map on the other side of
     /// a partition.
-    pub(super) fn member_joined(&self, id: &NodeId) {
+    pub(super) fn ask_joined_member(&self, id: &NodeId) {
         self.ask_member(id, after(LEGACY_STARTUP_TIME));
     }
 
-    fn ask_member(&self, id: &NodeId, legacy_until: Instant) {
+    fn ask_member(&self, id: &NodeId, poll_legacy_until: Instant) {
         let mut search = self.search.borrow_mut();
-        search.unasked.insert(id.clone(), legacy_until);
+        search.unasked.insert(id.clone(), poll_legacy_until);
         search.job.reset_backoff();
-        search.greetings.reset_backoff();
+        search.greeting_job.reset_backoff();
     }
 
-    pub(super) fn member_gone(&self, id: &NodeId) {
+    pub(super) fn stop_asking(&self, id: &NodeId) {
         self.search.borrow_mut().unasked.remove(id);
     }
 
@@ -141,56 +175,83 @@ impl Replication {
 
     /// Asks all other members again whether they have the map open.
     pub(super) fn ask_all_members(&self) {
-        self.other_members()
-            .iter()
-            .filter(|id| self.holder(id).is_none())
-            .for_each(|id| self.ask_member(id, now()));
+        for id in self.other_members() {
+            let is_known_holder = self.holder(&id).is_some();
+            if !is_known_holder {
+                self.ask_member(&id, now());
+            }
+        }
         self.replica.schedule();
     }
 
+    /// Makes one attempt to open the map with a synced copy.
     async fn open(&self) {
         if let Err(error) = self.load().await {
-            return self.finish_opening(Err(error));
+            self.finish_opening(Err(error));
+            return;
         }
         self.replica.schedule();
-        let is_first = self.search.borrow().searches == 0;
-        if is_first {
+
+        let is_first_search = self.search.borrow().finished_searches == 0;
+        if is_first_search {
             let _ = timeout(JOIN_TIMEOUT, self.wait_for_join()).await;
         }
         let _ = timeout(FOUNDING_TIMEOUT, self.wait_for_founding()).await;
-        let had_joined = self.has_joined();
+
+        let had_joined_before_search = self.has_joined();
         let findings = self.search_members().await;
-        if self.has_source() && !self.holders.borrow().are_many() {
+        if self.has_all_entries() && !self.holders.borrow().are_many() {
             let _ = timeout(STRAGGLER_TIMEOUT, self.greet_expected_holders()).await;
         }
-        let has_joined = had_joined && self.has_joined();
-        let searches = {
-            let mut search = self.search.borrow_mut();
-            search.searches += 1;
-            search.searches
-        };
-        if self.has_source() {
-            self.become_synced(SyncState::Synced).await;
-        } else if let Some(error) = findings.other_types.filter(|_| !self.replica.options.allows_other_types)
-        {
-            return self.finish_opening(Err(error));
-        } else if has_joined && !findings.has_failures && self.fill.get() == Fill::Incomplete {
-            self.become_synced(SyncState::First).await;
-        } else if has_joined && searches < MAX_OPENING_SEARCHES {
-            return;
-        }
-        self.finish_opening(Ok(()));
+        let has_searched_cluster = had_joined_before_search && self.has_joined();
+        self.search.borrow_mut().finished_searches += 1;
+
+        self.conclude_search(findings, has_searched_cluster).await;
     }
 
-    fn finish_opening(&self, result: Result<(), ShareError>) {
-        if !self.replica.is_open() {
-            let has_failed = result.is_err();
-            // The name must be free before the caller sees the error.
-            if has_failed {
-                self.node.replicas.remove(&self.replica);
-            }
-            self.replica.status.modify(|status| status.opened = Some(result));
+    /// Decides how the map opens after a search. `has_searched_cluster` is true if this node was a member of its
+    /// cluster both before and after the search.
+    async fn conclude_search(&self, findings: Findings, has_searched_cluster: bool) {
+        if self.has_all_entries() {
+            self.become_synced(SyncState::Synced).await;
+            self.finish_opening(Ok(()));
+            return;
         }
+
+        if let Some(error) = findings.type_error
+            && !self.replica.options.allows_other_types
+        {
+            self.finish_opening(Err(error));
+            return;
+        }
+
+        let is_first_copy =
+            has_searched_cluster && !findings.has_failures && self.fill.get() == Fill::Incomplete;
+        if is_first_copy {
+            self.become_synced(SyncState::First).await;
+            self.finish_opening(Ok(()));
+            return;
+        }
+
+        // The copy is unsynced. The map opens anyway, unless it waits for the next search.
+        let has_searches_left = self.search.borrow().finished_searches < MAX_OPENING_SEARCHES;
+        let awaits_next_search = has_searched_cluster && has_searches_left;
+        if !awaits_next_search {
+            self.finish_opening(Ok(()));
+        }
+    }
+
+    /// Reports `result` to the callers that are opening the map, unless they already have a result.
+    fn finish_opening(&self, result: Result<(), ShareError>) {
+        if self.replica.is_open() {
+            return;
+        }
+
+        // The name must be free before the caller sees the error.
+        if result.is_err() {
+            self.node.replicas.remove(&self.replica);
+        }
+        self.replica.status.modify(|status| status.opened = Some(result));
     }
 
     fn uptime(&self) -> Duration {
@@ -207,14 +268,15 @@ impl Replication {
             return state.is_ready();
         }
 
+        // The node is alone. Whether that is final depends on why it has formed a cluster of its own.
         match attempts.basis_of_lone_node() {
             Some(Basis::NoSeeds | Basis::Bootstrap | Basis::OthersGone) => true,
             Some(Basis::MostSeeds | Basis::ReadyPeer) => self.uptime() >= REDISCOVERY_TIME,
             // Unless its peers have left or are gone, this node may be partitioned from them.
             Some(Basis::RejoinFile) | None => {
-                let have_left = view.count(MemberState::Left) > 0 && view.count(MemberState::Dead) == 0;
-                state.is_ready()
-                    && (have_left || attempts.are_peers_gone(&view, self.node.core.config.count_refusals))
+                let have_peers_left = view.count(MemberState::Left) > 0 && view.count(MemberState::Dead) == 0;
+                let count_refusals = self.node.core.config.count_refusals;
+                state.is_ready() && (have_peers_left || attempts.are_peers_gone(&view, count_refusals))
             }
         }
     }
@@ -227,12 +289,12 @@ impl Replication {
         }
     }
 
-    /// Suspends the timeout of the opening, because applications expect a synced copy on their first start.
+    /// Waits while this node may be about to found its cluster. The timeout of the opening is suspended meanwhile,
+    /// because applications expect a synced copy on their first start.
     async fn wait_for_founding(&self) {
-        while self.node.joining.attempts.may_be_founding(&self.node.core.view())
-            && !self.replica.common.is_shutting_down.load(SeqCst)
-        {
-            self.search.borrow_mut().began = Some(now());
+        let attempts = &self.node.joining.attempts;
+        while attempts.may_be_founding(&self.node.core.view()) && !self.is_shutting_down() {
+            self.search.borrow_mut().waiting_since = Some(now());
             sleep(FOUNDING_POLL_INTERVAL).await;
         }
     }
@@ -248,50 +310,68 @@ impl Replication {
         let mut members = self.other_members();
         members.shuffle(&mut *lock(&self.node.core.shared_rng));
         self.search.borrow_mut().unasked.clear();
-        if members.len() > MAX_CONCURRENT {
+        if members.len() > MAX_CONCURRENT_GREETINGS {
             self.announce();
         }
-        let (mut findings, mut asked, mut pulls) =
-            (Findings::default(), SortedSet::new(), FuturesUnordered::new());
-        let (mut deadline, mut holders_asked) = (None, 0);
+
+        let candidates = Candidates { members, asked: SortedSet::new(), holders_asked: 0 };
+        let mut findings = self.greet_candidates(candidates).await;
+
+        // At a first start, the holders whose clocks are in the majority proceed without the rest.
+        let is_clock_in_minority = findings.skewed_holders > findings.fetched_holders;
+        // A holder that is not yet in this node's view may be the only holder with the entries.
+        let has_unknown_holder = self.holders.borrow().all.values().any(|holder| !holder.is_member());
+        findings.has_failures |= is_clock_in_minority || has_unknown_holder;
+        findings
+    }
+
+    /// Greets several candidates at a time, until none is left or this copy has all entries.
+    async fn greet_candidates(&self, mut candidates: Candidates) -> Findings {
+        let mut findings = Findings::default();
+        let mut greetings = FuturesUnordered::new();
+        let mut straggler_deadline = None;
         loop {
-            let has_source = self.has_source();
-            let has_asked_enough = asked.len() >= MAX_ASKED && self.holders.borrow().are_many();
-            while pulls.len() < MAX_CONCURRENT && !has_asked_enough {
-                // With many holders, the announcement introduces this node to the remaining holders.
-                let wants_holder =
-                    !has_source || holders_asked < MAX_DIRECT && !self.holders.borrow().are_many();
-                let holder = wants_holder
-                    .then(|| self.holders.borrow().pick(&self.node.shared.core, |id| !asked.contains(id)));
-                let id = match holder.flatten() {
-                    Some(holder) => {
-                        holders_asked += 1;
-                        holder
-                    }
-                    None if has_source => break,
-                    None => {
-                        let Some(member) = members.pop() else { break };
-                        member
-                    }
-                };
-                if asked.insert(id.clone()) {
+            let has_all_entries = self.has_all_entries();
+            let has_asked_enough = candidates.asked.len() >= MAX_ASKED && self.holders.borrow().are_many();
+            while greetings.len() < MAX_CONCURRENT_GREETINGS && !has_asked_enough {
+                let Some(id) = self.next_candidate(&mut candidates, has_all_entries) else { break };
+                let is_new = candidates.asked.insert(id.clone());
+                if is_new {
                     self.search.borrow_mut().unasked.insert(id.clone(), now());
-                    pulls.push(async move { (self.greet(&id).await, id) });
+                    greetings.push(async move { (self.greet(&id).await, id) });
                 }
             }
-            deadline = has_source.then(|| deadline.unwrap_or_else(|| after(STRAGGLER_TIMEOUT)));
-            match timeout_at(deadline.unwrap_or_else(|| after(Duration::MAX)).into(), pulls.next()).await {
-                Ok(Some((result, id))) => self.record_answer(&id, result, &mut findings),
-                // A holder that is still sending its entries may have older ones than the source.
-                Err(_) if !self.has_source() => {}
-                Ok(None) | Err(_) => break,
+
+            let deadline = if has_all_entries {
+                *straggler_deadline.get_or_insert_with(|| after(STRAGGLER_TIMEOUT))
+            } else {
+                straggler_deadline = None;
+                after(Duration::MAX)
+            };
+            match timeout_at(deadline.into(), greetings.next()).await {
+                Ok(Some((result, id))) => self.record_finding(&id, result, &mut findings),
+                // Keep waiting for a holder that may have older entries than those that this copy has received.
+                Err(_) if !self.has_all_entries() => {}
+                Ok(None) | Err(_) => return findings,
             }
         }
-        // At a first start, the holders whose clocks are in the majority proceed without the rest.
-        findings.has_failures |= findings.skewed > findings.fetched;
-        // A holder that is not yet in this node's view may be the only holder with the entries.
-        findings.has_failures |= self.holders.borrow().all.values().any(|holder| !holder.is_member());
-        findings
+    }
+
+    /// Chooses the next peer to greet. Known holders come first. Other members are asked only while this copy lacks
+    /// entries.
+    fn next_candidate(&self, candidates: &mut Candidates, has_all_entries: bool) -> Option<NodeId> {
+        let holders = self.holders.borrow();
+        // With many holders, the announcement introduces this node to the remaining holders.
+        let greets_all_holders = candidates.holders_asked < MAX_DIRECT_HOLDERS && !holders.are_many();
+        if !has_all_entries || greets_all_holders {
+            let holder = holders.pick_random(&self.node.shared.core, |id| !candidates.asked.contains(id));
+            if holder.is_some() {
+                candidates.holders_asked += 1;
+                return holder;
+            }
+        }
+
+        if has_all_entries { None } else { candidates.members.pop() }
     }
 
     /// Sends `Greet` to the peers that have the map open but are not yet in this node's member list. A
@@ -300,14 +380,20 @@ impl Replication {
     /// `Greet` tells a peer that this node has the map open. Without it, a flush on that peer would not wait
     /// for this node.
     async fn greet_expected_holders(&self) {
-        let is_expected = |(id, holder): (&NodeId, &Holder)| (!holder.is_member()).then(|| id.clone());
-        let expected: Vec<_> = self.holders.borrow().all.iter().filter_map(is_expected).collect();
-        if !expected.is_empty() {
-            push_pull_now(&self.node.shared).await;
-            // A holder that is still not a member has left.
-            let members = expected.iter().filter(|id| self.node.core.present(id).is_some());
-            join_all(members.map(|id| self.greet(id))).await;
+        let mut expected = Vec::new();
+        for (id, holder) in &self.holders.borrow().all {
+            if !holder.is_member() {
+                expected.push(id.clone());
+            }
         }
+        if expected.is_empty() {
+            return;
+        }
+
+        push_pull_now(&self.node.shared).await;
+        // A holder that is still not a member has left.
+        let members = expected.iter().filter(|id| self.node.core.present(id).is_some());
+        join_all(members.map(|id| self.greet(id))).await;
     }
 
     /// Starts a push/pull with peer `id` if the peer is slow to answer a `Greet` request. The returned future
@@ -318,29 +404,33 @@ impl Replication {
     async fn introduce_if_unanswered(&self, id: &NodeId) -> Infallible {
         sleep(self.node.core.config.probe_timeout / 2).await;
         let is_unanswered =
-            self.holder(id).is_some_and(|holder| !holder.is_legacy && holder.opening().is_none());
-        if let Some(member) = self.node.core.present(id).filter(|_| is_unanswered) {
+            self.holder(id).is_some_and(|holder| !holder.is_legacy && holder.copy_id().is_none());
+        if is_unanswered && let Some(member) = self.node.core.present(id) {
             push_pull_with(&self.node.shared, &member).await;
         }
         pending().await
     }
 
-    fn record_answer(&self, id: &NodeId, result: Result<(), PullError>, findings: &mut Findings) {
+    /// Adds the result of greeting peer `id` to the `findings`.
+    fn record_finding(&self, id: &NodeId, result: Result<(), PullError>, findings: &mut Findings) {
+        let is_unsynced_holder = || self.holder(id).is_some_and(|holder| !holder.is_required());
+        let is_gone = || self.node.core.present(id).is_none();
+
         match result {
-            Ok(()) => findings.fetched += 1,
-            Err(PullError::Refused(MissingReason::Expired))
-                if self.holder(id).is_some_and(|holder| !holder.is_required()) =>
-            {
-                findings.skewed += 1;
+            Ok(()) => findings.fetched_holders += 1,
+            // A pull fails in this way if the clocks differ by more than the TTL.
+            Err(PullError::Refused(MissingReason::Expired)) if is_unsynced_holder() => {
+                findings.skewed_holders += 1;
             }
             Err(PullError::NotOpen | PullError::OtherTypes { is_open: false, .. }) => {}
             Err(PullError::OtherTypes { why, is_open: true }) => {
-                let (holder, why) = (logs::node(id).to_string(), logs::text(why).to_string());
-                findings.other_types = Some(ShareError::OtherTypes { name: self.name(), holder, why });
+                let holder = logs::node(id).to_string();
+                let why = logs::text(why).to_string();
+                findings.type_error = Some(ShareError::OtherTypes { name: self.name(), holder, why });
             }
-            Err(PullError::Ask(_)) if self.node.core.present(id).is_none() => {}
+            Err(PullError::Ask(_)) if is_gone() => {}
             Err(PullError::Ask(_) | PullError::Interrupted | PullError::Refused(_) | PullError::Endless) => {
-                findings.has_failures = true
+                findings.has_failures = true;
             }
         }
     }
@@ -353,36 +443,47 @@ impl Replication {
             result = self.pull(id) => result,
             never = self.introduce_if_unanswered(id) => match never {},
         };
-        let asks_again = self.node.core.present(id).is_some_and(|member| match result {
-            Err(PullError::Ask(_)) => true,
-            Err(PullError::NotOpen) if !self.node.shared.both_have_version_4(&member) => {
-                self.search.borrow().unasked.get(id).is_some_and(|until| now() < *until)
-            }
-            _ => false,
-        });
-        if !asks_again {
-            self.member_gone(id);
+        if !self.should_ask_again(id, &result) {
+            self.stop_asking(id);
         }
         result
+    }
+
+    fn should_ask_again(&self, id: &NodeId, result: &Result<(), PullError>) -> bool {
+        let Some(member) = self.node.core.present(id) else { return false };
+        match result {
+            Err(PullError::Ask(_)) => true,
+            // A member that runs version 0.1.2 may still open the map without notice.
+            Err(PullError::NotOpen) if !self.node.shared.both_have_version_4(&member) => {
+                self.search.borrow().unasked.get(id).is_some_and(|poll_until| now() < *poll_until)
+            }
+            _ => false,
+        }
     }
 
     async fn greet_unasked(&self) {
         let mut members: Vec<_> = self.search.borrow().unasked.keys().cloned().collect();
         members.shuffle(&mut *lock(&self.node.core.shared_rng));
+
         let greetings = futures_util::stream::iter(members).map(async |id| {
             // With many holders, only a few need to greet the member. Those few tell the member about the
             // remaining holders.
-            let is_greeter = self.holders.borrow().is_one_of(MAX_DIRECT, &self.node.shared.core);
-            if is_greeter { drop(self.greet(&id).await) } else { self.member_gone(&id) }
+            let is_greeter = self.holders.borrow().draw_sample(MAX_DIRECT_HOLDERS, &self.node.shared.core);
+            if is_greeter {
+                let _ = self.greet(&id).await;
+            } else {
+                self.stop_asking(&id);
+            }
         });
-        greetings.buffer_unordered(MAX_CONCURRENT).count().await;
+        greetings.buffer_unordered(MAX_CONCURRENT_GREETINGS).collect::<()>().await;
     }
 
+    /// Broadcasts that this node has opened the map. Errors are ignored, because the search also queries members
+    /// individually.
     fn announce(&self) {
-        let announcement =
-            peer_message::encode(&Announce { name: self.name(), opening: self.replica.number });
-        // The announcement is only an optimization, because the search also queries members individually.
-        let _ = announcement
-            .and_then(|bytes| self.node.messaging.broadcast(Announce::KIND, Broadcast::new(bytes)));
+        let announcement = Announce { name: self.name(), opening: self.replica.map_id };
+        if let Ok(bytes) = peer_message::encode(&announcement) {
+            let _ = self.node.messaging.broadcast(Announce::KIND, Broadcast::new(bytes));
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Replicator's handlers for messages from peers.
+//! The Replicator actor's handlers for messages from peers. [`wire`](super::wire) describes the messages, and
+//! [`legacy`](super::legacy) those of version 0.1.2. A *holder* is a peer that has a map open.
 
 use std::rc::Rc;
 
@@ -15,8 +16,8 @@ use super::legacy::{Changes, HandOver, Pull, Pulled};
 use super::replication::Replication;
 use super::transfer::PullError;
 use super::wire::{
-    Announce, Checksums, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance, Limits, LookUp, Push,
-    Receipt,
+    Announce, Checksums, Compare, Compared, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance,
+    Limits, LookUp, Push, Receipt,
 };
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
@@ -33,46 +34,39 @@ const MESSAGE_OVERHEAD: usize = 1024;
 const INSTANCE_OVERHEAD: usize = 12;
 
 /// Maximum number of keys in one [`LookUp`].
-const MAX_LOOKED_UP: usize = 2;
+const MAX_LOOKUP_KEYS: usize = 2;
 
 impl Replicator {
-    pub(super) fn on_greet(&self, greet: Greet) -> Option<Greeting> {
-        let (map, from, peer) = (self.find(&greet.name)?, greet.from.id(), greet.profile);
-        let is_compatible = map.learn_profile(&from, &peer).is_none();
+    pub(super) fn on_greet(&self, request: Greet) -> Option<Greeting> {
+        let map = self.find(&request.name)?;
+        let from = request.from.id();
+        let peer = request.profile;
+
+        let type_mismatch = map.record_profile(&from, &peer);
         let profile = map.profile();
         if let Some(mut holder) = map.holder(&from) {
             holder.set_synced(peer.is_synced);
             holder.needs_sync_notice |= !profile.is_synced;
         }
-        if is_compatible && profile.history.yields_to(&peer.history, map.replica.retention()).is_some() {
+
+        let is_outdated = profile.history.outdated_before(&peer.history, map.replica.retention()).is_some();
+        if is_outdated && type_mismatch.is_none() {
             map.pull_later(&from);
         }
+
         let since = profile.expired_before.max(peer.expired_before);
         let checksum = map.replica.contents().checksum_within(since, Cutoffs::default());
-        let mut holders = Vec::new();
-        if greet.wants_holders {
-            let mut room = map.page_size(usize::try_from(peer.max_message).unwrap_or(usize::MAX));
-            for (id, _) in map
-                .holders
-                .borrow()
-                .all
-                .iter()
-                .filter(|(_, holder)| holder.is_member() && !holder.has_other_types)
-            {
-                let Some(rest) = room.checked_sub(id.name().len() + INSTANCE_OVERHEAD) else { break };
-                room = rest;
-                holders.push(Instance::from(id));
-            }
-        }
+        let holders = if request.wants_holders { map.list_holders(peer.max_message) } else { Vec::new() };
         Some(Greeting { profile, checksum, holders })
     }
 
-    pub(super) fn on_announce(&self, from: &NodeId, msg: &Announce) {
-        let Some(map) = self.find(&msg.name) else { return };
-        if let Some(mut holder) = map.learn(from) {
-            holder.set_opening(msg.opening, map.log_end());
+    pub(super) fn on_announce(&self, from: &NodeId, announcement: &Announce) {
+        let Some(map) = self.find(&announcement.name) else { return };
+        if let Some(mut holder) = map.track_holder(from) {
+            holder.set_copy_id(announcement.opening, map.log_end());
         }
-        let is_greeter = map.holders.borrow().is_one_of(GREETER_COUNT, &self.node.shared.core);
+
+        let is_greeter = map.holders.borrow().draw_sample(GREETER_COUNT, &self.node.shared.core);
         if is_greeter {
             map.pull_later(from);
         }
@@ -80,112 +74,112 @@ impl Replicator {
 
     pub(super) fn on_fetch(
         &self,
-        fetch: Fetch,
+        request: Fetch,
         cutoffs: Cutoffs,
     ) -> ResponseActFuture<Self, Option<Fetched>> {
-        let map = self.find(&fetch.name).filter(|map| map.replica.number == fetch.opening);
-        self.answer_with_page(map, move |map| {
-            let (map, max_message) = (map?, usize::try_from(fetch.max_message).unwrap_or(usize::MAX));
-            let (after, max_bytes) = (fetch.after.as_deref(), map.page_size(max_message));
-            // Provisional entries that arrived after the greeting must not be mistaken for confirmed entries.
-            if map.replica.contents().history.gap != fetch.gap {
-                return None;
-            }
-            let mut page = map.replica.update(|contents, _| {
-                contents.page_within(fetch.since, cutoffs, &fetch.digest, after, max_bytes)
-            });
-            let (count, max_entry) = (page.writes.len(), max_message.min(map.node.shared.max_message()));
-            page.writes.retain(|write| {
-                write.size() + write.key().len() + MESSAGE_OVERHEAD <= max_entry || write.size() <= max_bytes
-            });
-            Some(Fetched { oversized: u16::try_from(count - page.writes.len()).unwrap_or(u16::MAX), page })
-        })
+        let map = self.find(&request.name).filter(|map| map.replica.map_id == request.opening);
+        self.respond_with_page(map, move |map| map?.build_page(&request, cutoffs))
     }
 
     /// Merges a peer's writes. Also returns the map if the receipt must wait until the writes are saved.
-    pub(super) fn on_push(&self, push: Push) -> (Receipt, Option<Rc<Replication>>) {
-        let (Some(map), from) = (self.find(&push.name), push.from.id()) else {
-            return (Receipt::NotOpen, None);
+    pub(super) fn on_push(&self, request: Push) -> (Receipt, Option<Rc<Replication>>) {
+        let Some(map) = self.find(&request.name) else { return (Receipt::NotOpen, None) };
+        let from = request.from.id();
+
+        let refusal = match map.check_writer(&from, request.fingerprint) {
+            Ok(()) => map.merge_pushed(&from, request.writes).refusal(),
+            Err(reason) => Some(reason),
         };
-        let receipt = match map.accepts_types(&from, push.fingerprint) {
-            Ok(()) => {
-                map.merge_pushed(&from, push.writes).refusal().map_or(Receipt::Merged, Receipt::Refused)
-            }
-            Err(reason) => Receipt::Refused(reason),
-        };
-        (receipt, Some(map).filter(|map| map.confirms_when_saved()))
+        let receipt = refusal.map_or(Receipt::Merged, Receipt::Refused);
+        if map.confirms_when_saved() { (receipt, Some(map)) } else { (receipt, None) }
+    }
+
+    pub(super) fn on_compare(&self, request: &Compare) -> Option<Compared> {
+        self.find(&request.name)?.respond_to_compare(request)
     }
 
     pub(super) fn on_look_up(&self, request: &LookUp) -> Option<Vec<Write>> {
-        let (map, keys) = (
-            self.find(&request.name).filter(|map| map.is_filled())?,
-            request.keys.iter().take(MAX_LOOKED_UP),
-        );
-        Some(map.replica.peek(|map| keys.filter_map(|key| map.get(key)).collect()))
+        let map = self.find(&request.name).filter(|map| map.is_filled())?;
+        let keys = request.keys.iter().take(MAX_LOOKUP_KEYS);
+        let writes = map.replica.peek(|entries| keys.filter_map(|key| entries.get(key)).collect());
+        Some(writes)
     }
 
-    pub(super) fn on_confirm(&self, confirm: Confirm) -> ResponseActFuture<Self, Receipt> {
-        let map = self.find(&confirm.name);
+    pub(super) fn on_confirm(&self, request: Confirm) -> ResponseActFuture<Self, Receipt> {
+        let map = self.find(&request.name);
         Box::pin(fut::wrap_future(async move {
             let Some(map) = map else { return Receipt::NotOpen };
-            let receipt = map.take_over(&confirm.from.id()).await;
+            let receipt = map.take_over(&request.from.id()).await;
             if map.confirms_when_saved() { map.when_saved(receipt).await } else { receipt }
         }))
     }
 
     pub(super) fn on_get_limits(&self, request: &GetLimits) -> Option<Limits> {
-        self.find(&request.name).filter(|map| map.is_filled()).map(|map| map.limits())
+        let map = self.find(&request.name).filter(|map| map.is_filled())?;
+        Some(map.limits())
     }
 
-    pub(super) fn on_changes(&self, from: &NodeId, msg: Changes) {
-        for changes in msg.0 {
-            if let Some(map) = self.find(&changes.name)
-                && map.accepts_types(from, changes.fingerprint).is_ok()
-            {
+    pub(super) fn on_changes(&self, from: &NodeId, Changes(changed_maps): Changes) {
+        for changes in changed_maps {
+            let Some(map) = self.find(&changes.name) else { continue };
+            if map.check_writer(from, changes.fingerprint).is_ok() {
                 map.merge_pushed(from, changes.writes);
             }
         }
     }
 
-    pub(super) fn on_pull(&self, from: Option<NodeId>, pull: Pull) -> ResponseActFuture<Self, Pulled> {
+    pub(super) fn on_pull(&self, from: Option<NodeId>, request: Pull) -> ResponseActFuture<Self, Pulled> {
         // Version 0.1.2 pulls only from the first holder that responds. So a copy must not serve pages while
         // it is still being filled.
-        let map = self.find(&pull.name).filter(|map| map.replica.is_open());
-        self.answer_with_page(map, move |map| {
-            let Some(map) = map else { return Pulled::Unknown };
-            let replica = &map.replica;
-            if let Some(why) = replica.mismatch(&pull.types) {
-                return Pulled::OtherTypes(replica.fingerprint, why);
-            }
-            from.inspect(|from| drop(map.learn(from)));
-            let page = replica.update(|contents, _| {
-                let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
-                contents.page_within(
-                    since,
-                    Cutoffs::default(),
-                    &pull.digest,
-                    pull.after.as_deref(),
-                    map.page_size(usize::MAX),
-                )
-            });
-            Pulled::Page(replica.fingerprint, page)
+        let map = self.find(&request.name).filter(|map| map.replica.is_open());
+        self.respond_with_page(map, move |map| match map {
+            Some(map) => map.build_legacy_page(from.as_ref(), &request),
+            None => Pulled::Unknown,
         })
     }
 
-    pub(super) fn on_hand_over(&self, from: NodeId, msg: &HandOver) -> ResponseActFuture<Self, Vec<String>> {
-        let mut maps: Vec<_> =
-            msg.0.iter().filter_map(|(name, checksum)| Some((self.find(name)?, *checksum))).collect();
-        sort_by_key(&mut maps, |(map, _)| map.replica.number);
-        maps.dedup_by_key(|(map, _)| map.replica.number);
+    pub(super) fn on_hand_over(
+        &self,
+        from: NodeId,
+        HandOver(checksums): &HandOver,
+    ) -> ResponseActFuture<Self, Vec<String>> {
+        let mut maps = Vec::new();
+        for (name, checksum) in checksums {
+            if let Some(map) = self.find(name) {
+                maps.push((map, *checksum));
+            }
+        }
+        sort_by_key(&mut maps, |(map, _)| map.replica.map_id);
+        maps.dedup_by_key(|(map, _)| map.replica.map_id);
+
         Box::pin(fut::wrap_future(async move {
-            let mut taken = Vec::new();
-            for (map, checksum) in maps {
-                if map.checksum() == checksum || map.take_over(&from).await == Receipt::Merged {
-                    taken.push(map);
+            let mut taken_maps = Vec::new();
+            for (map, peer_checksum) in maps {
+                let is_equal = map.checksum() == peer_checksum;
+                let receipt = if is_equal { Receipt::Merged } else { map.take_over(&from).await };
+                if receipt == Receipt::Merged {
+                    taken_maps.push(map);
                 }
             }
             // If this node is also leaving, it may already have handed off its own copy.
-            taken.iter().filter(|map| !map.replica.is_ending()).map(|map| map.name()).collect()
+            taken_maps.iter().filter(|map| !map.replica.is_ending()).map(|map| map.name()).collect()
+        }))
+    }
+
+    /// Builds the response to a peer's request for a page of map entries. Each page takes milliseconds to
+    /// build, and many requests may be pending. Pages are therefore built one at a time, and the node's other
+    /// actors can run between pages.
+    fn respond_with_page<T>(
+        &self,
+        map: Option<Rc<Replication>>,
+        build_response: impl FnOnce(Option<&Replication>) -> T + 'static,
+    ) -> ResponseActFuture<Self, T> {
+        let page_lock = self.page_lock.clone();
+        Box::pin(fut::wrap_future(async move {
+            let _guard = page_lock.lock().await;
+            tokio::task::yield_now().await;
+            let open_map = map.as_deref().filter(|map| !map.replica.is_closed());
+            build_response(open_map)
         }))
     }
 }
@@ -200,8 +194,9 @@ impl Handler<Export> for Replicator {
     type Result = MessageResult<Export>;
 
     fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
-        let open = self.maps().into_iter().filter(|map| map.replica.is_open());
-        let checksums: Checksums = open.map(|map| (map.name(), map.checksum())).collect();
+        let open_maps = self.maps().into_iter().filter(|map| map.replica.is_open());
+        let checksums: Checksums = open_maps.map(|map| (map.name(), map.checksum())).collect();
+
         let mut bytes = Vec::new();
         // Strings and numbers can always be encoded.
         let _ = native::encode_payload(&checksums, &mut bytes);
@@ -214,8 +209,10 @@ impl Handler<Merge> for Replicator {
 
     fn handle(&mut self, merge: Merge, _: &mut Context<Self>) {
         let Ok(checksums) = native::decode_payload::<Checksums>(&merge.state) else {
-            return self.node.core.counters.drop(DropReason::Undecodable);
+            self.node.core.counters.drop(DropReason::Undecodable);
+            return;
         };
+
         for (name, checksum) in checksums {
             let Some(map) = self.find(&name) else { continue };
             map.next_repair.set(after(self.node.core.config.push_pull_interval));
@@ -227,25 +224,70 @@ impl Handler<Merge> for Replicator {
     }
 }
 
-impl Replicator {
-    /// Builds the response to a peer's request for a page of map entries. Each page takes milliseconds to
-    /// build, and many requests may be pending. Pages are therefore built one at a time, and the node's other
-    /// actors can run between pages.
-    fn answer_with_page<T>(
-        &self,
-        map: Option<Rc<Replication>>,
-        answer: impl FnOnce(Option<&Replication>) -> T + 'static,
-    ) -> ResponseActFuture<Self, T> {
-        let pages = self.pages.clone();
-        Box::pin(fut::wrap_future(async move {
-            let _turn = pages.lock().await;
-            tokio::task::yield_now().await;
-            answer(map.as_deref().filter(|map| !map.replica.status.borrow().is_closed))
-        }))
-    }
-}
-
 impl Replication {
+    /// Lists the holders with compatible types, as far as they fit into a message to a peer.
+    fn list_holders(&self, peer_max_message: u64) -> Vec<Instance> {
+        let peer_max_message = usize::try_from(peer_max_message).unwrap_or(usize::MAX);
+        let mut free_bytes = self.max_page_size(peer_max_message);
+
+        let mut instances = Vec::new();
+        for (id, holder) in self.holders.borrow().members() {
+            if holder.has_other_types {
+                continue;
+            }
+            let size = id.name().len() + INSTANCE_OVERHEAD;
+            if size > free_bytes {
+                break;
+            }
+            free_bytes -= size;
+            instances.push(Instance::from(id));
+        }
+        instances
+    }
+
+    /// Returns the page that a peer has requested, or `None` if this copy's history has changed since the greeting.
+    fn build_page(&self, request: &Fetch, cutoffs: Cutoffs) -> Option<Fetched> {
+        // Entries from an old file that arrived after the greeting must not be mistaken for confirmed entries.
+        if self.replica.contents().history.gap != request.gap {
+            return None;
+        }
+
+        let peer_max_message = usize::try_from(request.max_message).unwrap_or(usize::MAX);
+        let max_bytes = self.max_page_size(peer_max_message);
+        let after = request.after.as_deref();
+        let mut page = self.replica.update(|contents, _| {
+            contents.page_within(request.since, cutoffs, &request.digest, after, max_bytes)
+        });
+
+        // A single write may exceed the page size, as long as the response fits into a message.
+        let max_message = peer_max_message.min(self.node.shared.max_message());
+        let original_len = page.writes.len();
+        page.writes.retain(|write| {
+            let response_size = write.size() + write.key().len() + MESSAGE_OVERHEAD;
+            write.size() <= max_bytes || response_size <= max_message
+        });
+        let oversized = u16::try_from(original_len - page.writes.len()).unwrap_or(u16::MAX);
+        Some(Fetched { page, oversized })
+    }
+
+    /// Returns the page that a peer of version 0.1.2 has requested.
+    fn build_legacy_page(&self, from: Option<&NodeId>, request: &Pull) -> Pulled {
+        if let Some(why) = self.replica.type_mismatch(&request.types) {
+            return Pulled::OtherTypes(self.replica.fingerprint, why);
+        }
+        if let Some(from) = from {
+            self.track_holder(from);
+        }
+
+        let max_bytes = self.max_page_size(usize::MAX);
+        let after = request.after.as_deref();
+        let page = self.replica.update(|contents, _| {
+            let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
+            contents.page_within(since, Cutoffs::default(), &request.digest, after, max_bytes)
+        });
+        Pulled::Page(self.replica.fingerprint, page)
+    }
+
     fn confirms_when_saved(&self) -> bool {
         self.replica.options.confirms_when_saved && self.file.get().is_some()
     }
@@ -254,10 +296,12 @@ impl Replication {
     /// its peers stop waiting for it.
     pub(super) async fn when_saved(&self, receipt: Receipt) -> Receipt {
         let is_merged = matches!(receipt, Receipt::Merged | Receipt::MergedButLeaving);
-        if is_merged && self.wait_until_saved(after(STALL_TIMEOUT)).await.is_some() {
-            return Receipt::Refused(MissingReason::Timeout);
+        if !is_merged {
+            return receipt;
         }
-        receipt
+
+        let save_error = self.wait_until_saved(after(STALL_TIMEOUT)).await;
+        if save_error.is_some() { Receipt::Refused(MissingReason::Timeout) } else { receipt }
     }
 
     fn checksum(&self) -> u64 {
@@ -265,13 +309,15 @@ impl Replication {
     }
 
     /// Checks that the peer `from`, which has sent writes for this map, uses compatible key and value types.
-    fn accepts_types(&self, from: &NodeId, fingerprint: u32) -> Result<(), MissingReason> {
-        let is_same = fingerprint == self.replica.fingerprint;
+    /// If so, tracks the peer as a holder.
+    fn check_writer(&self, from: &NodeId, fingerprint: u32) -> Result<(), MissingReason> {
+        let has_same_types = fingerprint == self.replica.fingerprint;
         let is_compatible =
-            if is_same { Some(true) } else { self.holders.borrow().are_types_compatible(fingerprint) };
+            if has_same_types { Some(true) } else { self.holders.borrow().are_types_compatible(fingerprint) };
+
         match is_compatible {
             Some(true) => {
-                drop(self.learn(from));
+                self.track_holder(from);
                 Ok(())
             }
             Some(false) => {
@@ -288,14 +334,14 @@ impl Replication {
 
     /// Fetches all missing writes from a peer. Called when that peer sends `Confirm` or `HandOver`.
     async fn take_over(&self, from: &NodeId) -> Receipt {
-        match self.unless_closed(self.pull(from)).await {
-            None => Receipt::NotOpen,
-            Some(Ok(())) if self.replica.is_ending() => Receipt::MergedButLeaving,
-            Some(Ok(())) => Receipt::Merged,
-            Some(Err(PullError::Refused(reason))) => Receipt::Refused(reason),
-            Some(Err(PullError::OtherTypes { .. })) => Receipt::Refused(MissingReason::OtherTypes),
-            Some(Err(PullError::Endless)) => Receipt::Refused(MissingReason::Full),
-            Some(Err(PullError::NotOpen | PullError::Interrupted | PullError::Ask(_))) => {
+        let Some(result) = self.unless_closed(self.pull(from)).await else { return Receipt::NotOpen };
+        match result {
+            Ok(()) if self.replica.is_ending() => Receipt::MergedButLeaving,
+            Ok(()) => Receipt::Merged,
+            Err(PullError::Refused(reason)) => Receipt::Refused(reason),
+            Err(PullError::OtherTypes { .. }) => Receipt::Refused(MissingReason::OtherTypes),
+            Err(PullError::Endless) => Receipt::Refused(MissingReason::Full),
+            Err(PullError::NotOpen | PullError::Interrupted | PullError::Ask(_)) => {
                 Receipt::Refused(MissingReason::Timeout)
             }
         }

@@ -1,4 +1,7 @@
 //! Fetches a peer's entries page by page, with limits on the total size and on the time without progress.
+//!
+//! A transfer can also verify [*provisional*](super::history) entries. Those were restored from a file that is so
+//! old that peers may have removed them in the meantime.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -6,14 +9,13 @@ use std::time::Duration;
 
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
-use memberlist_protocol::sync::lww_map::{Digest, Key, Page};
+use memberlist_protocol::sync::lww_map::{Digest, Key, Page, Write};
 use tokio::task::yield_now;
 
 use super::budget::Writer;
 use super::replication::{MAX_PAGE_BYTES, Replication};
 use super::wire::Fetched;
-use super::writes::DEFAULT_TIME;
-use super::writes::Merged;
+use super::writes::{DEFAULT_TIME, Merged};
 use crate::metrics::DropReason;
 use crate::public_types::{AskError, Cause, MissingReason, NotSent};
 use crate::runtime::slices::drop_in_background;
@@ -31,6 +33,12 @@ const TRANSFER_ALLOWANCE: usize = 4 << 20;
 /// The minimum size, in bytes, that is counted for each page of a transfer. This ensures that an endless
 /// series of empty pages also reaches the transfer's size limit.
 const MIN_PAGE_COST: usize = 4 << 10;
+
+/// The encoded size of one bucket of a [`Digest`], in bytes.
+const BUCKET_BYTES: usize = 9;
+
+/// The keys of a peer's copy of a map, each with the timestamp of its latest write.
+type PeerKeys = BTreeMap<Key, u64>;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PullError {
@@ -73,102 +81,147 @@ pub(super) struct Transfer {
 
 impl Replication {
     /// Fetches the writes that differ between the peer's copy of the map and this node's copy. The writes are
-    /// fetched and merged one page at a time. If `lists_keys` is set, returns all of the peer's keys with
-    /// their timestamps.
+    /// fetched and merged one page at a time. If `lists_keys` is set, returns all of the peer's keys.
+    ///
+    /// `fetch_page` gets the digest of this node's copy, and the key after which the page starts.
     pub(super) async fn transfer(
         &self,
         from: &NodeId,
         transfer: &Transfer,
-        fetch: impl AsyncFn(Digest, Option<Vec<u8>>) -> Result<Fetched, PullError>,
-    ) -> Result<BTreeMap<Key, u64>, PullError> {
-        let peer_limit = self.holder(from).map_or(usize::MAX, |holder| holder.max_message);
-        // A bucket needs nine bytes, and the digest may use at most a quarter of a message.
-        let buckets = self.node.shared.max_message().min(peer_limit) / 36;
-        let digest = if transfer.lists_keys {
-            Digest::default()
-        } else {
-            self.replica
-                .update(|contents, _| contents.digest_within(transfer.since, transfer.cutoffs, buckets))
-        };
-        let gap = self.replica.contents().history.gap;
-        // A node of version 0.1.2 also sends its expired writes, and may hold twice `max_shared_state`.
-        let limit = self
-            .replica
-            .limit(Writer::Peer)
-            .max(self.node.core.config.max_shared_state)
-            .saturating_mul(MAX_TRANSFER_FACTOR);
-        let mut allowance = limit.saturating_add(TRANSFER_ALLOWANCE);
-        let (mut cursor, mut last_progress, mut refusal, mut keys) = (None, now(), None, BTreeMap::new());
+        fetch_page: impl AsyncFn(Digest, Option<Vec<u8>>) -> Result<Fetched, PullError>,
+    ) -> Result<PeerKeys, PullError> {
+        let digest = self.digest_for(from, transfer);
+        let gap_at_start = self.replica.contents().history.gap;
+
+        let mut remaining_bytes = self.max_transfer_size();
+        let mut last_progress = now();
+        let mut cursor = None;
+        let mut first_refusal = None;
+        let mut peer_keys = PeerKeys::new();
         loop {
-            let Fetched { page: Page { writes, next }, oversized } =
-                fetch(digest.clone(), cursor.clone()).await?;
-            let cost = writes.iter().map(|write| write.size()).sum::<usize>().max(MIN_PAGE_COST);
+            let Fetched { page, oversized } = fetch_page(digest.clone(), cursor.clone()).await?;
+            let page_bytes: usize = page.writes.iter().map(Write::size).sum();
             if transfer.lists_keys {
-                keys.extend(writes.iter().map(|write| (write.shared_key(), write.time())));
+                peer_keys.extend(page.writes.iter().map(|write| (write.shared_key(), write.time())));
             }
+
             // A concurrent pull may have dropped the provisional entries, which this peer still has.
-            if self.replica.contents().history.gap != gap || Rc::strong_count(&self.provisional_sweeps) > 1 {
+            let has_history_changed = self.replica.contents().history.gap != gap_at_start;
+            let is_dropping_provisional = Rc::strong_count(&self.provisional_sweeps) > 1;
+            if has_history_changed || is_dropping_provisional {
                 return Err(PullError::Interrupted);
             }
-            let merged = self.replica.merge(writes, transfer.trusts_timestamps);
-            // Writes that have expired on this node do not count as refused.
-            let merged =
-                Merged { expired: 0, oversized: merged.oversized + usize::from(oversized), ..merged };
-            self.report_refusals(from, merged);
-            refusal = refusal.or(merged.refusal());
-            if next.is_none() {
+
+            let merged = self.merge_page(from, transfer, page.writes, oversized);
+            first_refusal = first_refusal.or(merged.refusal());
+            if page.next.is_none() {
                 break;
             }
+
             if merged.new > 0 {
                 last_progress = now();
             }
-            allowance = allowance.saturating_sub(cost);
-            if next <= cursor || allowance == 0 || now() > last_progress + PROGRESS_TIMEOUT {
-                return Err(refusal.map_or(PullError::Endless, PullError::Refused));
+            remaining_bytes = remaining_bytes.saturating_sub(page_bytes.max(MIN_PAGE_COST));
+            let is_cursor_stuck = page.next <= cursor;
+            if is_cursor_stuck || remaining_bytes == 0 || now() > last_progress + PROGRESS_TIMEOUT {
+                return Err(first_refusal.map_or(PullError::Endless, PullError::Refused));
             }
-            cursor = next;
+            cursor = page.next;
         }
-        refusal.map_or(Ok(keys), |reason| Err(PullError::Refused(reason)))
+
+        match first_refusal {
+            Some(reason) => Err(PullError::Refused(reason)),
+            None => Ok(peer_keys),
+        }
     }
 
-    /// Removes restored entries that a more up-to-date peer no longer has. These entries came from an
-    /// outdated file. An entry is removed if it is older than `before` and its key is not in `confirmed`.
+    /// Returns the summary of this node's copy from which the peer determines the writes to send.
+    fn digest_for(&self, peer: &NodeId, transfer: &Transfer) -> Digest {
+        // The empty digest requests all writes.
+        if transfer.lists_keys {
+            return Digest::default();
+        }
+
+        let peer_max_message = self.holder(peer).map_or(usize::MAX, |holder| holder.max_message);
+        let max_message = self.node.shared.max_message().min(peer_max_message);
+        // The digest may use at most a quarter of a message.
+        let max_buckets = max_message / 4 / BUCKET_BYTES;
+        self.replica
+            .update(|contents, _| contents.digest_within(transfer.since, transfer.cutoffs, max_buckets))
+    }
+
+    fn max_transfer_size(&self) -> usize {
+        // A node of version 0.1.2 also sends its expired writes, and may hold twice `max_shared_state`.
+        let max_map_size = self.replica.limit(Writer::Peer).max(self.node.core.config.max_shared_state);
+        max_map_size.saturating_mul(MAX_TRANSFER_FACTOR).saturating_add(TRANSFER_ALLOWANCE)
+    }
+
+    /// Merges the writes of one page. The peer has omitted `oversized` further writes, which count as refused.
+    fn merge_page(&self, from: &NodeId, transfer: &Transfer, writes: Vec<Write>, oversized: u16) -> Merged {
+        let mut merged = self.replica.merge(writes, transfer.trusts_timestamps);
+        merged.oversized += usize::from(oversized);
+        // Writes that have expired on this node do not count as refused.
+        merged.expired = 0;
+        self.report_refusals(from, merged);
+        merged
+    }
+
+    /// Removes restored entries that a more up-to-date peer no longer has. An entry is removed if it is older than
+    /// `outdated_before` and its key is not in `peer_keys`. If that time is `None`, only frees `peer_keys`.
     pub(super) async fn drop_provisional(
         &self,
         from: &NodeId,
-        before: Option<u64>,
-        confirmed: BTreeMap<Key, u64>,
+        outdated_before: Option<u64>,
+        peer_keys: PeerKeys,
     ) {
-        let (mut dropped, mut after, _sweeping) = (0, None, self.provisional_sweeps.clone());
-        while let Some(before) = before {
-            after = self.replica.update(|contents, _| {
-                let Page { mut writes, next } =
-                    contents.map.page(&Digest::default(), after.as_deref(), MAX_PAGE_BYTES);
-                // A default looks old, but may just have been written.
-                let restored = DEFAULT_TIME + 1..before;
-                writes.retain(|write| {
-                    restored.contains(&write.time()) && !confirmed.contains_key(&write.shared_key())
-                });
-                dropped += writes.iter().filter(|write| write.value().is_some()).count();
-                self.replica
-                    .account(contents, |contents| writes.iter().for_each(|write| contents.forget(write)));
-                next
-            });
-            if after.is_none() {
-                break;
-            }
-            yield_now().await;
-        }
-        let len = confirmed.len();
-        drop_in_background(confirmed, len);
+        let dropped = match outdated_before {
+            Some(time) => self.forget_unconfirmed_writes(time, &peer_keys).await,
+            None => 0,
+        };
+        let len = peer_keys.len();
+        drop_in_background(peer_keys, len);
+
         if dropped > 0 {
             self.node.core.counters.drop_many(DropReason::ExpiredWrite, dropped);
-            let (name, peer, line) =
-                (&*self.replica.name, logs::node(from), LogLine::MapOutdated.of(self.subject()));
+            let name = &*self.replica.name;
+            let peer = logs::node(from);
+            let line = LogLine::MapOutdated.of(self.subject());
             log!(
                 self.node.core, line, warn, name, %peer, dropped,
                 "dropped entries restored from an old file because a fresher holder lacks them"
             );
+        }
+    }
+
+    /// Removes the writes before the time `before` whose keys the peer lacks, one page at a time. Returns how many
+    /// of them had a value.
+    async fn forget_unconfirmed_writes(&self, before: u64, peer_keys: &PeerKeys) -> usize {
+        let _sweeping = self.provisional_sweeps.clone();
+        // A default value has the earliest timestamp, but may just have been written.
+        let restored_times = DEFAULT_TIME + 1..before;
+        let is_unconfirmed = |write: &Write| {
+            restored_times.contains(&write.time()) && !peer_keys.contains_key(&write.shared_key())
+        };
+
+        let mut dropped = 0;
+        let mut cursor = None;
+        loop {
+            cursor = self.replica.update(|contents, _| {
+                let Page { mut writes, next } =
+                    contents.map.page(&Digest::default(), cursor.as_deref(), MAX_PAGE_BYTES);
+                writes.retain(is_unconfirmed);
+                dropped += writes.iter().filter(|write| write.value().is_some()).count();
+                self.replica.with_accounting(contents, |contents| {
+                    for write in &writes {
+                        contents.forget(write);
+                    }
+                });
+                next
+            });
+            if cursor.is_none() {
+                return dropped;
+            }
+            yield_now().await;
         }
     }
 }

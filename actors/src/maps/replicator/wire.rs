@@ -1,5 +1,8 @@
 //! The messages between the replicators of two nodes that both support wire version 4.
 //!
+//! A *holder* is a node that has a copy of a map. An *evicting* copy drops old entries to stay within its memory
+//! budget, and its [`Cutoffs`] are the times before which it has done so.
+//!
 //! Each request identifies its sender, because replication must also work for a member whose address cannot
 //! be verified.
 
@@ -40,10 +43,14 @@ pub(super) struct Profile {
     pub(super) opening: u64,
     /// The map's key and value types, as an encoded `Schema`.
     pub(super) types: Vec<u8>,
+    /// A hash of `types`.
     pub(super) fingerprint: u32,
     pub(super) ttl: Option<u64>,
+    /// The node's maximum message size, in bytes.
     pub(super) max_message: u64,
+    /// The node's wall-clock time.
     pub(super) clock: u64,
+    /// The expiry cutoff. The copy has dropped all writes with an earlier timestamp.
     pub(super) expired_before: u64,
     pub(super) history: History,
     /// Whether the node has finished opening the map.
@@ -61,6 +68,7 @@ pub(crate) struct Greet {
     pub(super) name: String,
     pub(super) from: Instance,
     pub(super) profile: Profile,
+    /// Whether the response should list the other holders.
     pub(super) wants_holders: bool,
 }
 
@@ -69,6 +77,7 @@ impl PeerMessage for Greet {
     const LANE: Lane = Lane::Bulk;
 }
 
+/// The response to [`Greet`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(super) profile: Profile,
@@ -84,6 +93,7 @@ pub(crate) struct Greeting {
 #[rtype(result = "()")]
 pub(crate) struct Announce {
     pub(super) name: String,
+    /// The id of the sender's copy, as in [`Profile::opening`].
     pub(super) opening: u64,
 }
 
@@ -107,8 +117,11 @@ pub(crate) struct Fetch {
     /// The period during which the responder's copy of the map was offline (`History::gap`). The requester
     /// learned this period from the responder.
     pub(super) gap: Option<Gap>,
+    /// A summary of the requester's copy, from which the responder determines the writes that differ.
     pub(super) digest: Digest,
+    /// The key after which the page starts, or `None` for the first page.
     pub(super) after: Option<Vec<u8>>,
+    /// The requester's maximum message size, in bytes.
     pub(super) max_message: u64,
 }
 
@@ -117,6 +130,7 @@ impl PeerMessage for Fetch {
     const LANE: Lane = Lane::Bulk;
 }
 
+/// The response to [`Fetch`] and [`FetchKept`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Fetched {
     pub(super) page: Page,
@@ -162,6 +176,7 @@ impl PeerMessage for GetLimits {
     const KIND: &'static str = "memberlist.map.limits/1";
 }
 
+/// The response to [`GetLimits`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Limits {
     /// The size in bytes up to which the copy accepts writes from peers.
@@ -195,11 +210,13 @@ impl PeerMessage for Compare {
     const LANE: Lane = Lane::Bulk;
 }
 
+/// The response to [`Compare`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Compared {
     pub(super) capacity: Capacity,
-    /// The higher cutoffs of the two copies, and the checksum of the responder's writes after them.
+    /// The higher cutoffs of the two copies.
     pub(super) cutoffs: Cutoffs,
+    /// The checksum of the responder's writes after `cutoffs`.
     pub(super) checksum: u64,
 }
 

@@ -2,12 +2,14 @@
 //! sent to every peer that has the map open.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use memberlist_protocol::sync::lww_map::{Key, LwwMap};
 
-/// The minimum number of keys that the write log can hold, regardless of the size of the map. `MIN_BYTES` is
-/// the corresponding minimum in bytes.
+/// The minimum number of keys that the write log can hold, regardless of the size of the map.
 const MIN_KEYS: usize = 512;
+
+/// The minimum total size of the keys that the write log can hold, in bytes.
 const MIN_BYTES: usize = 16 << 10;
 
 /// The number of entries for which an idle write log keeps memory allocated.
@@ -21,6 +23,7 @@ pub(super) struct WriteLog {
     keys: VecDeque<(u64, Key)>,
     start: u64,
     end: u64,
+    /// The total size of `keys`.
     bytes: usize,
 }
 
@@ -35,20 +38,27 @@ impl WriteLog {
         self.end
     }
 
+    pub(super) fn positions(&self) -> Range<u64> {
+        self.start..self.end
+    }
+
     /// Appends a written key. If the log grows larger than the map, the oldest keys are dropped. A peer may
     /// still need the dropped keys. That peer then compares its whole copy of the map with this node's copy,
     /// which is faster than replaying such a long log.
     pub(super) fn push(&mut self, key: Key, map: &LwwMap) {
         self.end += 1;
-        match self.keys.back_mut().filter(|(_, last)| *last == key) {
-            Some((position, _)) => *position = self.end,
-            None => {
+        match self.keys.back_mut() {
+            // Consecutive writes to one key share an entry.
+            Some((position_after, last_key)) if *last_key == key => *position_after = self.end,
+            _ => {
                 self.bytes += key.len();
                 self.keys.push_back((self.end, key));
             }
         }
+
         let max_keys = MIN_KEYS + map.len() + map.tombstones();
-        while self.keys.len() > max_keys || self.bytes > MIN_BYTES + map.size() {
+        let max_bytes = MIN_BYTES + map.size();
+        while self.keys.len() > max_keys || self.bytes > max_bytes {
             self.pop();
         }
     }
@@ -63,22 +73,25 @@ impl WriteLog {
 
     /// Returns the keys written from `position` onwards, each with the position after its write.
     pub(super) fn since(&self, position: u64) -> impl Iterator<Item = &(u64, Key)> {
-        self.keys.range(self.keys.partition_point(|(after, _)| *after <= position)..)
+        let first_index = self.keys.partition_point(|(position_after, _)| *position_after <= position);
+        self.keys.range(first_index..)
     }
 
     /// Drops the writes before `position`.
     pub(super) fn trim(&mut self, position: u64) {
-        while self.keys.front().is_some_and(|(after, _)| *after <= position) {
+        while self.keys.front().is_some_and(|(position_after, _)| *position_after <= position) {
             self.pop();
         }
-        if self.keys.capacity() > SPARE_CAPACITY + 4 * self.keys.len() {
+
+        let is_mostly_empty = self.keys.capacity() > SPARE_CAPACITY + 4 * self.keys.len();
+        if is_mostly_empty {
             self.keys.shrink_to(SPARE_CAPACITY.max(2 * self.keys.len()));
         }
     }
 
     fn pop(&mut self) {
-        if let Some((after, key)) = self.keys.pop_front() {
-            self.start = after;
+        if let Some((position_after, key)) = self.keys.pop_front() {
+            self.start = position_after;
             self.bytes -= key.len();
         }
     }
@@ -89,8 +102,12 @@ mod tests {
     use super::*;
 
     fn log_of(keys: impl IntoIterator<Item = u8>) -> WriteLog {
-        let (mut log, map) = (WriteLog::default(), LwwMap::default());
-        keys.into_iter().for_each(|key| log.push(map.write(&[key], None, 0).shared_key(), &map));
+        let map = LwwMap::default();
+        let mut log = WriteLog::default();
+        for key in keys {
+            let write = map.write(&[key], None, 0);
+            log.push(write.shared_key(), &map);
+        }
         log
     }
 

@@ -1,4 +1,7 @@
 //! Applies local writes and writes from peers to this node's copy of a map.
+//!
+//! Each write has a timestamp, in microseconds since 1970, and the latest write to a key wins. A removal is a write
+//! without a value, which stays in the map as a *tombstone*.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,10 +17,12 @@ use crate::public_types::{MissingReason, SendError, ShareError};
 use crate::runtime::slices::let_waiters_lock;
 
 /// Maximum size of a map entry, in bytes.
-const MAX_ENTRY: usize = 1 << 20;
+const MAX_ENTRY_SIZE: usize = 1 << 20;
 
-/// The size of the entries that are cleared under one lock, in bytes. `READ_PAGE_BYTES` is the same for listing them.
+/// The size of the entries that are cleared under one lock, in bytes.
 const CLEARED_PAGE_BYTES: usize = 256 << 10;
+
+/// The size of the entries that are listed under one lock, in bytes.
 const READ_PAGE_BYTES: usize = 1 << 20;
 
 /// The hard limit on how far in the future a write's timestamp may be: 1,000 years, in microseconds. The
@@ -33,34 +38,39 @@ pub(super) struct Merged {
     pub(super) new: usize,
     pub(super) without_room: usize,
     pub(super) oversized: usize,
+    /// Writes whose timestamps are too far in the future. A later repair fetches them again.
     pub(super) deferred: usize,
     pub(super) expired: usize,
 }
 
 impl Merged {
+    /// Returns one reason why writes were refused, or `None` if no write was refused.
     pub(super) fn refusal(&self) -> Option<MissingReason> {
-        [
-            (self.without_room, MissingReason::Full),
-            (self.oversized, MissingReason::TooLarge),
-            (self.deferred, MissingReason::Deferred),
-            (self.expired, MissingReason::Expired),
-        ]
-        .into_iter()
-        .find_map(|(count, reason)| (count > 0).then_some(reason))
+        if self.without_room > 0 {
+            Some(MissingReason::Full)
+        } else if self.oversized > 0 {
+            Some(MissingReason::TooLarge)
+        } else if self.deferred > 0 {
+            Some(MissingReason::Deferred)
+        } else if self.expired > 0 {
+            Some(MissingReason::Expired)
+        } else {
+            None
+        }
     }
 }
 
 impl Replica {
-    /// Calls `value` with the current map, and stores the result under `key`. If the result is `None`, the
+    /// Calls `new_value` with the current map, and stores the result under `key`. If the result is `None`, the
     /// key is removed.
     pub(crate) fn write(
         &self,
         key: &[u8],
-        value: impl FnOnce(&LwwMap) -> Option<Vec<u8>>,
+        new_value: impl FnOnce(&LwwMap) -> Option<Vec<u8>>,
     ) -> Result<(), ShareError> {
         self.update(|contents, now| {
             self.check_writable(contents)?;
-            let value = value(&contents.map);
+            let value = new_value(&contents.map);
             self.check_size(key, value.as_deref())?;
             self.set(contents, key, value.as_deref(), now)
         })
@@ -86,7 +96,7 @@ impl Replica {
 
     fn check_size(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), ShareError> {
         let len = OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
-        let max = MAX_ENTRY.min(self.node().shared.max_message() / 4);
+        let max = MAX_ENTRY_SIZE.min(self.node().shared.max_message() / 4);
         if len > max { Err(ShareError::TooLarge { len, max }) } else { Ok(()) }
     }
 
@@ -96,20 +106,24 @@ impl Replica {
         &self,
         changes: &[(Vec<u8>, Option<Vec<u8>>)],
     ) -> Result<(), (usize, ShareError)> {
+        let unlimited = Room::Size(usize::MAX);
         let mut scratch = if self.options.ttl.is_some() { LwwMap::expiring() } else { LwwMap::default() };
-        for write in changes.iter().filter_map(|(key, _)| self.read(|map| map.get(key))) {
-            let _ = scratch.apply(write, Room::Size(usize::MAX));
+        for (key, _) in changes {
+            if let Some(write) = self.read(|map| map.get(key)) {
+                let _ = scratch.apply(write, unlimited);
+            }
         }
-        let used = |map: &LwwMap| if self.options.has_own_budget() { map.memory() } else { map.size() };
-        let (free, tombstones) = {
-            let contents = self.contents();
-            (self.budget().saturating_sub(self.budget_used(&contents)), contents.map.tombstones())
-        };
-        let limit = used(&scratch).saturating_add(free);
+
+        let contents = self.contents();
+        let free_bytes = self.budget().saturating_sub(self.budget_used(&contents));
+        let tombstones = contents.map.tombstones();
+        drop(contents);
+        let max_scratch_size = self.budgeted_size(&scratch).saturating_add(free_bytes);
+
         for (index, (key, value)) in changes.iter().enumerate() {
             self.check_size(key, value.as_deref()).map_err(|error| (index, error))?;
-            let _ = scratch.set(key, value.as_deref(), 0, Room::Size(usize::MAX));
-            if used(&scratch) > limit {
+            let _ = scratch.set(key, value.as_deref(), 0, unlimited);
+            if self.budgeted_size(&scratch) > max_scratch_size {
                 return Err((index, ShareError::Full { max: self.budget(), tombstones }));
             }
         }
@@ -118,54 +132,70 @@ impl Replica {
 
     /// Removes all keys in this copy, one page at a time.
     pub(crate) fn clear(&self) -> Result<(), ShareError> {
-        let mut after = None;
+        let mut cursor = None;
         loop {
-            after = self.update(|contents, now| {
-                self.check_writable(contents)?;
-                let Page { writes, next } =
-                    contents.map.page(&Digest::default(), after.as_deref(), CLEARED_PAGE_BYTES);
-                let mut live = writes.iter().filter(|write| write.value().is_some());
-                live.try_for_each(|write| self.set(contents, write.key(), None, now)).map(|()| next)
-            })?;
-            if after.is_none() {
+            cursor = self.update(|contents, now| self.clear_page(contents, cursor.as_deref(), now))?;
+            if cursor.is_none() {
                 return Ok(());
             }
             let_waiters_lock();
         }
     }
 
+    /// Removes one page of the keys that follow `after`. Returns the cursor for the next page, if there is one.
+    fn clear_page(
+        &self,
+        contents: &mut Contents,
+        after: Option<&[u8]>,
+        now: u64,
+    ) -> Result<Option<Vec<u8>>, ShareError> {
+        self.check_writable(contents)?;
+        let Page { writes, next } = contents.map.page(&Digest::default(), after, CLEARED_PAGE_BYTES);
+        for write in &writes {
+            if write.value().is_some() {
+                self.set(contents, write.key(), None, now)?;
+            }
+        }
+        Ok(next)
+    }
+
     /// Returns all entries in key order. A large map is read one page at a time, so that it stays writable.
     pub(crate) fn entries(&self) -> Vec<Write> {
-        let (mut entries, mut after) = (Vec::new(), None);
+        let mut entries = Vec::new();
+        let mut cursor = None;
         loop {
             let Page { writes, next } =
-                self.read(|map| map.page(&Digest::default(), after.as_deref(), READ_PAGE_BYTES));
+                self.read(|map| map.page(&Digest::default(), cursor.as_deref(), READ_PAGE_BYTES));
             entries.extend(writes.into_iter().filter(|write| write.value().is_some()));
             if next.is_none() {
                 return entries;
             }
-            after = next;
+            cursor = next;
         }
     }
 
     /// Removes the key of `write` with the earliest possible timestamp, so that any later write wins.
     pub(crate) fn remove_version(&self, write: &Write) {
         self.update(|contents, _| {
-            if self.check_writable(contents).is_ok() && contents.map.get(write.key()).as_ref() == Some(write)
-            {
-                // Removing a key that has a value needs no memory.
+            if self.check_writable(contents).is_err() {
+                return;
+            }
+            let is_latest = contents.map.get(write.key()).as_ref() == Some(write);
+            if is_latest {
+                // The map raises this timestamp to just after that of `write`. The removal cannot fail for lack of
+                // memory, because the key has a value.
                 let _ = self.set(contents, write.key(), None, 0);
             }
         });
     }
 
-    /// Raises the expiry cutoff to `time`.
+    /// Lets all writes before `time` expire early, and counts the removed entries as evicted.
     pub(crate) fn evict_before(&self, time: u64) {
         let evicted = self.update(|contents, _| {
-            let before = contents.map.len();
+            let old_len = contents.map.len();
             contents.revision += 1;
-            self.account(contents, |contents| contents.expire(time));
-            before - contents.map.len()
+            self.with_accounting(contents, |contents| contents.expire(time));
+            old_len - contents.map.len()
         });
         lock(&self.health).evictions += evicted as u64;
     }
@@ -190,7 +220,9 @@ impl Replica {
         now: u64,
     ) -> Result<(), ShareError> {
         let room = self.room(contents, Writer::ThisNode);
-        match self.account(contents, |contents| contents.set(key, value, now, room)) {
+        let result = self.with_accounting(contents, |contents| contents.set(key, value, now, room));
+
+        match result {
             Ok(Applied::Outdated | Applied::Expired) => Err(ShareError::Clock),
             Ok(_) => Ok(()),
             Err(NoRoom(_)) => {
@@ -214,23 +246,32 @@ impl Replica {
         let mut merged = Merged::default();
         self.update(|contents, now| {
             for write in writes {
-                let ahead = write.time().saturating_sub(now);
-                if write.size() > MAX_ENTRY {
+                if write.size() > MAX_ENTRY_SIZE {
                     merged.oversized += 1;
-                } else if ahead > MAX_FUTURE
-                    || ahead > MAX_CLOCK_SKEW && !trusts_timestamps && contents.map.get(write.key()).is_none()
-                {
+                    continue;
+                }
+                if must_defer(&write, &contents.map, now, trusts_timestamps) {
                     merged.deferred += 1;
-                } else {
-                    match self.apply(contents, write) {
-                        Ok(Applied::Outdated) => {}
-                        Ok(Applied::Expired) => merged.expired += 1,
-                        Ok(_) => merged.new += 1,
-                        Err(NoRoom(_)) => merged.without_room += 1,
-                    }
+                    continue;
+                }
+
+                match self.apply(contents, write) {
+                    Ok(Applied::Outdated) => {}
+                    Ok(Applied::Expired) => merged.expired += 1,
+                    Ok(_) => merged.new += 1,
+                    Err(NoRoom(_)) => merged.without_room += 1,
                 }
             }
         });
         merged
     }
+}
+
+/// Returns whether the timestamp of a peer's write is too far in the future.
+fn must_defer(write: &Write, map: &LwwMap, now: u64, trusts_timestamps: bool) -> bool {
+    let time_ahead = write.time().saturating_sub(now);
+    if time_ahead > MAX_FUTURE {
+        return true;
+    }
+    time_ahead > MAX_CLOCK_SKEW && !trusts_timestamps && map.get(write.key()).is_none()
 }
