@@ -15,10 +15,10 @@ pub fn encode(value: &impl Serialize) -> Result<Bytes, String> {
 /// Decodes a value. The error names the expected type.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     decode_payload(bytes).map_err(|_| {
-        let of = std::any::type_name::<T>();
+        let expected = std::any::type_name::<T>();
         match unreadable::<T>(bytes) {
-            Some(why) => format!("not a valid {of}: {why}"),
-            None => format!("not a valid {of}"),
+            Some(why) => format!("not a valid {expected}: {why}"),
+            None => format!("not a valid {expected}"),
         }
     })
 }

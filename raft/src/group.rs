@@ -51,14 +51,16 @@ impl Group {
     /// Requests the voter state from every live member. Members that do not run a voter are omitted.
     pub(crate) async fn query_all_voters(&self, within: Duration) -> Vec<(String, Result<State, String>)> {
         let Ok(node) = self.node() else { return Vec::new() };
-        let peers = node.peers().into_iter().chain([node.loopback()]).map(|peer| peer.at(self.number));
-        let answers = peers.map(|peer| async move {
+        let members = node.peers().into_iter().chain([node.loopback()]);
+
+        let inquiries = members.map(|member| async move {
+            let peer = member.at(self.number);
             match peer.ask(&Inquiry, within).await {
                 Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => None,
-                answer => Some((peer.name().to_owned(), answer.map_err(why_no_state))),
+                response => Some((peer.name().to_owned(), response.map_err(why_no_state))),
             }
         });
-        join_all(answers).await.into_iter().flatten().collect()
+        join_all(inquiries).await.into_iter().flatten().collect()
     }
 }
 
@@ -67,6 +69,7 @@ pub(crate) async fn inquire(peer: &Peer, within: Duration) -> Result<State, Stri
     peer.ask(&Inquiry, within).await.map_err(why_no_state)
 }
 
+/// Describes why a voter has not reported its state, for the group's status and for errors.
 pub(crate) fn why_no_state(error: AskError) -> String {
     match error {
         AskError::NotSent(NotSent::Never(Cause::NoHandler)) => "not running a voter".to_owned(),

@@ -30,7 +30,12 @@ pub type RaftLeaseStore = Raft<Rows>;
 #[derive(Default, Serialize, Deserialize)]
 pub struct Rows {
     rows: BTreeMap<String, (u64, Bytes)>,
+    /// The total size of the rows.
     bytes: u64,
+}
+
+fn row_size(name: &str, value: &[u8]) -> u64 {
+    ROW_OVERHEAD + name.len() as u64 + value.len() as u64
 }
 
 /// A command for [`Rows`].
@@ -57,21 +62,29 @@ impl StateMachine for Rows {
 
     fn apply(&mut self, change: RowChange) -> Option<bool> {
         let (RowChange::CompareAndSwap(name, ..) | RowChange::Raise(name, _)) = &change;
-        let (old, overhead) = (self.rows.get(name), ROW_OVERHEAD + name.len() as u64);
-        let (present, freed) = old.map_or((0, 0), |(number, value)| (*number, overhead + value.len() as u64));
-        let (name, number, value) = match change {
-            RowChange::CompareAndSwap(name, number, value) if number == present && number < u64::MAX => {
-                (name, number + 1, value)
+        let (old_version, old_size) = match self.rows.get(name) {
+            Some((version, value)) => (*version, row_size(name, value)),
+            None => (0, 0),
+        };
+
+        let (name, version, value) = match change {
+            RowChange::CompareAndSwap(name, expected, value)
+                if expected == old_version && expected < u64::MAX =>
+            {
+                (name, expected + 1, value)
             }
-            RowChange::Raise(name, number) if number > present => (name, number, Bytes::new()),
+            RowChange::Raise(name, version) if version > old_version => (name, version, Bytes::new()),
             _ => return Some(false),
         };
-        let bytes = self.bytes - freed + overhead + value.len() as u64;
-        (bytes <= MAX_BYTES).then(|| {
-            self.bytes = bytes;
-            self.rows.insert(name, (number, value));
-            true
-        })
+
+        let total_size = self.bytes - old_size + row_size(&name, &value);
+        if total_size > MAX_BYTES {
+            return None;
+        }
+
+        self.bytes = total_size;
+        self.rows.insert(name, (version, value));
+        Some(true)
     }
 
     fn query(&self, name: String) -> (u64, Bytes) {
@@ -81,8 +94,8 @@ impl StateMachine for Rows {
 
 impl LeaseStore for RaftLeaseStore {
     async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
-        let (number, value) = Raft::read(self, &name.to_owned(), CALL_TIMEOUT).await?;
-        Ok((number, value.into()))
+        let (version, value) = Raft::read(self, &name.to_owned(), CALL_TIMEOUT).await?;
+        Ok((version, value.into()))
     }
 
     async fn compare_and_swap(

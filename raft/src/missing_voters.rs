@@ -38,7 +38,9 @@ impl MissingVoters {
     /// Returns what the voters that run on `node` have found in their latest checks.
     pub fn found_on(node: &Cluster) -> Vec<Arc<Self>> {
         let node = node.downgrade();
-        published().iter().filter(|(on, _)| *on == node).filter_map(|(_, found)| found.upgrade()).collect()
+        let published = published();
+        let on_node = published.iter().filter(|(owner, _)| *owner == node);
+        on_node.filter_map(|(_, missing)| missing.upgrade()).collect()
     }
 
     /// Makes this value visible to [`found_on`](Self::found_on) until the returned handle is dropped.
@@ -51,19 +53,21 @@ impl MissingVoters {
 
     /// Returns the instructions for the operator, with the commands that add the voters.
     pub fn advice(&self) -> String {
-        let group = match self.group.as_str() {
-            crate::REGISTER => String::new(),
-            group => format!(" --group={}", shell_word(group)),
-        };
-        let command = |name: &String| {
-            let separator = if name.starts_with('-') { " --" } else { "" };
-            format!("`memberlist raft{group} add{separator} {}`", shell_word(name))
-        };
-        let commands: Vec<_> = self.names.iter().map(command).collect();
+        let commands: Vec<_> = self.names.iter().map(|name| self.add_command(name)).collect();
         format!(
             "Run {}. If a node should not vote, remove it from the application's voter list instead.",
             commands.join(", then ")
         )
+    }
+
+    fn add_command(&self, name: &str) -> String {
+        let group_option = match self.group.as_str() {
+            crate::REGISTER => String::new(),
+            group => format!(" --group={}", shell_word(group)),
+        };
+        // Without the separator, the CLI would read such a name as an option.
+        let separator = if name.starts_with('-') { " --" } else { "" };
+        format!("`memberlist raft{group_option} add{separator} {}`", shell_word(name))
     }
 }
 
@@ -81,7 +85,8 @@ impl fmt::Display for MissingVoters {
 
 /// Quotes `text` if a shell would otherwise interpret it.
 fn shell_word(text: &str) -> Cow<'_, str> {
-    if !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/@".contains(c)) {
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_.:/@".contains(character);
+    if !text.is_empty() && text.chars().all(is_plain) {
         text.into()
     } else {
         format!("'{}'", text.replace('\'', r"'\''")).into()

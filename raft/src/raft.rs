@@ -63,9 +63,11 @@ impl<S: StateMachine> Raft<S> {
     /// - [`RaftError::Refused`] if the command is larger than [`MAX_COMMAND`], the leader cannot decode it,
     ///   the leader's command or outcome type is incompatible, or this node has left or stopped.
     pub async fn write(&self, command: &S::Command, within: Duration) -> Result<S::Outcome, RaftError> {
-        let outcome = self.voters.call(&Call::Write(bytes_of(command)?), Some(&self.types), within).await?;
-        let unreadable = |why| format!("the command was applied, but its outcome cannot be decoded: {why}");
-        decode(&outcome).map_err(|why| RaftError::Unknown(unreadable(why)))
+        let call = Call::Write(encode_request(command)?);
+        let outcome = self.voters.call(&call, Some(&self.types), within).await?;
+        decode(&outcome).map_err(|why| {
+            RaftError::Unknown(format!("the command was applied, but its outcome cannot be decoded: {why}"))
+        })
     }
 
     /// Runs a query against the state machine. The answer reflects every write that succeeded before this
@@ -74,7 +76,8 @@ impl<S: StateMachine> Raft<S> {
     /// # Errors
     /// Returns the same errors as [`write`](Self::write), except [`RaftError::Unknown`].
     pub async fn read(&self, query: &S::Query, within: Duration) -> Result<S::Answer, RaftError> {
-        let answer = self.voters.call(&Call::Read(bytes_of(query)?), Some(&self.types), within).await?;
+        let call = Call::Read(encode_request(query)?);
+        let answer = self.voters.call(&call, Some(&self.types), within).await?;
         decode(&answer).map_err(|why| RaftError::Refused(format!("cannot decode the answer: {why}")))
     }
 
@@ -89,16 +92,12 @@ impl<S: StateMachine> Raft<S> {
     /// until it is [added](Voters::add) to the group.
     #[cfg(feature = "voter")]
     pub fn voter(&self, file: impl Into<std::path::PathBuf>) -> crate::VoterBuilder {
-        crate::VoterBuilder::new(
-            &self.voters,
-            self.types.clone(),
-            crate::voter::Codec::of::<S>(),
-            file.into(),
-        )
+        let codec = crate::voter::Codec::of::<S>();
+        crate::VoterBuilder::new(&self.voters, self.types.clone(), codec, file.into())
     }
 }
 
-fn bytes_of(value: &impl Serialize) -> Result<Bytes, RaftError> {
+fn encode_request(value: &impl Serialize) -> Result<Bytes, RaftError> {
     let bytes =
         encode(value).map_err(|why| RaftError::Refused(format!("cannot encode the request: {why}")))?;
     check_length(&bytes).map_err(RaftError::Refused)?;

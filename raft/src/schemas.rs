@@ -66,7 +66,10 @@ impl Schemas {
     /// The check is symmetric: swapping this node's schema and `written_as` gives the same result. The check
     /// always succeeds if `written_as` is `None`.
     pub(crate) fn check(&self, part: Part, written_as: Option<&Bytes>) -> Result<(), String> {
-        written_as.map_or(Ok(()), |description| self.0[part as usize].check_written_as(description))
+        match written_as {
+            Some(description) => self.0[part as usize].check_written_as(description),
+            None => Ok(()),
+        }
     }
 }
 

@@ -23,6 +23,9 @@ const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
+/// The delay grows by the duration of the search, divided by this number.
+const BACKOFF_DIVISOR: u32 = 25;
+
 /// How long this node waits for the leader's response before it checks whether a new leader has been elected.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(250);
 
@@ -38,7 +41,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    fn is(&self, other: &Self) -> bool {
+    fn is_same_as(&self, other: &Self) -> bool {
         self.term == other.term && self.peer.id() == other.peer.id()
     }
 }
@@ -49,11 +52,11 @@ pub(crate) struct Search {
     pub(crate) group: Group,
     /// The voter names supplied by the application. Unlike discovered names, these are kept when the
     /// membership changes.
-    pub(crate) given: BTreeSet<String>,
+    pub(crate) configured_names: BTreeSet<String>,
     known: Mutex<Known>,
     /// A lock that lets only one task poll the voters at a time. Other tasks that need the leader wait for
     /// that task's result.
-    turn: tokio::sync::Mutex<()>,
+    polling: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -63,16 +66,16 @@ struct Known {
     names: BTreeMap<String, String>,
     leader: Option<Leader>,
     /// When the current search for a leader began.
-    since: Option<Instant>,
+    searching_since: Option<Instant>,
     /// The number of completed rounds of polling the voters for a leader.
     rounds: u64,
 }
 
 impl Search {
-    pub(crate) fn new(group: Group, given: BTreeSet<String>) -> Self {
+    pub(crate) fn new(group: Group, configured_names: BTreeSet<String>) -> Self {
         let mut known = Known::default();
-        known.learn(&given);
-        Self { group, given, known: Mutex::new(known), turn: tokio::sync::Mutex::default() }
+        known.add_names(&configured_names);
+        Self { group, configured_names, known: Mutex::new(known), polling: tokio::sync::Mutex::default() }
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -90,31 +93,33 @@ impl Search {
             if let Some(leader) = self.known().leader.clone() {
                 return Ok(leader);
             }
+
             self.group.node()?;
             if self.known().names.is_empty() {
                 return Err(format!("no voter of the group {:?} is known", self.group.name));
             }
-            let since = *self.known().since.get_or_insert_with(Instant::now);
-            self.round(since).await;
+
+            let since = *self.known().searching_since.get_or_insert_with(Instant::now);
+            self.poll_voters(since).await;
         }
     }
 
-    /// Waits until a leader other than `of` is known. Used to abandon a request to a leader that may never
-    /// respond.
-    pub(crate) async fn successor(&self, of: &Leader) {
-        let is_replaced = || self.known().leader.as_ref().is_some_and(|leader| !leader.is(of));
+    /// Waits until a leader other than `previous` is known. Used to abandon a request to a leader that may
+    /// never respond.
+    pub(crate) async fn successor(&self, previous: &Leader) {
+        let is_replaced = || self.known().leader.as_ref().is_some_and(|leader| !leader.is_same_as(previous));
         let since = Instant::now();
         while !is_replaced() {
             sleep(SLOW_CALL_THRESHOLD).await;
             if !is_replaced() {
-                self.round(since).await;
+                self.poll_voters(since).await;
             }
         }
     }
 
     /// Removes `leader` from the cache, so that the next request starts a new leader search.
     pub(crate) fn invalidate_leader(&self, leader: &Leader) {
-        self.known().leader.take_if(|known| known.is(leader));
+        self.known().leader.take_if(|cached| cached.is_same_as(leader));
     }
 
     /// Builds the error message for a failed leader search. The message lists each voter with the reason why
@@ -127,15 +132,18 @@ impl Search {
 
     /// Polls the voters until it finds the leader or learns of a new voter. If another task is already
     /// polling, waits for that task to finish instead.
-    async fn round(&self, since: Instant) {
-        let round = self.known().rounds;
-        let _turn = self.turn.lock().await;
-        if self.known().rounds == round {
-            let names = self.names();
-            let mut all: FuturesUnordered<_> = names.iter().map(|name| self.watch(name, since)).collect();
-            all.next().await;
-            self.known().rounds += 1;
+    async fn poll_voters(&self, since: Instant) {
+        let rounds_before = self.known().rounds;
+        let _polling = self.polling.lock().await;
+        if self.known().rounds != rounds_before {
+            return;
         }
+
+        // The first poll that ends has a result for all, so the others are cancelled.
+        let names = self.names();
+        let mut polls: FuturesUnordered<_> = names.iter().map(|name| self.poll_voter(name, since)).collect();
+        polls.next().await;
+        self.known().rounds += 1;
     }
 
     /// Polls one voter repeatedly until one of the following happens:
@@ -143,33 +151,39 @@ impl Search {
     /// - The voter reports that it is the leader.
     /// - The voter names another voter that this node did not know.
     /// - This node stops.
-    async fn watch(&self, name: &str, since: Instant) {
+    async fn poll_voter(&self, name: &str, since: Instant) {
         while self.group.node().is_ok() {
-            let asked = async {
-                let peer = self.group.peer(name)?;
-                inquire(&peer, INQUIRY_TIMEOUT).await.map(|state| (peer, state))
-            };
-            match asked.await {
+            match self.inquire(name).await {
                 Ok((peer, state)) if state.is_leader => {
-                    return self.known().follow(peer, &state, &self.given);
+                    self.known().set_leader(peer, &state, &self.configured_names);
+                    return;
                 }
                 Ok((_, state)) => {
                     let mut known = self.known();
-                    known.note(name, why_not_leader(&state));
-                    if known.learn(state.voters.iter().map(|voter| &voter.name)) {
+                    known.set_reason(name, why_not_leader(&state));
+                    let has_new_names = known.add_names(state.voters.iter().map(|voter| &voter.name));
+                    if has_new_names {
                         return;
                     }
                 }
-                Err(why) => self.known().note(name, why),
+                Err(why) => self.known().set_reason(name, why),
             }
-            sleep((INITIAL_BACKOFF + since.elapsed() / 25).min(MAX_BACKOFF)).await;
+
+            let backoff = INITIAL_BACKOFF + since.elapsed() / BACKOFF_DIVISOR;
+            sleep(backoff.min(MAX_BACKOFF)).await;
         }
+    }
+
+    async fn inquire(&self, name: &str) -> Result<(Peer, State), String> {
+        let peer = self.group.peer(name)?;
+        let state = inquire(&peer, INQUIRY_TIMEOUT).await?;
+        Ok((peer, state))
     }
 }
 
 impl Known {
     /// Adds `names` to the set of possible voters. Returns `true` if the set grew.
-    fn learn<'a>(&mut self, names: impl IntoIterator<Item = &'a String>) -> bool {
+    fn add_names<'a>(&mut self, names: impl IntoIterator<Item = &'a String>) -> bool {
         let before = self.names.len();
         for name in names {
             if self.names.len() < MAX_NAMES && !self.names.contains_key(name) {
@@ -179,25 +193,29 @@ impl Known {
         self.names.len() > before
     }
 
-    fn note(&mut self, name: &str, why: String) {
-        if let Some(last) = self.names.get_mut(name) {
-            *last = why;
+    /// Records why the named node is not usable as the leader.
+    fn set_reason(&mut self, name: &str, why: String) {
+        if let Some(reason) = self.names.get_mut(name) {
+            *reason = why;
         }
     }
 
     /// Records `peer` as the leader. The voter names that were discovered earlier are replaced with the
     /// voters that the leader reports.
-    fn follow(&mut self, peer: Peer, state: &State, given: &BTreeSet<String>) {
+    fn set_leader(&mut self, peer: Peer, state: &State, configured_names: &BTreeSet<String>) {
         self.names.clear();
-        self.learn(state.voters.iter().map(|voter| &voter.name).chain(given));
+        self.add_names(state.voters.iter().map(|voter| &voter.name));
+        self.add_names(configured_names);
+
         self.leader = Some(Leader { peer, term: state.term, membership_index: state.membership_index });
-        self.since = None;
+        self.searching_since = None;
     }
 }
 
 fn why_not_leader(state: &State) -> String {
-    state.problem.clone().unwrap_or_else(|| match state.role {
-        Role::Leader => "leader without a quorum".to_owned(),
-        role => format!("its role is {role}"),
-    })
+    match (&state.problem, state.role) {
+        (Some(problem), _) => problem.clone(),
+        (None, Role::Leader) => "leader without a quorum".to_owned(),
+        (None, role) => format!("its role is {role}"),
+    }
 }

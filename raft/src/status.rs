@@ -100,48 +100,67 @@ impl fmt::Display for Role {
     }
 }
 
-type Answers = BTreeMap<String, Result<State, String>>;
+/// The state of each queried node by name, or the reason why the node has not reported it.
+type Responses = BTreeMap<String, Result<State, String>>;
 
 impl Status {
     /// Builds the group's status by querying the named nodes. If their responses mention other voters, those
     /// voters are queried too.
     pub(crate) async fn gather(group: &Group, names: Vec<String>, within: Duration) -> Self {
-        let ask = async |name: String| {
-            let answer = group.inquire(&name, within).await;
-            (name, answer)
-        };
-        let mut answers: Answers = join_all(names.into_iter().map(&ask)).await.into_iter().collect();
-        let named = best_informed(&answers).into_iter().flat_map(|(_, state)| listed(state));
-        let others: BTreeSet<_> = named.filter(|name| !answers.contains_key(*name)).cloned().collect();
-        answers.extend(join_all(others.into_iter().map(&ask)).await);
-        Self::of(group.name.to_string(), &answers)
+        let mut responses = inquire_all(group, names, within).await;
+
+        let mut further_names = BTreeSet::new();
+        if let Some((_, state)) = best_informed(&responses) {
+            further_names.extend(voter_names(state).filter(|name| !responses.contains_key(*name)).cloned());
+        }
+        responses.extend(inquire_all(group, further_names, within).await);
+
+        Self::from_responses(group.name.to_string(), &responses)
     }
 
-    fn of(name: String, answers: &Answers) -> Self {
-        let best = best_informed(answers);
-        let leader = best.filter(|(_, state)| state.is_leader);
-        let voters = best.map_or(&[][..], |(_, state)| &state.voters);
-        // An application's configuration may still name former voters.
-        let matters = |name: &String| best.is_none_or(|(_, state)| listed(state).any(|known| known == name));
-        let reported = answers.iter().filter(|(name, answer)| answer.is_ok() || matters(name));
-        let highest = answers.values().flatten().map(|state| state.term).max();
-        Self {
-            name,
-            leader: leader.map(|(name, _)| name.clone()),
-            term: leader.map(|(_, state)| state.term).or(highest).unwrap_or(0),
-            voters: reported.map(|(name, answer)| VoterStatus::of(name, answer, voters)).collect(),
-            missing_voters: leader.map(|(_, state)| missing_voters(answers, state)).unwrap_or_default(),
+    fn from_responses(name: String, responses: &Responses) -> Self {
+        let best = best_informed(responses);
+        let best_state = best.map(|(_, state)| state);
+        let membership = best_state.map_or(&[][..], |state| &state.voters);
+
+        let mut voters = Vec::new();
+        for (node, response) in responses {
+            // An application's configuration may still name former voters, which need not respond.
+            let is_listed = best_state.is_none_or(|state| voter_names(state).any(|voter| voter == node));
+            if response.is_ok() || is_listed {
+                voters.push(VoterStatus::new(node, response, membership));
+            }
+        }
+
+        match best {
+            Some((leader, state)) if state.is_leader => {
+                let missing_voters = missing_voters(responses, state);
+                Self { name, leader: Some(leader.clone()), term: state.term, voters, missing_voters }
+            }
+            _ => {
+                let term = responses.values().flatten().map(|state| state.term).max().unwrap_or(0);
+                Self { name, leader: None, term, voters, missing_voters: Vec::new() }
+            }
         }
     }
 }
 
+async fn inquire_all(group: &Group, names: impl IntoIterator<Item = String>, within: Duration) -> Responses {
+    let inquiries = names.into_iter().map(|name| async move {
+        let response = group.inquire(&name, within).await;
+        (name, response)
+    });
+    join_all(inquiries).await.into_iter().collect()
+}
+
 /// Returns the listed voters that the leader's membership lacks. A voter that has been replaced is not
 /// missing, although applications list it until they are updated.
-fn missing_voters(answers: &Answers, leader: &State) -> Vec<String> {
+fn missing_voters(responses: &Responses, leader: &State) -> Vec<String> {
     let members: BTreeSet<_> = leader.voters.iter().map(|voter| &voter.name).collect();
-    let has_no_log = |name: &String| matches!(answers.get(name), Some(Ok(state)) if state.group.is_none());
+    let has_no_log = |name: &String| matches!(responses.get(name), Some(Ok(state)) if state.group.is_none());
+
     let mut missing = BTreeSet::new();
-    for State { initial_voters, .. } in answers.values().flatten() {
+    for State { initial_voters, .. } in responses.values().flatten() {
         let is_group_smaller = members.len() < initial_voters.len();
         let absent = initial_voters.iter().filter(|name| !members.contains(name));
         missing.extend(absent.filter(|name| is_group_smaller || has_no_log(name)));
@@ -151,45 +170,52 @@ fn missing_voters(answers: &Answers, leader: &State) -> Vec<String> {
 
 /// Returns the leader's response. If no leader responded, returns the response that has the most recent group
 /// membership.
-fn best_informed(answers: &Answers) -> Option<(&String, &State)> {
-    let states = answers.iter().filter_map(|(name, answer)| Some((name, answer.as_ref().ok()?)));
+fn best_informed(responses: &Responses) -> Option<(&String, &State)> {
+    let states = responses.iter().filter_map(|(name, response)| Some((name, response.as_ref().ok()?)));
     states.max_by_key(|(_, state)| {
-        (state.is_leader.then_some(state.term), state.group.is_some(), state.membership_index)
+        let term_as_leader = state.is_leader.then_some(state.term);
+        let has_log = state.group.is_some();
+        (term_as_leader, has_log, state.membership_index)
     })
 }
 
 /// Returns the names of the group's voters as reported in `state`, or the configured initial voters if
 /// `state` has no membership yet.
-fn listed(state: &State) -> impl Iterator<Item = &String> {
-    let initial_voters = state.initial_voters.iter().filter(|_| state.voters.is_empty());
-    state.voters.iter().map(|voter| &voter.name).chain(initial_voters)
+fn voter_names(state: &State) -> impl Iterator<Item = &String> {
+    let fallback = if state.voters.is_empty() { &state.initial_voters[..] } else { &[] };
+    state.voters.iter().map(|voter| &voter.name).chain(fallback)
 }
 
 impl VoterStatus {
-    fn of(name: &str, answer: &Result<State, String>, voters: &[VoterEntry]) -> Self {
-        let state = answer.as_ref().ok();
-        let named = voters.iter().find(|voter| voter.name == name);
-        let own = state.and_then(|state| voters.iter().find(|voter| voter.id == state.id));
-        let (role, problem) = match answer {
+    fn new(name: &str, response: &Result<State, String>, membership: &[VoterEntry]) -> Self {
+        let state = response.as_ref().ok();
+        // A node with a new file has a new voter id, so only its name matches the membership.
+        let entry_by_id = state.and_then(|state| membership.iter().find(|entry| entry.id == state.id));
+        let entry_by_name = membership.iter().find(|entry| entry.name == name);
+
+        let (role, problem) = match response {
             Err(why) => (Role::Silent, Some(why.clone())),
             Ok(state) if state.role == Role::Failed => (Role::Failed, state.problem.clone()),
             // A learner that has not received any entries yet.
-            Ok(state) if own.is_some() && state.role == Role::Spare => (Role::Learner, None),
-            Ok(state) if own.is_some() => (state.role, state.problem.clone()),
-            Ok(_) if named.is_some() => {
+            Ok(state) if entry_by_id.is_some() && state.role == Role::Spare => (Role::Learner, None),
+            Ok(state) if entry_by_id.is_some() => (state.role, state.problem.clone()),
+            Ok(_) if entry_by_name.is_some() => {
                 (Role::Spare, Some("its file has a different voter id than the group expects".to_owned()))
             }
             // A voter does not always learn that it was removed.
             Ok(state) => (Role::Spare, state.problem.clone()),
         };
-        let voter = own.or(named);
+
+        let entry = entry_by_id.or(entry_by_name);
+        let id = state.map(|state| state.id).or(entry.map(|entry| entry.id));
+        let running_state = state.filter(|state| state.role != Role::Failed);
         Self {
             name: name.to_owned(),
-            id: state.map(|state| state.id).or(voter.map(|voter| voter.id)).map(|id| format!("{id:016x}")),
+            id: id.map(|id| format!("{id:016x}")),
             role,
-            term: state.filter(|_| role != Role::Failed).map(|state| state.term),
+            term: running_state.map(|state| state.term),
             log: state.and_then(|state| state.log),
-            lag: voter.and_then(|voter| voter.lag),
+            lag: entry.and_then(|entry| entry.lag),
             problem,
         }
     }

@@ -33,6 +33,12 @@ struct Compatible {
     parts: Vec<Part>,
 }
 
+impl Compatible {
+    fn covers(&self, peer: &Peer, parts: &[Part]) -> bool {
+        self.instance == *peer.id() && parts.iter().all(|part| self.parts.contains(part))
+    }
+}
+
 /// The cached type check for one voter. The mutex is held while the voter's schemas are being requested, so
 /// concurrent senders share one request. The mutex is fair, so their messages stay in order.
 type Entry = Arc<tokio::sync::Mutex<Option<Compatible>>>;
@@ -40,13 +46,13 @@ type Entry = Arc<tokio::sync::Mutex<Option<Compatible>>>;
 /// The types of this node's state machine, together with the cached result of comparing them with each
 /// voter's types.
 pub(crate) struct TypeCheck {
-    pub(crate) own: Schemas,
+    pub(crate) schemas: Schemas,
     voters: Mutex<HashMap<String, Entry>>,
 }
 
 impl TypeCheck {
-    pub(crate) fn new(own: Schemas) -> Self {
-        Self { own, voters: Mutex::default() }
+    pub(crate) fn new(schemas: Schemas) -> Self {
+        Self { schemas, voters: Mutex::default() }
     }
 
     /// Checks that each state machine type listed in `parts` is compatible between this node and the voter on
@@ -57,22 +63,29 @@ impl TypeCheck {
         parts: &[Part],
         within: Duration,
     ) -> Result<(), TypeError> {
+        match timeout(within, self.check(peer, parts, within)).await {
+            Ok(result) => result,
+            Err(_) => Err(TypeError::NoAnswer(why_no_state(AskError::Timeout))),
+        }
+    }
+
+    async fn check(&self, peer: &Peer, parts: &[Part], within: Duration) -> Result<(), TypeError> {
         let entry = self.entry(peer.name());
-        let check = async {
-            let mut known = entry.lock().await;
-            let covers = |known: &Compatible| parts.iter().all(|part| known.parts.contains(part));
-            if known.as_ref().is_some_and(|known| known.instance == *peer.id() && covers(known)) {
-                return Ok(());
-            }
-            // Boxed, because it is rare and would enlarge the future of every message.
-            let descriptions = Box::pin(describe(peer, within)).await.map_err(TypeError::NoAnswer)?;
-            let compare = |part: Part| self.own.check(part, descriptions.get(part as usize));
-            let compatible = Part::ALL.into_iter().filter(|part| compare(*part).is_ok()).collect();
-            *known = Some(Compatible { instance: peer.id().clone(), parts: compatible });
-            parts.iter().try_for_each(|part| compare(*part).map_err(|why| incompatible(peer, *part, &why)))
-        };
-        let late = |_| Err(TypeError::NoAnswer(why_no_state(AskError::Timeout)));
-        timeout(within, check).await.unwrap_or_else(late)
+        let mut cached = entry.lock().await;
+        if cached.as_ref().is_some_and(|cached| cached.covers(peer, parts)) {
+            return Ok(());
+        }
+
+        // Boxed, because it is rare and would enlarge the future of every message.
+        let descriptions = Box::pin(describe(peer, within)).await.map_err(TypeError::NoAnswer)?;
+        let compare = |part: Part| self.schemas.check(part, descriptions.get(part as usize));
+        let compatible_parts = Part::ALL.into_iter().filter(|part| compare(*part).is_ok()).collect();
+        *cached = Some(Compatible { instance: peer.id().clone(), parts: compatible_parts });
+
+        for &part in parts {
+            compare(part).map_err(|difference| incompatible(peer, part, &difference))?;
+        }
+        Ok(())
     }
 
     /// Discards the cached type check for a voter that may have stopped. The voter could be restarted with
@@ -83,7 +96,10 @@ impl TypeCheck {
 
     fn entry(&self, name: &str) -> Entry {
         let mut voters = self.voters();
-        voters.get(name).cloned().unwrap_or_else(|| voters.entry(name.to_owned()).or_default().clone())
+        match voters.get(name) {
+            Some(entry) => entry.clone(),
+            None => voters.entry(name.to_owned()).or_default().clone(),
+        }
     }
 
     fn voters(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
@@ -102,15 +118,22 @@ fn incompatible(peer: &Peer, part: Part, difference: &str) -> TypeError {
 /// Requests a voter's schemas. Returns an empty list if the voter runs version 0.1.2, which does not provide
 /// schemas.
 async fn describe(peer: &Peer, within: Duration) -> Result<Vec<Bytes>, String> {
-    let ask = async || match peer.ask(&Describe, within).await {
-        Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => Ok(None),
-        answer => answer.map(Some).map_err(why_no_state),
-    };
-    if let Some(descriptions) = ask().await? {
+    if let Some(descriptions) = request_schemas(peer, within).await? {
         return Ok(descriptions);
     }
+
     // A missing handler can also mean that the voter is still starting. Once the voter answers an `Inquiry`,
     // all of its handlers are registered, so ask again.
     inquire(peer, within).await?;
-    Ok(ask().await?.unwrap_or_default())
+    let descriptions = request_schemas(peer, within).await?;
+    Ok(descriptions.unwrap_or_default())
+}
+
+/// Returns `None` if the peer has no handler for the request.
+async fn request_schemas(peer: &Peer, within: Duration) -> Result<Option<Vec<Bytes>>, String> {
+    match peer.ask(&Describe, within).await {
+        Ok(descriptions) => Ok(Some(descriptions)),
+        Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => Ok(None),
+        Err(error) => Err(why_no_state(error)),
+    }
 }

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::ReadinessCheck;
+use actix_memberlist::{Cluster, ReadinessCheck};
 use tokio::sync::oneshot;
 
 use crate::group::Group;
@@ -139,7 +139,7 @@ impl VoterBuilder {
         let path = file.clone();
         Self {
             group: voters.search.group.clone(),
-            initial_voters: voters.search.given.clone(),
+            initial_voters: voters.search.configured_names.clone(),
             types,
             codec,
             file,
@@ -200,13 +200,15 @@ impl VoterBuilder {
     /// # Errors
     /// Returns [`VoterError::File`] if the file is in use by a voter or contains no log.
     pub async fn recover(self) -> Result<(), VoterError> {
-        let (owner, open) = (self.owner()?, self.open.clone());
+        let owner = self.owner()?;
         if !self.file.exists() {
-            return Err(self.error_of_file("does not exist".to_owned()));
+            return Err(self.file_error("does not exist".to_owned()));
         }
+
+        let open = self.open.clone();
         let random = Random::of(&self.group);
         let recovered = disk::blocking(move || recovery::recover(&open()?, owner, &random)).await;
-        recovered.map_err(|why| self.error_of_file(why))
+        recovered.map_err(|why| self.file_error(why))
     }
 
     fn owner(&self) -> Result<Owner, VoterError> {
@@ -214,24 +216,30 @@ impl VoterBuilder {
         Ok(Owner { group: self.group.name.to_string(), node: node.view().local().name().to_string() })
     }
 
-    fn error_of_file(&self, why: String) -> VoterError {
+    fn file_error(&self, why: String) -> VoterError {
         VoterError::File { file: self.file.clone(), why }
     }
 
     fn check(&self) -> Result<(), VoterError> {
         let node = self.group.node().map_err(|_| VoterError::Stopped)?;
-        let why = if !(1..=MAX_VOTERS).contains(&self.initial_voters.len()) {
-            format!("a group must have 1 to {MAX_VOTERS} voters, got {}", self.initial_voters.len())
-        } else if !(Duration::from_millis(10)..=Duration::from_secs(10)).contains(&self.timing.heartbeat) {
-            format!("the heartbeat interval must be 10ms to 10s, got {:?}", self.timing.heartbeat)
-        } else if node.loopback().max_message() < MAX_MESSAGE {
-            format!("a voter's node needs a max_message_size of at least {MAX_MESSAGE} bytes")
-        } else if let Err(why) = self.codec.check_state() {
-            format!("the state machine cannot be stored: {why}")
-        } else {
-            return Ok(());
-        };
-        Err(VoterError::Setting(why))
+        self.check_settings(&node).map_err(VoterError::Setting)
+    }
+
+    fn check_settings(&self, node: &Cluster) -> Result<(), String> {
+        let voters = self.initial_voters.len();
+        if !(1..=MAX_VOTERS).contains(&voters) {
+            return Err(format!("a group must have 1 to {MAX_VOTERS} voters, got {voters}"));
+        }
+
+        let heartbeat = self.timing.heartbeat;
+        if !(Duration::from_millis(10)..=Duration::from_secs(10)).contains(&heartbeat) {
+            return Err(format!("the heartbeat interval must be 10ms to 10s, got {heartbeat:?}"));
+        }
+
+        if node.loopback().max_message() < MAX_MESSAGE {
+            return Err(format!("a voter's node needs a max_message_size of at least {MAX_MESSAGE} bytes"));
+        }
+        self.codec.check_state().map_err(|why| format!("the state machine cannot be stored: {why}"))
     }
 }
 
@@ -255,7 +263,7 @@ impl Timing {
     }
 
     /// Returns how long a voter may go without responding before it is considered unresponsive.
-    fn absence(self) -> Duration {
+    fn response_timeout(self) -> Duration {
         10 * self.heartbeat
     }
 
@@ -271,7 +279,7 @@ impl Timing {
             enable_pre_vote: Some(true),
             // A leader that has lost its quorum may still reach some followers. It must let them vote for
             // another candidate.
-            quorum_loss_probe_interval: Some(millis(self.absence())),
+            quorum_loss_probe_interval: Some(millis(self.response_timeout())),
             // The commit index is not persisted, and an entry may have been replicated before it reached the
             // leader's disk.
             enable_leader_restore: Some(false),

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::error::RaftError;
 use crate::group::{Group, inquire};
-use crate::messages::{Call, Failure};
+use crate::messages::{Call, Failure, Reply};
 use crate::schemas::Part;
 use crate::search::{Leader, Search};
 use crate::status::Status;
@@ -39,7 +39,7 @@ pub struct Voters {
 /// An error from a single attempt to send a request to the leader.
 enum AttemptError {
     /// The call was not executed.
-    Never(String),
+    NotExecuted(String),
     /// The call may have been executed.
     Unknown(String),
     Refused(String),
@@ -56,8 +56,9 @@ impl Voters {
     /// This is intended for tools. An application normally knows the names of its voters.
     pub async fn find(node: &Cluster, name: &str, within: Duration) -> Option<Self> {
         let group = Group::new(node, name);
-        let answers = group.query_all_voters(within).await.into_iter();
-        let names: BTreeSet<_> = answers.filter_map(|(name, answer)| answer.ok().map(|_| name)).collect();
+        let responses = group.query_all_voters(within).await;
+        let responded = responses.into_iter().filter(|(_, response)| response.is_ok());
+        let names: BTreeSet<_> = responded.map(|(name, _)| name).collect();
         (!names.is_empty()).then(|| Self::new(group, names))
     }
 
@@ -111,16 +112,21 @@ impl Voters {
         within: Duration,
     ) -> Result<(), RaftError> {
         let call = Call::Change { remove: remove.map(str::to_owned), add: add.map(str::to_owned) };
-        let until = Instant::now() + within.min(MAX_TIMEOUT);
-        let result = self.call(&call, None, within).await.map(drop);
+        let deadline = Instant::now() + within.min(MAX_TIMEOUT);
+        let result = self.call(&call, None, within).await;
+
         // A leader that removes itself may be replaced before it responds, even though the change succeeded.
-        if let (Err(RaftError::Unknown(_)), Some(removed)) = (&result, remove.filter(|_| remove != add)) {
-            let until = until.min(Instant::now() + REMOVAL_CHECK_TIMEOUT);
-            if timeout_at(until, self.wait_for_removal(removed, add)).await == Ok(true) {
+        if matches!(result, Err(RaftError::Unknown(_)))
+            && let Some(removed) = remove
+            && remove != add
+        {
+            let deadline = deadline.min(Instant::now() + REMOVAL_CHECK_TIMEOUT);
+            let is_removed = timeout_at(deadline, self.wait_for_removal(removed, add)).await.unwrap_or(false);
+            if is_removed {
                 return Ok(());
             }
         }
-        result
+        result.map(drop)
     }
 
     /// Waits until the leader's membership includes the voter `added` and excludes the voter `removed`.
@@ -152,24 +158,28 @@ impl Voters {
         types: Option<&TypeCheck>,
         within: Duration,
     ) -> Result<Bytes, RaftError> {
-        let until = Instant::now() + within.min(MAX_TIMEOUT);
+        let deadline = Instant::now() + within.min(MAX_TIMEOUT);
+        let is_read = matches!(call, Call::Read(_));
         loop {
-            let leader = match timeout_at(until, self.search.leader()).await {
-                Ok(leader) => leader.map_err(RaftError::Refused)?,
+            let leader = match timeout_at(deadline, self.search.leader()).await {
+                Ok(Ok(leader)) => leader,
+                Ok(Err(why)) => return Err(RaftError::Refused(why)),
                 Err(_) => return Err(RaftError::Unavailable(self.search.why_no_leader())),
             };
-            let of_leader = |why| format!("the leader {}: {why}", leader.peer.name());
-            let why = match self.attempt(&leader, call, types, until).await {
+
+            let name_leader = |why| format!("the leader {}: {why}", leader.peer.name());
+            let why = match self.attempt(&leader, call, types, deadline).await {
                 Ok(result) => return Ok(result),
                 Err(AttemptError::Refused(why)) => return Err(RaftError::Refused(why)),
-                Err(AttemptError::Unknown(why)) if !matches!(call, Call::Read(_)) => {
-                    return Err(RaftError::Unknown(of_leader(why)));
+                Err(AttemptError::Unknown(why)) if !is_read => {
+                    return Err(RaftError::Unknown(name_leader(why)));
                 }
-                Err(AttemptError::Never(why) | AttemptError::Unknown(why)) => why,
+                Err(AttemptError::NotExecuted(why) | AttemptError::Unknown(why)) => why,
             };
-            sleep_until(until.min(Instant::now() + RETRY_DELAY)).await;
-            if Instant::now() >= until {
-                return Err(RaftError::Unavailable(of_leader(why)));
+
+            sleep_until(deadline.min(Instant::now() + RETRY_DELAY)).await;
+            if Instant::now() >= deadline {
+                return Err(RaftError::Unavailable(name_leader(why)));
             }
         }
     }
@@ -181,71 +191,83 @@ impl Voters {
         leader: &Leader,
         call: &Call,
         types: &TypeCheck,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<(), AttemptError> {
         let parts = match call {
             Call::Write(_) => [Part::Command, Part::Outcome],
             Call::Read(_) => [Part::Query, Part::Answer],
             Call::Change { .. } => return Ok(()),
         };
-        let checked = tokio::select! {
+
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let result = tokio::select! {
             biased;
-            checked = types.require(&leader.peer, &parts, until.saturating_duration_since(Instant::now())) => checked,
+            result = types.require(&leader.peer, &parts, remaining) => result,
             () = self.search.successor(leader) => return Err(Failure::NotLeader.into()),
         };
-        checked.map_err(|error| {
-            // Forget the leader even after a type mismatch, because an idle handle may have cached a former
-            // leader whose types are irrelevant.
-            self.search.invalidate_leader(leader);
-            match error {
-                TypeError::NoAnswer(why) => AttemptError::Never(why),
-                TypeError::Incompatible(why) => AttemptError::Refused(why),
-            }
-        })
+        let Err(error) = result else { return Ok(()) };
+
+        // Forget the leader even after a type mismatch, because an idle handle may have cached a former
+        // leader whose types are irrelevant.
+        self.search.invalidate_leader(leader);
+        match error {
+            TypeError::NoAnswer(why) => Err(AttemptError::NotExecuted(why)),
+            TypeError::Incompatible(why) => Err(AttemptError::Refused(why)),
+        }
     }
 
+    /// Sends the request to `leader` once.
     async fn attempt(
         &self,
         leader: &Leader,
         call: &Call,
         types: Option<&TypeCheck>,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<Bytes, AttemptError> {
         if let Some(types) = types {
-            self.check_types(leader, call, types, until).await?;
+            self.check_types(leader, call, types, deadline).await?;
         }
-        let asked = tokio::select! {
+
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let response = tokio::select! {
             biased;
-            asked = leader.peer.ask(call, until.saturating_duration_since(Instant::now())) => asked,
+            response = leader.peer.ask(call, remaining) => response,
             () = self.search.successor(leader) => {
                 return Err(AttemptError::Unknown("a new leader was elected before it responded".to_owned()));
             }
         };
-        if let (Call::Read(_), Err(AskError::Reply(why))) = (call, &asked) {
+        if let Call::Read(_) = call
+            && let Err(AskError::Reply(why)) = &response
+        {
             return Err(AttemptError::Refused(format!("the answer cannot be sent: {why}")));
         }
-        let is_still_leader = match &asked {
-            Ok(reply) => {
-                reply.membership_index == leader.membership_index
-                    && !matches!(reply.result, Err(Failure::NotLeader))
-            }
-            Err(error) => matches!(
-                error,
-                AskError::Send(SendError::Full) | AskError::NotSent(NotSent::Never(Cause::Busy))
-            ),
-        };
-        if !is_still_leader {
+
+        if !is_still_leader(leader, &response) {
             self.search.invalidate_leader(leader);
-            types.inspect(|types| types.forget(&leader.peer));
+            if let Some(types) = types {
+                types.forget(&leader.peer);
+            }
         }
-        Ok(asked?.result?)
+        let reply = response?;
+        Ok(reply.result?)
+    }
+}
+
+/// Returns `true` if the cached leader and its list of voters remain valid after this response.
+fn is_still_leader(leader: &Leader, response: &Result<Reply, AskError>) -> bool {
+    match response {
+        Ok(Reply { result: Err(Failure::NotLeader), .. }) => false,
+        Ok(reply) => reply.membership_index == leader.membership_index,
+        // Overload says nothing about the leadership.
+        Err(AskError::Send(SendError::Full) | AskError::NotSent(NotSent::Never(Cause::Busy))) => true,
+        Err(_) => false,
     }
 }
 
 impl From<Failure> for AttemptError {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::NotLeader => Self::Never("no longer the leader".to_owned()),
+            Failure::NotLeader => Self::NotExecuted("no longer the leader".to_owned()),
             Failure::Refused(why) => Self::Refused(why),
             Failure::Unknown(why) => Self::Unknown(why),
         }
@@ -256,11 +278,11 @@ impl From<AskError> for AttemptError {
     fn from(error: AskError) -> Self {
         let why = error.to_string();
         match error {
-            AskError::Send(SendError::Full | SendError::Gone) => Self::Never(why),
+            AskError::Send(SendError::Full | SendError::Gone) => Self::NotExecuted(why),
             AskError::Send(_) | AskError::NotSent(NotSent::Never(Cause::TooLarge | Cause::Undecodable)) => {
                 Self::Refused(why)
             }
-            AskError::NotSent(NotSent::Never(_)) => Self::Never(why),
+            AskError::NotSent(NotSent::Never(_)) => Self::NotExecuted(why),
             _ => Self::Unknown(why),
         }
     }

@@ -30,44 +30,74 @@ const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// If this node is one of the initial voters, takes part in bootstrapping the group until this voter's log
 /// has an entry. Otherwise, returns immediately.
 pub(super) async fn run(session: &Session) {
-    let (group, mut has_warned) = (&*session.group.name, false);
-    while session.initial_voters.contains(&session.name)
-        && !session.raft.is_initialized().await.unwrap_or(true)
-    {
-        let (waits_for, pause) = match initial_voters(session).await {
-            Ok(initial_voters) if session.initial_voters.first() == Some(&session.name) => {
-                match find_witness(session).await {
-                    Ok(Some(witness)) => {
-                        let what = format!(
-                            "a voter that has the log: the group existed, as {witness} has seen, but no running \
-                             voter has its log. Restore a file and recover the group, or restart all voters to \
-                             start with an empty state"
-                        );
-                        if !std::mem::replace(&mut has_warned, true) {
-                            let why = format!("waiting for {what}");
-                            tracing::warn!(group, why, "refusing to bootstrap the group a second time");
-                        }
-                        (Some(what), CLUSTER_POLL_INTERVAL)
-                    }
-                    Ok(None) => {
-                        // This fails if entries from a leader have arrived in the meantime.
-                        if session.raft.initialize(initial_voters).await.is_ok() {
-                            tracing::info!(group, voters = ?session.initial_voters, "bootstrapped the group");
-                        }
-                        (None, POLL_INTERVAL)
-                    }
-                    Err(what) => (Some(what), CLUSTER_POLL_INTERVAL),
-                }
-            }
-            answer => (answer.err(), POLL_INTERVAL),
-        };
-        let waits_for = waits_for.map(|what| format!("waiting for {what}"));
-        if session.waits_for.replace(waits_for.clone()) != waits_for
-            && let Some(why) = waits_for
+    if !session.initial_voters.contains(&session.name) {
+        return;
+    }
+
+    let group = &*session.group.name;
+    let mut has_warned = false;
+    while !session.raft.is_initialized().await.unwrap_or(true) {
+        let obstacle = try_to_bootstrap(session).await.err();
+        if let Some(obstacle @ Obstacle::LostLog { .. }) = &obstacle
+            && !has_warned
         {
-            tracing::info!(group, why, "voter is not in a group yet");
+            has_warned = true;
+            let why = obstacle.to_string();
+            tracing::warn!(group, why, "refusing to bootstrap the group a second time");
         }
-        sleep(pause).await;
+        publish_obstacle(session, obstacle.as_ref());
+
+        let interval = match obstacle {
+            None | Some(Obstacle::InitialVoter(_)) => POLL_INTERVAL,
+            Some(Obstacle::Member(_) | Obstacle::LostLog { .. }) => CLUSTER_POLL_INTERVAL,
+        };
+        sleep(interval).await;
+    }
+}
+
+/// What prevents the bootstrap for now.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    /// One of the initial voters is not ready.
+    #[error("waiting for {0}")]
+    InitialVoter(String),
+    /// A cluster member has a log, or cannot say whether it has one.
+    #[error("waiting for {0}")]
+    Member(String),
+    /// The voter on `witness` has seen an earlier group.
+    #[error(
+        "waiting for a voter that has the log: the group existed, as {witness} has seen, but no running voter has \
+         its log. Restore a file and recover the group, or restart all voters to start with an empty state"
+    )]
+    LostLog { witness: String },
+}
+
+/// Checks the three conditions, and writes the first log entry if that is the task of this voter.
+async fn try_to_bootstrap(session: &Session) -> Result<(), Obstacle> {
+    let voters = initial_voters(session).await.map_err(Obstacle::InitialVoter)?;
+    if session.initial_voters.first() != Some(&session.name) {
+        return Ok(());
+    }
+    if let Some(witness) = find_witness(session).await.map_err(Obstacle::Member)? {
+        return Err(Obstacle::LostLog { witness });
+    }
+
+    // This fails if entries from a leader have arrived in the meantime.
+    if session.raft.initialize(voters).await.is_ok() {
+        let group = &*session.group.name;
+        tracing::info!(group, voters = ?session.initial_voters, "bootstrapped the group");
+    }
+    Ok(())
+}
+
+/// Shows the obstacle in the voter's status, and logs it if it has changed.
+fn publish_obstacle(session: &Session, obstacle: Option<&Obstacle>) {
+    let description = obstacle.map(Obstacle::to_string);
+    let previous = session.bootstrap_obstacle.replace(description.clone());
+    if description != previous
+        && let Some(why) = description
+    {
+        tracing::info!(group = &*session.group.name, why, "voter is not in a group yet");
     }
 }
 
@@ -76,33 +106,34 @@ pub(super) async fn run(session: &Session) {
 async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String> {
     // A sole initial voter has no other voters to ask. Only its node's join state can reveal that the voter
     // is partitioned from its group.
-    match session.group.node()?.join_state() {
-        _ if session.initial_voters.len() > 1 => {}
-        JoinState::Joined => {}
-        JoinState::Alone { failed, was_joined: false } if failed.is_empty() => {}
-        _ => return Err("its node to join the cluster".to_owned()),
+    let is_in_its_cluster = match session.group.node()?.join_state() {
+        JoinState::Joined => true,
+        JoinState::Alone { failed, was_joined: false } => failed.is_empty(),
+        _ => false,
+    };
+    if session.initial_voters.len() <= 1 && !is_in_its_cluster {
+        return Err("its node to join the cluster".to_owned());
     }
-    let ask =
-        async |name: &String| (name.clone(), session.group.inquire(name, session.timing.absence()).await);
-    let answers = join_all(session.initial_voters.iter().map(ask)).await;
-    check_logs(session, &answers)?;
+
+    let inquiries = session.initial_voters.iter().map(|name| async move {
+        let response = session.group.inquire(name, session.timing.response_timeout()).await;
+        (name.clone(), response)
+    });
+    let responses = join_all(inquiries).await;
+    check_no_log_exists(session, &responses)?;
+
     let group = session.random.number();
-    let mut initial_voters = BTreeMap::new();
-    for (name, answer) in answers {
-        let state = working(&name, answer)?;
+    let mut voters = BTreeMap::new();
+    for (name, response) in responses {
+        let state = running_state(response).map_err(|why| not_ready(&name, &why))?;
         if state.initial_voters != session.initial_voters {
-            return Err(format!(
-                "{name} to list the same voters: it lists {}",
-                state.initial_voters.join(", ")
-            ));
+            let listed = state.initial_voters.join(", ");
+            return Err(format!("{name} to list the same voters: it lists {listed}"));
         }
-        session
-            .check_commands_of(&name)
-            .await
-            .map_err(|why| format!("{name} to bootstrap the group: {why}"))?;
-        initial_voters.insert(state.id, Node { name, group });
+        session.check_commands_of(&name).await.map_err(|why| not_ready(&name, &why))?;
+        voters.insert(state.id, Node { name, group });
     }
-    Ok(initial_voters)
+    Ok(voters)
 }
 
 /// Checks that no cluster member already has a log for this group. All members are queried, because the
@@ -111,12 +142,12 @@ async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String
 /// Returns the name of a voter that has seen an earlier group, if there is one. That happens when a rolling
 /// restart replaces all disks faster than the voters catch up.
 async fn find_witness(session: &Session) -> Result<Option<String>, String> {
-    let answers = session.group.query_all_voters(session.timing.absence()).await;
-    check_logs(session, &answers)?;
-    for (name, answer) in answers {
-        working(&name, answer)?;
-        let has_seen = has_seen_group(session, &name).await;
-        if has_seen.map_err(|why| format!("{name} to bootstrap the group: {why}"))? {
+    let responses = session.group.query_all_voters(session.timing.response_timeout()).await;
+    check_no_log_exists(session, &responses)?;
+
+    for (name, response) in responses {
+        running_state(response).map_err(|why| not_ready(&name, &why))?;
+        if has_seen_group(session, &name).await.map_err(|why| not_ready(&name, &why))? {
             return Ok(Some(name));
         }
     }
@@ -124,25 +155,39 @@ async fn find_witness(session: &Session) -> Result<Option<String>, String> {
 }
 
 async fn has_seen_group(session: &Session, name: &str) -> Result<bool, String> {
-    match session.group.peer(name)?.ask(&HasSeenGroup, session.timing.absence()).await {
+    let peer = session.group.peer(name)?;
+    match peer.ask(&HasSeenGroup, session.timing.response_timeout()).await {
         Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => Ok(false),
-        answer => answer.map_err(why_no_state),
+        response => response.map_err(why_no_state),
     }
 }
 
-fn check_logs(session: &Session, answers: &[(String, Result<State, String>)]) -> Result<(), String> {
-    match answers.iter().find(|(_, answer)| answer.as_ref().is_ok_and(|state| state.group.is_some())) {
-        Some((name, _)) => {
+/// Fails if one of the voters has a log. This voter then remembers that it has seen the group.
+fn check_no_log_exists(
+    session: &Session,
+    responses: &[(String, Result<State, String>)],
+) -> Result<(), String> {
+    for (name, response) in responses {
+        if response.as_ref().is_ok_and(|state| state.group.is_some()) {
             session.has_seen_group.set(true);
-            Err(format!("a leader to add this voter: the group already exists, and {name} has its log"))
+            return Err(format!(
+                "a leader to add this voter: the group already exists, and {name} has its log"
+            ));
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
-fn working(name: &str, answer: Result<State, String>) -> Result<State, String> {
-    let works = |state: State| {
-        if state.role == Role::Failed { Err("its voter has failed".to_owned()) } else { Ok(state) }
-    };
-    answer.and_then(works).map_err(|why| format!("{name} to bootstrap the group: {why}"))
+/// Returns the state in a response, unless the voter has failed.
+fn running_state(response: Result<State, String>) -> Result<State, String> {
+    let state = response?;
+    if state.role == Role::Failed {
+        return Err("its voter has failed".to_owned());
+    }
+    Ok(state)
+}
+
+/// Describes a voter that delays the bootstrap, in words that follow "waiting for".
+fn not_ready(name: &str, why: &str) -> String {
+    format!("{name} to bootstrap the group: {why}")
 }

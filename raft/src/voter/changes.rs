@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::MAX_VOTERS;
 use super::session::Session;
 use super::types::{Membership, Node, Types};
-use crate::messages::{Failure, VoterEntry};
+use crate::messages::Failure;
 use crate::status::Role;
 
 /// Maximum time for a voter to catch up on the log after it rejoins with a new file. After this time, the
@@ -29,95 +29,137 @@ pub(super) async fn change(
     session: &Session,
     remove: Option<&str>,
     add: Option<&str>,
-    until: Instant,
+    deadline: Instant,
 ) -> Result<(), Failure> {
-    let refused = |why: String| Err(Failure::Refused(why));
     let Ok(_changing) = session.changing.try_lock() else {
-        return refused("another membership change is in progress".to_owned());
+        return Err(Failure::Refused("another membership change is in progress".to_owned()));
     };
+
     // The local membership is only known to be current after a quorum has confirmed this leader.
     session.confirm_leadership().await?;
     finish_interrupted_change(session).await?;
-    let list = list(session);
-    let is_named = |id: &u64, name| list.get_node(id).map(|node| node.name.as_str()) == name;
-    if let Some(name) = remove.filter(|_| !list.voter_ids().any(|id| is_named(&id, remove))) {
-        return refused(format!("{name} is not a voter"));
-    }
-    let mut voters: BTreeSet<_> =
-        list.voter_ids().filter(|id| !is_named(id, remove) && !is_named(id, add)).collect();
-    let new = match add {
-        Some(name) => Some(check_new_voter(session, &list, name).await.map_err(Failure::Refused)?),
+    let membership = current_membership(session);
+
+    let mut voters = remaining_voters(&membership, remove, add).map_err(Failure::Refused)?;
+    let new_voter = match add {
+        Some(name) => Some(check_new_voter(session, &membership, name).await.map_err(Failure::Refused)?),
         None => None,
     };
-    let responsive =
+
+    let mut responsive =
         session.metrics(|metrics| voters.iter().filter(|id| session.is_responsive(metrics, **id)).count());
-    let responsive = responsive + usize::from(new.is_some());
-    voters.extend(new.as_ref().map(|(id, _)| *id));
-    if !(1..=MAX_VOTERS).contains(&voters.len()) {
-        return refused(format!("a group must have 1 to {MAX_VOTERS} voters"));
+    if let Some((id, _)) = &new_voter {
+        // The new voter has just responded to the check.
+        responsive += 1;
+        voters.insert(*id);
     }
-    if 2 * responsive <= voters.len() {
-        return refused(format!(
-            "only {responsive} of the {} resulting voters are responding, which is not a quorum",
-            voters.len()
-        ));
+    check_quorum(voters.len(), responsive).map_err(Failure::Refused)?;
+
+    if let Some((id, node)) = new_voter {
+        catch_up_learner(session, id, node, deadline).await?;
     }
-    if let Some((id, node)) = new {
-        catch_up_learner(session, id, node, until).await?;
-    }
+
     // Leadership may change after the first step of joint consensus has taken effect.
-    let changed = session.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false).await;
-    changed.map_err(|error| Failure::Unknown(format!("the change was interrupted: {error}")))?;
+    let result = commit_change(session, ChangeMembers::ReplaceAllVoters(voters)).await;
+    result.map_err(|error| Failure::Unknown(format!("the change was interrupted: {error}")))?;
     tracing::info!(group = &*session.group.name, removed = remove, added = add, "membership changed");
     Ok(())
 }
 
-fn list(session: &Session) -> Membership {
+fn current_membership(session: &Session) -> Membership {
     session.metrics(|metrics| metrics.membership_config.membership().clone())
 }
 
-/// Returns the id and membership entry of the voter on the named node, if that voter can be added.
-async fn check_new_voter(session: &Session, list: &Membership, name: &str) -> Result<(u64, Node), String> {
-    let not_ready = |why| format!("{name} cannot become a voter: {why}");
-    let state = session.group.inquire(name, session.timing.absence()).await.map_err(not_ready)?;
-    let group = session.group_id().unwrap_or_default();
-    if state.role == Role::Failed {
-        Err(not_ready(state.problem.unwrap_or_default()))
-    } else if list.voter_ids().any(|id| id == state.id) {
-        Err(format!("{name} is already a voter"))
-    } else if state.group.is_some_and(|own| own != group) {
-        Err(not_ready(
-            "its file belongs to another group with the same name; start it with a new file".to_owned(),
-        ))
-    } else {
-        session.check_commands_of(name).await.map_err(not_ready)?;
-        Ok((state.id, Node { name: name.to_owned(), group }))
+async fn commit_change(
+    session: &Session,
+    change: ChangeMembers<u64, Node>,
+) -> Result<(), RaftError<Types, ClientWriteError<Types>>> {
+    let keep_removed_voters_as_learners = false;
+    session.raft.change_membership(change, keep_removed_voters_as_learners).await?;
+    Ok(())
+}
+
+/// Returns the ids of the voters that are neither removed nor replaced. Fails if `remove` is not a voter.
+fn remaining_voters(
+    membership: &Membership,
+    remove: Option<&str>,
+    add: Option<&str>,
+) -> Result<BTreeSet<u64>, String> {
+    let name_of = |id: &u64| membership.get_node(id).map(|node| node.name.as_str());
+    if let Some(name) = remove
+        && !membership.voter_ids().any(|id| name_of(&id) == remove)
+    {
+        return Err(format!("{name} is not a voter"));
     }
+    Ok(membership.voter_ids().filter(|id| name_of(id) != remove && name_of(id) != add).collect())
+}
+
+/// Checks that a group can work with this many voters, of which only `responsive` are responding.
+fn check_quorum(voters: usize, responsive: usize) -> Result<(), String> {
+    if !(1..=MAX_VOTERS).contains(&voters) {
+        return Err(format!("a group must have 1 to {MAX_VOTERS} voters"));
+    }
+    if 2 * responsive <= voters {
+        return Err(format!(
+            "only {responsive} of the {voters} resulting voters are responding, which is not a quorum"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the id and membership entry of the voter on the named node, if that voter can be added.
+async fn check_new_voter(
+    session: &Session,
+    membership: &Membership,
+    name: &str,
+) -> Result<(u64, Node), String> {
+    let not_ready = |why| format!("{name} cannot become a voter: {why}");
+    let state = session.group.inquire(name, session.timing.response_timeout()).await.map_err(not_ready)?;
+    let group = session.group_id().unwrap_or_default();
+
+    if state.role == Role::Failed {
+        return Err(not_ready(state.problem.unwrap_or_default()));
+    }
+    if membership.voter_ids().any(|id| id == state.id) {
+        return Err(format!("{name} is already a voter"));
+    }
+    if state.group.is_some_and(|group_in_file| group_in_file != group) {
+        let why = "its file belongs to another group with the same name; start it with a new file";
+        return Err(not_ready(why.to_owned()));
+    }
+
+    session.check_commands_of(name).await.map_err(not_ready)?;
+    Ok((state.id, Node { name: name.to_owned(), group }))
 }
 
 /// Adds a node as a learner, and waits until it has caught up.
-async fn catch_up_learner(session: &Session, id: u64, node: Node, until: Instant) -> Result<(), Failure> {
+async fn catch_up_learner(session: &Session, id: u64, node: Node, deadline: Instant) -> Result<(), Failure> {
     let name = node.name.clone();
+    let is_blocking = false;
     // A learner does not vote, so the change can be retried whatever the outcome of this step.
-    let added = session.raft.add_learner(id, node, false).await.map_err(|_| Failure::NotLeader)?;
-    let (since, absence) = (Instant::now(), session.timing.absence());
+    let added = session.raft.add_learner(id, node, is_blocking).await.map_err(|_| Failure::NotLeader)?;
+
     // Reserve some time for the remaining steps, or for returning the refusal.
-    let until = until - until.saturating_duration_since(since) / 10;
+    let start = Instant::now();
+    let deadline = deadline - deadline.saturating_duration_since(start) / 10;
+    let grace_period = 5 * session.timing.response_timeout();
+
+    let read_progress = |metrics: &RaftMetrics<Types>| {
+        let matched = metrics.replication.as_ref()?.get(&id)?.index();
+        let has_caught_up = matched >= Some(added.log_id.index);
+        Some((has_caught_up, session.is_responsive(metrics, id)))
+    };
     loop {
-        let progress = |metrics: &RaftMetrics<Types>| {
-            let matched = metrics.replication.as_ref()?.get(&id)?.index();
-            Some((matched >= Some(added.log_id.index), session.is_responsive(metrics, id)))
-        };
-        let (has_log, is_responsive) = session.metrics(progress).ok_or(Failure::NotLeader)?;
-        if has_log {
+        let (has_caught_up, is_responsive) = session.metrics(read_progress).ok_or(Failure::NotLeader)?;
+        if has_caught_up {
             return Ok(());
         }
-        if !is_responsive && since.elapsed() > 5 * absence {
-            return Err(Failure::Refused(format!(
-                "{name} stopped responding before it caught up with the log"
-            )));
+
+        if !is_responsive && start.elapsed() > grace_period {
+            let why = format!("{name} stopped responding before it caught up with the log");
+            return Err(Failure::Refused(why));
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return Err(Failure::Refused(format!("timed out waiting for {name} to catch up with the log")));
         }
         sleep(session.timing.heartbeat / 4).await;
@@ -128,79 +170,98 @@ async fn catch_up_learner(session: &Session, id: u64, node: Node, until: Instant
 /// to the new set of voters. Then removes any remaining learners. Fails if this leader has been removed from
 /// the membership.
 async fn finish_interrupted_change(session: &Session) -> Result<(), Failure> {
-    let change = async |change| {
-        let changed: Result<_, RaftError<Types, ClientWriteError<Types>>> =
-            session.raft.change_membership(change, false).await;
-        changed.map(drop).map_err(|_| Failure::NotLeader)
-    };
-    if let [_, .., newer] = &list(session).get_joint_config()[..] {
-        change(ChangeMembers::ReplaceAllVoters(newer.clone())).await?;
+    if let [_, .., new_voters] = &current_membership(session).get_joint_config()[..] {
+        let change = ChangeMembers::ReplaceAllVoters(new_voters.clone());
+        commit_change(session, change).await.map_err(|_| Failure::NotLeader)?;
     }
-    let list = list(session);
+
     // A leader that removed itself remains leader briefly, and openraft does not refuse its changes.
-    list.get_node(&session.store.id).ok_or(Failure::NotLeader)?;
-    let learners: BTreeSet<_> = list.learner_ids().collect();
-    if learners.is_empty() { Ok(()) } else { change(ChangeMembers::RemoveNodes(learners)).await }
+    let membership = current_membership(session);
+    if membership.get_node(&session.store.id).is_none() {
+        return Err(Failure::NotLeader);
+    }
+
+    let learners: BTreeSet<_> = membership.learner_ids().collect();
+    if !learners.is_empty() {
+        commit_change(session, ChangeMembers::RemoveNodes(learners)).await.map_err(|_| Failure::NotLeader)?;
+    }
+    Ok(())
+}
+
+/// Returns `true` if the named node runs a voter whose id differs from the `id` in the membership.
+async fn has_new_file(session: &Session, name: &str, id: u64, timeout: Duration) -> bool {
+    let response = session.group.inquire(name, timeout).await;
+    response.is_ok_and(|state| state.id != id && state.role != Role::Failed)
 }
 
 /// Waits until no other voter is rejoining with a new file. A rejoining voter does not count towards the
 /// quorum, so the group would be stuck if this voter left as well.
-pub(super) async fn wait_for_rejoining_voters(session: &Session, until: Instant) {
-    let is_rejoining = async |voter: &VoterEntry| {
-        let state = session.group.inquire(&voter.name, session.timing.lease()).await;
-        state.is_ok_and(|state| state.id != voter.id && state.role != Role::Failed)
-    };
-    let mut rejoining = None;
+pub(super) async fn wait_for_rejoining_voters(session: &Session, deadline: Instant) {
+    let mut last_found = None;
     let wait = async {
-        while list(session).voter_ids().any(|id| id == session.store.id) {
-            let voters = session.state().voters;
-            let found = join_all(voters.iter().map(is_rejoining)).await.into_iter().position(|is| is);
-            let Some(index) = found else { break };
-            rejoining = Some(voters[index].name.clone());
+        while current_membership(session).voter_ids().any(|id| id == session.store.id) {
+            let Some(name) = find_rejoining_voter(session).await else { break };
+            last_found = Some(name);
             sleep(session.timing.heartbeat / 2).await;
         }
     };
-    if timeout_at(until, wait).await.is_err()
-        && let Some(voter) = rejoining
-    {
+
+    let has_timed_out = timeout_at(deadline, wait).await.is_err();
+    if has_timed_out && let Some(voter) = last_found {
         let group = &*session.group.name;
         tracing::warn!(group, voter, "leaving while a voter with a new file has not caught up");
     }
+}
+
+async fn find_rejoining_voter(session: &Session) -> Option<String> {
+    let voters = session.state().voters;
+    let checks =
+        voters.iter().map(|voter| has_new_file(session, &voter.name, voter.id, session.timing.lease()));
+    let index = join_all(checks).await.into_iter().position(|is_rejoining| is_rejoining)?;
+    Some(voters[index].name.clone())
 }
 
 /// Runs the leader's background maintenance of the group's membership. While this voter is the leader, it
 /// cleans up after interrupted membership changes. It also re-adds any voter that has restarted with a
 /// different file.
 pub(super) async fn maintain_membership(session: &Session) -> ! {
-    let (group, absence) = (&*session.group.name, session.timing.absence());
     let mut last_refusal = None;
     loop {
         sleep(session.timing.lease()).await;
         session.metrics(|metrics| {
             session.reversions.retain(metrics.vote, metrics.membership_config.membership());
         });
-        let Some(changing) = session.changing.try_lock().ok().filter(|_| session.raft.is_leader()) else {
+
+        let Ok(changing) = session.changing.try_lock() else { continue };
+        if !session.raft.is_leader() {
             continue;
-        };
-        let _ = timeout_at(Instant::now() + absence, finish_interrupted_change(session)).await;
+        }
+        let deadline = Instant::now() + session.timing.response_timeout();
+        let _ = timeout_at(deadline, finish_interrupted_change(session)).await;
         drop(changing);
-        for (id, Node { name, .. }) in list(session).nodes() {
-            if session.metrics(|metrics| session.is_responsive(metrics, *id)) {
-                continue;
-            }
-            let state = session.group.inquire(name, absence).await;
-            if !state.is_ok_and(|state| state.id != *id && state.role != Role::Failed) {
-                continue;
-            }
-            let until = Instant::now() + REJOIN_TIMEOUT;
-            // Replace the voter with itself, so that the change is refused if an operator has removed it in
-            // the meantime.
-            if let Ok(Err(Failure::Refused(why))) =
-                timeout_at(until, change(session, Some(name), Some(name), until)).await
-                && last_refusal.replace(why.clone()).as_ref() != Some(&why)
-            {
-                tracing::warn!(group, voter = name, why, "cannot re-add a voter that has a new file");
-            }
+
+        add_voters_with_new_files(session, &mut last_refusal).await;
+    }
+}
+
+/// Logs a refusal only if it differs from `last_refusal`, because each round of maintenance tries again.
+async fn add_voters_with_new_files(session: &Session, last_refusal: &mut Option<String>) {
+    let group = &*session.group.name;
+    for (&id, Node { name, .. }) in current_membership(session).nodes() {
+        let is_responsive = session.metrics(|metrics| session.is_responsive(metrics, id));
+        if is_responsive || !has_new_file(session, name, id, session.timing.response_timeout()).await {
+            continue;
+        }
+
+        // Replace the voter with itself, so that the change is refused if an operator has removed it in the
+        // meantime.
+        let deadline = Instant::now() + REJOIN_TIMEOUT;
+        let result = timeout_at(deadline, change(session, Some(name), Some(name), deadline)).await;
+        if let Ok(Err(Failure::Refused(why))) = result
+            && last_refusal.as_ref() != Some(&why)
+        {
+            tracing::warn!(group, voter = name, why, "cannot re-add a voter that has a new file");
+            *last_refusal = Some(why);
         }
     }
 }

@@ -18,11 +18,17 @@ pub(super) trait State: Send {
 
 impl<S: StateMachine> State for S {
     fn apply(&mut self, command: &[u8]) -> Result<Outcome, String> {
-        guard(|| Ok(Outcome(encode(&StateMachine::apply(self, decode(command)?)))))
+        guard(|| {
+            let outcome = StateMachine::apply(self, decode(command)?);
+            Ok(Outcome(encode(&outcome)))
+        })
     }
 
     fn query(&self, query: &[u8]) -> Result<Bytes, String> {
-        guard(|| encode(&StateMachine::query(self, decode(query)?)))
+        guard(|| {
+            let answer = StateMachine::query(self, decode(query)?);
+            encode(&answer)
+        })
     }
 
     fn save(&self) -> Result<Bytes, String> {
@@ -63,6 +69,8 @@ impl Codec {
 
     /// Checks that the state machine's default value can be encoded and decoded again.
     pub(super) fn check_state(&self) -> Result<(), String> {
-        (self.load)(&(self.initial)().save()?).map(drop)
+        let encoded = (self.initial)().save()?;
+        (self.load)(&encoded)?;
+        Ok(())
     }
 }

@@ -26,24 +26,28 @@ pub(super) async fn compact(
 ) -> ! {
     loop {
         sleep(CHECK_INTERVAL).await;
+
         // Scale the limit with the snapshot, so that snapshots do not write more bytes than the log they
         // replace.
         let limit = size.max(2 * machine.snapshot_len());
-        let Some(last) = log.excess(limit) else { continue };
-        let (snapshot, applied) = {
+        let Some(last_to_purge) = log.excess(limit) else { continue };
+        let (last_in_snapshot, last_applied) = {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             (metrics.snapshot.index(), metrics.last_applied.index())
         };
+
         // These calls fail only if openraft has stopped. openraft never purges beyond the snapshot.
-        if snapshot < applied.min(Some(last)) {
+        if last_in_snapshot < last_applied.min(Some(last_to_purge)) {
             let _ = raft.trigger().snapshot().await;
         }
-        let _ = raft.trigger().purge_log(last).await;
-        if let Some(purged) =
-            snapshot.min(Some(last)).filter(|_| log.excess(limit.saturating_mul(2)).is_some())
+        let _ = raft.trigger().purge_log(last_to_purge).await;
+
+        // openraft postpones the purge for a lagging follower, which may only double the size of the log.
+        if let Some(last_in_snapshot) = last_in_snapshot
+            && log.excess(limit.saturating_mul(2)).is_some()
         {
-            log.set_overdue(purged);
+            log.set_overdue(last_in_snapshot.min(last_to_purge));
         }
     }
 }

@@ -73,6 +73,7 @@ pub(super) enum Write {
     Truncate(u64),
     /// Removes the log entries up to and including the given entry.
     Purge(LogId),
+    /// Stores a part of a snapshot. The key is the number of entries that the snapshot covers, and the offset.
     Chunk((u64, u64), Bytes),
     /// Makes a new snapshot the current one. All of the snapshot's chunks must already have been written.
     Snapshot(types::Snapshot),
@@ -96,6 +97,7 @@ impl Disk {
             load(&database, owner, &random).map(|contents| (database, contents))
         });
         let (database, contents) = opened.await?;
+
         let (sender, requests) = mpsc::unbounded_channel();
         Types::spawn(write_all(Arc::new(database), requests));
         Ok((Self(sender), contents))
@@ -115,10 +117,12 @@ impl Disk {
 
     /// Replaces the snapshot. The old snapshot stays valid until the new snapshot is complete.
     pub(super) async fn write_snapshot(&self, snapshot: &types::Snapshot) -> io::Result<()> {
-        let (entries, state) = (snapshot.meta.last_log_id.next_index(), &snapshot.snapshot);
-        for at in (0..state.len()).step_by(CHUNK_SIZE) {
-            let chunk = state.slice(at..state.len().min(at + CHUNK_SIZE));
-            self.write(Write::Chunk((entries, at as u64), chunk)).await?;
+        let covered_entries = snapshot.meta.last_log_id.next_index();
+        let state = &snapshot.snapshot;
+        for start in (0..state.len()).step_by(CHUNK_SIZE) {
+            let end = state.len().min(start + CHUNK_SIZE);
+            let key = (covered_entries, start as u64);
+            self.write(Write::Chunk(key, state.slice(start..end))).await?;
         }
         self.write(Write::Snapshot(snapshot.clone())).await
     }
@@ -145,29 +149,35 @@ pub(super) async fn blocking<T: Send + 'static>(
 }
 
 async fn write_all(database: Arc<Database>, mut requests: mpsc::UnboundedReceiver<DiskRequest>) {
-    let (mut batch, mut result, mut closing) = (Vec::new(), Ok(()), None);
-    while closing.is_none() && requests.recv_many(&mut batch, usize::MAX).await > 0 {
-        let (mut writes, mut waiting) = (Vec::new(), Vec::new());
+    let mut batch = Vec::new();
+    let mut result = Ok(());
+    let mut close_request = None;
+    while close_request.is_none() && requests.recv_many(&mut batch, usize::MAX).await > 0 {
+        let mut writes = Vec::new();
+        let mut waiters = Vec::new();
         for request in batch.drain(..) {
             match request {
                 DiskRequest::Write(write, done) => {
                     writes.push(write);
-                    waiting.push(done);
+                    waiters.push(done);
                 }
-                DiskRequest::Close(done) => closing = Some(done),
+                DiskRequest::Close(done) => close_request = Some(done),
             }
         }
+
         // Nothing is written after a failure, because the log would have a gap.
         if result.is_ok() && !writes.is_empty() {
             let database = database.clone();
             result = blocking(move || commit(&database, &writes)).await;
         }
-        for done in waiting {
-            done.io_completed(result.clone().map_err(|why| io::Error::other(format!("its file {why}"))));
+        for done in waiters {
+            let outcome = result.clone().map_err(|why| io::Error::other(format!("its file {why}")));
+            done.io_completed(outcome);
         }
     }
+
     let _ = tokio::task::spawn_blocking(|| drop(database)).await;
-    if let Some(done) = closing {
+    if let Some(done) = close_request {
         done.io_completed(Ok(()));
     }
 }
@@ -175,18 +185,22 @@ async fn write_all(database: Arc<Database>, mut requests: mpsc::UnboundedReceive
 /// Commits the writes atomically and durably. Two-phase commit would double the flushes, and is not needed
 /// because redb detects an incomplete commit by its checksums.
 pub(super) fn commit(database: &Database, writes: &[Write]) -> Result<(), String> {
-    let commit = || {
-        let transaction = database.begin_write()?;
-        let mut tables = Tables {
-            meta: transaction.open_table(META)?,
-            log: transaction.open_table(LOG)?,
-            snapshots: transaction.open_table(SNAPSHOTS)?,
-        };
-        writes.iter().try_for_each(|write| tables.write(write))?;
-        drop(tables);
-        Ok(transaction.commit()?)
+    write_transaction(database, writes).map_err(|error| format!("cannot be written: {error}"))
+}
+
+fn write_transaction(database: &Database, writes: &[Write]) -> Result<(), Failure> {
+    let transaction = database.begin_write()?;
+    let mut tables = Tables {
+        meta: transaction.open_table(META)?,
+        log: transaction.open_table(LOG)?,
+        snapshots: transaction.open_table(SNAPSHOTS)?,
     };
-    commit().map_err(|error: Failure| format!("cannot be written: {error}"))
+    for write in writes {
+        tables.write(write)?;
+    }
+
+    drop(tables);
+    Ok(transaction.commit()?)
 }
 
 struct Tables<'t> {
@@ -206,7 +220,8 @@ impl Tables<'_> {
             Write::Vote(vote) => self.set("vote", &records::Vote::from(*vote))?,
             Write::Append(entries) => {
                 for entry in entries {
-                    self.log.insert(entry.log_id.index, &*encode(&records::Entry::from(entry))?)?;
+                    let record = encode(&records::Entry::from(entry))?;
+                    self.log.insert(entry.log_id.index, &*record)?;
                 }
             }
             // Remove rows one at a time, because `retain` copies a page for each removed row.
@@ -221,11 +236,15 @@ impl Tables<'_> {
                 }
                 self.set("purged", &records::LogId::from(*last))?;
             }
-            Write::Chunk(key, bytes) => drop(self.snapshots.insert(key, &**bytes)?),
+            Write::Chunk(key, bytes) => {
+                self.snapshots.insert(key, &**bytes)?;
+            }
             Write::Snapshot(snapshot) => {
-                let (entries, meta) =
-                    (snapshot.meta.last_log_id.next_index(), records::SnapshotMeta::from(snapshot));
-                self.snapshots.retain(|(of, at), _| of == entries && at < meta.len)?;
+                let covered_entries = snapshot.meta.last_log_id.next_index();
+                let meta = records::SnapshotMeta::from(snapshot);
+                // Remove the chunks of all other snapshots.
+                self.snapshots
+                    .retain(|(entries, offset), _| entries == covered_entries && offset < meta.len)?;
                 self.set("snapshot", &meta)?;
             }
         }
@@ -244,6 +263,7 @@ pub(super) fn load(database: &Database, owner: Owner, random: &Random) -> Result
     if is_new(database).map_err(unreadable)? {
         commit(database, &[Write::Identity(random.number(), owner.clone())])?;
     }
+
     match get::<u32>(database, "format").map_err(unreadable)? {
         Some(FORMAT) => {}
         Some(format) => {
@@ -251,9 +271,11 @@ pub(super) fn load(database: &Database, owner: Owner, random: &Random) -> Result
         }
         None => return Err(unreadable("missing format version".into())),
     }
-    let (of, contents) = read(database).map_err(unreadable)?;
-    if of != owner {
-        return Err(format!("belongs to the node {:?} in the group {:?}", of.node, of.group));
+
+    let (stored_owner, contents) = read(database).map_err(unreadable)?;
+    if stored_owner != owner {
+        let Owner { node, group } = stored_owner;
+        return Err(format!("belongs to the node {node:?} in the group {group:?}"));
     }
     Ok(contents)
 }
@@ -262,6 +284,7 @@ fn is_new(database: &Database) -> Result<bool, Failure> {
     Ok(database.begin_read()?.list_tables()?.next().is_none())
 }
 
+/// Reads a record of the `meta` table.
 fn get<T: DeserializeOwned>(database: &Database, key: &str) -> Result<Option<T>, Failure> {
     let value = database.begin_read()?.open_table(META)?.get(key)?;
     Ok(value.map(|value| decode(value.value())).transpose()?)
@@ -269,10 +292,14 @@ fn get<T: DeserializeOwned>(database: &Database, key: &str) -> Result<Option<T>,
 
 fn read(database: &Database) -> Result<(Owner, Contents), Failure> {
     let (id, owner) = get(database, "identity")?.ok_or("missing voter identity")?;
+
     let mut entries = Vec::new();
     for row in database.begin_read()?.open_table(LOG)?.iter()? {
-        entries.push(decode::<records::Entry>(row?.1.value())?.try_into()?);
+        let (_, record) = row?;
+        let entry = decode::<records::Entry>(record.value())?;
+        entries.push(entry.try_into()?);
     }
+
     let contents = Contents {
         id,
         vote: get::<records::Vote>(database, "vote")?.map(Into::into),
@@ -285,11 +312,17 @@ fn read(database: &Database) -> Result<(Owner, Contents), Failure> {
 }
 
 fn read_snapshot(database: &Database, meta: records::SnapshotMeta) -> Result<types::Snapshot, Failure> {
-    let (len, meta) = (meta.len, types::SnapshotMeta::try_from(meta)?);
-    let (entries, mut state) = (meta.last_log_id.next_index(), Vec::new());
-    for row in database.begin_read()?.open_table(SNAPSHOTS)?.range((entries, 0)..(entries, len))? {
-        state.extend_from_slice(row?.1.value());
+    let len = meta.len;
+    let meta = types::SnapshotMeta::try_from(meta)?;
+    let covered_entries = meta.last_log_id.next_index();
+
+    let mut state = Vec::new();
+    let keys = (covered_entries, 0)..(covered_entries, len);
+    for row in database.begin_read()?.open_table(SNAPSHOTS)?.range(keys)? {
+        let (_, chunk) = row?;
+        state.extend_from_slice(chunk.value());
     }
+
     if state.len() as u64 != len {
         return Err(format!("incomplete snapshot: {} of {len} bytes", state.len()).into());
     }

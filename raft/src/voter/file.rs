@@ -44,20 +44,25 @@ pub(super) fn verified(mut database: Database) -> Result<Database, DatabaseError
 fn create(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let directories: Vec<_> = path.ancestors().skip(1).collect();
-    let missing = directories.iter().take_while(|directory| !directory.exists()).count();
-    fs::create_dir_all(directories.first().ok_or(io::ErrorKind::InvalidInput)?)?;
-    let mut new = path.clone().into_os_string();
-    new.push(".new");
+    let new_directories = directories.iter().take_while(|directory| !directory.exists()).count();
+    let parent = directories.first().ok_or(io::ErrorKind::InvalidInput)?;
+    fs::create_dir_all(parent)?;
+
+    let mut temporary_path = path.clone().into_os_string();
+    temporary_path.push(".new");
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let backend = FileBackend::new(options.open(&new)?).map_err(io::Error::other)?;
-    drop(builder().create_with_backend(backend).map_err(io::Error::other)?);
-    fs::rename(&new, &path)?;
-    // Windows cannot open a directory.
+
+    let backend = FileBackend::new(options.open(&temporary_path)?).map_err(io::Error::other)?;
+    let database = builder().create_with_backend(backend).map_err(io::Error::other)?;
+    drop(database);
+    fs::rename(&temporary_path, &path)?;
+
+    // Flush each directory that has gained an entry. Windows cannot open a directory.
     if cfg!(unix) {
-        for directory in directories.iter().take(missing + 1) {
+        for directory in directories.iter().take(new_directories + 1) {
             File::open(directory)?.sync_all()?;
         }
     }

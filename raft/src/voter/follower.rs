@@ -28,7 +28,9 @@ pub(super) async fn append(session: &Session, request: AppendEntriesRequest<Type
 /// Handles a heartbeat without waiting for unrelated writes. Otherwise, slow disks on the followers would
 /// block reads and cost the leader its quorum.
 pub(super) async fn heartbeat(session: &Session, request: AppendEntriesRequest<Types>) -> Response {
-    let (vote, previous, is_empty) = (request.vote, request.prev_log_id, request.entries.is_empty());
+    let vote = request.vote;
+    let previous = request.prev_log_id;
+    let is_empty = request.entries.is_empty();
     tokio::select! {
         // openraft must receive the heartbeat first, because the heartbeat resets the election timer.
         biased;
@@ -42,25 +44,31 @@ pub(super) async fn heartbeat(session: &Session, request: AppendEntriesRequest<T
 /// A heartbeat's acknowledgement claims nothing more. `previous` is already on disk, because it is the last
 /// entry that this voter has acknowledged to that leader.
 async fn is_following(session: &Session, vote: Vote, previous: Option<LogId>) -> bool {
-    let (report, current) = oneshot::channel();
-    // `with_raft_state` would log an error whenever this future is cancelled.
-    let asked = session.raft.external_request(move |state| {
-        let _ = report.send(*state.vote_ref());
-    });
-    asked.await.is_ok()
-        && current.await == Ok(vote)
+    current_vote(session).await == Some(vote)
         && session.store.log.has(vote, previous)
         && session.last_flushed.get().elapsed() < DISK_STALL_TIMEOUT
+}
+
+/// Returns the vote in openraft's memory, or `None` if openraft has stopped.
+async fn current_vote(session: &Session) -> Option<Vote> {
+    let (sender, vote) = oneshot::channel();
+    // `with_raft_state` would log an error whenever this future is cancelled.
+    let request = session.raft.external_request(move |state| {
+        let _ = sender.send(*state.vote_ref());
+    });
+    request.await.ok()?;
+    vote.await.ok()
 }
 
 /// Installs a snapshot, and returns this voter's vote once the entries that the snapshot covers are on disk.
 pub(super) async fn install(session: &Session, vote: Vote, snapshot: Snapshot) -> Result<Vote, String> {
     let last = snapshot.meta.last_log_id;
     let response = session.raft.install_full_snapshot(vote, snapshot).await;
-    let own = response.map_err(|error| error.to_string())?.vote;
-    if own != vote {
-        return Ok(own);
+    let local_vote = response.map_err(|error| error.to_string())?.vote;
+    if local_vote != vote {
+        return Ok(local_vote);
     }
+
     // If the log already has the snapshot's entries, openraft responds although they may not be flushed. An
     // empty append waits for the flush.
     let request = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: None };

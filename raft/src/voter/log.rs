@@ -17,7 +17,7 @@ use super::types::{Entry, LogId, Types, Vote};
 const OVERHEAD: usize = 256;
 
 /// Maximum total size of the entries in one message, in bytes. A single entry may exceed it.
-const BATCH: usize = 256 << 10;
+const MAX_BATCH_SIZE: usize = 256 << 10;
 
 /// A handle to a voter's Raft log. Clones share the same log.
 #[derive(Clone)]
@@ -47,7 +47,9 @@ impl Memory {
     fn append(&mut self, entries: impl IntoIterator<Item = Entry>) {
         for entry in entries {
             self.size += size(&entry);
-            self.size -= self.entries.insert(entry.log_id.index, entry).as_ref().map_or(0, size);
+            if let Some(replaced) = self.entries.insert(entry.log_id.index, entry) {
+                self.size -= size(&replaced);
+            }
         }
     }
 
@@ -98,11 +100,18 @@ impl Log {
     /// `None` if the log does not exceed `limit`.
     pub(super) fn excess(&self, limit: usize) -> Option<u64> {
         let memory = self.memory();
-        let mut left = Some(memory.size).filter(|size| *size > limit)?;
-        memory.entries.iter().find_map(|(index, entry)| {
-            left -= size(entry);
-            (left <= limit / 2).then_some(*index)
-        })
+        if memory.size <= limit {
+            return None;
+        }
+
+        let mut remaining_size = memory.size;
+        for (index, entry) in &memory.entries {
+            remaining_size -= size(entry);
+            if remaining_size <= limit / 2 {
+                return Some(*index);
+            }
+        }
+        None
     }
 }
 
@@ -115,18 +124,16 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let mut sum = 0;
-        let fits = |(before, entry): &(usize, &Entry)| {
-            sum += size(entry);
-            *before == 0 || sum <= BATCH
-        };
-        Ok(self
-            .memory()
-            .range(start..end)
-            .enumerate()
-            .take_while(fits)
-            .map(|(_, entry)| entry.clone())
-            .collect())
+        let mut batch = Vec::new();
+        let mut batch_size = 0;
+        for entry in self.memory().range(start..end) {
+            batch_size += size(entry);
+            if batch_size > MAX_BATCH_SIZE && !batch.is_empty() {
+                break;
+            }
+            batch.push(entry.clone());
+        }
+        Ok(batch)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

@@ -15,13 +15,13 @@ use tokio::time::Instant;
 
 use super::codec::{Codec, State};
 use super::disk::Disk;
-use super::types::{Outcome, Snapshot, SnapshotMeta, StoredMembership, Types};
+use super::types::{Command, Entry, Outcome, Snapshot, SnapshotMeta, StoredMembership, Types};
 
 /// Maximum size of a snapshot, in bytes.
 pub(super) const MAX_SNAPSHOT: usize = 256 << 20;
 
 /// Delay before a failed snapshot is retried.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// A handle to a voter's state machine and its latest snapshot. Clones share the same state machine and
 /// snapshot.
@@ -33,15 +33,41 @@ pub struct Machine {
     snapshot: Arc<std::sync::Mutex<Option<Snapshot>>>,
     /// Held while a new snapshot is written.
     writing: Arc<Mutex<()>>,
-    /// If the last attempt to save a snapshot failed, the time and the reason of that failure.
-    unsaved: Arc<std::sync::Mutex<Option<(Instant, String)>>>,
+    /// Set if the last attempt to save a snapshot failed.
+    save_failure: Arc<std::sync::Mutex<Option<SaveFailure>>>,
     disk: Disk,
 }
 
+struct SaveFailure {
+    time: Instant,
+    reason: String,
+}
+
+/// The application's state, and the position in the log that it reflects.
 struct Applied {
     state: Box<dyn State>,
     /// The ID of the last applied log entry, and the last applied membership.
     meta: SnapshotMeta,
+}
+
+impl Applied {
+    fn apply(&mut self, entry: Entry) -> io::Result<Outcome> {
+        let log_id = entry.log_id;
+        let outcome = match entry.payload {
+            EntryPayload::Blank => Outcome(Ok(Bytes::new())),
+            // Skipping a command would make this voter's state diverge.
+            EntryPayload::Normal(Command(command)) => self.state.apply(&command).map_err(|why| {
+                io::Error::other(format!("entry {} cannot be applied: {why}", log_id.index))
+            })?,
+            EntryPayload::Membership(membership) => {
+                self.meta.last_membership = StoredMembership::new(Some(log_id), membership);
+                Outcome(Ok(Bytes::new()))
+            }
+        };
+
+        self.meta.last_log_id = Some(log_id);
+        Ok(outcome)
+    }
 }
 
 impl Machine {
@@ -52,8 +78,15 @@ impl Machine {
             }
             None => Applied { state: (codec.initial)(), meta: SnapshotMeta::default() },
         };
-        let (applied, snapshot) = (Arc::new(Mutex::new(applied)), Arc::new(snapshot.into()));
-        Ok(Self { codec, applied, snapshot, writing: Arc::default(), unsaved: Arc::default(), disk })
+
+        Ok(Self {
+            codec,
+            applied: Arc::new(Mutex::new(applied)),
+            snapshot: Arc::new(snapshot.into()),
+            writing: Arc::default(),
+            save_failure: Arc::default(),
+            disk,
+        })
     }
 
     /// Runs an encoded query against the current local state.
@@ -70,40 +103,45 @@ impl Machine {
         lock(&self.snapshot)
     }
 
-    fn unsaved(&self) -> std::sync::MutexGuard<'_, Option<(Instant, String)>> {
-        lock(&self.unsaved)
+    fn save_failure(&self) -> std::sync::MutexGuard<'_, Option<SaveFailure>> {
+        lock(&self.save_failure)
     }
 
     /// Returns a description of the failure if the last snapshot attempt failed.
     pub(super) fn problem(&self) -> Option<String> {
-        self.unsaved()
-            .as_ref()
-            .map(|(_, why)| format!("its log is growing because the state cannot be saved: {why}"))
+        let failure = self.save_failure();
+        let reason = &failure.as_ref()?.reason;
+        Some(format!("its log is growing because the state cannot be saved: {reason}"))
     }
 
     /// Encodes the state as a snapshot, and verifies that the snapshot can be decoded. The log entries that
     /// the snapshot covers will be purged, so an unreadable snapshot would lose them.
     async fn save(&self) -> Result<Snapshot, String> {
-        let (applied, load) = (self.applied.clone().lock_owned().await, self.codec.load);
+        let applied = self.applied.clone().lock_owned().await;
+        let load = self.codec.load;
         let save = move || {
-            let snapshot = Snapshot { meta: applied.meta.clone(), snapshot: applied.state.save()? };
+            let meta = applied.meta.clone();
+            let state = applied.state.save()?;
             drop(applied);
-            match snapshot.snapshot.len() {
-                ..=MAX_SNAPSHOT => load(&snapshot.snapshot).map(|_| snapshot),
-                len => Err(format!("snapshot too large: {len} bytes (max {MAX_SNAPSHOT})")),
+
+            if state.len() > MAX_SNAPSHOT {
+                return Err(format!("snapshot too large: {} bytes (max {MAX_SNAPSHOT})", state.len()));
             }
+            load(&state)?;
+            Ok(Snapshot { meta, snapshot: state })
         };
         spawn_blocking(save).await.map_err(|error| error.to_string())?
     }
 
     /// Writes a snapshot to disk unless a newer snapshot exists, and returns the newer of the two.
-    async fn keep(&self, new: Snapshot) -> io::Result<Snapshot> {
+    async fn write_if_newer(&self, new: Snapshot) -> io::Result<Snapshot> {
         let _writing = self.writing.lock().await;
-        if let Some(later) =
-            self.snapshot().as_ref().filter(|kept| kept.meta.last_log_id >= new.meta.last_log_id)
+        if let Some(current) = &*self.snapshot()
+            && current.meta.last_log_id >= new.meta.last_log_id
         {
-            return Ok(later.clone());
+            return Ok(current.clone());
         }
+
         self.disk.write_snapshot(&new).await?;
         Ok(self.snapshot().insert(new).clone())
     }
@@ -124,19 +162,7 @@ impl RaftStateMachine<Types> for Machine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let mut applied = self.applied.lock().await;
-            let mut outcome = Outcome(Ok(Bytes::new()));
-            match entry.payload {
-                EntryPayload::Blank => {}
-                // Skipping a command would make this voter's state diverge.
-                EntryPayload::Normal(command) => {
-                    let stuck = |why| format!("entry {} cannot be applied: {why}", entry.log_id.index);
-                    outcome = applied.state.apply(&command.0).map_err(|why| io::Error::other(stuck(why)))?;
-                }
-                EntryPayload::Membership(membership) => {
-                    applied.meta.last_membership = StoredMembership::new(Some(entry.log_id), membership);
-                }
-            }
-            applied.meta.last_log_id = Some(entry.log_id);
+            let outcome = applied.apply(entry)?;
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
@@ -145,11 +171,18 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn try_create_snapshot_builder(&mut self, is_needed: bool) -> Option<SnapshotBuilder> {
-        if !is_needed && self.unsaved().as_ref().is_some_and(|(since, _)| since.elapsed() < RETRY) {
+        let has_failed_recently =
+            self.save_failure().as_ref().is_some_and(|failure| failure.time.elapsed() < RETRY_DELAY);
+        if has_failed_recently && !is_needed {
             return None;
         }
+
         let builder = self.get_snapshot_builder().await;
-        *self.unsaved() = builder.saved.as_ref().err().map(|why| (Instant::now(), why.clone()));
+        *self.save_failure() = match &builder.saved {
+            Ok(_) => None,
+            Err(reason) => Some(SaveFailure { time: Instant::now(), reason: reason.clone() }),
+        };
+
         // A builder error would stop all voters at the same entry. Without a snapshot, they can continue with
         // a growing log.
         (is_needed || builder.saved.is_ok()).then_some(builder)
@@ -160,10 +193,12 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
-        let (load, bytes) = (self.codec.load, snapshot.clone());
+        let load = self.codec.load;
+        let bytes = snapshot.clone();
         let unreadable = |why| io::Error::other(format!("the leader's snapshot cannot be read: {why}"));
         let state = spawn_blocking(move || load(&bytes)).await?.map_err(unreadable)?;
-        self.keep(Snapshot { meta: meta.clone(), snapshot }).await?;
+
+        self.write_if_newer(Snapshot { meta: meta.clone(), snapshot }).await?;
         *self.applied.lock().await = Applied { state, meta: meta.clone() };
         Ok(())
     }
@@ -183,6 +218,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        self.machine.keep(self.saved.clone().map_err(io::Error::other)?).await
+        let snapshot = self.saved.clone().map_err(io::Error::other)?;
+        self.machine.write_if_newer(snapshot).await
     }
 }

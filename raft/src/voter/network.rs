@@ -101,12 +101,18 @@ impl Client {
         within: Duration,
     ) -> Rpc<T> {
         let peer = self.peer(within).await?;
-        let answer = peer.ask(&message, within).await;
-        if matches!(answer, Ok(Err(_)) | Err(AskError::NotSent(NotSent::Never(Cause::NoHandler)))) {
+        let response = peer.ask(&message, within).await;
+
+        // The voter may have stopped, and could restart with different types.
+        if matches!(response, Ok(Err(_)) | Err(AskError::NotSent(NotSent::Never(Cause::NoHandler)))) {
             self.peer_types.forget(&peer);
         }
-        let answer = answer.map_err(|error| self.unreachable(error))?;
-        Ok(answer.map_err(|why| self.unreachable(why))?)
+
+        match response {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(why)) => Err(self.unreachable(why).into()),
+            Err(error) => Err(self.unreachable(error).into()),
+        }
     }
 
     async fn append(
@@ -114,8 +120,10 @@ impl Client {
         request: &AppendEntriesRequest<Types>,
         option: &RPCOption,
     ) -> Rpc<AppendEntriesResponse<Types>> {
-        let (vote, previous) = (request.vote, request.prev_log_id);
+        let vote = request.vote;
+        let previous = request.prev_log_id;
         let acknowledged = self.acknowledged(vote)?;
+
         let append = Append::new(self.id, request);
         let appended = if self.is_for_heartbeats {
             self.ask(Heartbeat(append), option.hard_ttl()).await?
@@ -126,13 +134,14 @@ impl Client {
         } else {
             self.ask(append, APPEND_TIMEOUT.max(option.hard_ttl())).await?
         };
+
         let response = AppendEntriesResponse::from(appended);
         match response {
             AppendEntriesResponse::Success => {
-                let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-                self.reversions.acknowledge(self.id, vote, last);
+                self.reversions.acknowledge(self.id, vote, last_log_id(request));
             }
             AppendEntriesResponse::PartialSuccess(last) => self.reversions.acknowledge(self.id, vote, last),
+            // The follower lacks an entry that it had acknowledged.
             AppendEntriesResponse::Conflict if previous.is_some() && previous <= acknowledged => {
                 let why = self.reversions.report(self.id, vote, &self.group.name, &self.name);
                 return Err(self.unreachable(why).into());
@@ -142,10 +151,28 @@ impl Client {
         Ok(response)
     }
 
+    /// Sends one request of a pipeline.
+    async fn append_in_pipeline(
+        &self,
+        request: AppendEntriesRequest<Types>,
+        option: RPCOption,
+    ) -> Rpc<StreamAppendResult<Types>> {
+        let response = self.append(&request, &option).await?;
+        if response.is_conflict() && request.prev_log_id.is_none() {
+            return Err(self.unreachable("follower reported a conflict before the first entry").into());
+        }
+        Ok(response.into_stream_result(request.prev_log_id, last_log_id(&request)))
+    }
+
     /// Returns the last entry that the target voter has acknowledged. Fails if its log has reverted.
     fn acknowledged(&self, vote: Vote) -> Result<Option<LogId>, Unreachable<Types>> {
         self.reversions.acknowledged(self.id, vote).map_err(|why| self.unreachable(why))
     }
+}
+
+/// Returns the entry at which the follower's log matches the leader's once the request has succeeded.
+fn last_log_id(request: &AppendEntriesRequest<Types>) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
 /// The last log id of each unanswered request in a pipeline of append requests. Used to suppress responses
@@ -163,12 +190,14 @@ impl InFlight {
         lock(&self.0)
     }
 
-    /// Marks the oldest in-flight append request as answered. Returns `true` if that request and the next
-    /// in-flight request end with the same log entry.
-    fn is_repeated(&self) -> bool {
+    /// Marks the oldest in-flight append request as answered. Returns `true` if openraft should receive the
+    /// response, which excludes a success if the next request ends with the same log entry.
+    fn complete(&self, response: &Rpc<StreamAppendResult<Types>>) -> bool {
         let mut requests = self.requests();
-        let answered = requests.pop_front();
-        requests.front().is_some_and(|next| Some(*next) <= answered)
+        let completed = requests.pop_front();
+        let is_repeated = requests.front().is_some_and(|next| Some(*next) <= completed);
+        let is_success = matches!(response, Ok(Ok(_)));
+        !(is_success && is_repeated)
     }
 }
 
@@ -193,32 +222,31 @@ impl RaftNetworkV2<Types> for Client {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        let (client, in_flight) = (&*self, InFlight::default());
-        let sent = in_flight.clone();
-        let send = move |request: AppendEntriesRequest<Types>| {
-            let (option, previous) = (option.clone(), request.prev_log_id);
-            let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-            sent.requests().push_back(last);
-            async move {
-                let response = client.append(&request, &option).await?;
-                if response.is_conflict() && previous.is_none() {
-                    return Err(client
-                        .unreachable("follower reported a conflict before the first entry")
-                        .into());
-                }
-                Ok(response.into_stream_result(previous, last))
+        let client = &*self;
+        let in_flight = InFlight::default();
+        let send = {
+            let in_flight = in_flight.clone();
+            move |request| {
+                in_flight.requests().push_back(last_log_id(&request));
+                client.append_in_pipeline(request, option.clone())
             }
         };
-        let counts = move |answer: &Rpc<_>| ready(!(in_flight.is_repeated() && matches!(answer, Ok(Ok(_)))));
-        Box::pin(async move { Ok(requests.map(send).buffered(PIPELINE).filter(counts).boxed()) })
+
+        let responses = requests.map(send).buffered(PIPELINE);
+        let responses = responses.filter(move |response| ready(in_flight.complete(response)));
+        Box::pin(ready(Ok(responses.boxed())))
     }
 
     async fn vote(&mut self, request: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
-        Ok(self.ask(RequestVote::new(self.id, false, &request), option.hard_ttl()).await?.into())
+        let is_pre_vote = false;
+        let request = RequestVote::new(self.id, is_pre_vote, &request);
+        self.ask(request, option.hard_ttl()).await.map(Into::into)
     }
 
     async fn pre_vote(&mut self, request: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
-        Ok(self.ask(RequestVote::new(self.id, true, &request), option.hard_ttl()).await?.into())
+        let is_pre_vote = true;
+        let request = RequestVote::new(self.id, is_pre_vote, &request);
+        self.ask(request, option.hard_ttl()).await.map(Into::into)
     }
 
     /// Uploads a snapshot. There is no overall timeout: the upload fails if it stalls or the follower dies.
@@ -230,23 +258,24 @@ impl RaftNetworkV2<Types> for Client {
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         self.acknowledged(vote)?;
-        let (peer, last) = (self.peer(APPEND_TIMEOUT).await?, snapshot.meta.last_log_id);
-        self.peer_types
-            .require(&peer, Part::State, APPEND_TIMEOUT)
-            .await
-            .map_err(|why| self.unreachable(why))?;
+        let peer = self.peer(APPEND_TIMEOUT).await?;
+        let type_check = self.peer_types.require(&peer, Part::State, APPEND_TIMEOUT).await;
+        type_check.map_err(|why| self.unreachable(why))?;
+
+        let last = snapshot.meta.last_log_id;
         let head = Install { to: self.id, vote: vote.into(), meta: (&snapshot).into() };
         let upload = peer.upload_at(self.group.number, &head, stream::iter([Ok(snapshot.snapshot)]));
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
             closed = cancelled => return Err(closed.into()),
-            answer = upload => answer.map_err(|error| self.unreachable(error))?,
+            response = upload => response.map_err(|error| self.unreachable(error))?,
         };
-        let accepted = Vote::from(answer.map_err(|why| self.unreachable(why))?);
-        if accepted == vote {
+
+        let follower_vote = Vote::from(response.map_err(|why| self.unreachable(why))?);
+        if follower_vote == vote {
             self.reversions.acknowledge(self.id, vote, last);
         }
-        Ok(SnapshotResponse::new(accepted))
+        Ok(SnapshotResponse::new(follower_vote))
     }
 
     async fn transfer_leader(

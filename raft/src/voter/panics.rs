@@ -31,14 +31,21 @@ impl TaskPanics {
         let first = panics.wait_for(Option::is_some).await;
         first.ok().and_then(|first| first.clone()).unwrap_or_default()
     }
+
+    fn record(&self, panic: &(dyn Any + Send)) {
+        self.0.send_modify(|first| {
+            first.get_or_insert_with(|| describe(panic));
+        });
+    }
 }
 
 /// Wraps a task before it is spawned, so that a panic in it is recorded in the spawning task's `TaskPanics`.
 pub(super) fn reporting<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
-    let (panics, task) = (SESSION.try_with(Clone::clone).unwrap_or_default(), Box::pin(task));
+    let panics = SESSION.try_with(Clone::clone).unwrap_or_default();
+    let task = Box::pin(task);
     SESSION.scope(panics.clone(), async move {
         AssertUnwindSafe(task).catch_unwind().await.unwrap_or_else(|panic| {
-            panics.0.send_modify(|first| _ = first.get_or_insert_with(|| describe(&*panic)));
+            panics.record(&*panic);
             resume_unwind(panic)
         })
     })

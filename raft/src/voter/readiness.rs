@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::sleep;
 
 use super::session::Session;
-use crate::status::{Role, Status};
+use crate::status::{Role, Status, VoterStatus};
 
 /// Sets `is_ready` once the voter has caught up. Never returns.
 pub(super) async fn watch(session: &Session, is_ready: &AtomicBool) -> String {
@@ -14,21 +14,25 @@ pub(super) async fn watch(session: &Session, is_ready: &AtomicBool) -> String {
     let mut target = None;
     while !is_ready.load(Relaxed) {
         sleep(session.timing.lease()).await;
-        let status = Status::gather(&session.group, session.known_voters(), session.timing.absence()).await;
+        let status =
+            Status::gather(&session.group, session.known_voters(), session.timing.response_timeout()).await;
         let find = |name: &String| status.voters.iter().find(|voter| voter.name == *name);
-        let (Some(leader), Some(own)) = (status.leader.as_ref().and_then(find), find(&session.name)) else {
-            continue;
-        };
-        target = target.or(leader.log.and_then(|log| log.applied));
-        let has_caught_up = match own.role {
-            Role::Leader | Role::Follower => {
-                target.is_some() && own.log.and_then(|log| log.applied) >= target
-            }
+        let Some(leader) = status.leader.as_ref().and_then(find) else { continue };
+        let Some(local) = find(&session.name) else { continue };
+
+        target = target.or(applied_index(leader));
+        let has_caught_up = match local.role {
+            Role::Leader | Role::Follower => target.is_some() && applied_index(local) >= target,
             // The group does not list this name, so it does not depend on this node.
-            Role::Spare => own.lag.is_none(),
+            Role::Spare => local.lag.is_none(),
             _ => false,
         };
         is_ready.store(has_caught_up, Relaxed);
     }
+
     std::future::pending().await
+}
+
+fn applied_index(voter: &VoterStatus) -> Option<u64> {
+    voter.log?.applied
 }

@@ -129,7 +129,8 @@ impl TryFrom<SnapshotMeta> for types::SnapshotMeta {
     type Error = String;
 
     fn try_from(meta: SnapshotMeta) -> Result<Self, String> {
-        let (id, membership) = (meta.membership_id.map(Into::into), meta.membership.try_into()?);
+        let id = meta.membership_id.map(Into::into);
+        let membership = meta.membership.try_into()?;
         Ok(Self {
             last_log_id: meta.last.map(Into::into),
             last_membership: types::StoredMembership::new(id, membership),

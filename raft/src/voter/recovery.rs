@@ -16,20 +16,22 @@ use super::types::{Entry, LogId, Membership, Node, Vote};
 /// On failure, the error string is worded to follow the prefix "the voter's file".
 pub(super) fn recover(database: &Database, owner: Owner, random: &Random) -> Result<(), String> {
     let contents = disk::load(database, owner.clone(), random)?;
-    let in_log = contents.entries.last().map(|entry| entry.log_id);
-    let in_snapshot = contents.snapshot.and_then(|snapshot| snapshot.meta.last_log_id);
-    let last = in_log.max(in_snapshot).ok_or("contains no log")?;
+    let last_in_log = contents.entries.last().map(|entry| entry.log_id);
+    let last_in_snapshot = contents.snapshot.and_then(|snapshot| snapshot.meta.last_log_id);
+    let last = last_in_log.max(last_in_snapshot).ok_or("contains no log")?;
+
     let id = random.number();
     let node = Node { name: owner.node.clone(), group: random.number() };
-    let term = contents.vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term) + 1;
-    let vote = Vote::new_committed(term, id);
-    let list = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
-    let entry = Entry {
-        log_id: LogId::new(vote.leader_id, last.index + 1),
-        payload: EntryPayload::Membership(list.map_err(|error| error.to_string())?),
-    };
+    let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
+    let membership = membership.map_err(|error| error.to_string())?;
+
+    let voted_term = contents.vote.map_or(0, |vote| vote.leader_id.term);
+    let vote = Vote::new_committed(voted_term.max(last.leader_id.term) + 1, id);
+    let log_id = LogId::new(vote.leader_id, last.index + 1);
+    let entry = Entry { log_id, payload: EntryPayload::Membership(membership) };
+
     let mut writes = vec![Write::Identity(id, owner), Write::Vote(vote)];
-    if in_log < in_snapshot {
+    if last_in_log < last_in_snapshot {
         // The voter stopped after installing a leader's snapshot, but before removing its own entries.
         writes.extend([Write::Truncate(0), Write::Purge(last)]);
     }

@@ -24,24 +24,34 @@ struct Follower {
     problem: Option<String>,
 }
 
+impl Follower {
+    fn new(vote: Vote) -> Self {
+        Self { vote, acknowledged: None, problem: None }
+    }
+}
+
 impl Reversions {
     fn followers(&self) -> MutexGuard<'_, BTreeMap<u64, Follower>> {
         lock(&self.0)
     }
 
+    /// Calls `update` with the follower's record for the leadership `vote`. Returns `None` if that leadership
+    /// has been superseded.
     fn update<T>(&self, id: u64, vote: Vote, update: impl FnOnce(&mut Follower) -> T) -> Option<T> {
-        let (mut followers, new) =
-            (self.followers(), || Follower { vote, acknowledged: None, problem: None });
-        let follower = followers.entry(id).or_insert_with(new);
+        let mut followers = self.followers();
+        let follower = followers.entry(id).or_insert_with(|| Follower::new(vote));
         if follower.vote < vote {
-            *follower = new();
+            *follower = Follower::new(vote);
         }
-        (follower.vote == vote).then(|| update(follower))
+        if follower.vote == vote { Some(update(follower)) } else { None }
     }
 
     /// Returns the last entry that the follower has acknowledged. Fails if its log has reverted.
     pub(super) fn acknowledged(&self, id: u64, vote: Vote) -> Result<Option<LogId>, String> {
-        let read = |follower: &mut Follower| follower.problem.clone().map_or(Ok(follower.acknowledged), Err);
+        let read = |follower: &mut Follower| match &follower.problem {
+            Some(problem) => Err(problem.clone()),
+            None => Ok(follower.acknowledged),
+        };
         self.update(id, vote, read).unwrap_or(Ok(None))
     }
 
@@ -55,7 +65,9 @@ impl Reversions {
             "{name} has lost log entries that it had acknowledged, because its file was restored from a backup \
              or its disk ignores flushes: stop {name}, delete its file and start it again"
         );
-        if self.update(id, vote, |follower| follower.problem.replace(why.clone())) == Some(None) {
+
+        let is_new = self.update(id, vote, |follower| follower.problem.replace(why.clone()).is_none());
+        if is_new.unwrap_or(false) {
             tracing::error!(group, voter = name, why, "not replicating to a voter whose log has reverted");
         }
         why

@@ -119,13 +119,15 @@ impl PeerMessage for RequestVote {
 impl RequestVote {
     /// Creates the message for the voter with id `to`.
     pub fn new(to: u64, is_pre_vote: bool, request: &VoteRequest<Types>) -> Self {
-        let (vote, last) = (request.vote.into(), request.last_log_id.map(Into::into));
+        let vote = request.vote.into();
+        let last = request.last_log_id.map(Into::into);
         Self { to, is_pre_vote, vote, last, is_transfer: request.leadership_transfer }
     }
 
     /// Returns the openraft request.
     pub fn request(&self) -> VoteRequest<Types> {
-        let (vote, last_log_id) = (self.vote.into(), self.last.map(Into::into));
+        let vote = self.vote.into();
+        let last_log_id = self.last.map(Into::into);
         VoteRequest { vote, last_log_id, leadership_transfer: self.is_transfer }
     }
 }
@@ -140,7 +142,8 @@ pub struct Ballot {
 
 impl From<VoteResponse<Types>> for Ballot {
     fn from(response: VoteResponse<Types>) -> Self {
-        let (vote, last) = (response.vote.into(), response.last_log_id.map(Into::into));
+        let vote = response.vote.into();
+        let last = response.last_log_id.map(Into::into);
         Self { vote, last, is_granted: response.vote_granted }
     }
 }

@@ -30,9 +30,15 @@ const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default capacity of an actor's mailbox.
 const MAILBOX: usize = 16;
 
-/// The voter's running `Session`. If no session is running, the `Err` holds the voter's last id and the
-/// reason why the voter is not running.
-pub(super) type Current = Rc<RefCell<Result<Rc<Session>, (u64, String)>>>;
+/// The voter's running `Session`, which the supervisor replaces after each failure.
+pub(super) type Current = Rc<RefCell<Result<Rc<Session>, NotRunning>>>;
+
+/// What a voter reports while it has no session.
+pub(super) struct NotRunning {
+    /// The voter id of the last session.
+    pub(super) id: u64,
+    pub(super) reason: String,
+}
 
 #[derive(Clone)]
 pub(super) struct Server {
@@ -62,16 +68,19 @@ impl Server {
         settings: &VoterBuilder,
         current: Current,
     ) -> Result<Serving, Stopped> {
-        let (group, number) = (settings.group.name.clone(), settings.group.number);
+        let group = settings.group.name.clone();
         let policy = RestartPolicy::forever();
         let supervisor = Supervisor::start(policy, move |event| {
             tracing::error!(group = &*group, ?event, "the voter's message handler panicked; restarting it");
         });
-        let descriptions = Part::ALL.map(|part| settings.types.own.description(part)).into();
+
+        let descriptions = Part::ALL.map(|part| settings.types.schemas.description(part)).into();
         let server = Self { current, descriptions };
         let server = supervisor.supervise("voter", MAILBOX, move || server.clone());
         node.before_leave(server.clone().recipient());
+
         let library = LibraryHandlers(node);
+        let number = settings.group.number;
         let subscriptions = vec![
             // Registered before `Inquiry`, because a voter that handles `Inquiry` but not `Describe` is
             // assumed to run 0.1.2.
@@ -89,7 +98,10 @@ impl Server {
     }
 
     fn session(&self) -> Result<Rc<Session>, String> {
-        self.current.borrow().clone().map_err(|(_, why)| why)
+        match &*self.current.borrow() {
+            Ok(session) => Ok(session.clone()),
+            Err(not_running) => Err(not_running.reason.clone()),
+        }
     }
 
     /// Handles a message addressed to the voter with id `to`.
@@ -182,7 +194,8 @@ impl Handler<Transfer> for Server {
         let request = TransferLeaderRequest::new(vote.into(), successor, last.map(Into::into));
         self.answer(to, async |session| {
             let response = session.raft.handle_transfer_leader(request).await;
-            response.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+            let result = response.map_err(|fatal| fatal.to_string())?;
+            result.map_err(|error| error.to_string())
         })
     }
 }
@@ -192,18 +205,22 @@ impl Handler<Upload<Install>> for Server {
 
     fn handle(&mut self, Upload { head, body, .. }: Upload<Install>, _: &mut Context<Self>) -> Self::Result {
         self.answer(head.to, async move |session| {
-            let (vote, own) = (Vote::from(head.vote), session.metrics(|metrics| metrics.vote));
-            if vote < own {
-                return Ok(own.into());
+            let vote = Vote::from(head.vote);
+            let local_vote = session.metrics(|metrics| metrics.vote);
+            if vote < local_vote {
+                return Ok(local_vote.into());
             }
+
             // Receive one snapshot at a time. The newest wins, because the sender of an earlier snapshot may
             // be stalled indefinitely.
             session.next_snapshot.notify_waiters();
-            let snapshot = tokio::select! {
+            let state = tokio::select! {
                 biased;
                 () = session.next_snapshot.notified() => return Err("superseded by a newer snapshot".to_owned()),
-                state = receive(body, head.meta.len) => Snapshot { snapshot: state?, meta: head.meta.try_into()? },
+                state = receive(body, head.meta.len) => state?,
             };
+
+            let snapshot = Snapshot { snapshot: state, meta: head.meta.try_into()? };
             follower::install(session, vote, snapshot).await.map(Into::into)
         })
     }
@@ -211,20 +228,24 @@ impl Handler<Upload<Install>> for Server {
 
 /// Reads the body of a snapshot upload, which must be exactly `len` bytes long.
 async fn receive(body: Body, len: u64) -> Result<Bytes, String> {
-    let len =
-        usize::try_from(len).ok().filter(|len| *len <= MAX_SNAPSHOT).ok_or("the snapshot is too large")?;
-    let (mut body, mut state) = (pin!(body), Vec::new());
+    if len > MAX_SNAPSHOT as u64 {
+        return Err("the snapshot is too large".to_owned());
+    }
+
+    let len = len as usize;
+    let mut body = pin!(body);
+    let mut state = Vec::new();
     while state.len() <= len
         && let Some(piece) = body.try_next().await.map_err(|error| error.to_string())?
     {
         state.extend_from_slice(&piece);
     }
-    state.shrink_to_fit();
-    if state.len() == len {
-        Ok(state.into())
-    } else {
-        Err("the snapshot's length differs from the announced length".to_owned())
+
+    if state.len() != len {
+        return Err("the snapshot's length differs from the announced length".to_owned());
     }
+    state.shrink_to_fit();
+    Ok(state.into())
 }
 
 impl Handler<Request<Call>> for Server {
@@ -232,29 +253,37 @@ impl Handler<Request<Call>> for Server {
 
     fn handle(&mut self, request: Request<Call>, _: &mut Context<Self>) -> Self::Result {
         let session = self.session();
-        let until = request.deadline.map_or_else(|| Instant::now() + DEFAULT_CALL_TIMEOUT, Instant::from_std);
+        let deadline = match request.deadline {
+            Some(deadline) => Instant::from_std(deadline),
+            None => Instant::now() + DEFAULT_CALL_TIMEOUT,
+        };
+
         Box::pin(async move {
             // A timer cancels a call at its deadline. After a process pause, the actor may receive an expired
             // call before that timer fires.
-            let Some(session) = session.ok().filter(|_| Instant::now() < until) else {
-                return Reply { membership_index: 0, result: Err(Failure::NotLeader) };
+            let session = match session {
+                Ok(session) if Instant::now() < deadline => session,
+                _ => return Reply { membership_index: 0, result: Err(Failure::NotLeader) },
             };
-            let work = async {
-                match request.msg {
-                    Call::Write(command) => session.write(command).await,
-                    Call::Read(query) => session.read(query).await,
-                    Call::Change { remove, add } => {
-                        // Boxed, because this future is large and rare, and would enlarge the future of every
-                        // call.
-                        let changed = Box::pin(change(&session, remove.as_deref(), add.as_deref(), until));
-                        changed.await.map(|()| Bytes::new())
-                    }
-                }
+
+            let result = match timeout_at(deadline, execute(&session, request.msg, deadline)).await {
+                Ok(result) => result,
+                Err(_) => Err(Failure::Unknown("timed out waiting for a quorum".to_owned())),
             };
-            let late = |_| Err(Failure::Unknown("timed out waiting for a quorum".to_owned()));
-            let result = timeout_at(until, work).await.unwrap_or_else(late);
             Reply { membership_index: session.membership_index(), result }
         })
+    }
+}
+
+async fn execute(session: &Session, call: Call, deadline: Instant) -> Result<Bytes, Failure> {
+    match call {
+        Call::Write(command) => session.write(command).await,
+        Call::Read(query) => session.read(query).await,
+        Call::Change { remove, add } => {
+            // Boxed, because this future is large and rare, and would enlarge the future of every call.
+            Box::pin(change(session, remove.as_deref(), add.as_deref(), deadline)).await?;
+            Ok(Bytes::new())
+        }
     }
 }
 
@@ -264,7 +293,7 @@ impl Handler<Inquiry> for Server {
     fn handle(&mut self, _: Inquiry, _: &mut Context<Self>) -> Self::Result {
         MessageResult(match &*self.current.borrow() {
             Ok(session) => session.state(),
-            Err((id, why)) => State {
+            Err(NotRunning { id, reason }) => State {
                 id: *id,
                 group: None,
                 initial_voters: Vec::new(),
@@ -274,7 +303,7 @@ impl Handler<Inquiry> for Server {
                 log: None,
                 voters: Vec::new(),
                 membership_index: 0,
-                problem: Some(why.clone()),
+                problem: Some(reason.clone()),
             },
         })
     }
@@ -286,12 +315,11 @@ impl Handler<BeforeLeave> for Server {
     fn handle(&mut self, leave: BeforeLeave, _: &mut Context<Self>) -> Self::Result {
         let session = self.session();
         Box::pin(async move {
-            if let Ok(session) = session {
-                let for_transfer = (leave.within / 5).min(session.timing.absence());
-                let until = Instant::from_std(leave.deadline) - for_transfer;
-                wait_for_rejoining_voters(&session, until).await;
-                session.transfer_leadership(leave.within).await;
-            }
+            let Ok(session) = session else { return };
+            let reserved_for_transfer = (leave.within / 5).min(session.timing.response_timeout());
+            let deadline = Instant::from_std(leave.deadline) - reserved_for_transfer;
+            wait_for_rejoining_voters(&session, deadline).await;
+            session.transfer_leadership(leave.within).await;
         })
     }
 }

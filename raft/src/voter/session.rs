@@ -20,7 +20,7 @@ use super::panics::TaskPanics;
 use super::peer_types::PeerTypes;
 use super::random::Random;
 use super::reversions::Reversions;
-use super::types::{Command, Types};
+use super::types::{Command, Outcome, Types};
 use super::{Timing, VoterBuilder, stored_types};
 use crate::group::Group;
 use crate::messages::{Failure, State, VoterEntry};
@@ -61,11 +61,14 @@ impl Store {
         let new_types = stored_types::check(&contents, &codec)?;
         let machine = Machine::new(codec, disk.clone(), contents.snapshot)
             .map_err(|why| format!("contains a state that this application cannot decode: {why}"))?;
+
         // Written last, so that a failed start leaves the file usable by the previous release.
         if let Some(types) = new_types {
             let written = disk.write(Write::Types(types)).await;
+            // The caller names the file itself.
             written.map_err(|error| error.to_string().trim_start_matches("its file ").to_owned())?;
         }
+
         let log = Log::new(disk.clone(), contents.vote, contents.purged, contents.entries);
         Ok(Self { id: contents.id, disk, log, machine })
     }
@@ -91,7 +94,7 @@ pub(super) struct Session {
     pub(super) next_snapshot: Notify,
     /// A description of the condition that the group's bootstrap is waiting for. It applies only while the
     /// log is empty.
-    pub(super) waits_for: RefCell<Option<String>>,
+    pub(super) bootstrap_obstacle: RefCell<Option<String>>,
     /// Whether this voter has seen another voter's log, or a message for a previous file of this node. It
     /// applies only while the log is empty.
     pub(super) has_seen_group: Cell<bool>,
@@ -106,43 +109,46 @@ impl Session {
         let VoterBuilder { group, timing, codec, .. } = settings;
         let random = Random::of(group);
         let store = Store::open(settings.open.clone(), owner.clone(), *codec, random.clone()).await?;
-        let config = Arc::new(openraft::Config { cluster_name: owner.group.clone(), ..timing.config() });
-        let (log, machine) = (store.log.clone(), store.machine.clone());
-        let retention = REFUSAL_RETENTION.max(2 * timing.absence());
+
+        let retention = REFUSAL_RETENTION.max(2 * timing.response_timeout());
         let peer_types = Arc::new(PeerTypes::new(group.name.clone(), settings.types.clone(), retention));
         let reversions = Arc::<Reversions>::default();
         let network = Network {
             group: group.clone(),
-            log: log.clone(),
+            log: store.log.clone(),
             peer_types: peer_types.clone(),
             reversions: reversions.clone(),
         };
+
+        let config = Arc::new(openraft::Config { cluster_name: owner.group.clone(), ..timing.config() });
+        let start = openraft::Raft::new(store.id, config, network, store.log.clone(), store.machine.clone());
         let panics = TaskPanics::default();
-        let start = random.clone().scope(openraft::Raft::new(store.id, config, network, log, machine));
-        match panics.scope(start).await {
-            Ok(raft) => Ok(Self {
-                raft,
-                store,
-                group: group.clone(),
-                name: owner.node.clone(),
-                initial_voters: settings.initial_voters.iter().cloned().collect(),
-                timing: *timing,
-                codec: *codec,
-                peer_types,
-                reversions,
-                panics,
-                random,
-                changing: Mutex::default(),
-                next_snapshot: Notify::new(),
-                waits_for: RefCell::default(),
-                has_seen_group: Cell::new(false),
-                last_flushed: Cell::new(tokio::time::Instant::now()),
-            }),
+        let raft = match panics.scope(random.clone().scope(start)).await {
+            Ok(raft) => raft,
             Err(error) => {
                 store.disk.close().await;
-                Err(format!("cannot be used to start Raft: {}", reason(&error)))
+                return Err(format!("cannot be used to start Raft: {}", reason(&error)));
             }
-        }
+        };
+
+        Ok(Self {
+            raft,
+            store,
+            group: group.clone(),
+            name: owner.node.clone(),
+            initial_voters: settings.initial_voters.iter().cloned().collect(),
+            timing: *timing,
+            codec: *codec,
+            peer_types,
+            reversions,
+            panics,
+            random,
+            changing: Mutex::default(),
+            next_snapshot: Notify::new(),
+            bootstrap_obstacle: RefCell::default(),
+            has_seen_group: Cell::new(false),
+            last_flushed: Cell::new(tokio::time::Instant::now()),
+        })
     }
 
     pub(super) async fn close(&self) {
@@ -153,7 +159,7 @@ impl Session {
     /// Checks that the voter on the named member has a compatible command type.
     pub(super) async fn check_commands_of(&self, name: &str) -> Result<(), String> {
         let peer = self.group.peer(name)?;
-        let checked = self.peer_types.require(&peer, Part::Command, self.timing.absence()).await;
+        let checked = self.peer_types.require(&peer, Part::Command, self.timing.response_timeout()).await;
         checked.map_err(|error| error.to_string())
     }
 
@@ -163,32 +169,36 @@ impl Session {
     }
 
     /// Logs each leader change until openraft stops, and returns the reason why it stopped.
-    pub(super) async fn end(&self) -> String {
-        let (mut changes, mut last) = (self.raft.server_metrics(), None);
-        let log_leaders = async {
-            while changes.changed().await.is_ok() {
-                let now = changes.borrow_watched();
-                let leader = now.current_leader.and_then(|id| now.membership_config.get_node(&id));
-                if let Some(leader) = leader.filter(|_| last != Some(now.vote)) {
-                    last = Some(now.vote);
-                    let (group, leader, term) = (&*self.group.name, &leader.name, now.vote.leader_id.term);
-                    tracing::info!(group, %leader, term, "new leader elected");
-                }
-            }
-        };
-        log_leaders.await;
+    pub(super) async fn wait_until_stopped(&self) -> String {
+        self.log_leader_changes().await;
         match self.metrics(|metrics| metrics.running_state.clone()) {
             Err(fatal) => reason(&fatal),
             Ok(()) => reason(&Fatal::Panicked),
         }
     }
 
+    async fn log_leader_changes(&self) {
+        let mut changes = self.raft.server_metrics();
+        let mut logged_vote = None;
+        while changes.changed().await.is_ok() {
+            let metrics = changes.borrow_watched();
+            let leader = metrics.current_leader.and_then(|id| metrics.membership_config.get_node(&id));
+            if let Some(leader) = leader
+                && logged_vote != Some(metrics.vote)
+            {
+                logged_vote = Some(metrics.vote);
+                let term = metrics.vote.leader_id.term;
+                tracing::info!(group = &*self.group.name, leader = %leader.name, term, "new leader elected");
+            }
+        }
+    }
+
     pub(super) async fn write(&self, command: Bytes) -> Result<Bytes, Failure> {
         // An invalid command in the log would stop every voter.
-        check_length(&command)
-            .and_then(|()| (self.codec.check_command)(&command))
-            .map_err(Failure::Refused)?;
-        let outcome = self.raft.client_write(Command(command)).await?.data.0;
+        check_length(&command).map_err(Failure::Refused)?;
+        (self.codec.check_command)(&command).map_err(Failure::Refused)?;
+
+        let Outcome(outcome) = self.raft.client_write(Command(command)).await?.data;
         outcome.map_err(|why| {
             Failure::Unknown(format!("the command was applied, but its outcome cannot be sent: {why}"))
         })
@@ -213,21 +223,22 @@ impl Session {
             let matched = metrics.replication.as_ref()?;
             others.filter(|id| self.is_responsive(metrics, *id)).max_by_key(|id| matched.get(id))
         });
-        if let Some(successor) = successor
-            && self.raft.trigger().transfer_leader(successor).await.is_ok()
-        {
-            let is_over =
-                |now: &RaftMetrics<Types>| now.current_leader.is_some_and(|leader| leader != now.id);
-            let wait = self.raft.wait(Some(within.min(self.timing.absence())));
-            let _ = wait.metrics(is_over, "a successor").await;
+        let Some(successor) = successor else { return };
+        if self.raft.trigger().transfer_leader(successor).await.is_err() {
+            return;
         }
+
+        let has_other_leader =
+            |metrics: &RaftMetrics<Types>| metrics.current_leader.is_some_and(|leader| leader != metrics.id);
+        let timeout = within.min(self.timing.response_timeout());
+        let _ = self.raft.wait(Some(timeout)).metrics(has_other_leader, "a successor").await;
     }
 
     /// Returns `true` if the voter `id` has recently acknowledged a heartbeat from this voter. Only a leader
     /// sends heartbeats. Always returns `true` for this voter's own id.
     pub(super) fn is_responsive(&self, metrics: &RaftMetrics<Types>, id: u64) -> bool {
-        let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
-        id == metrics.id || last.is_some_and(|last| last.elapsed() < self.timing.absence())
+        let last_ack = metrics.heartbeat.as_ref().and_then(|acks| acks.get(&id)?.as_ref());
+        id == metrics.id || last_ack.is_some_and(|time| time.elapsed() < self.timing.response_timeout())
     }
 
     /// Returns the id of the group that the log belongs to.
@@ -238,9 +249,9 @@ impl Session {
     /// Returns the names of all voters that this node knows of: the node itself, the configured initial
     /// voters, and the voters recorded in the log.
     pub(super) fn known_voters(&self) -> Vec<String> {
-        let listed = self.state().voters.into_iter().map(|voter| voter.name);
-        let names: BTreeSet<_> =
-            listed.chain(self.initial_voters.clone()).chain([self.name.clone()]).collect();
+        let mut names: BTreeSet<_> = self.state().voters.into_iter().map(|voter| voter.name).collect();
+        names.extend(self.initial_voters.iter().cloned());
+        names.insert(self.name.clone());
         names.into_iter().collect()
     }
 
@@ -248,63 +259,77 @@ impl Session {
         self.metrics(|metrics| metrics.membership_config.log_id().index().unwrap_or(0))
     }
 
+    /// Returns this voter's response to an `Inquiry`.
     pub(super) fn state(&self) -> State {
-        let (group, membership_index) = (self.group_id(), self.membership_index());
-        let last = self.raft.data_metrics().borrow_watched().last_log;
+        let group = self.group_id();
+        let membership_index = self.membership_index();
+        let last_entry = self.raft.data_metrics().borrow_watched().last_log;
+
         self.metrics(|metrics| {
-            let list = &metrics.membership_config;
-            let role = match metrics.state {
-                ServerState::Leader => Role::Leader,
-                _ if list.get_node(&metrics.id).is_none() => Role::Spare,
-                ServerState::Follower => Role::Follower,
-                ServerState::Candidate => Role::Candidate,
-                ServerState::Learner => Role::Learner,
-                ServerState::Shutdown => Role::Failed,
-            };
-            let has_majority = list.voter_ids().all(|id| id == metrics.id)
-                || metrics.last_quorum_acked.is_some_and(|last| last.elapsed() < self.timing.lease());
-            let lag = |id| {
-                let matched = metrics.replication.as_ref()?.get(id)?;
-                Some(metrics.last_log_index.next_index().saturating_sub(matched.next_index()))
-            };
-            let (first, applied) = (metrics.purged.next_index(), metrics.last_applied.index());
+            let role = role(metrics);
+            let log = last_entry.map(|last| status::Log {
+                first: metrics.purged.next_index(),
+                last: last.index,
+                last_term: last.leader_id.term,
+                applied: metrics.last_applied.index(),
+            });
             State {
                 id: metrics.id,
                 group,
                 initial_voters: self.initial_voters.clone(),
                 role,
-                is_leader: role == Role::Leader && has_majority,
+                is_leader: role == Role::Leader && self.has_quorum(metrics),
                 term: metrics.current_term,
-                log: last.map(|last| status::Log {
-                    first,
-                    last: last.index,
-                    last_term: last.leader_id.term,
-                    applied,
-                }),
-                voters: list
-                    .nodes()
-                    .map(|(id, node)| VoterEntry { id: *id, name: node.name.clone(), lag: lag(id) })
-                    .collect(),
+                log,
+                voters: voter_entries(metrics),
                 membership_index,
-                problem: self
-                    .waits_for
-                    .borrow()
-                    .clone()
-                    .filter(|_| group.is_none())
-                    .or(self.store.machine.problem())
-                    .or(self.peer_types.problem())
-                    .or(self.reversions.problem()),
+                problem: self.problem(group.is_some()),
             }
         })
     }
+
+    fn has_quorum(&self, metrics: &RaftMetrics<Types>) -> bool {
+        let is_only_voter = metrics.membership_config.voter_ids().all(|id| id == metrics.id);
+        is_only_voter || metrics.last_quorum_acked.is_some_and(|time| time.elapsed() < self.timing.lease())
+    }
+
+    /// Returns the first of this voter's current problems.
+    fn problem(&self, has_log: bool) -> Option<String> {
+        let bootstrap_obstacle = if has_log { None } else { self.bootstrap_obstacle.borrow().clone() };
+        bootstrap_obstacle
+            .or(self.store.machine.problem())
+            .or(self.peer_types.problem())
+            .or(self.reversions.problem())
+    }
+}
+
+fn role(metrics: &RaftMetrics<Types>) -> Role {
+    match metrics.state {
+        ServerState::Leader => Role::Leader,
+        _ if metrics.membership_config.get_node(&metrics.id).is_none() => Role::Spare,
+        ServerState::Follower => Role::Follower,
+        ServerState::Candidate => Role::Candidate,
+        ServerState::Learner => Role::Learner,
+        ServerState::Shutdown => Role::Failed,
+    }
+}
+
+fn voter_entries(metrics: &RaftMetrics<Types>) -> Vec<VoterEntry> {
+    let lag_of = |id| {
+        let matched = metrics.replication.as_ref()?.get(id)?;
+        Some(metrics.last_log_index.next_index().saturating_sub(matched.next_index()))
+    };
+    let nodes = metrics.membership_config.nodes();
+    nodes.map(|(id, node)| VoterEntry { id: *id, name: node.name.clone(), lag: lag_of(id) }).collect()
 }
 
 /// Returns a concise reason why openraft stopped. openraft reports a storage error only as a string, which
 /// starts with a dump of the failed operation. This function removes the dump.
 fn reason(fatal: &Fatal<Types>) -> String {
     let text = fatal.to_string();
-    match text.split_once(&format!("{}: ", std::any::type_name::<std::io::Error>())) {
-        Some((_, of_store)) => of_store.to_owned(),
+    let end_of_dump = format!("{}: ", std::any::type_name::<std::io::Error>());
+    match text.split_once(&end_of_dump) {
+        Some((_, storage_error)) => storage_error.to_owned(),
         None => format!("openraft stopped: {text}"),
     }
 }

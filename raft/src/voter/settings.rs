@@ -18,16 +18,20 @@ pub(super) async fn watch(session: &Session) -> ! {
     let mut published: Option<Arc<MissingVoters>> = None;
     loop {
         sleep(CHECK_INTERVAL).await;
+
         let members = session.state().voters;
         if session.initial_voters.iter().all(|name| members.iter().any(|member| member.name == *name)) {
             published = None;
             continue;
         }
-        let status = Status::gather(&session.group, session.known_voters(), session.timing.absence()).await;
+
+        let status =
+            Status::gather(&session.group, session.known_voters(), session.timing.response_timeout()).await;
         let missing = MissingVoters::new(status.name, status.missing_voters);
         if status.leader.is_none() || missing.as_ref() == published.as_deref() {
             continue;
         }
+
         if let Some(missing) = &missing {
             tracing::warn!(
                 name: LogCause::RaftVoters.event_name(),
@@ -37,6 +41,9 @@ pub(super) async fn watch(session: &Session) -> ! {
                 "the application lists voters that are not in the group"
             );
         }
-        published = missing.zip(session.group.node().ok()).map(|(missing, node)| missing.publish(&node));
+        published = match (missing, session.group.node()) {
+            (Some(missing), Ok(node)) => Some(missing.publish(&node)),
+            _ => None,
+        };
     }
 }

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::codec::Codec;
 use super::disk::Contents;
-use crate::schemas::Part;
+use super::types::Command;
+use crate::schemas::{Part, Schemas};
 
 /// The schemas that are stored in a voter's file. They describe the commands in the log and the state in the
 /// snapshot.
@@ -24,30 +25,35 @@ pub(super) struct StoredTypes {
 /// error string is worded to follow the prefix "the voter's file".
 pub(super) fn check(contents: &Contents, codec: &Codec) -> Result<Option<StoredTypes>, String> {
     let schemas = (codec.schemas)();
-    let mut own =
+    let mut current =
         StoredTypes { command: schemas.description(Part::Command), state: schemas.description(Part::State) };
-    let Some(stored) = &contents.types else { return Ok(Some(own)) };
-    let compare = |part, description| {
-        schemas.check(part, Some(description)).map_err(|difference| {
-            format!("was written with an incompatible {part} type: {difference}; restore the previous type")
-        })
-    };
-    let commands = || {
-        contents.entries.iter().filter_map(|entry| match &entry.payload {
-            EntryPayload::Normal(command) => Some(&command.0),
-            _ => None,
-        })
-    };
-    if own.command != stored.command && commands().next().is_some() {
-        compare(Part::Command, &stored.command)?;
+    let Some(stored) = &contents.types else { return Ok(Some(current)) };
+
+    if current.command != stored.command && commands(contents).next().is_some() {
+        check_compatible(&schemas, Part::Command, &stored.command)?;
         // After a rollback, the log may contain an enum variant that the current command type lacks. Keep the
         // stored schema in that case, so that a later release cannot misread the variant as a different one.
-        if commands().any(|command| (codec.check_command)(command).is_err()) {
-            own.command = stored.command.clone();
+        if commands(contents).any(|command| (codec.check_command)(command).is_err()) {
+            current.command = stored.command.clone();
         }
     }
     if contents.snapshot.is_some() {
-        compare(Part::State, &stored.state)?;
+        check_compatible(&schemas, Part::State, &stored.state)?;
     }
-    Ok(Some(own).filter(|own| own != stored))
+
+    Ok((current != *stored).then_some(current))
+}
+
+fn check_compatible(schemas: &Schemas, part: Part, stored: &Bytes) -> Result<(), String> {
+    schemas.check(part, Some(stored)).map_err(|difference| {
+        format!("was written with an incompatible {part} type: {difference}; restore the previous type")
+    })
+}
+
+/// Returns the encoded commands in the file's log.
+fn commands(contents: &Contents) -> impl Iterator<Item = &Bytes> {
+    contents.entries.iter().filter_map(|entry| match &entry.payload {
+        EntryPayload::Normal(Command(bytes)) => Some(bytes),
+        _ => None,
+    })
 }

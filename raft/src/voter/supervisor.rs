@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::disk::Owner;
-use super::server::{Current, Server};
+use super::server::{Current, NotRunning, Server};
 use super::session::Session;
 use super::{Voter, VoterBuilder, VoterError, bootstrap, changes, compaction, panics, readiness, settings};
 
@@ -36,90 +36,114 @@ pub(super) fn prepare(
 ) -> Result<(Run, BoxFuture<'static, Result<Voter, VoterError>>), VoterError> {
     settings.check()?;
     let owner = settings.owner()?;
-    let (report, started) = oneshot::channel();
-    let run: Run = Box::new(|| Box::pin(run(settings, owner, report)));
-    let gone = |_| Err(VoterError::Thread("the thread exited immediately".to_owned()));
-    Ok((run, Box::pin(async move { started.await.unwrap_or_else(gone) })))
+
+    let (report, startup) = oneshot::channel();
+    let task: Run = Box::new(|| Box::pin(run(settings, owner, report)));
+    let startup = async move {
+        startup.await.unwrap_or_else(|_| Err(VoterError::Thread("the thread exited immediately".to_owned())))
+    };
+    Ok((task, Box::pin(startup)))
 }
 
+/// Starts the voter, reports the result of the startup, and supervises the voter until it is stopped.
 async fn run(settings: VoterBuilder, owner: Owner, report: oneshot::Sender<Result<Voter, VoterError>>) {
     let session = match Session::start(&settings, &owner).await {
         Ok(session) => Rc::new(session),
-        Err(why) => return drop(report.send(Err(settings.error_of_file(why)))),
+        Err(why) => {
+            let _ = report.send(Err(settings.file_error(why)));
+            return;
+        }
     };
+
     let current: Current = Rc::new(RefCell::new(Ok(session.clone())));
     let serve = |node| Server::serve(&node, &settings, current.clone()).ok();
     let Some(serving) = settings.group.node().ok().and_then(serve) else {
         session.close().await;
-        return drop(report.send(Err(VoterError::Stopped)));
+        let _ = report.send(Err(VoterError::Stopped));
+        return;
     };
-    let ((stop, stopped), (_ends, ended)) = (oneshot::channel(), oneshot::channel());
+
+    let (stop, stop_request) = oneshot::channel();
+    // `Voter::stop` waits until this function returns and drops the sender.
+    let (_end_guard, ended) = oneshot::channel();
     let is_ready = Arc::new(AtomicBool::new(false));
-    let readiness = ReadinessCheck::new(format!("the Raft voter of {:?}", &*settings.group.name), {
-        let is_ready = is_ready.clone();
-        move || is_ready.load(Relaxed)
-    });
-    drop(report.send(Ok(Voter { stop, ended, readiness })));
-    let node_ends = async {
-        while settings.group.node().is_ok() {
-            sleep(NODE_CHECK_INTERVAL).await;
-        }
-    };
-    let end = async {
-        tokio::select! {
-            _ = stopped => {}
-            () = node_ends => {}
-        }
-    };
-    if let Err(why) = panics::catch(supervise(&settings, &owner, session, &current, &is_ready, end)).await {
-        tracing::error!(
-            group = &*settings.group.name,
-            why,
-            "the voter's supervisor panicked; the voter has stopped"
-        );
+    let readiness = readiness_check(&settings, is_ready.clone());
+    let _ = report.send(Ok(Voter { stop, ended, readiness }));
+
+    let stop_signal = wait_for_stop(&settings, stop_request);
+    let supervision = supervise(&settings, &owner, session, &current, &is_ready, stop_signal);
+    if let Err(why) = panics::catch(supervision).await {
+        let group = &*settings.group.name;
+        tracing::error!(group, why, "the voter's supervisor panicked; the voter has stopped");
     }
     drop(serving);
 }
 
+fn readiness_check(settings: &VoterBuilder, is_ready: Arc<AtomicBool>) -> ReadinessCheck {
+    let name = format!("the Raft voter of {:?}", &*settings.group.name);
+    ReadinessCheck::new(name, move || is_ready.load(Relaxed))
+}
+
+/// Waits until the application stops or drops the voter, or the node stops.
+async fn wait_for_stop(settings: &VoterBuilder, stop_request: oneshot::Receiver<()>) {
+    let node_stop = async {
+        while settings.group.node().is_ok() {
+            sleep(NODE_CHECK_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        _ = stop_request => {}
+        () = node_stop => {}
+    }
+}
+
+/// Runs `session`, and a new session after each failure, until `stop_signal` resolves.
 async fn supervise(
     settings: &VoterBuilder,
     owner: &Owner,
     mut session: Rc<Session>,
     current: &Current,
     is_ready: &AtomicBool,
-    end: impl Future<Output = ()>,
+    stop_signal: impl Future<Output = ()>,
 ) {
-    let (mut end, mut backoff) = (pin!(end), Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF));
+    let mut stop_signal = pin!(stop_signal);
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
-        let (since, id) = (Instant::now(), session.store.id);
+        let start = Instant::now();
+        let id = session.store.id;
         let failure = tokio::select! {
-            ended = panics::catch(work(&session, settings.log_size, is_ready)) => Some(ended.unwrap_or_else(|panic| panic)),
-            () = &mut end => None,
+            result = panics::catch(work(&session, settings.log_size, is_ready)) => match result {
+                Ok(reason) | Err(reason) => Some(reason),
+            },
+            () = &mut stop_signal => None,
         };
+
         if failure.is_none() && settings.group.node().is_ok() {
             session.transfer_leadership(Duration::MAX).await;
         }
-        *current.borrow_mut() =
-            Err((id, failure.clone().unwrap_or_else(|| "the voter has stopped".to_owned())));
+        let reason = failure.clone().unwrap_or_else(|| "the voter has stopped".to_owned());
+        *current.borrow_mut() = Err(NotRunning { id, reason });
         is_ready.store(false, Relaxed);
         session.close().await;
+
         let Some(mut why) = failure else { return };
-        if since.elapsed() > MAX_BACKOFF {
+        if start.elapsed() > MAX_BACKOFF {
             backoff.reset();
         }
         session = loop {
-            let pause = backoff.next_delay();
-            tracing::error!(group = &*settings.group.name, why, again_in = ?pause, "the voter has failed");
+            let delay = backoff.next_delay();
+            tracing::error!(group = &*settings.group.name, why, again_in = ?delay, "the voter has failed");
             tokio::select! {
-                () = sleep(pause) => {}
-                () = &mut end => return,
+                () = sleep(delay) => {}
+                () = &mut stop_signal => return,
             }
-            match panics::catch(Session::start(settings, owner)).await {
+
+            why = match panics::catch(Session::start(settings, owner)).await {
                 Ok(Ok(session)) => break Rc::new(session),
-                Ok(Err(of_file)) => why = format!("its file {of_file}"),
-                Err(panic) => why = panic,
-            }
-            *current.borrow_mut() = Err((id, why.clone()));
+                Ok(Err(file_problem)) => format!("its file {file_problem}"),
+                Err(panic) => panic,
+            };
+            *current.borrow_mut() = Err(NotRunning { id, reason: why.clone() });
         };
         *current.borrow_mut() = Ok(session.clone());
     }
@@ -133,7 +157,7 @@ async fn work(session: &Session, log_size: usize, is_ready: &AtomicBool) -> Stri
     };
     tokio::select! {
         biased;
-        why = session.end() => why,
+        why = session.wait_until_stopped() => why,
         panic = session.panics.first() => panic,
         never = membership => never,
         never = readiness::watch(session, is_ready) => never,
