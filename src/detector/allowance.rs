@@ -27,6 +27,9 @@ use crate::wire::packet::packing::PART_OVERHEAD;
 /// length.
 const MAX_MESSAGE_LEN: usize = 1024;
 
+/// Size of a packet's message count, in bytes.
+const MESSAGE_COUNT_LEN: usize = 1;
+
 /// Limits the total bytes that this node sends in response to one received datagram.
 #[derive(Clone, Copy, Debug)]
 #[doc(alias = "amplification limit")]
@@ -45,11 +48,11 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// Creates the response budget for a received datagram of `len` bytes. `around` is the packet overhead of
-    /// each response, in bytes.
-    pub fn new(len: usize, around: usize) -> Self {
-        let around = around + 1 + PART_OVERHEAD;
-        Self { wire: Wire::default(), left: len, around, filled: false, relayed: false }
+    /// Creates the response budget for a received datagram of `len` bytes. `packet_overhead` is the overhead
+    /// of each response, in bytes.
+    pub fn new(len: usize, packet_overhead: usize) -> Self {
+        let overhead = packet_overhead + MESSAGE_COUNT_LEN + PART_OVERHEAD;
+        Self { wire: Wire::default(), left: len, around: overhead, filled: false, relayed: false }
     }
 
     /// Sets the wire format of the responses.
@@ -60,53 +63,67 @@ impl Allowance {
     /// Deducts the size of the ack for the ping `seq` from the response budget. Returns whether the ack may
     /// carry the application payload and membership updates.
     ///
-    /// `member` is `true` if the ping came from a member at its known address.
+    /// `is_member` is `true` if the ping came from a member at its known address.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::TooMuchAsked`] if the budget is exhausted. A member's first ping in a
     /// datagram is always acknowledged.
-    pub fn ping(&mut self, seq: u32, member: bool) -> Result<Piggyback, ProbeDropReason> {
-        let first = member && !self.filled;
-        self.filled |= member;
-        // During a label change, the ack may have a longer label than the ping.
-        let paid = self.pay(self.packet(&Message::Ack(Ack::bare(seq))));
-        if !first {
-            paid?;
+    pub fn ping(&mut self, seq: u32, is_member: bool) -> Result<Piggyback, ProbeDropReason> {
+        let ack = Message::Ack(Ack::bare(seq));
+        let ack_len = self.packet_len(&ack);
+        let charge_result = self.charge(ack_len);
+
+        // A member's first ack is sent even if it exceeds the budget. During a label change, the ack may have
+        // a longer label than the ping.
+        if is_member && !self.filled {
+            self.filled = true;
+            return Ok(Piggyback::Yes);
         }
-        Ok(if first { Piggyback::Yes } else { Piggyback::No })
+        charge_result?;
+        Ok(Piggyback::No)
     }
 
     /// Charges the response budget for the packets that this node sends to handle an indirect ping request.
     ///
-    /// `own` is the local node. `member` is `true` if the request came from a member at its known address.
+    /// `is_member` is `true` if the request came from a member at its known address.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::TooMuchAsked`] if the budget is exhausted.
     pub fn indirect_ping(
         &mut self,
         request: &IndirectPing,
-        own: &NodeId,
-        member: bool,
+        local_id: &NodeId,
+        is_member: bool,
     ) -> Result<(), ProbeDropReason> {
         let seq = request.seq;
-        let nack = self.packet(&Message::Nack(Nack { seq }));
-        if !member {
-            return self.pay(nack);
+        let nack_len = self.packet_len(&Message::Nack(Nack { seq }));
+        if !is_member {
+            return self.charge(nack_len);
         }
-        if !std::mem::replace(&mut self.relayed, true) {
+
+        // A member's first request is free.
+        if !self.relayed {
+            self.relayed = true;
             return Ok(());
         }
-        let ping = Ping { seq: u32::MAX, target: request.target.clone(), from: own.clone() };
+
+        // The sequence number of the relayed ping is not known yet, so assume the largest.
+        let ping = Ping { seq: u32::MAX, target: request.target.clone(), from: local_id.clone() };
+        let ping_len = self.packet_len(&Message::Ping(ping));
         let ack = Message::Ack(Ack::bare(seq));
-        self.pay(self.packet(&Message::Ping(ping)) + nack + self.packet(&ack))
+        let ack_len = self.packet_len(&ack);
+        self.charge(ping_len + nack_len + ack_len)
     }
 
     /// Returns the length of a packet that contains only `message`.
-    fn packet(&self, message: &Message) -> usize {
-        self.around + self.wire.encode(message, &mut [0; MAX_MESSAGE_LEN]).unwrap_or(MAX_MESSAGE_LEN)
+    fn packet_len(&self, message: &Message) -> usize {
+        let mut buffer = [0; MAX_MESSAGE_LEN];
+        let message_len = self.wire.encode(message, &mut buffer).unwrap_or(MAX_MESSAGE_LEN);
+        self.around + message_len
     }
 
-    fn pay(&mut self, bytes: usize) -> Result<(), ProbeDropReason> {
+    /// Deducts `bytes` from the budget. Leaves the budget unchanged if it is too small.
+    fn charge(&mut self, bytes: usize) -> Result<(), ProbeDropReason> {
         self.left = self.left.checked_sub(bytes).ok_or(ProbeDropReason::TooMuchAsked)?;
         Ok(())
     }
@@ -129,6 +146,7 @@ mod tests {
         IndirectPing { seq, target: NodeId::new("m", 7), addr, from: NodeId::new("x", 1) }
     }
 
+    /// Returns the length of the packet that contains `messages`.
     fn len(envelope: &Envelope, messages: &[Message]) -> usize {
         let mut buf = vec![0; 65_000];
         let mut packer = Packer::new(envelope, &mut buf);
@@ -137,14 +155,17 @@ mod tests {
     }
 
     /// Returns combinations of label, sequence number and request count, from small to large.
-    fn cases() -> impl Iterator<Item = (Envelope, u32, usize)> {
-        let labels = [0, 1, 40, 255].map(|len| Envelope::new(&"l".repeat(len)).unwrap());
-        labels.into_iter().flat_map(|envelope| {
-            [1, 1000, u32::MAX].into_iter().flat_map(move |seq| {
-                let envelope = envelope.clone();
-                [1, 2, 3, 40, 255].map(move |count| (envelope.clone(), seq, count))
-            })
-        })
+    fn cases() -> Vec<(Envelope, u32, usize)> {
+        let mut cases = Vec::new();
+        for label_len in [0, 1, 40, 255] {
+            let envelope = Envelope::new(&"l".repeat(label_len)).unwrap();
+            for seq in [1, 1000, u32::MAX] {
+                for count in [1, 2, 3, 40, 255] {
+                    cases.push((envelope.clone(), seq, count));
+                }
+            }
+        }
+        cases
     }
 
     #[test]
@@ -171,9 +192,9 @@ mod tests {
 
     #[test]
     fn member_gets_payload_and_updates_once_per_datagram() {
-        let mut allowance = Allowance::new(1000, 2);
-        let answers = [false, true, true, false].map(|member| allowance.ping(1, member));
         use Piggyback::{No, Yes};
+        let mut allowance = Allowance::new(1000, 2);
+        let answers = [false, true, true, false].map(|is_member| allowance.ping(1, is_member));
         assert_eq!(answers, [Ok(No), Ok(Yes), Ok(No), Ok(No)]);
     }
 

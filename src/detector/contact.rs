@@ -27,15 +27,18 @@ impl LastContact {
     /// This is the duration of one failed probe plus the minimum suspicion timeout. The result is capped at
     /// [`Config::frozen_limit`].
     pub fn limit(config: &Config, members: usize) -> Duration {
-        let usual = config.suspicion_base() + Bounds::new(config, members).shortest();
-        config.frozen_limit().map_or(usual, |limit| limit.min(usual))
+        let limit = config.suspicion_base() + Bounds::new(config, members).shortest();
+        match config.frozen_limit() {
+            Some(frozen_limit) => limit.min(frozen_limit),
+            None => limit,
+        }
     }
 
     /// Records an ack for a ping that was sent at `sent`.
     pub fn answered(&mut self, sent: Instant, now: Instant, config: &Config, members: usize) {
-        let silent =
-            self.last.is_some_and(|last| sent.saturating_duration_since(last) > Self::limit(config, members));
-        if silent {
+        if let Some(last) = self.last
+            && sent.saturating_duration_since(last) > Self::limit(config, members)
+        {
             self.doubt(now, config, members);
         }
         self.last = self.last.max(Some(sent));
@@ -50,8 +53,10 @@ impl LastContact {
     /// Returns `true` if this node can be certain that no peer has declared it dead. This requires recent
     /// contact with a peer.
     pub fn is_sure(&self, now: Instant, config: &Config, members: usize) -> bool {
-        let lately = |last| now.saturating_duration_since(last) <= Self::limit(config, members);
-        self.last.is_some_and(lately) && self.doubtful_until.is_none_or(|until| now >= until)
+        let Some(last) = self.last else { return false };
+        let is_recent = now.saturating_duration_since(last) <= Self::limit(config, members);
+        let is_in_doubt = self.doubtful_until.is_some_and(|until| now < until);
+        is_recent && !is_in_doubt
     }
 }
 

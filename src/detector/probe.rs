@@ -1,6 +1,10 @@
 //! The failure detector, which schedules probes and evaluates their results (SWIM, section 3; Lifeguard,
 //! section IV).
 //!
+//! A probe round pings one member, the target. If no ack arrives in time, this node asks a few peers, the
+//! helpers, to ping the target too. It also pings the target over a stream (a TCP connection). A helper
+//! responds with the target's ack, or with a nack if it has received none.
+//!
 //! ```text
 //!                    ack                                    ack over UDP or the stream
 //!            ┌────────────────► alive                   ┌───────────────────────────► alive
@@ -18,6 +22,8 @@
 //! The ack timeout follows the measured round-trip time, up to `probe_timeout`. If most acks are slower than
 //! that, the timeout is three times the median round-trip time. An indirect ping is retried once if the
 //! helper does not respond. Each helper gets its own sequence number, so its response counts only once.
+//!
+//! The detector does no I/O. Its methods take a message or the current time, and return [`Action`]s.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -86,10 +92,15 @@ impl ProbeKind {
 /// sequence number is handled.
 #[derive(Clone, Copy, Debug)]
 enum ExpectedAnswer {
+    /// The direct ping of a probe round, or its ping over a stream.
     Direct(ProbeKind),
+    /// An indirect ping of a probe round. The number is the helper's index in that round.
     Helper(ProbeKind, usize),
+    /// A repeated ping of a probe round that has no helpers.
     Repeat(ProbeKind),
+    /// A ping that this node sent as another node's helper.
     Relay,
+    /// The ping of a liveness check, which follows a name conflict.
     Check,
     ApplicationPing(ApplicationPing),
 }
@@ -99,22 +110,28 @@ enum ExpectedAnswer {
 pub struct Detector {
     config: Arc<Config>,
     health: Awareness,
+    /// The round-trip time over all members.
     round_trip: RoundTrip,
+    /// The round-trip time and loss rate of each member.
     members: MemberRoundTrips,
     order: ProbeOrder,
     neighbour: Neighbour,
     missed_verdicts: MissedVerdicts,
     losses: RecentLosses,
     closes: Closes,
-    /// Start time of the next scheduled round, indexed by [`ProbeKind`].
+    /// Start time of the next random round and of the next neighbour round, indexed by [`ProbeKind`]. `None`
+    /// if that kind is disabled.
     next_probe: [Option<Instant>; 2],
     /// The round in progress, indexed by [`ProbeKind`].
     rounds: [Option<ProbeRound>; 3],
+    /// The pending pings, by sequence number.
     expected: SortedMap<u32, ExpectedAnswer>,
     late: LatePings,
     relays: RelayedPings,
     checks: LivenessChecks,
+    /// The timeouts of the application's pings, by sequence number.
     application_pings: TimerQueue<u32>,
+    /// Number of random rounds that started while this node was unhealthy.
     degraded: u64,
     /// The digest that this node's membership view had when it was last compared with a peer's digest. `None`
     /// if the two digests matched.
@@ -128,9 +145,14 @@ impl Detector {
     pub fn new(config: Arc<Config>, now: Instant, rng: &mut impl Rng) -> Self {
         let interval = config.probe_interval;
         let next_probe = [ProbeKind::Random, ProbeKind::Neighbour].map(|kind| {
-            let runs = kind == ProbeKind::Random || config.early_verdicts;
-            (runs && !interval.is_zero()).then(|| now + interval.mul_f64(rng.random::<f64>()))
+            let is_enabled = kind == ProbeKind::Random || config.early_verdicts;
+            if !is_enabled || interval.is_zero() {
+                return None;
+            }
+            let delay = interval.mul_f64(rng.random::<f64>());
+            Some(now + delay)
         });
+
         Self {
             health: Awareness::new(config.awareness_max_multiplier),
             round_trip: RoundTrip::default(),
@@ -168,7 +190,7 @@ impl Detector {
     /// Returns the send time of the most recent missed ping to the member `id`. A ping is missed if its probe
     /// round ended without a direct ack. Only the last few missed pings are remembered.
     pub fn missed_since(&self, id: &NodeId) -> Option<Instant> {
-        self.late.sent_to(id)
+        self.late.last_sent_to(id)
     }
 
     /// Returns `true` if the [missed ping](Self::missed_since) that was sent to the member `id` at `sent` has
@@ -209,6 +231,7 @@ impl Detector {
         if let Some(ping) = self.late.get(seq) {
             return Some(ping.to);
         }
+
         match self.expected.get(&seq)? {
             ExpectedAnswer::Direct(kind) | ExpectedAnswer::Repeat(kind) => {
                 self.rounds[*kind as usize].as_ref().map(|round| round.target.addr)
@@ -220,8 +243,8 @@ impl Detector {
 
     /// Adds a new member to the probe order. `mark` is the short hash of the member's name that
     /// [`MemberMap::mark`](crate::membership::member_map::MemberMap::mark) returns.
-    pub fn newcomer(&mut self, mark: u32, members: usize, rng: &mut impl Rng) {
-        self.order.insert(mark, members, rng);
+    pub fn newcomer(&mut self, mark: u32, member_count: usize, rng: &mut impl Rng) {
+        self.order.insert(mark, member_count, rng);
     }
 
     /// Resets the packet loss statistics of a member that has rejoined after being declared dead.
@@ -237,13 +260,13 @@ impl Detector {
 
     /// Returns the time at which [`Detector::on_time`] should next be called.
     pub fn due(&self) -> Option<Instant> {
-        let rounds = ProbeKind::ALL.map(|kind| match &self.rounds[kind as usize] {
+        let round_timers = ProbeKind::ALL.map(|kind| match &self.rounds[kind as usize] {
             Some(round) => Some(round.due()),
             None if kind == ProbeKind::Closed => self.closes.due(),
             None => self.next_probe[kind as usize],
         });
-        let ping = self.application_pings.next_due();
-        rounds.into_iter().chain([self.relays.due(), self.checks.due(), ping]).flatten().min()
+        let other_timers = [self.relays.due(), self.checks.due(), self.application_pings.next_due()];
+        round_timers.into_iter().chain(other_timers).flatten().min()
     }
 
     /// Handles all expired timers. A timer can start, advance or end a probe round, or cause a nack to be
@@ -254,13 +277,14 @@ impl Detector {
         self.checks_on_time(view, now, rng, &mut actions);
         self.application_pings_on_time(now, &mut actions);
         for kind in ProbeKind::ALL {
-            self.round_on_time(kind, view, now, rng, &mut actions);
+            self.advance_round(kind, view, now, rng, &mut actions);
+            self.start_round_if_due(kind, view, now, rng, &mut actions);
         }
         actions
     }
 
-    /// Advances or ends the current probe round of the given kind, and starts the next round if it is due.
-    fn round_on_time(
+    /// Ends the current round of the given kind or runs its next step, if either is due.
+    fn advance_round(
         &mut self,
         kind: ProbeKind,
         view: &View,
@@ -268,40 +292,62 @@ impl Detector {
         rng: &mut impl Rng,
         actions: &mut Actions,
     ) {
-        if let Some(round) = &self.rounds[kind as usize] {
-            match round.phase {
-                // This node was stalled, so the ack may still be unread. Discard the round.
-                _ if now > round.deadline + self.config.suspicion_base() / 2 => {
-                    self.end_round(kind);
-                    self.update_health(kind, 1);
-                }
-                _ if now >= round.deadline => self.fail(kind, actions),
-                ProbePhase::Direct(until) if now >= until => {
-                    self.send_indirect_pings(kind, view, now, rng, actions)
-                }
-                ProbePhase::Indirect(Some(again)) if now >= again => {
-                    self.repeat_indirect_pings(kind, view, actions)
-                }
-                ProbePhase::Alone { due, .. } if now >= due => {
-                    self.probe_alone(kind, view, now, rng, actions)
-                }
-                _ => {}
-            }
+        let Some(round) = &self.rounds[kind as usize] else { return };
+
+        if self.was_stalled(round.deadline, now) {
+            // The ack may still be unread, so discard the round without suspecting its target.
+            self.end_round(kind);
+            self.update_health(kind, 1);
+        } else if now >= round.deadline {
+            self.end_failed_round(kind, actions);
+        } else if now >= round.due() {
+            self.run_next_step(kind, view, now, rng, actions);
         }
+    }
+
+    /// Returns `true` if a timer that was set for `due` fires so late that this node must have been stalled.
+    fn was_stalled(&self, due: Instant, now: Instant) -> bool {
+        now > due + self.config.suspicion_base() / 2
+    }
+
+    fn start_round_if_due(
+        &mut self,
+        kind: ProbeKind,
+        view: &View,
+        now: Instant,
+        rng: &mut impl Rng,
+        actions: &mut Actions,
+    ) {
         if self.rounds[kind as usize].is_some() {
             return;
         }
+
         if kind == ProbeKind::Closed {
-            self.start(kind, view, now, rng, actions);
-        } else if let Some(at) = self.next_probe[kind as usize].filter(|at| now >= *at) {
-            // Skip the probes that were missed during a long round.
-            let next = at + self.config.probe_interval;
-            let next = if next > now { next } else { now + self.config.probe_interval };
-            // Align the neighbour probe with the random probe, so that the thread wakes once for both.
-            let random = self.next_probe[ProbeKind::Random as usize].filter(|at| *at > now);
-            self.next_probe[kind as usize] = Some(random.map_or(next, |random| random.min(next)));
-            self.start(kind, view, now, rng, actions);
+            // This kind has no schedule. The round starts if a closed connection provides a target.
+            self.start_round(kind, view, now, rng, actions);
+        } else if let Some(due) = self.next_probe[kind as usize]
+            && now >= due
+        {
+            self.schedule_next_round(kind, due, now);
+            self.start_round(kind, view, now, rng, actions);
         }
+    }
+
+    /// Schedules the round that follows the round which was due at `previous_due`.
+    fn schedule_next_round(&mut self, kind: ProbeKind, previous_due: Instant, now: Instant) {
+        let mut next_due = previous_due + self.config.probe_interval;
+        // Skip the probes that were missed during a long round.
+        if next_due <= now {
+            next_due = now + self.config.probe_interval;
+        }
+
+        // Align the neighbour probe with the random probe, so that the thread wakes once for both.
+        if let Some(random_due) = self.next_probe[ProbeKind::Random as usize]
+            && random_due > now
+        {
+            next_due = next_due.min(random_due);
+        }
+        self.next_probe[kind as usize] = Some(next_due);
     }
 
     /// Adds `delta` to the local health score if `kind` is a probe of a random member. Probes of the ring
@@ -348,92 +394,152 @@ impl Detector {
         if !view.local().id.answers_to(&ping.target) {
             return Err(ProbeDropReason::NotForMe);
         }
+
         let run = ping.from.run();
-        let requester = (piggyback == Piggyback::Yes).then(|| member_at(view, &ping.from, from)).flatten();
-        let Some(requester) = requester else {
-            let messages = smallvec![Message::Ack(Ack::bare(ping.seq))];
-            return Ok(Action::Send { to: from, run, messages, piggyback: Piggyback::No, report: None });
+        let requester = match piggyback {
+            Piggyback::Yes => member_at(view, &ping.from, from),
+            Piggyback::No => None,
         };
+        let Some(requester) = requester else {
+            let ack = Ack::bare(ping.seq);
+            return Ok(Action::bare_response(from, run, Message::Ack(ack)));
+        };
+
         let ack = Ack { seq: ping.seq, payload: payload.clone(), digest: view.digest(now) };
         let mut messages: SmallVec<[Message; 1]> = smallvec![Message::Ack(ack)];
-        if !view.is_on_probation(requester.name()) {
-            messages.extend(accusation(requester, view.local()));
-        } else if self.config.wire.has_version_4(requester.versions) {
-            // The member has already refuted its death. An older version would only repeat the refutation.
-            let from = view.local().id.shared_name();
-            let notice = Dead::by(from, &requester.id, requester.incarnation, Evidence::Probation);
-            messages.push(Message::Dead(notice));
+        if let Some(notice) = self.state_notice(requester, view) {
+            messages.push(notice);
         }
         Ok(Action::Send { to: from, run, messages, piggyback: Piggyback::Yes, report: None })
     }
 
-    /// Handles a received ack. `by` identifies the node instance that encrypted the ack, and is
+    /// Returns the message that notifies `member` that this node does not list it as alive, if one is needed.
+    fn state_notice(&self, member: &Member, view: &View) -> Option<Message> {
+        if !view.is_on_probation(member.name()) {
+            return accusation(member, view.local());
+        }
+
+        // Flap damping lists the member as dead, although it has already refuted its death. A member with an
+        // older version would only repeat the refutation.
+        if !self.config.wire.has_version_4(member.versions) {
+            return None;
+        }
+        let local_name = view.local().id.shared_name();
+        let notice = Dead::by(local_name, &member.id, member.incarnation, Evidence::Probation);
+        Some(Message::Dead(notice))
+    }
+
+    /// Handles a received ack. `sender_run` identifies the node instance that encrypted the ack, and is
     /// [`NodeId::ANY_RUN`] if encryption is off.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if no ping is waiting for this ack.
     pub fn ack(
         &mut self,
-        Ack { seq, payload, digest }: Ack,
-        by: u64,
+        ack: Ack,
+        sender_run: u64,
         view: &View,
         now: Instant,
     ) -> Result<Option<Action>, ProbeDropReason> {
-        if let Some(ping) = self.late.answered(seq) {
-            self.round_trip.note_any(now.saturating_duration_since(ping.sent));
-            self.answered = self.answered.max(Some(ping.sent));
+        let seq = ack.seq;
+        if let Some(late_ping) = self.late.remove(seq) {
+            let rtt = now.saturating_duration_since(late_ping.sent);
+            self.round_trip.note_any(rtt);
+            self.answered = self.answered.max(Some(late_ping.sent));
             return Ok(None);
         }
-        match self.expected.get(&seq).copied().ok_or(ProbeDropReason::UnknownSequence)? {
-            ExpectedAnswer::Relay => {
-                self.expected.remove(&seq);
-                self.relays.answered(seq).map(Some).ok_or(ProbeDropReason::UnknownSequence)
-            }
+
+        let expected = *self.expected.get(&seq).ok_or(ProbeDropReason::UnknownSequence)?;
+        match expected {
+            ExpectedAnswer::Direct(kind) => self.on_direct_ack(kind, ack, view, now),
             ExpectedAnswer::Helper(kind, _) | ExpectedAnswer::Repeat(kind) => {
-                if let Some(round) = self.succeed(kind) {
-                    self.losses.note(true);
+                // The target is alive, but its direct ping or the ack to that ping was lost.
+                if let Some(round) = self.end_successful_round(kind) {
+                    self.losses.note_lost();
                     self.members.note_lost(&round.target.id);
                 }
                 Ok(None)
             }
-            ExpectedAnswer::Check => Ok(self.checked(seq, Finding::Alive)),
-            ExpectedAnswer::Direct(kind) => {
-                let round = self.succeed(kind).ok_or(ProbeDropReason::UnknownSequence)?;
-                let rtt = now.saturating_duration_since(round.sent);
-                self.late.answered(seq);
-                self.round_trip.note(rtt.min(self.config.probe_timeout));
-                self.round_trip.note_any(rtt);
-                let id = round.target.id.clone();
-                // Ignore the neighbour's digest: the neighbour is always the same member, and may itself have
-                // missed updates.
-                let digest = digest.filter(|_| kind == ProbeKind::Random);
-                let differs = digest.zip(view.digest(now)).is_some_and(|(theirs, ours)| {
-                    let before = std::mem::replace(&mut self.differed, (theirs != ours).then_some(ours));
-                    theirs != ours && before == Some(ours)
-                });
-                if rtt <= self.connect_time() {
-                    self.members.set_may_be_slow(&id, false);
-                }
-                // One slow member must not make the network look lossy, which would delay other verdicts.
-                if !self.members.may_be_slow(&id) {
-                    self.losses.note(!matches!(round.phase, ProbePhase::Direct(_)));
-                }
-                if rtt > self.config.probe_timeout {
-                    self.members.note_lost(&id);
-                    return Ok(None);
-                }
-                self.members.note(&id, rtt);
-                if differs {
-                    self.probe_a_suspect(view, now);
-                }
-                Ok(Some(Action::Measured { id, rtt, payload, differs }))
+            ExpectedAnswer::Relay => {
+                self.expected.remove(&seq);
+                let forwarded_ack = self.relays.on_ack(seq).ok_or(ProbeDropReason::UnknownSequence)?;
+                Ok(Some(forwarded_ack))
             }
+            ExpectedAnswer::Check => Ok(self.on_check_response(seq, Finding::Alive)),
             ExpectedAnswer::ApplicationPing(ping) => {
                 self.end_application_ping(seq);
                 let rtt = now.saturating_duration_since(ping.sent);
-                Ok(Some(Action::Answered { seq, rtt, by }))
+                Ok(Some(Action::Answered { seq, rtt, by: sender_run }))
             }
         }
+    }
+
+    /// Ends a round whose direct ping was acknowledged, and records the round-trip time.
+    fn on_direct_ack(
+        &mut self,
+        kind: ProbeKind,
+        ack: Ack,
+        view: &View,
+        now: Instant,
+    ) -> Result<Option<Action>, ProbeDropReason> {
+        let round = self.end_successful_round(kind).ok_or(ProbeDropReason::UnknownSequence)?;
+        // Ending a round always records its direct ping as unacknowledged.
+        self.late.remove(ack.seq);
+
+        let rtt = now.saturating_duration_since(round.sent);
+        self.record_direct_ack(&round, rtt);
+
+        let has_missed_updates = match kind {
+            ProbeKind::Random => self.record_peer_digest(ack.digest, view, now),
+            // The neighbour is always the same member, and may itself have missed updates.
+            ProbeKind::Neighbour | ProbeKind::Closed => false,
+        };
+
+        let id = round.target.id.clone();
+        if rtt > self.config.probe_timeout {
+            self.members.note_lost(&id);
+            return Ok(None);
+        }
+        self.members.note(&id, rtt);
+
+        if has_missed_updates {
+            self.schedule_suspect_probe(view, now);
+        }
+        Ok(Some(Action::Measured { id, rtt, payload: ack.payload, differs: has_missed_updates }))
+    }
+
+    /// Updates the estimates of the network's round-trip time and packet loss.
+    fn record_direct_ack(&mut self, round: &ProbeRound, rtt: Duration) {
+        self.round_trip.note(rtt.min(self.config.probe_timeout));
+        self.round_trip.note_any(rtt);
+
+        let id = &round.target.id;
+        if rtt <= self.connect_timeout() {
+            self.members.mark_prompt(id);
+        }
+        // One slow member must not make the network look lossy, which would delay other verdicts.
+        if self.members.may_be_slow(id) {
+            return;
+        }
+        match round.phase {
+            ProbePhase::Direct(_) => self.losses.note_delivered(),
+            ProbePhase::Indirect(_) | ProbePhase::Alone { .. } => self.losses.note_lost(),
+        }
+    }
+
+    /// Compares a peer's digest of the membership with the local digest. Returns `true` if this is the second
+    /// mismatch in a row with the same local digest, which suggests that this node has missed updates.
+    fn record_peer_digest(&mut self, peer_digest: Option<u32>, view: &View, now: Instant) -> bool {
+        let Some(peer_digest) = peer_digest else { return false };
+        let Some(local_digest) = view.digest(now) else { return false };
+        if peer_digest == local_digest {
+            self.differed = None;
+            return false;
+        }
+
+        let is_second_mismatch = self.differed == Some(local_digest);
+        self.differed = Some(local_digest);
+        is_second_mismatch
     }
 
     /// Handles a nack for an indirect ping that this node requested. The relaying peer sends a nack if the
@@ -442,12 +548,14 @@ impl Detector {
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if no indirect ping is waiting for this nack.
     pub fn nack(&mut self, nack: &Nack) -> Result<(), ProbeDropReason> {
-        let Some(ExpectedAnswer::Helper(kind, i)) = self.expected.get(&nack.seq).copied() else {
+        let Some(&ExpectedAnswer::Helper(kind, helper_index)) = self.expected.get(&nack.seq) else {
             return Err(ProbeDropReason::UnknownSequence);
         };
         let round = self.rounds[kind as usize].as_mut().ok_or(ProbeDropReason::UnknownSequence)?;
-        round.helpers[i].nacked = true;
+
+        round.helpers[helper_index].nacked = true;
         if round.helpers.iter().all(|helper| helper.nacked) {
+            // No request needs to be repeated.
             round.phase = ProbePhase::Indirect(None);
         }
         Ok(())
@@ -460,8 +568,10 @@ impl Detector {
             self.end_application_ping(seq);
             return Some(Action::Unanswered { seq, why: PingFailure::NotSent });
         }
+
         if let Some(round) = self.rounds.iter_mut().flatten().find(|round| round.seq == seq) {
             round.direct = false;
+            // Stop waiting for the ack, so that the indirect pings start immediately.
             if matches!(round.phase, ProbePhase::Direct(_)) {
                 round.phase = ProbePhase::Direct(now);
             }
@@ -469,8 +579,9 @@ impl Detector {
         None
     }
 
-    /// Allocates an unused sequence number. The number is random, so that it cannot be guessed.
-    fn sequence(&mut self, expected: ExpectedAnswer, rng: &mut impl Rng) -> u32 {
+    /// Registers a pending ping, and returns its sequence number. The number is random, so that it cannot be
+    /// guessed.
+    fn register_ping(&mut self, expected: ExpectedAnswer, rng: &mut impl Rng) -> u32 {
         loop {
             let seq = rng.random();
             if !self.expected.contains_key(&seq) {
@@ -484,7 +595,7 @@ impl Detector {
 /// Looks up the member `id` and returns it only if its known address equals the source address `from`.
 /// Without encryption, the source address is the only way to verify a sender.
 pub fn member_at<'a>(view: &'a View, id: &NodeId, from: SocketAddr) -> Option<&'a Arc<Member>> {
-    view.get(id.name()).filter(|m| m.id == *id && m.addr == from)
+    view.get(id.name()).filter(|member| member.id == *id && member.addr == from)
 }
 
 /// Returns a message that tells `member` that it is considered suspect or dead. Returns `None` if `member` is
@@ -495,13 +606,17 @@ pub fn member_at<'a>(view: &'a View, id: &NodeId, from: SocketAddr) -> Option<&'
 /// If an operator has marked a member as left, the member receives no gossip and would not find out
 /// otherwise.
 fn accusation(member: &Member, local: &Member) -> Option<Message> {
-    let (from, evidence) = (local.id.shared_name(), Evidence::Hearsay);
+    let local_name = local.id.shared_name();
     match member.state {
-        MemberState::Suspect => Some(Message::Suspect(Suspect::of(member, from, evidence))),
-        MemberState::Dead | MemberState::Left => {
-            Some(Message::Dead(Dead::by(from, &member.id, member.incarnation, evidence)))
-        }
         MemberState::Alive => None,
+        MemberState::Suspect => {
+            let suspect = Suspect::of(member, local_name, Evidence::Hearsay);
+            Some(Message::Suspect(suspect))
+        }
+        MemberState::Dead | MemberState::Left => {
+            let dead = Dead::by(local_name, &member.id, member.incarnation, Evidence::Hearsay);
+            Some(Message::Dead(dead))
+        }
     }
 }
 

@@ -36,12 +36,14 @@ const MAX_WITNESSES: usize = 32;
 /// This node's estimate of whether its peers can reach it.
 #[derive(Debug)]
 pub struct Reachability {
+    /// The probe interval, or one second if probing is disabled.
     interval: Duration,
     /// The end of the current observation round, when this node stops waiting for an incoming probe. If the
     /// node is already considered unreachable, this is the time of the next reachability check instead.
     due: Option<Instant>,
     /// Number of consecutive observation rounds in which no peer probed this node.
     silent: u32,
+    /// The peers that have declared this node dead since the last incoming probe.
     witnesses: Vec<Name>,
 }
 
@@ -56,11 +58,11 @@ impl Reachability {
         self.due.get_or_insert(now + self.interval * INTERVALS_PER_ROUND);
     }
 
-    /// Records that the peer `by` has declared this node dead.
-    pub fn denied(&mut self, by: &Name, now: Instant) {
+    /// Records that `peer` has declared this node dead.
+    pub fn denied(&mut self, peer: &Name, now: Instant) {
         self.suspected(now);
-        if self.witnesses.len() < MAX_WITNESSES && !self.witnesses.contains(by) {
-            self.witnesses.push(by.clone());
+        if self.witnesses.len() < MAX_WITNESSES && !self.witnesses.contains(peer) {
+            self.witnesses.push(peer.clone());
         }
     }
 
@@ -68,7 +70,8 @@ impl Reachability {
     /// was considered unreachable until now.
     pub fn probed(&mut self) -> bool {
         let was_unreachable = self.is_unreachable();
-        (self.due, self.silent) = (None, 0);
+        self.due = None;
+        self.silent = 0;
         self.witnesses.clear();
         was_unreachable
     }
@@ -97,21 +100,28 @@ impl Reachability {
     /// Ends the current period of waiting for an incoming probe, if that period has expired. Returns `true`
     /// if this call changed the node's status to unreachable.
     pub fn on_time(&mut self, now: Instant) -> bool {
-        let Some(late) = self.due.and_then(|due| now.checked_duration_since(due)) else { return false };
+        let Some(due) = self.due else { return false };
+        let Some(lateness) = now.checked_duration_since(due) else { return false };
         if self.is_unreachable() {
             self.due = Some(now + self.interval);
             return false;
         }
-        if late > self.interval {
-            // This node was stalled, so probes may still be unread.
+
+        // If this node was stalled, probes may still be unread, so repeat the round.
+        if lateness > self.interval {
             self.due = Some(now + self.interval * INTERVALS_PER_ROUND);
             return false;
         }
-        let max =
-            if self.witnesses.is_empty() { UNREACHABLE_AFTER_ROUNDS - 1 } else { UNREACHABLE_AFTER_ROUNDS };
-        self.silent = (self.silent + 1).min(max);
-        self.due = self.is_unreachable().then(|| now + self.interval);
-        self.is_unreachable()
+
+        // The last round counts only if a peer has declared this node dead.
+        let is_declared_dead = !self.witnesses.is_empty();
+        let max_rounds =
+            if is_declared_dead { UNREACHABLE_AFTER_ROUNDS } else { UNREACHABLE_AFTER_ROUNDS - 1 };
+        self.silent = (self.silent + 1).min(max_rounds);
+
+        let is_unreachable = self.is_unreachable();
+        self.due = is_unreachable.then(|| now + self.interval);
+        is_unreachable
     }
 }
 
@@ -119,27 +129,32 @@ impl Reachability {
 mod tests {
     use super::*;
 
-    /// The state under test and its start time.
-    struct Fixture(Reachability, Instant);
+    struct Fixture {
+        reach: Reachability,
+        start: Instant,
+    }
 
     impl Fixture {
         fn new() -> Self {
-            Self(Reachability::new(&Config::lan()), Instant::now())
+            Self { reach: Reachability::new(&Config::lan()), start: Instant::now() }
         }
 
         /// Declares the node dead and probes it at the given seconds. Returns the second at which the node
         /// becomes unreachable, if that happens within ten minutes.
         fn unreachable_at(&mut self, deaths: &[u64], probes: &[u64]) -> Option<u64> {
-            (0..600).find(|second| {
-                let now = self.1 + Duration::from_secs(*second);
-                if deaths.contains(second) {
-                    self.0.denied(&"a".into(), now);
+            for second in 0..600 {
+                let now = self.start + Duration::from_secs(second);
+                if deaths.contains(&second) {
+                    self.reach.denied(&"a".into(), now);
                 }
-                if probes.contains(second) {
-                    self.0.probed();
+                if probes.contains(&second) {
+                    self.reach.probed();
                 }
-                self.0.on_time(now)
-            })
+                if self.reach.on_time(now) {
+                    return Some(second);
+                }
+            }
+            None
         }
     }
 
@@ -155,7 +170,7 @@ mod tests {
 
     #[test]
     fn suspicion_alone_never_makes_a_node_unreachable() {
-        let Fixture(mut reach, start) = Fixture::new();
+        let Fixture { mut reach, start } = Fixture::new();
         let at = |second| start + Duration::from_secs(second);
         for second in [3, 30, 60] {
             reach.suspected(at(second));
@@ -178,7 +193,7 @@ mod tests {
 
     #[test]
     fn stalled_node_waits_for_unread_probes() {
-        let Fixture(mut reach, start) = Fixture::new();
+        let Fixture { mut reach, start } = Fixture::new();
         let at = |second| start + Duration::from_secs(second);
         reach.denied(&"a".into(), at(0));
         assert!(!reach.on_time(at(20)));
@@ -191,12 +206,12 @@ mod tests {
     #[test]
     fn probe_makes_a_node_reachable_and_clears_its_witnesses() {
         let mut fixture = Fixture::new();
-        assert!(fixture.unreachable_at(&[1, 30], &[]).is_some() && fixture.0.due().is_some());
+        assert!(fixture.unreachable_at(&[1, 30], &[]).is_some() && fixture.reach.due().is_some());
         for i in 0..100 {
-            fixture.0.denied(&format!("n{i}").as_str().into(), fixture.1);
+            fixture.reach.denied(&format!("n{i}").as_str().into(), fixture.start);
         }
-        assert_eq!((fixture.0.witnesses().len(), &*fixture.0.witnesses()[0]), (MAX_WITNESSES, "a"));
-        assert!(fixture.0.probed() && !fixture.0.is_unreachable() && fixture.0.due().is_none());
-        assert!(!fixture.0.probed() && fixture.0.witnesses().is_empty());
+        assert_eq!((fixture.reach.witnesses().len(), &*fixture.reach.witnesses()[0]), (MAX_WITNESSES, "a"));
+        assert!(fixture.reach.probed() && !fixture.reach.is_unreachable() && fixture.reach.due().is_none());
+        assert!(!fixture.reach.probed() && fixture.reach.witnesses().is_empty());
     }
 }

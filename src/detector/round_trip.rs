@@ -19,6 +19,7 @@ pub struct RoundTrip {
     /// Ring buffer of recent round-trip time samples, including samples from acks that arrived after their
     /// timeout.
     last: [Duration; MEDIAN_WINDOW],
+    /// Number of samples that were ever added to the ring buffer.
     answers: usize,
     /// Median of the recent round-trip time samples.
     usual: Duration,
@@ -28,9 +29,12 @@ impl RoundTrip {
     /// Adds a round-trip time sample to the smoothed estimate.
     pub fn note(&mut self, rtt: Duration) {
         let Some(smoothed) = self.smoothed else {
-            (self.smoothed, self.deviation) = (Some(rtt), rtt / 2);
+            self.smoothed = Some(rtt);
+            self.deviation = rtt / 2;
             return;
         };
+
+        // The weights of a new sample are those of RFC 6298: 1/4 for the deviation, and 1/8 for the mean.
         self.deviation = (self.deviation * 3 + smoothed.abs_diff(rtt)) / 4;
         self.smoothed = Some((smoothed * 7 + rtt) / 8);
     }
@@ -40,10 +44,12 @@ impl RoundTrip {
     pub fn note_any(&mut self, rtt: Duration) {
         self.last[self.answers % MEDIAN_WINDOW] = rtt;
         self.answers += 1;
-        let mut known = self.last;
-        let known = &mut known[..self.answers.min(MEDIAN_WINDOW)];
-        known.sort_unstable();
-        self.usual = known[(known.len() - 1) / 2];
+
+        let mut window = self.last;
+        let sample_count = self.answers.min(MEDIAN_WINDOW);
+        let samples = &mut window[..sample_count];
+        samples.sort_unstable();
+        self.usual = samples[(sample_count - 1) / 2];
     }
 
     /// Returns the median of the recent round-trip times, or zero if none has been measured. Acks that
@@ -56,7 +62,8 @@ impl RoundTrip {
     /// Returns the time within which nearly all acks arrive: the smoothed round-trip time plus four
     /// deviations. Returns `None` before the first sample.
     pub fn timeout(&self) -> Option<Duration> {
-        Some(self.smoothed? + self.deviation * 4)
+        let smoothed = self.smoothed?;
+        Some(smoothed + self.deviation * 4)
     }
 }
 
@@ -90,10 +97,19 @@ struct MemberProbes {
 }
 
 impl MemberProbes {
-    fn ended(&mut self, lost: f32) {
-        self.missed = if lost > 0.0 { self.missed.saturating_add(1) } else { 0 };
+    fn note_ack(&mut self) {
+        self.missed = 0;
+        self.add_loss_sample(0.0);
+    }
+
+    fn note_lost(&mut self) {
+        self.missed = self.missed.saturating_add(1);
+        self.add_loss_sample(1.0);
+    }
+
+    fn add_loss_sample(&mut self, sample: f32) {
         self.pings = (self.pings + 1.0).min(LOSS_WINDOW);
-        self.loss += (lost - self.loss) / self.pings;
+        self.loss += (sample - self.loss) / self.pings;
     }
 }
 
@@ -108,16 +124,20 @@ pub struct MemberRoundTrips {
 impl MemberRoundTrips {
     /// Records a round-trip time for a member. Evicts a random member if the table is full.
     pub fn note(&mut self, id: &NodeId, rtt: Duration) {
-        let now = u32::try_from(rtt.as_micros()).unwrap_or(u32::MAX).max(1);
-        let member = self.member(id);
-        let before = if member.micros == 0 { now } else { member.micros };
-        member.micros = ((u64::from(before) * 3 + u64::from(now)) / 4) as u32;
-        member.ended(0.0);
+        // The sample is at least 1, because zero stands for a member without an ack.
+        let sample = u32::try_from(rtt.as_micros()).unwrap_or(u32::MAX).max(1);
+        let member = self.entry(id);
+
+        // A new sample has a weight of 1/4.
+        let previous = if member.micros == 0 { sample } else { member.micros };
+        let smoothed = (u64::from(previous) * 3 + u64::from(sample)) / 4;
+        member.micros = smoothed as u32;
+        member.note_ack();
     }
 
     /// Records that a ping to a member timed out.
     pub fn note_lost(&mut self, id: &NodeId) {
-        self.member(id).ended(1.0);
+        self.entry(id).note_lost();
     }
 
     /// Resets the loss statistics of a member that has rejoined. The pings that were lost while it was down
@@ -128,22 +148,35 @@ impl MemberRoundTrips {
         }
     }
 
-    pub(super) fn set_may_be_slow(&mut self, id: &NodeId, may_be_slow: bool) {
-        self.member(id).may_be_slow = may_be_slow;
+    pub(super) fn mark_slow(&mut self, id: &NodeId) {
+        self.entry(id).may_be_slow = true;
+    }
+
+    pub(super) fn mark_prompt(&mut self, id: &NodeId) {
+        self.entry(id).may_be_slow = false;
     }
 
     pub(super) fn may_be_slow(&self, id: &NodeId) -> bool {
         self.members.get(&id.run()).is_some_and(|member| member.may_be_slow)
     }
 
-    fn member(&mut self, id: &NodeId) -> &mut MemberProbes {
-        if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&id.run()) {
-            // Instance IDs are random, so evicting the next key evicts a random member.
-            let next = self.members.iter_from(&id.run()).next().or_else(|| self.members.first_key_value());
-            let next = next.map(|(run, _)| *run);
-            next.and_then(|run| self.members.remove(&run));
+    /// Returns the statistics of a member, and creates them if necessary.
+    fn entry(&mut self, id: &NodeId) -> &mut MemberProbes {
+        let run = id.run();
+        if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&run) {
+            self.evict_after(run);
         }
-        self.members.entry(id.run()).or_default()
+        self.members.entry(run).or_default()
+    }
+
+    /// Evicts the member whose instance ID follows `run`, wrapping around. Instance IDs are random, so this
+    /// evicts a random member.
+    fn evict_after(&mut self, run: u64) {
+        let successor = self.members.iter_from(&run).next();
+        let victim = successor.or_else(|| self.members.first_key_value());
+        if let Some((&victim_run, _)) = victim {
+            self.members.remove(&victim_run);
+        }
     }
 
     /// Returns the smoothed round-trip time of a member, or `None` if the member has not acknowledged a ping.
@@ -190,19 +223,26 @@ mod tests {
             known.stats(&member),
             Some(ProbeStats { rtt: Some(Duration::from_millis(2)), loss: 0.5, missed: 0 })
         );
-        (0..40).for_each(|_| known.note(&member, Duration::from_millis(2)));
+        for _ in 0..40 {
+            known.note(&member, Duration::from_millis(2));
+        }
         assert!(known.stats(&member).unwrap().loss < 0.01);
-        (0..9).for_each(|_| known.note_lost(&member));
+        for _ in 0..9 {
+            known.note_lost(&member);
+        }
         assert_eq!(known.stats(&member).unwrap().missed, 9);
         known.forget_losses(&member);
         let back = ProbeStats { rtt: Some(Duration::from_millis(2)), loss: 0.0, missed: 0 };
         assert_eq!(known.stats(&member), Some(back));
     }
 
-    fn after(answers: impl IntoIterator<Item = u64>) -> Option<Duration> {
-        let mut known = RoundTrip::default();
-        answers.into_iter().for_each(|millis| known.note(Duration::from_millis(millis)));
-        known.timeout()
+    /// Returns the timeout after acks with the given round-trip times, in milliseconds.
+    fn after(samples: impl IntoIterator<Item = u64>) -> Option<Duration> {
+        let mut round_trip = RoundTrip::default();
+        for millis in samples {
+            round_trip.note(Duration::from_millis(millis));
+        }
+        round_trip.timeout()
     }
 
     #[test]
@@ -210,7 +250,9 @@ mod tests {
         let mut known = RoundTrip::default();
         assert_eq!(known.usual(), Duration::ZERO);
         let mut after = |answers: &[u64]| {
-            answers.iter().for_each(|millis| known.note_any(Duration::from_millis(*millis)));
+            for millis in answers {
+                known.note_any(Duration::from_millis(*millis));
+            }
             known.usual().as_millis()
         };
         assert_eq!([after(&[900]), after(&[5]), after(&[7])], [900, 5, 7]);

@@ -98,8 +98,13 @@ pub enum Action {
 impl Action {
     /// Creates an action that sends one message to a member.
     pub(super) fn send(to: &Member, message: Message, piggyback: Piggyback) -> Self {
-        let (to, run, messages) = (to.addr, to.id.run(), smallvec![message]);
-        Self::Send { to, run, messages, piggyback, report: None }
+        Self::Send { to: to.addr, run: to.id.run(), messages: smallvec![message], piggyback, report: None }
+    }
+
+    /// Creates an action that sends one message without membership updates, to a node that may not be a
+    /// member.
+    pub(super) fn bare_response(to: SocketAddr, run: u64, message: Message) -> Self {
+        Self::Send { to, run, messages: smallvec![message], piggyback: Piggyback::No, report: None }
     }
 
     /// Creates an action that pings a member over a stream.

@@ -38,14 +38,21 @@ impl Detector {
         if self.application_pings.len() >= MAX_PENDING_PINGS {
             return Err(TooManyPings);
         }
-        let ping = ApplicationPing { to, sent: now };
-        let seq = self.sequence(ExpectedAnswer::ApplicationPing(ping), rng);
+
+        let pending = ApplicationPing { to, sent: now };
+        let seq = self.register_ping(ExpectedAnswer::ApplicationPing(pending), rng);
         self.application_pings.set(seq, now + self.config.probe_timeout);
-        let local = view.local();
-        let messages = smallvec![Message::Ping(Ping { seq, target, from: local.id.clone() })];
-        // The receiver may not be a member, so do not piggyback membership updates.
-        let (run, piggyback) = (NodeId::ANY_RUN, Piggyback::No);
-        Ok((seq, Action::Send { to, run, messages, piggyback, report: Some(seq) }))
+
+        let ping = Ping { seq, target, from: view.local().id.clone() };
+        let send = Action::Send {
+            to,
+            run: NodeId::ANY_RUN,
+            messages: smallvec![Message::Ping(ping)],
+            // The receiver may not be a member, so do not piggyback membership updates.
+            piggyback: Piggyback::No,
+            report: Some(seq),
+        };
+        Ok((seq, send))
     }
 
     pub(super) fn end_application_ping(&mut self, seq: u32) {
@@ -53,6 +60,7 @@ impl Detector {
         self.application_pings.cancel(&seq);
     }
 
+    /// Reports the application's pings that have timed out.
     pub(super) fn application_pings_on_time(&mut self, now: Instant, actions: &mut Actions) {
         while let Some(seq) = self.application_pings.pop_due(now) {
             self.expected.remove(&seq);

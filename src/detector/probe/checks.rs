@@ -12,6 +12,8 @@
 //!                                                      └─ no ack ──────► suspect
 //! ```
 //!
+//! To dial a node is to ping it over a new TCP connection.
+//!
 //! The claimant's alive message may be stale, because a node that missed the claimant's death may have
 //! forwarded it. The detector therefore pings the claimant too. It sends one ping when the existing member
 //! becomes suspect. It sends another when the name is free, before the claimant may join. The claimant is not
@@ -30,6 +32,7 @@ use crate::wire::message::{Alive, Message, Ping};
 #[derive(Debug)]
 struct LivenessCheck {
     target: CheckTarget,
+    /// The next step, which runs at `due`.
     step: CheckStep,
     due: Instant,
 }
@@ -42,36 +45,46 @@ enum CheckTarget {
     Claimant(Arc<Member>),
 }
 
-/// The step that a liveness check performs when its timer expires.
+/// The step that a liveness check performs when its timer expires. The steps after the ping carry the ping's
+/// sequence number and the record of the pinged node.
 #[derive(Clone, Debug)]
 enum CheckStep {
     Ping,
-    /// Open a connection to the member that is being checked. The fields are the ping's sequence number and
-    /// that member.
     Dial(u32, Arc<Member>),
+    /// Stop waiting for a response.
     End(u32, Arc<Member>),
 }
 
 impl LivenessCheck {
-    fn id(&self) -> &NodeId {
+    fn target_id(&self) -> &NodeId {
         match &self.target {
             CheckTarget::Holder(id) => id,
             CheckTarget::Claimant(member) => &member.id,
         }
     }
 
-    /// Returns the action to take after a liveness check has finished. `evidence` describes the failure, and
-    /// is `None` if the target responded.
-    fn outcome(self, evidence: Option<Evidence>) -> Option<Action> {
+    /// Returns the sequence number of the check's ping, once the ping has been sent.
+    fn seq(&self) -> Option<u32> {
+        match self.step {
+            CheckStep::Ping => None,
+            CheckStep::Dial(seq, _) | CheckStep::End(seq, _) => Some(seq),
+        }
+    }
+
+    /// Returns the action to take after a liveness check has finished. `failure` is `None` if the target
+    /// responded.
+    fn outcome(self, failure: Option<Evidence>) -> Option<Action> {
         let (CheckStep::Dial(_, pinged) | CheckStep::End(_, pinged)) = self.step else { return None };
-        match (self.target, evidence) {
+        match (self.target, failure) {
             (CheckTarget::Holder(id), Some(evidence)) => {
                 Some(Action::Accuse { id, incarnation: pinged.incarnation, evidence })
             }
-            (CheckTarget::Claimant(member), None) => {
-                Some(Action::Found { alive: Box::new(Alive::of(&member)) })
+            (CheckTarget::Claimant(claimant), None) => {
+                let alive = Box::new(Alive::of(&claimant));
+                Some(Action::Found { alive })
             }
-            _ => None,
+            // A holder that responds keeps its name, and an unresponsive claimant is ignored.
+            (CheckTarget::Holder(_), None) | (CheckTarget::Claimant(_), Some(_)) => None,
         }
     }
 }
@@ -82,37 +95,44 @@ pub(super) struct LivenessChecks(Vec<LivenessCheck>);
 
 impl LivenessChecks {
     pub(super) fn due(&self) -> Option<Instant> {
-        self.0.iter().map(|check| check.due).min()
+        let Self(checks) = self;
+        checks.iter().map(|check| check.due).min()
     }
 
+    /// Returns the target of the liveness check whose ping has this sequence number.
+    pub(super) fn target(&self, seq: u32) -> Option<&NodeId> {
+        let Self(checks) = self;
+        let check = checks.iter().find(|check| check.seq() == Some(seq))?;
+        Some(check.target_id())
+    }
+
+    /// Adds a check of `target`, unless one is already in progress.
     fn begin(&mut self, target: CheckTarget, due: Instant) {
+        let Self(checks) = self;
         let check = LivenessCheck { target, step: CheckStep::Ping, due };
-        if self.0.iter().all(|other| other.id() != check.id()) {
-            self.0.push(check);
+        if checks.iter().all(|other| other.target_id() != check.target_id()) {
+            checks.push(check);
         }
     }
 
     /// Removes and returns a liveness check whose next step is due.
-    fn next(&mut self, now: Instant) -> Option<LivenessCheck> {
-        let place = self.0.iter().position(|check| check.due <= now)?;
-        Some(self.0.swap_remove(place))
+    fn pop_due(&mut self, now: Instant) -> Option<LivenessCheck> {
+        let Self(checks) = self;
+        let index = checks.iter().position(|check| check.due <= now)?;
+        Some(checks.swap_remove(index))
     }
 
-    /// Returns the index of the liveness check whose ping has this sequence number.
-    fn position(&self, seq: u32) -> Option<usize> {
-        self.0
-            .iter()
-            .position(|check| matches!(check.step, CheckStep::Dial(n, _) | CheckStep::End(n, _) if n == seq))
-    }
-
-    pub(super) fn target(&self, seq: u32) -> Option<&NodeId> {
-        self.position(seq).map(|place| self.0[place].id())
+    /// Puts back a check that [`Self::pop_due`] has removed, with its next step.
+    fn reschedule(&mut self, target: CheckTarget, step: CheckStep, due: Instant) {
+        let Self(checks) = self;
+        checks.push(LivenessCheck { target, step, due });
     }
 
     /// Removes and returns the liveness check whose ping has this sequence number.
-    fn end(&mut self, seq: u32) -> Option<LivenessCheck> {
-        let place = self.position(seq)?;
-        Some(self.0.swap_remove(place))
+    fn remove(&mut self, seq: u32) -> Option<LivenessCheck> {
+        let Self(checks) = self;
+        let index = checks.iter().position(|check| check.seq() == Some(seq))?;
+        Some(checks.swap_remove(index))
     }
 }
 
@@ -131,6 +151,7 @@ impl Detector {
         self.checks.begin(CheckTarget::Claimant(member), now);
     }
 
+    /// Runs the steps of the liveness checks that are due.
     pub(super) fn checks_on_time(
         &mut self,
         view: &View,
@@ -138,54 +159,77 @@ impl Detector {
         rng: &mut impl Rng,
         actions: &mut Actions,
     ) {
-        while let Some(check) = self.checks.next(now) {
-            let (step, due) = match check.step {
-                CheckStep::Ping => {
-                    let target = match &check.target {
-                        CheckTarget::Holder(id) => {
-                            view.get(id.name()).filter(|m| m.id == *id && m.state == MemberState::Alive)
-                        }
-                        CheckTarget::Claimant(member) => Some(member),
-                    };
-                    // A node that has left sends no pings.
-                    let target = target.filter(|_| view.local().state != MemberState::Left);
-                    let Some(target) = target.cloned() else { continue };
-                    let seq = self.sequence(ExpectedAnswer::Check, rng);
-                    let ping = Ping { seq, target: target.id.clone(), from: view.local().id.clone() };
-                    actions.push(Action::send(&target, Message::Ping(ping), Piggyback::No));
-                    (CheckStep::Dial(seq, target), now + self.config.nack_delay() / 4)
-                }
-                CheckStep::Dial(seq, target) => {
+        while let Some(check) = self.checks.pop_due(now) {
+            match check.step {
+                CheckStep::Ping => self.send_check_ping(check.target, view, now, rng, actions),
+                CheckStep::Dial(seq, pinged) => {
                     let deadline = now + self.config.suspicion_base();
-                    if self.is_pinged_over_streams(&target) {
-                        actions.push(Action::stream_ping(seq, &target, deadline));
+                    if self.is_pinged_over_streams(&pinged) {
+                        actions.push(Action::stream_ping(seq, &pinged, deadline));
                     }
-                    (CheckStep::End(seq, target), deadline)
+                    self.checks.reschedule(check.target, CheckStep::End(seq, pinged), deadline);
                 }
                 CheckStep::End(seq, _) => {
                     self.expected.remove(&seq);
-                    // If this node was stalled, the ack may still be unread.
-                    if now <= check.due + self.config.suspicion_base() / 2 {
-                        let healthy = self.health.score() == 0;
-                        let evidence = Evidence::NoAnswer { direct: true, helpers: 0, nacks: 0, healthy };
-                        actions.extend(check.outcome(Some(evidence)));
+                    if let Some(action) = self.on_check_timeout(check, now) {
+                        actions.push(action);
                     }
-                    continue;
                 }
-            };
-            self.checks.0.push(LivenessCheck { target: check.target, step, due });
+            }
         }
     }
 
+    /// Pings the target of a liveness check and schedules the dial. Drops the check if it is obsolete.
+    fn send_check_ping(
+        &mut self,
+        target: CheckTarget,
+        view: &View,
+        now: Instant,
+        rng: &mut impl Rng,
+        actions: &mut Actions,
+    ) {
+        // A node that has left sends no pings.
+        if view.local().state == MemberState::Left {
+            return;
+        }
+        let member = match &target {
+            CheckTarget::Claimant(claimant) => claimant.clone(),
+            CheckTarget::Holder(id) => match view.get(id.name()) {
+                Some(holder) if holder.id == *id && holder.state == MemberState::Alive => holder.clone(),
+                _ => return,
+            },
+        };
+
+        let seq = self.register_ping(ExpectedAnswer::Check, rng);
+        let ping = Ping { seq, target: member.id.clone(), from: view.local().id.clone() };
+        actions.push(Action::send(&member, Message::Ping(ping), Piggyback::No));
+
+        let dial_at = now + self.ack_wait();
+        self.checks.reschedule(target, CheckStep::Dial(seq, member), dial_at);
+    }
+
+    fn on_check_timeout(&self, check: LivenessCheck, now: Instant) -> Option<Action> {
+        // If this node was stalled, the ack may still be unread.
+        if self.was_stalled(check.due, now) {
+            return None;
+        }
+
+        let healthy = self.health.score() == 0;
+        let evidence = Evidence::NoAnswer { direct: true, helpers: 0, nacks: 0, healthy };
+        check.outcome(Some(evidence))
+    }
+
     /// Handles the response to a liveness check, which is either a UDP ack or the outcome of a stream ping.
-    pub(super) fn checked(&mut self, seq: u32, finding: Finding) -> Option<Action> {
-        let evidence = match finding {
+    pub(super) fn on_check_response(&mut self, seq: u32, finding: Finding) -> Option<Action> {
+        let failure = match finding {
             Finding::Alive => None,
             Finding::Refused => Some(Evidence::Refused),
             // The UDP ping may still be acknowledged.
             Finding::Vacant | Finding::Unreachable | Finding::Inconclusive => return None,
         };
+
         self.expected.remove(&seq);
-        self.checks.end(seq)?.outcome(evidence)
+        let check = self.checks.remove(seq)?;
+        check.outcome(failure)
     }
 }

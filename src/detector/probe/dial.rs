@@ -1,5 +1,7 @@
-//! Interprets the result of a ping over a stream. The meaning of a result depends on the route to the member,
-//! and on whether the member has just closed a [watched](super::watch) connection with a FIN:
+//! Interprets the result of a dial, which is a ping over a new stream (a TCP connection).
+//!
+//! The meaning of a result depends on the route to the member, and on whether the member has just closed a
+//! [watched](super::watch) connection with a FIN:
 //!
 //! | result | direct route | through a proxy |
 //! |---|---|---|
@@ -12,11 +14,11 @@
 //! UDP, a proxy restart cannot be distinguished from a crash. The member therefore counts as unreachable,
 //! which gives it [`frozen_host_limit`](crate::config::Config::frozen_host_limit) to return.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use smallvec::smallvec;
 
-use super::round::ProbePhase;
+use super::round::{ProbePhase, ProbeRound};
 use super::{Action, Actions, Detector, ExpectedAnswer, ProbeDropReason, ProbeKind, StreamPingOutcome};
 use crate::membership::{MemberState, NodeId, View};
 
@@ -69,9 +71,11 @@ pub(super) enum Finding {
     Alive,
     /// Nothing listens on the member's port.
     Refused,
-    /// The process has exited, but the helpers cannot confirm that with a refusal. Either a proxy accepts
-    /// their connections, or they have no UDP and have not seen the FIN.
+    /// The process has exited, but the helpers (the peers that are asked for an indirect ping) cannot confirm
+    /// that with a refusal. Either a proxy accepts their connections, or they have no UDP and have not seen
+    /// the FIN.
     Vacant,
+    /// The connection attempt has not reached the member's host.
     Unreachable,
     Inconclusive,
 }
@@ -122,35 +126,43 @@ impl Detector {
         view: &View,
         now: Instant,
     ) -> Result<Actions, ProbeDropReason> {
-        let expected = self.expected.get(&seq).copied();
-        let target = match expected {
-            Some(ExpectedAnswer::Direct(kind)) => self.rounds[kind as usize].as_ref().map(|r| &r.target.id),
-            Some(ExpectedAnswer::Relay) => self.relays.target(seq),
-            Some(ExpectedAnswer::Check) => self.checks.target(seq),
-            _ => None,
-        };
-        let finding = self.finding(target.ok_or(ProbeDropReason::UnknownSequence)?, outcome, route, now);
+        let expected = *self.expected.get(&seq).ok_or(ProbeDropReason::UnknownSequence)?;
+        let target = self.dial_target(seq, expected).ok_or(ProbeDropReason::UnknownSequence)?;
+
+        let finding = self.finding(target, outcome, route, now);
         if finding != Finding::Unreachable {
             self.stream_connected(seq);
         }
+
         match expected {
-            Some(ExpectedAnswer::Direct(kind)) => Ok(self.own_dial_ended(kind, outcome, finding, now)),
-            // A node that has left does not suspect anyone.
-            Some(ExpectedAnswer::Relay)
-                if finding == Finding::Refused && view.local().state != MemberState::Left =>
-            {
-                self.expected.remove(&seq);
-                self.relays.refused(seq, view.local()).ok_or(ProbeDropReason::UnknownSequence)
+            ExpectedAnswer::Direct(kind) => Ok(self.on_round_dial_ended(kind, outcome, finding, now)),
+            ExpectedAnswer::Relay => self.on_relay_dial_ended(seq, finding, view),
+            ExpectedAnswer::Check => {
+                let action = self.on_check_response(seq, finding);
+                Ok(Actions::from_iter(action))
             }
-            Some(ExpectedAnswer::Check) => Ok(self.checked(seq, finding).into_iter().collect()),
             _ => Ok(Actions::new()),
         }
     }
 
+    /// Returns the member that was dialled with the sequence number `seq`.
+    fn dial_target(&self, seq: u32, expected: ExpectedAnswer) -> Option<&NodeId> {
+        match expected {
+            ExpectedAnswer::Direct(kind) => self.rounds[kind as usize].as_ref().map(|round| &round.target.id),
+            ExpectedAnswer::Relay => self.relays.target(seq),
+            ExpectedAnswer::Check => self.checks.target(seq),
+            ExpectedAnswer::Helper(..) | ExpectedAnswer::Repeat(_) | ExpectedAnswer::ApplicationPing(_) => {
+                None
+            }
+        }
+    }
+
     fn finding(&self, target: &NodeId, outcome: DialOutcome, route: Route, now: Instant) -> Finding {
-        // The current route omits the closed connection, so prefer the route recorded at the close.
         let close = self.recent_close(target, now);
-        let (route, after_fin) = close.map_or((route, false), |close| (close.route, close.is_fin));
+        let after_fin = close.is_some_and(|close| close.is_fin);
+        // The current route omits the closed connection, so prefer the route recorded at the close.
+        let route = close.map_or(route, |close| close.route);
+
         match interpret(outcome, route, after_fin) {
             Finding::Refused | Finding::Vacant if !self.config.count_refusals => Finding::Inconclusive,
             // Only the unanswered pings distinguish a crash from a proxy that restarts.
@@ -161,7 +173,24 @@ impl Detector {
         }
     }
 
-    fn own_dial_ended(
+    /// Handles a dial that this node made as another node's helper.
+    fn on_relay_dial_ended(
+        &mut self,
+        seq: u32,
+        finding: Finding,
+        view: &View,
+    ) -> Result<Actions, ProbeDropReason> {
+        // A node that has left does not suspect anyone.
+        if finding != Finding::Refused || view.local().state == MemberState::Left {
+            return Ok(Actions::new());
+        }
+
+        self.expected.remove(&seq);
+        self.relays.on_refusal(seq, view.local()).ok_or(ProbeDropReason::UnknownSequence)
+    }
+
+    /// Handles a dial that belongs to one of this node's own probe rounds.
+    fn on_round_dial_ended(
         &mut self,
         kind: ProbeKind,
         outcome: DialOutcome,
@@ -169,39 +198,55 @@ impl Detector {
         now: Instant,
     ) -> Actions {
         if finding == Finding::Alive {
-            return self.answered_over_stream(kind).into_iter().collect();
+            return self.on_stream_ack(kind);
         }
-        let (nack_delay, ack_timeout) = (self.config.nack_delay(), self.ack_timeout());
+        let nack_delay = self.config.nack_delay();
+        let ack_timeout = self.ack_timeout();
         let Some(round) = &mut self.rounds[kind as usize] else { return Actions::new() };
+
         // A process that exits may close its connections just before its listener, so try once more.
         if kind == ProbeKind::Closed && outcome == DialOutcome::Closed && !round.has_redialled {
-            (round.has_redialled, round.dialling) = (true, true);
+            round.has_redialled = true;
+            round.dialling = true;
             return smallvec![Action::stream_ping(round.seq, &round.target, round.deadline)];
         }
-        let remaining = match finding {
-            Finding::Refused => nack_delay / 2,
+
+        match finding {
+            Finding::Refused => round.on_exit(finding, nack_delay / 2, now),
             // The helpers have nothing to report before their nacks.
-            Finding::Vacant => nack_delay + ack_timeout,
-            Finding::Unreachable => {
-                round.dialling = true;
-                return Actions::new();
-            }
-            Finding::Alive | Finding::Inconclusive => return Actions::new(),
-        };
-        (round.refused, round.is_vacant) = (true, finding == Finding::Vacant);
-        round.deadline = round.deadline.min(now + remaining);
-        if let ProbePhase::Direct(until) = &mut round.phase {
-            // The process has exited. Ask helpers to confirm that immediately.
-            *until = now;
+            Finding::Vacant => round.on_exit(finding, nack_delay + ack_timeout, now),
+            // A round treats an unreachable host like a connection attempt that is still pending.
+            Finding::Unreachable => round.dialling = true,
+            Finding::Alive | Finding::Inconclusive => {}
         }
         Actions::new()
     }
 
-    fn answered_over_stream(&mut self, kind: ProbeKind) -> Option<Action> {
+    /// Ends a round whose target has responded over a stream, and reports that the UDP ping was lost.
+    fn on_stream_ack(&mut self, kind: ProbeKind) -> Actions {
+        let Some(round) = self.end_successful_round(kind) else { return Actions::new() };
         // After a close, both pings are sent together, so either may be answered first.
-        let id = self.succeed(kind).filter(|_| kind != ProbeKind::Closed)?.target.id.clone();
+        if kind == ProbeKind::Closed {
+            return Actions::new();
+        }
+
+        let id = round.target.id.clone();
         self.members.note_lost(&id);
-        self.losses.note(true);
-        Some(Action::UdpLost { id })
+        self.losses.note_lost();
+        smallvec![Action::UdpLost { id }]
+    }
+}
+
+impl ProbeRound {
+    /// Records that the target's process has exited, and gives the helpers at most `max_wait` to confirm that.
+    fn on_exit(&mut self, finding: Finding, max_wait: Duration, now: Instant) {
+        self.refused = true;
+        self.is_vacant = finding == Finding::Vacant;
+        self.deadline = self.deadline.min(now + max_wait);
+
+        // Stop waiting for the direct ack, so that the helpers are asked immediately.
+        if matches!(self.phase, ProbePhase::Direct(_)) {
+            self.phase = ProbePhase::Direct(now);
+        }
     }
 }

@@ -11,6 +11,8 @@
 //!                           ├─► no connection ────► nack, and a report that the host is unreachable
 //!                           └─► no ack yet ───────► nack; a late ack is still forwarded
 //! ```
+//!
+//! To dial the target is to ping it over a new TCP connection. The ping that a helper sends is called a relay.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,7 +37,9 @@ pub(super) const MAX_NACK_LATENESS: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 struct RelayedPing {
     requester: SocketAddr,
+    /// The instance number of the requester.
     requester_run: u64,
+    /// The sequence number of the request, which the response must carry.
     requester_seq: u32,
     target: Arc<Member>,
     /// The time at which a nack must be sent to the peer that requested the ping. Set when this node starts
@@ -50,9 +54,14 @@ struct RelayedPing {
 
 impl RelayedPing {
     /// Creates an action that sends `messages` to the peer that requested the indirect ping.
-    fn answer(&self, messages: SmallVec<[Message; 1]>) -> Action {
-        let (to, run) = (self.requester, self.requester_run);
-        Action::Send { to, run, messages, piggyback: Piggyback::Yes, report: None }
+    fn response(&self, messages: SmallVec<[Message; 1]>) -> Action {
+        Action::Send {
+            to: self.requester,
+            run: self.requester_run,
+            messages,
+            piggyback: Piggyback::Yes,
+            report: None,
+        }
     }
 
     fn nack(&self) -> Message {
@@ -64,14 +73,15 @@ impl RelayedPing {
     ///
     /// If this node was stalled, its connection to the target may have been established during the stall. The
     /// report is then omitted.
-    fn unanswered(&self, local: &Member, can_confirm: bool, now: Instant) -> Action {
+    fn timeout_response(&self, local: &Member, can_report_unreachable: bool, now: Instant) -> Action {
         let mut messages: SmallVec<[Message; 1]> = smallvec![self.nack()];
-        let in_time = self.dialling.is_some_and(|due| now <= due + MAX_NACK_LATENESS);
-        if can_confirm && in_time && self.supports_silence_reports {
-            let evidence = Evidence::Silent { helpers: 0 };
-            messages.push(Message::Suspect(Suspect::of(&self.target, local.id.shared_name(), evidence)));
+
+        let is_unreachable = self.dialling.is_some_and(|nack_due| now <= nack_due + MAX_NACK_LATENESS);
+        if is_unreachable && can_report_unreachable && self.supports_silence_reports {
+            let report = Suspect::of(&self.target, local.id.shared_name(), Evidence::Silent { helpers: 0 });
+            messages.push(Message::Suspect(report));
         }
-        self.answer(messages)
+        self.response(messages)
     }
 }
 
@@ -87,12 +97,14 @@ enum RelayStep {
     End,
 }
 
-/// The pings that this node has in flight on behalf of peers, keyed by sequence number.
+/// The pings that this node has in flight on behalf of peers.
 #[derive(Debug, Default)]
 pub(super) struct RelayedPings {
+    /// The relays, keyed by the sequence number of this node's ping.
     all: SortedMap<u32, RelayedPing>,
     /// Number of pings in flight for each requesting peer, keyed by the peer's address.
     of: SortedMap<SocketAddr, usize>,
+    /// The time of each relay's next step.
     timers: TimerQueue<u32>,
 }
 
@@ -106,6 +118,10 @@ impl RelayedPings {
         self.all.is_empty() && self.of.is_empty()
     }
 
+    fn is_requester_at_limit(&self, requester: SocketAddr, limit: usize) -> bool {
+        self.of.get(&requester).is_some_and(|count| *count >= limit)
+    }
+
     fn begin(&mut self, seq: u32, relay: RelayedPing, due: Instant) {
         *self.of.entry(relay.requester).or_default() += 1;
         self.all.insert(seq, relay);
@@ -117,7 +133,7 @@ impl RelayedPings {
     }
 
     /// Records that the connection attempt for the relayed ping `seq` has reached the target's host.
-    pub(super) fn connected(&mut self, seq: u32) {
+    pub(super) fn on_connected(&mut self, seq: u32) {
         if let Some(relay) = self.all.get_mut(&seq) {
             relay.dialling = None;
         }
@@ -137,19 +153,23 @@ impl RelayedPings {
 
     /// Handles the ack for the relayed ping `seq`. Returns the action that forwards the ack to the peer that
     /// requested the ping.
-    pub(super) fn answered(&mut self, seq: u32) -> Option<Action> {
+    pub(super) fn on_ack(&mut self, seq: u32) -> Option<Action> {
         let relay = self.end(seq)?;
-        Some(relay.answer(smallvec![Message::Ack(Ack::bare(relay.requester_seq))]))
+        let ack = Ack::bare(relay.requester_seq);
+        Some(relay.response(smallvec![Message::Ack(ack)]))
     }
 
     /// Handles a refused connection to the target of a relayed ping. The returned actions send a nack and a
     /// suspect message to the peer that requested the ping. They also make this node suspect the target.
-    pub(super) fn refused(&mut self, seq: u32, local: &Member) -> Option<Actions> {
+    pub(super) fn on_refusal(&mut self, seq: u32, local: &Member) -> Option<Actions> {
         let relay = self.end(seq)?;
-        let suspect = Suspect::of(&relay.target, local.id.shared_name(), Evidence::Refused);
-        let Suspect { id, incarnation, evidence, .. } = suspect.clone();
-        let answer = relay.answer(smallvec![relay.nack(), Message::Suspect(suspect)]);
-        Some(smallvec![answer, Action::Accuse { id, incarnation, evidence }])
+        let target = &relay.target;
+        let evidence = Evidence::Refused;
+
+        let suspect = Suspect::of(target, local.id.shared_name(), evidence);
+        let response = relay.response(smallvec![relay.nack(), Message::Suspect(suspect)]);
+        let accusation = Action::Accuse { id: target.id.clone(), incarnation: target.incarnation, evidence };
+        Some(smallvec![response, accusation])
     }
 }
 
@@ -173,22 +193,21 @@ impl Detector {
     ) -> Result<Action, ProbeDropReason> {
         let target = pingable(view, request).ok_or(ProbeDropReason::UnknownTarget)?;
         let Some(requester) = member_at(view, &request.from, from) else {
-            let messages = smallvec![Message::Nack(Nack { seq: request.seq })];
-            let run = request.from.run();
-            return Ok(Action::Send { to: from, run, messages, piggyback: Piggyback::No, report: None });
+            let nack = Nack { seq: request.seq };
+            return Ok(Action::bare_response(from, request.from.run(), Message::Nack(nack)));
         };
-        if self.relays.of.get(&from).is_some_and(|count| *count >= self.config.max_relays_per_source) {
+        if self.relays.is_requester_at_limit(from, self.config.max_relays_per_source) {
             return Err(ProbeDropReason::TooManyRelaysOfSource);
         }
         if self.relays.all.len() >= self.config.max_relays {
             return Err(ProbeDropReason::TooManyRelays);
         }
-        let seq = self.sequence(ExpectedAnswer::Relay, rng);
-        let nack = now + self.config.nack_delay();
-        let dials =
-            (self.config.count_refusals || self.config.early_verdicts) && self.is_pinged_over_streams(target);
+
+        let seq = self.register_ping(ExpectedAnswer::Relay, rng);
+        let (step, due) = self.first_relay_step(target, now);
+        let wire = self.config.wire;
         let supports_silence_reports =
-            [requester, view.local()].into_iter().all(|m| self.config.wire.has_version_3(m.versions));
+            wire.has_version_3(requester.versions) && wire.has_version_3(view.local().versions);
         let relay = RelayedPing {
             requester: from,
             requester_run: request.from.run(),
@@ -196,32 +215,47 @@ impl Detector {
             target: target.clone(),
             dialling: None,
             supports_silence_reports,
-            step: if dials { RelayStep::Dial(nack) } else { RelayStep::Nack },
+            step,
             expires: now + self.config.suspicion_base().max(self.config.probe_timeout),
         };
-        let due = if dials { now + self.config.nack_delay() / 4 } else { nack };
         self.relays.begin(seq, relay, due);
+
         let ping = Ping { seq, target: target.id.clone(), from: view.local().id.clone() };
         Ok(Action::send(target, Message::Ping(ping), Piggyback::Yes))
     }
 
+    /// Returns what a relay does first if `target` sends no ack, and when.
+    fn first_relay_step(&self, target: &Member, now: Instant) -> (RelayStep, Instant) {
+        let nack_due = now + self.config.nack_delay();
+        let is_dial_useful = self.config.count_refusals || self.config.early_verdicts;
+        if is_dial_useful && self.is_pinged_over_streams(target) {
+            (RelayStep::Dial(nack_due), now + self.ack_wait())
+        } else {
+            (RelayStep::Nack, nack_due)
+        }
+    }
+
+    /// Runs the steps of the relays that are due.
     pub(super) fn relays_on_time(&mut self, view: &View, now: Instant, actions: &mut Actions) {
-        let can_confirm = self.can_confirm();
+        let can_report_unreachable = self.can_report_unreachable();
         let relays = &mut self.relays;
         while let Some(seq) = relays.timers.pop_due(now) {
             let Some(relay) = relays.all.get_mut(&seq) else { continue };
-            match relay.step {
-                RelayStep::Dial(until) if now < relay.expires => {
-                    (relay.step, relay.dialling) = (RelayStep::Nack, Some(until));
-                    relays.timers.set(seq, until);
+
+            let step = if now < relay.expires { relay.step } else { RelayStep::End };
+            match step {
+                RelayStep::Dial(nack_due) => {
+                    relay.step = RelayStep::Nack;
+                    relay.dialling = Some(nack_due);
+                    relays.timers.set(seq, nack_due);
                     actions.push(Action::stream_ping(seq, &relay.target, relay.expires));
                 }
-                RelayStep::Nack if now < relay.expires => {
+                RelayStep::Nack => {
                     relay.step = RelayStep::End;
                     relays.timers.set(seq, relay.expires);
-                    actions.push(relay.unanswered(view.local(), can_confirm, now));
+                    actions.push(relay.timeout_response(view.local(), can_report_unreachable, now));
                 }
-                _ => {
+                RelayStep::End => {
                     self.expected.remove(&seq);
                     relays.end(seq);
                 }
@@ -233,8 +267,7 @@ impl Detector {
 /// Returns the target of an indirect ping. Returns `None` if the target is not a known peer at the requested
 /// address, or if the target has left.
 pub fn pingable<'a>(view: &'a View, request: &IndirectPing) -> Option<&'a Arc<Member>> {
-    let own = &view.local().id;
-    view.get(request.target.name()).filter(|m| {
-        m.id == request.target && m.addr == request.addr && m.state != MemberState::Left && m.id != *own
-    })
+    let member = member_at(view, &request.target, request.addr)?;
+    let is_pingable = member.state != MemberState::Left && member.id != view.local().id;
+    is_pingable.then_some(member)
 }

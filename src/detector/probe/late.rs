@@ -26,28 +26,34 @@ pub(super) struct LatePings(VecDeque<LatePing>);
 
 impl LatePings {
     pub(super) fn add(&mut self, ping: LatePing) {
-        if self.0.len() == MAX_LATE_PINGS {
-            self.0.pop_front();
+        let Self(pings) = self;
+        if pings.len() == MAX_LATE_PINGS {
+            pings.pop_front();
         }
-        self.0.push_back(ping);
+        pings.push_back(ping);
     }
 
     pub(super) fn get(&self, seq: u32) -> Option<&LatePing> {
-        self.0.iter().find(|ping| ping.seq == seq)
+        let Self(pings) = self;
+        pings.iter().find(|ping| ping.seq == seq)
     }
 
     /// Returns the time at which this node last sent the member `id` a ping that is still unacknowledged.
-    pub(super) fn sent_to(&self, id: &NodeId) -> Option<Instant> {
-        self.0.iter().rev().find(|ping| ping.run == id.run()).map(|ping| ping.sent)
+    pub(super) fn last_sent_to(&self, id: &NodeId) -> Option<Instant> {
+        let Self(pings) = self;
+        let last = pings.iter().rfind(|ping| ping.run == id.run())?;
+        Some(last.sent)
     }
 
     pub(super) fn contains(&self, id: &NodeId, sent: Instant) -> bool {
-        self.0.iter().any(|ping| ping.run == id.run() && ping.sent == sent)
+        let Self(pings) = self;
+        pings.iter().any(|ping| ping.run == id.run() && ping.sent == sent)
     }
 
     /// Removes and returns the ping with the sequence number `seq`. Called when its ack arrives.
-    pub(super) fn answered(&mut self, seq: u32) -> Option<LatePing> {
-        let place = self.0.iter().position(|ping| ping.seq == seq)?;
-        self.0.remove(place)
+    pub(super) fn remove(&mut self, seq: u32) -> Option<LatePing> {
+        let Self(pings) = self;
+        let index = pings.iter().position(|ping| ping.seq == seq)?;
+        pings.remove(index)
     }
 }

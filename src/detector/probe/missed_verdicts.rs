@@ -25,17 +25,30 @@ pub(super) struct MissedVerdicts {
 }
 
 impl MissedVerdicts {
-    fn next<'a>(&self, view: &'a View) -> Option<&'a Arc<Member>> {
-        let last = self.last.as_ref().map(|(since, name)| (*since, &**name));
+    /// Returns the suspect with the oldest suspicion that has not been checked yet.
+    fn next_unchecked<'a>(&self, view: &'a View) -> Option<&'a Arc<Member>> {
         // `take` avoids scanning the table in the common case of no suspects.
-        let suspects =
-            view.all().filter(|m| m.state == MemberState::Suspect).take(view.count(MemberState::Suspect));
-        suspects.filter(|m| Some((m.since, m.name())) > last).min_by_key(|m| (m.since, m.name()))
+        let suspect_count = view.count(MemberState::Suspect);
+        let suspects = view.all().filter(|member| member.state == MemberState::Suspect).take(suspect_count);
+
+        let unchecked = suspects.filter(|suspect| !self.has_checked(suspect));
+        unchecked.min_by_key(|suspect| (suspect.since, suspect.name()))
     }
 
-    /// Returns the suspected member that should be probed instead of the ring neighbour, if any.
-    pub(super) fn take(&mut self, view: &View) -> Option<Arc<Member>> {
-        let suspect = std::mem::take(&mut self.is_due).then(|| self.next(view))??;
+    fn has_checked(&self, suspect: &Member) -> bool {
+        let Some((last_since, last_name)) = &self.last else { return false };
+        (suspect.since, suspect.name()) <= (*last_since, &**last_name)
+    }
+
+    /// Returns the suspected member that should be probed instead of the ring neighbour, if any, and marks
+    /// its suspicion as checked.
+    pub(super) fn take_due_suspect(&mut self, view: &View) -> Option<Arc<Member>> {
+        if !self.is_due {
+            return None;
+        }
+        self.is_due = false;
+
+        let suspect = self.next_unchecked(view)?;
         self.last = Some((suspect.since, suspect.id.shared_name().clone()));
         Some(suspect.clone())
     }
@@ -44,12 +57,13 @@ impl MissedVerdicts {
 impl Detector {
     /// Schedules an immediate probe of a suspected member, unless every current suspicion has already been
     /// checked this way. Called when the digest of the local membership view differs from the peers' digests.
-    pub(super) fn probe_a_suspect(&mut self, view: &View, now: Instant) {
-        if self.can_confirm()
-            && self.missed_verdicts.next(view).is_some()
-            && let Some(next) = &mut self.next_probe[ProbeKind::Neighbour as usize]
+    pub(super) fn schedule_suspect_probe(&mut self, view: &View, now: Instant) {
+        if self.can_report_unreachable()
+            && self.missed_verdicts.next_unchecked(view).is_some()
+            && let Some(next_probe) = &mut self.next_probe[ProbeKind::Neighbour as usize]
         {
-            (self.missed_verdicts.is_due, *next) = (true, now);
+            self.missed_verdicts.is_due = true;
+            *next_probe = now;
         }
     }
 }

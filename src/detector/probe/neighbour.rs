@@ -21,51 +21,78 @@ use crate::wire::message::Ping;
 pub(super) struct Neighbour {
     /// Revision of the membership view from which the cached ring neighbour was computed.
     rev: Option<u64>,
+    /// The name of the neighbour.
     name: Option<Name>,
+    /// The name of the next member on the ring.
     successor: Option<Name>,
+    /// The alive peers, sorted by their place on the ring.
     living: Places,
 }
 
 impl Neighbour {
     /// Returns the local node's neighbour in `view`.
     pub(super) fn of(&mut self, view: &View) -> Option<Arc<Member>> {
-        self.follow(view);
-        view.get(self.name.as_ref()?).cloned()
+        self.refresh(view);
+        let name = self.name.as_ref()?;
+        view.get(name).cloned()
     }
 
     /// Returns the next member on the ring. When a member joins or leaves, half of the cluster gets new
     /// neighbours, but only one node gets a new successor.
     pub(super) fn successor(&mut self, view: &View) -> Option<Arc<Member>> {
-        self.follow(view);
-        view.get(self.successor.as_ref()?).cloned()
+        self.refresh(view);
+        let name = self.successor.as_ref()?;
+        view.get(name).cloned()
     }
 
-    fn follow(&mut self, view: &View) {
-        if self.rev != Some(view.rev()) {
-            self.living.follow(view, |member| member.state == MemberState::Alive);
-            let own = place(&view.local().id);
-            let successor = self.living.get(self.living.rank(own)).or(self.living.first());
-            self.successor = successor.map(|(_, member)| member.id.shared_name().clone());
-            (self.rev, self.name) = (Some(view.rev()), neighbour(own, &self.living));
-            self.living.free_if_small();
+    /// Returns `true` if the cache is up to date and names `name` as the neighbour.
+    fn is_cached(&self, name: &Name, view: &View) -> bool {
+        self.rev == Some(view.rev()) && self.name.as_ref() == Some(name)
+    }
+
+    /// Recomputes the neighbour and the successor if the membership has changed.
+    fn refresh(&mut self, view: &View) {
+        if self.rev == Some(view.rev()) {
+            return;
         }
+        self.living.follow(view, |member| member.state == MemberState::Alive);
+        let local_place = place(&view.local().id);
+        let local_rank = self.living.rank(local_place);
+
+        // The list omits the local node, so the successor is at the local node's rank. The ring wraps around.
+        let successor = self.living.get(local_rank).or(self.living.first());
+        self.successor = successor.map(|(_, member)| member.id.shared_name().clone());
+        self.name = neighbour_name(local_rank, &self.living);
+
+        self.rev = Some(view.rev());
+        self.living.free_if_small();
     }
 }
 
-fn neighbour(own: u64, others: &Places) -> Option<Name> {
-    if others.is_empty() {
+/// Returns the name of the neighbour of the local node, which has `local_rank` peers before it on the ring.
+fn neighbour_name(local_rank: usize, peers: &Places) -> Option<Name> {
+    if peers.is_empty() {
         return None;
     }
-    let rank = others.rank(own);
-    let members = others.len() + 1;
-    let neighbour = match members - rank {
-        // With an odd number of members, the last three probe each other in a cycle.
-        1 if members % 2 == 1 => rank - 2,
-        2 | 3 if members % 2 == 1 => rank + 1,
-        _ => rank ^ 1,
-    };
-    let index = neighbour - usize::from(neighbour > rank);
-    Some(others[index].1.id.shared_name().clone())
+
+    let rank = neighbour_rank(local_rank, peers.len() + 1);
+    // `peers` omits the local node, so the members after it are one index earlier.
+    let index = if rank > local_rank { rank - 1 } else { rank };
+    let (_, neighbour) = &peers[index];
+    Some(neighbour.id.shared_name().clone())
+}
+
+/// Returns the rank of the member that the member at `rank` probes. A rank is an index in ring order.
+fn neighbour_rank(rank: usize, member_count: usize) -> usize {
+    // With an odd number of members, the last three probe each other in a cycle.
+    let is_in_cycle = member_count % 2 == 1 && rank + 3 >= member_count;
+    if is_in_cycle {
+        let is_last = rank + 1 == member_count;
+        return if is_last { rank - 2 } else { rank + 1 };
+    }
+
+    let is_first_of_pair = rank.is_multiple_of(2);
+    if is_first_of_pair { rank + 1 } else { rank - 1 }
 }
 
 impl Detector {
@@ -75,18 +102,23 @@ impl Detector {
     /// probe until the neighbour's next ping is overdue. [`Detector::due`] may therefore return a later time
     /// afterwards.
     pub fn pinged_by(&mut self, ping: &Ping, from: SocketAddr, view: &View, now: Instant) {
-        let Neighbour { rev, name, .. } = &self.neighbour;
-        let is_neighbour = *rev == Some(view.rev()) && name.as_ref() == Some(ping.from.shared_name());
-        if is_neighbour && member_at(view, &ping.from, from).is_some() {
-            let mut expected = now + self.config.probe_interval + self.ack_timeout();
-            // Only an ack proves that peers can receive packets from this node. The node needs an ack at
-            // least once per `frozen_limit` to be sure that it has not been declared dead.
-            if let Some((answered, limit)) = self.answered.zip(self.config.frozen_limit()) {
-                expected = expected.min(answered + limit.saturating_sub(self.config.probe_timeout));
-            }
-            if let Some(next) = &mut self.next_probe[ProbeKind::Neighbour as usize] {
-                *next = expected.max(*next);
-            }
+        let is_neighbour = self.neighbour.is_cached(ping.from.shared_name(), view);
+        if !is_neighbour || member_at(view, &ping.from, from).is_none() {
+            return;
+        }
+
+        let mut postponed_until = now + self.config.probe_interval + self.ack_timeout();
+        // Only an ack proves that peers can receive packets from this node. The node needs an ack at least
+        // once per `frozen_limit` to be sure that it has not been declared dead.
+        if let Some(last_acked) = self.answered
+            && let Some(frozen_limit) = self.config.frozen_limit()
+        {
+            let latest_ping = last_acked + frozen_limit.saturating_sub(self.config.probe_timeout);
+            postponed_until = postponed_until.min(latest_ping);
+        }
+
+        if let Some(next_probe) = &mut self.next_probe[ProbeKind::Neighbour as usize] {
+            *next_probe = postponed_until.max(*next_probe);
         }
     }
 }

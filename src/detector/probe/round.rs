@@ -1,4 +1,10 @@
-//! One probe round: a direct ping, then indirect pings and a stream ping, and finally a suspicion.
+//! One probe round, which finds out whether a member, the target, is alive. Any ack ends the round.
+//!
+//! 1. This node pings the target directly.
+//! 2. After the ack timeout, this node dials the target, which means that it pings the target over a new TCP
+//!    connection. It also asks a few peers, the helpers, to ping the target. A helper that receives no ack
+//!    responds with a nack.
+//! 3. At the deadline, this node suspects the target. The results of step 2 are its evidence.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,15 +27,22 @@ const SLOW_ACK_RTT_FACTOR: u32 = 3;
 /// prolong the overload.
 const MIN_ACK_RTT_FACTOR: u32 = 8;
 
+/// However fast the network is, the ack timeout is at least `probe_timeout / MIN_ACK_TIMEOUT_DIVISOR`.
+const MIN_ACK_TIMEOUT_DIVISOR: u32 = 10;
+
 #[derive(Debug)]
 pub(super) struct ProbeRound {
     pub(super) target: Arc<Member>,
+    /// The sequence number of the direct ping, and of the ping over a stream.
     pub(super) seq: u32,
+    /// The time at which the direct ping was sent.
     pub(super) sent: Instant,
     pub(super) phase: ProbePhase,
     pub(super) deadline: Instant,
     pub(super) helpers: SmallVec<[Helper; 4]>,
+    /// Whether the direct ping could be sent.
     pub(super) direct: bool,
+    /// Whether dialling has shown that nothing listens on the target's port.
     pub(super) refused: bool,
     /// Whether the helpers cannot confirm the refusal, so that their nacks must serve as confirmations.
     pub(super) is_vacant: bool,
@@ -46,9 +59,23 @@ impl ProbeRound {
     /// Returns the time at which the next step of this probe round is due.
     pub(super) fn due(&self) -> Instant {
         match self.phase {
-            ProbePhase::Direct(until) | ProbePhase::Alone { due: until, .. } => until.min(self.deadline),
-            ProbePhase::Indirect(again) => again.map_or(self.deadline, |at| at.min(self.deadline)),
+            ProbePhase::Direct(due) | ProbePhase::Indirect(Some(due)) | ProbePhase::Alone { due, .. } => {
+                due.min(self.deadline)
+            }
+            ProbePhase::Indirect(None) => self.deadline,
         }
+    }
+
+    /// Resends the indirect ping request to each helper that has sent neither an ack nor a nack, in case a
+    /// packet was lost.
+    fn repeat_indirect_pings(&mut self, local_id: &NodeId, actions: &mut Actions) {
+        self.phase = ProbePhase::Indirect(None);
+        let unresponsive = self.helpers.iter().filter(|helper| !helper.nacked);
+        actions.extend(unresponsive.map(|helper| helper.request(&self.target, local_id)));
+    }
+
+    fn nacking_helpers(&self) -> impl Iterator<Item = &Helper> {
+        self.helpers.iter().filter(|helper| helper.nacked)
     }
 }
 
@@ -64,27 +91,32 @@ pub(super) enum ProbePhase {
     Alone { due: Instant, repeats: u8 },
 }
 
+/// A peer that was asked to ping the target of a probe round.
 #[derive(Clone, Debug)]
 pub(super) struct Helper {
     pub(super) member: Arc<Member>,
     pub(super) seq: u32,
     pub(super) nacked: bool,
-    /// Whether this peer, which was asked to ping the probe's target, reported that the target's host is
-    /// unreachable.
+    /// Whether the helper has reported that the target's host is unreachable.
     pub(super) found_silence: bool,
 }
 
 impl Helper {
     /// Builds the request that asks this peer to ping `target` on behalf of `requester`.
     fn request(&self, target: &Member, requester: &NodeId) -> Action {
-        let (seq, addr) = (self.seq, target.addr);
-        let request = IndirectPing { seq, target: target.id.clone(), addr, from: requester.clone() };
+        let request = IndirectPing {
+            seq: self.seq,
+            target: target.id.clone(),
+            addr: target.addr,
+            from: requester.clone(),
+        };
         Action::send(&self.member, Message::IndirectPing(request), Piggyback::Yes)
     }
 }
 
 impl Detector {
-    pub(super) fn start(
+    /// Starts a round of the given kind, unless that kind currently has no target.
+    pub(super) fn start_round(
         &mut self,
         kind: ProbeKind,
         view: &View,
@@ -92,59 +124,72 @@ impl Detector {
         rng: &mut impl Rng,
         actions: &mut Actions,
     ) {
-        let target = match kind {
-            ProbeKind::Closed => self.closes.next_target(view),
-            _ if view.local().state == MemberState::Left => None,
-            ProbeKind::Random => self.order.next(view, rng),
-            // If acks are late or lost, extra pings would only add load.
-            ProbeKind::Neighbour if !self.can_confirm() => None,
-            // Skip a member that a random probe is already targeting, because that probe is more informative.
-            ProbeKind::Neighbour => {
-                self.missed_verdicts.take(view).or_else(|| self.neighbour.of(view)).filter(|member| {
-                    !self.rounds.iter().flatten().any(|round| round.target.id == member.id)
-                        && self.is_pinged_over_streams(member)
-                })
-            }
-        };
-        let Some(target) = target else { return };
-        // Give the helpers as much time as the direct ping.
-        let slow = self.slow_ack_timeout().map(|slow_ack_timeout| 2 * slow_ack_timeout);
-        let interval = self.health.scale(self.config.probe_interval).max(slow.unwrap_or_default());
-        self.degraded += u64::from(kind == ProbeKind::Random && self.health.score() > 0);
-        let seq = self.sequence(ExpectedAnswer::Direct(kind), rng);
-        let mut messages: SmallVec<[Message; 1]> =
-            smallvec![Message::Ping(Ping { seq, target: target.id.clone(), from: view.local().id.clone() })];
-        if target.state == MemberState::Suspect {
-            // Lifeguard's buddy system: notify the suspect directly, so that it can refute immediately.
-            let suspect = Suspect::of(&target, view.local().id.shared_name(), Evidence::Hearsay);
-            messages.push(Message::Suspect(suspect));
+        let Some(target) = self.next_target(kind, view, rng) else { return };
+        let deadline = now + self.round_duration();
+        if kind == ProbeKind::Random && self.health.score() > 0 {
+            self.degraded += 1;
         }
-        actions.push(Action::Send {
-            to: target.addr,
-            run: target.id.run(),
-            messages,
-            piggyback: Piggyback::Yes,
-            report: Some(seq),
-        });
-        let dialling = kind == ProbeKind::Closed;
-        if dialling {
-            actions.push(Action::stream_ping(seq, &target, now + interval));
+
+        let seq = self.register_ping(ExpectedAnswer::Direct(kind), rng);
+        actions.push(direct_ping(seq, &target, view.local()));
+        let dials_immediately = kind == ProbeKind::Closed;
+        if dials_immediately {
+            actions.push(Action::stream_ping(seq, &target, deadline));
         }
+
         self.rounds[kind as usize] = Some(ProbeRound {
             target,
             seq,
             sent: now,
             phase: ProbePhase::Direct(now + self.ack_timeout()),
-            deadline: now + interval,
+            deadline,
             helpers: SmallVec::new(),
             direct: true,
             refused: false,
             is_vacant: false,
-            dialling,
+            dialling: dials_immediately,
             has_redialled: false,
             repeat_seq: None,
             is_silent_alone: false,
         });
+    }
+
+    fn next_target(&mut self, kind: ProbeKind, view: &View, rng: &mut impl Rng) -> Option<Arc<Member>> {
+        match kind {
+            ProbeKind::Closed => self.closes.next_target(view),
+            ProbeKind::Random | ProbeKind::Neighbour if view.local().state == MemberState::Left => None,
+            ProbeKind::Random => self.order.next(view, rng),
+            ProbeKind::Neighbour => self.next_neighbour_target(view),
+        }
+    }
+
+    fn next_neighbour_target(&mut self, view: &View) -> Option<Arc<Member>> {
+        // If acks are late or lost, extra pings would only add load.
+        if !self.can_report_unreachable() {
+            return None;
+        }
+
+        let target = match self.missed_verdicts.take_due_suspect(view) {
+            Some(suspect) => suspect,
+            None => self.neighbour.of(view)?,
+        };
+
+        // Skip a member that a random probe is already targeting, because that probe is more informative.
+        let is_being_probed = self.rounds.iter().flatten().any(|round| round.target.id == target.id);
+        if is_being_probed || !self.is_pinged_over_streams(&target) {
+            return None;
+        }
+        Some(target)
+    }
+
+    /// Returns the time from the start of a round to its deadline.
+    fn round_duration(&self) -> Duration {
+        let duration = self.health.scale(self.config.probe_interval);
+        match self.slow_ack_timeout() {
+            // Give the helpers as much time as the direct ping.
+            Some(ack_timeout) => duration.max(2 * ack_timeout),
+            None => duration,
+        }
     }
 
     /// Returns an extended ack timeout if most acks are slow, or `None` otherwise.
@@ -152,25 +197,30 @@ impl Detector {
     /// Without the extension, an overloaded cluster would suspect healthy members and create even more load.
     /// The timeout is capped at half the length of a probe round at the worst local health score.
     fn slow_ack_timeout(&self) -> Option<Duration> {
-        let longest = self.config.probe_interval * self.config.awareness_max_multiplier;
-        let slow_ack_timeout = (SLOW_ACK_RTT_FACTOR * self.usual_round_trip()).min(longest / 2);
-        (slow_ack_timeout > self.config.probe_timeout).then_some(slow_ack_timeout)
+        let max_round_duration = self.config.probe_interval * self.config.awareness_max_multiplier;
+        let timeout = (SLOW_ACK_RTT_FACTOR * self.usual_round_trip()).min(max_round_duration / 2);
+        (timeout > self.config.probe_timeout).then_some(timeout)
     }
 
     /// Returns how long to wait for a direct ack before sending indirect pings. An unhealthy node waits
     /// longer.
     pub(super) fn ack_timeout(&self) -> Duration {
-        let max = self.config.probe_timeout;
-        if let Some(slow_ack_timeout) = self.slow_ack_timeout() {
-            return slow_ack_timeout;
+        if let Some(timeout) = self.slow_ack_timeout() {
+            return timeout;
         }
-        let measured =
-            self.round_trip.timeout().filter(|_| self.config.measured_timeouts && self.score() == 0);
-        let min = MIN_ACK_RTT_FACTOR * self.usual_round_trip();
-        measured.map_or(max, |usual| usual.max(min).clamp(max / 10, max))
+
+        let max_timeout = self.config.probe_timeout;
+        if !self.config.measured_timeouts || self.score() > 0 {
+            return max_timeout;
+        }
+        let Some(measured_timeout) = self.round_trip.timeout() else { return max_timeout };
+
+        let timeout = measured_timeout.max(MIN_ACK_RTT_FACTOR * self.usual_round_trip());
+        timeout.clamp(max_timeout / MIN_ACK_TIMEOUT_DIVISOR, max_timeout)
     }
 
-    pub(super) fn send_indirect_pings(
+    /// Continues a round whose current phase has timed out.
+    pub(super) fn run_next_step(
         &mut self,
         kind: ProbeKind,
         view: &View,
@@ -178,116 +228,195 @@ impl Detector {
         rng: &mut impl Rng,
         actions: &mut Actions,
     ) {
+        // Take the round out of the detector, so that a step can modify both.
         let Some(mut round) = self.rounds[kind as usize].take() else { return };
-        if kind == ProbeKind::Neighbour && !round.refused && self.rounds[ProbeKind::Random as usize].is_some()
-        {
-            // The random probe is also outstanding, so the whole cluster may be slow. Avoid adding load.
-            round.phase = ProbePhase::Direct(now + self.ack_timeout());
-            self.rounds[kind as usize] = Some(round);
-            return;
-        }
-        let dials =
-            kind != ProbeKind::Closed && self.is_pinged_over_streams(&round.target) && now < round.deadline;
-        if dials && !round.dialling && !round.refused {
-            actions.push(Action::stream_ping(round.seq, &round.target, round.deadline));
-            round.dialling = true;
-            if kind == ProbeKind::Neighbour {
-                // Involve helpers only if the connection is not established, to avoid adding load to a slow
-                // cluster.
-                round.phase = ProbePhase::Direct(now + self.ack_timeout());
-                self.rounds[kind as usize] = Some(round);
-                return;
-            }
-        }
-        if self.is_alone_with(&round, view) {
-            self.rounds[kind as usize] = Some(round);
-            return self.probe_alone(kind, view, now, rng, actions);
-        }
-        // Retry once the nacks are overdue, provided that the round has time for a second nack.
-        let again = now + self.config.nack_delay() + self.ack_timeout();
-        let in_time = self.config.measured_timeouts && again + self.config.nack_delay() < round.deadline;
-        round.phase = ProbePhase::Indirect(in_time.then_some(again));
-        let local = view.local();
-        let checks = self.config.indirect_checks as usize;
-        let helpers = view.members().sample(checks, rng, |m| {
-            m.state == MemberState::Alive && m.id != local.id && m.id != round.target.id
-        });
-        for (i, helper) in helpers.iter().enumerate() {
-            let seq = self.sequence(ExpectedAnswer::Helper(kind, i), rng);
-            let helper = Helper { member: helper.clone(), seq, nacked: false, found_silence: false };
-            actions.push(helper.request(&round.target, &local.id));
-            round.helpers.push(helper);
+        match round.phase {
+            ProbePhase::Direct(_) => self.on_ack_timeout(&mut round, kind, view, now, rng, actions),
+            ProbePhase::Indirect(_) => round.repeat_indirect_pings(&view.local().id, actions),
+            ProbePhase::Alone { .. } => self.probe_alone(&mut round, kind, view, now, rng, actions),
         }
         self.rounds[kind as usize] = Some(round);
     }
 
-    /// Resends the indirect ping request to each peer that has sent neither an ack nor a nack, in case a
-    /// packet was lost.
-    pub(super) fn repeat_indirect_pings(&mut self, kind: ProbeKind, view: &View, actions: &mut Actions) {
-        let Some(round) = &mut self.rounds[kind as usize] else { return };
-        round.phase = ProbePhase::Indirect(None);
-        let silent = round.helpers.iter().filter(|helper| !helper.nacked);
-        actions.extend(silent.map(|helper| helper.request(&round.target, &view.local().id)));
+    /// Dials the target and involves helpers, after the direct ping has timed out. A neighbour probe first
+    /// waits for another ack timeout in two cases, to avoid adding load to a slow cluster.
+    fn on_ack_timeout(
+        &mut self,
+        round: &mut ProbeRound,
+        kind: ProbeKind,
+        view: &View,
+        now: Instant,
+        rng: &mut impl Rng,
+        actions: &mut Actions,
+    ) {
+        // If the random probe is outstanding too, the whole cluster may be slow.
+        let is_random_probe_pending = self.rounds[ProbeKind::Random as usize].is_some();
+        if kind == ProbeKind::Neighbour && !round.refused && is_random_probe_pending {
+            round.phase = ProbePhase::Direct(now + self.ack_timeout());
+            return;
+        }
+
+        // A `Closed` round has already dialled at its start.
+        let can_dial =
+            kind != ProbeKind::Closed && self.is_pinged_over_streams(&round.target) && now < round.deadline;
+        if can_dial && !round.dialling && !round.refused {
+            actions.push(Action::stream_ping(round.seq, &round.target, round.deadline));
+            round.dialling = true;
+
+            // A neighbour probe needs helpers only if the connection is not established.
+            if kind == ProbeKind::Neighbour {
+                round.phase = ProbePhase::Direct(now + self.ack_timeout());
+                return;
+            }
+        }
+
+        if self.must_probe_alone(round, view) {
+            self.probe_alone(round, kind, view, now, rng, actions);
+        } else {
+            self.send_indirect_pings(round, kind, view, now, rng, actions);
+        }
     }
 
-    pub(super) fn fail(&mut self, kind: ProbeKind, actions: &mut Actions) {
-        let Some(round) = self.end_round(kind) else { return };
-        let (id, incarnation) = (round.target.id.clone(), round.target.incarnation);
-        self.members.note_lost(&id);
-        if round.is_vacant {
-            let nacked = round.helpers.iter().filter(|helper| helper.nacked);
-            self.closes.set_witnesses(&id, nacked.map(|h| h.member.id.shared_name().clone()).collect());
+    /// Asks random alive peers to ping the target.
+    fn send_indirect_pings(
+        &mut self,
+        round: &mut ProbeRound,
+        kind: ProbeKind,
+        view: &View,
+        now: Instant,
+        rng: &mut impl Rng,
+        actions: &mut Actions,
+    ) {
+        // Retry once the nacks are overdue, provided that the round has time for a second nack.
+        let nack_delay = self.config.nack_delay();
+        let retry_at = now + nack_delay + self.ack_timeout();
+        let can_retry = self.config.measured_timeouts && retry_at + nack_delay < round.deadline;
+        round.phase = ProbePhase::Indirect(can_retry.then_some(retry_at));
+
+        let local_id = &view.local().id;
+        let can_help = |member: &Member| {
+            member.state == MemberState::Alive && member.id != *local_id && member.id != round.target.id
+        };
+        let peers = view.members().sample(self.config.indirect_checks as usize, rng, can_help);
+
+        for (index, peer) in peers.iter().enumerate() {
+            let seq = self.register_ping(ExpectedAnswer::Helper(kind, index), rng);
+            let helper = Helper { member: peer.clone(), seq, nacked: false, found_silence: false };
+            actions.push(helper.request(&round.target, local_id));
+            round.helpers.push(helper);
         }
+    }
+
+    /// Ends a round that has reached its deadline without an ack, and suspects the target if there is
+    /// evidence against it.
+    pub(super) fn end_failed_round(&mut self, kind: ProbeKind, actions: &mut Actions) {
+        let Some(round) = self.end_round(kind) else { return };
+        let id = round.target.id.clone();
+        self.members.note_lost(&id);
+
+        if round.is_vacant {
+            let witnesses = round.nacking_helpers().map(|helper| helper.member.id.shared_name().clone());
+            self.closes.set_witnesses(&id, witnesses.collect());
+        }
+
+        if let Some(evidence) = self.evaluate_failure(&round, kind) {
+            actions.push(Action::Accuse { id, incarnation: round.target.incarnation, evidence });
+        }
+    }
+
+    /// Returns the evidence against the target of a failed round, or `None` if the target should not be
+    /// suspected. If this node or the network may be at fault, also updates local health and the loss history.
+    fn evaluate_failure(&mut self, round: &ProbeRound, kind: ProbeKind) -> Option<Evidence> {
         if round.refused {
             // Leave local health unchanged: the target is at fault, and the helpers had less time than usual.
-            actions.push(Action::Accuse { id, incarnation, evidence: Evidence::Refused });
-            return;
+            return Some(Evidence::Refused);
         }
+        if let Some(evidence) = self.unreachable_evidence(round) {
+            return Some(evidence);
+        }
+
+        // If every helper has sent a nack, the network works and the target has failed.
         let helpers = round.helpers.len();
-        let nacks = round.helpers.iter().filter(|helper| helper.nacked).count();
-        let healthy = self.health.score() == 0;
-        if let Some(evidence) = self.silence(&round) {
-            actions.push(Action::Accuse { id, incarnation, evidence });
-            return;
+        let nacks = round.nacking_helpers().count();
+        if nacks < helpers {
+            self.losses.note_lost();
         }
-        self.losses.note_failed(nacks == helpers);
+
+        // There was no refusal and no unreachable host, so leave it to the random probes to suspect the member.
         if kind != ProbeKind::Random {
-            // There was no refusal and no unreachable host, so leave it to the random probes to suspect the
-            // member.
-            return;
+            return None;
         }
-        // Each missing nack makes it more likely that this node is at fault.
-        let able = round.helpers.iter().filter(|h| self.config.wire.sends_nacks(h.member.versions));
-        let (able, silent) = able.fold((0, 0), |(able, silent), h| (able + 1, silent + i32::from(!h.nacked)));
-        self.health.apply(if able == 0 { 1 } else { silent });
-        actions.push(Action::Accuse {
-            id,
-            incarnation,
-            evidence: Evidence::NoAnswer {
-                direct: round.direct,
-                helpers: helpers as u8,
-                nacks: nacks as u8,
-                healthy,
-            },
-        });
+
+        let was_healthy = self.health.score() == 0;
+        let penalty = self.health_penalty(round);
+        self.health.apply(penalty);
+        Some(Evidence::NoAnswer {
+            direct: round.direct,
+            helpers: helpers as u8,
+            nacks: nacks as u8,
+            healthy: was_healthy,
+        })
     }
 
-    pub(super) fn end_round(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
-        let round = self.rounds[kind as usize].take()?;
-        let (to, run) = (round.target.addr, round.target.id.run());
-        self.late.add(LatePing { seq: round.seq, to, run, sent: round.sent });
-        self.expected.remove(&round.seq);
-        for seq in round.helpers.iter().map(|helper| helper.seq).chain(round.repeat_seq) {
-            self.expected.remove(&seq);
+    /// Returns how much a failed round worsens the local health score. Each missing nack makes it more likely
+    /// that this node is at fault. If no helper supports nacks, the failure itself counts once.
+    fn health_penalty(&self, round: &ProbeRound) -> i32 {
+        let mut expected_nacks = 0;
+        let mut missing_nacks = 0;
+        for helper in &round.helpers {
+            if self.config.wire.sends_nacks(helper.member.versions) {
+                expected_nacks += 1;
+                if !helper.nacked {
+                    missing_nacks += 1;
+                }
+            }
         }
-        Some(round)
+
+        if expected_nacks == 0 { 1 } else { missing_nacks }
     }
 
-    pub(super) fn succeed(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
+    /// Ends a round whose target has responded, and returns the round.
+    pub(super) fn end_successful_round(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
         self.update_health(kind, -1);
         let round = self.end_round(kind)?;
         self.answered = self.answered.max(Some(round.sent));
-        self.closes.answered(&round.target.id, round.sent);
+        self.closes.on_ack(&round.target.id, round.sent);
         Some(round)
+    }
+
+    /// Removes and returns the round. Its direct ping is remembered in case the ack arrives late.
+    pub(super) fn end_round(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
+        let round = self.rounds[kind as usize].take()?;
+        let target = &round.target;
+        self.late.add(LatePing { seq: round.seq, to: target.addr, run: target.id.run(), sent: round.sent });
+
+        self.expected.remove(&round.seq);
+        for helper in &round.helpers {
+            self.expected.remove(&helper.seq);
+        }
+        if let Some(repeat_seq) = round.repeat_seq {
+            self.expected.remove(&repeat_seq);
+        }
+        Some(round)
+    }
+}
+
+/// Builds the action that sends the direct ping of a round.
+fn direct_ping(seq: u32, target: &Member, local: &Member) -> Action {
+    let ping = Ping { seq, target: target.id.clone(), from: local.id.clone() };
+    let mut messages: SmallVec<[Message; 1]> = smallvec![Message::Ping(ping)];
+
+    // Lifeguard's buddy system: notify the suspect directly, so that it can refute immediately.
+    if target.state == MemberState::Suspect {
+        let suspect = Suspect::of(target, local.id.shared_name(), Evidence::Hearsay);
+        messages.push(Message::Suspect(suspect));
+    }
+
+    Action::Send {
+        to: target.addr,
+        run: target.id.run(),
+        messages,
+        piggyback: Piggyback::Yes,
+        report: Some(seq),
     }
 }

@@ -1,8 +1,8 @@
 //! Detects unreachable ("silent") hosts.
 //!
 //! The kernel still accepts connections for a process that is paused, overloaded or hung, but a host that is
-//! down accepts none. When a member misses a ping, the prober and its helpers therefore also try to connect
-//! to it:
+//! down accepts none. When a member misses a ping, the prober therefore also tries to connect to it. So do the
+//! helpers, which are the peers that the prober asks for an indirect ping:
 //!
 //! | ping | connection | conclusion |
 //! |---|---|---|
@@ -21,7 +21,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::round::{ProbePhase, ProbeRound};
+use super::round::{Helper, ProbePhase, ProbeRound};
 use super::{Detector, ExpectedAnswer, ProbeDropReason, ProbeKind};
 use crate::membership::{Evidence, NodeId};
 use crate::wire::message::Suspect;
@@ -29,6 +29,13 @@ use crate::wire::message::Suspect;
 /// Minimum time that a connection attempt must remain unanswered before the host can be considered
 /// unreachable.
 const MIN_CONNECT_TIME: Duration = Duration::from_millis(100);
+
+/// The time allowed for a connection attempt must be at least this multiple of the median round-trip time
+/// before the host can be considered unreachable.
+const MIN_CONNECT_RTT_FACTOR: u32 = 3;
+
+/// The network counts as lossy if more than this percentage of the recent pings were lost.
+const MAX_LOSS_PERCENT: u32 = 30;
 
 /// The packet loss history of recent direct pings, with one bit per ping. A set bit means that a packet was
 /// probably lost. The bit is set in two cases:
@@ -39,22 +46,19 @@ const MIN_CONNECT_TIME: Duration = Duration::from_millis(100);
 pub(super) struct RecentLosses(u16);
 
 impl RecentLosses {
-    pub(super) fn note(&mut self, lost: bool) {
-        self.0 = self.0 << 1 | u16::from(lost);
+    pub(super) fn note_delivered(&mut self) {
+        let Self(bits) = self;
+        *bits <<= 1;
     }
 
-    /// Records a failed probe round as packet loss, unless `all_nacked` is `true`. `all_nacked` means that
-    /// every peer that was asked for an indirect ping sent a nack. In that case, the network works and the
-    /// probed member has failed.
-    pub(super) fn note_failed(&mut self, all_nacked: bool) {
-        if !all_nacked {
-            self.note(true);
-        }
+    pub(super) fn note_lost(&mut self) {
+        let Self(bits) = self;
+        *bits = (*bits << 1) | 1;
     }
 
-    /// Returns `true` if more than 30 % of the recent pings were lost.
     pub(super) fn is_lossy(self) -> bool {
-        10 * self.0.count_ones() > 3 * u16::BITS
+        let Self(bits) = self;
+        100 * bits.count_ones() > MAX_LOSS_PERCENT * u16::BITS
     }
 }
 
@@ -66,41 +70,50 @@ impl Detector {
     /// - Few of its recent pings were lost.
     /// - The time allowed for a connection attempt is at least `MIN_CONNECT_TIME`, and well above the
     ///   round-trip time.
-    pub(super) fn can_confirm(&self) -> bool {
-        let dial = self.connect_time();
+    pub(super) fn can_report_unreachable(&self) -> bool {
+        let connect_timeout = self.connect_timeout();
         self.config.early_verdicts
             && self.score() == 0
             && !self.losses.is_lossy()
-            && dial >= MIN_CONNECT_TIME
-            && 3 * self.usual_round_trip() <= dial
+            && connect_timeout >= MIN_CONNECT_TIME
+            && connect_timeout >= MIN_CONNECT_RTT_FACTOR * self.usual_round_trip()
     }
 
-    /// Returns how long a helper waits for a connection before it reports the host as unreachable.
-    pub(super) fn connect_time(&self) -> Duration {
+    /// Returns how long a helper waits for an ack before it also connects to the target. This is the first
+    /// quarter of the time until the helper's nack.
+    pub(super) fn ack_wait(&self) -> Duration {
+        self.config.nack_delay() / 4
+    }
+
+    /// Returns how long a helper waits for a connection before it reports the host as unreachable. This is the
+    /// rest of the time until the helper's nack.
+    pub(super) fn connect_timeout(&self) -> Duration {
         self.config.nack_delay() * 3 / 4
     }
 
     /// Records that the member `id` has refuted a suspicion. The member may be slow, so reports of an
     /// unreachable host do not end its probes early until it has acknowledged a ping promptly.
     pub fn refuted(&mut self, id: &NodeId) {
-        self.members.set_may_be_slow(id, true);
+        self.members.mark_slow(id);
     }
 
     /// Records that the connection attempt for a stream ping has reached the member's host. Do not call this
     /// if a proxy may have accepted the connection.
     pub fn stream_connected(&mut self, seq: u32) {
         match self.expected.get(&seq) {
-            Some(ExpectedAnswer::Direct(kind)) => {
-                if let Some(round) = &mut self.rounds[*kind as usize] {
-                    round.dialling = false;
-                    if let (ProbeKind::Neighbour, ProbePhase::Direct(until)) = (kind, &mut round.phase) {
-                        // The neighbour's host is reachable, so no helpers are needed.
-                        *until = round.deadline;
-                    }
-                }
-            }
-            Some(ExpectedAnswer::Relay) => self.relays.connected(seq),
+            Some(&ExpectedAnswer::Direct(kind)) => self.on_round_connected(kind),
+            Some(ExpectedAnswer::Relay) => self.relays.on_connected(seq),
             _ => {}
+        }
+    }
+
+    fn on_round_connected(&mut self, kind: ProbeKind) {
+        let Some(round) = &mut self.rounds[kind as usize] else { return };
+        round.dialling = false;
+
+        // The neighbour's host is reachable, so wait for the ack until the deadline, without helpers.
+        if kind == ProbeKind::Neighbour && matches!(round.phase, ProbePhase::Direct(_)) {
+            round.phase = ProbePhase::Direct(round.deadline);
         }
     }
 
@@ -111,7 +124,7 @@ impl Detector {
     /// - This node asked the reporting peer to ping that member.
     pub fn expects_report(&self, report: &Suspect, from: SocketAddr) -> bool {
         report.evidence == Evidence::Silent { helpers: 0 }
-            && self.rounds.iter().flatten().any(|round| round.helper(report, from).is_some())
+            && self.rounds.iter().flatten().any(|round| round.reporter_index(report, from).is_some())
     }
 
     /// Handles a peer's report that the host of a probed member is unreachable. This node asked several peers
@@ -126,37 +139,46 @@ impl Detector {
         from: SocketAddr,
         now: Instant,
     ) -> Result<(), ProbeDropReason> {
-        let can_confirm = self.can_confirm();
-        let reported =
-            self.rounds.iter_mut().flatten().find_map(|round| Some((round.helper(report, from)?, round)));
-        let (helper, round) = reported.ok_or(ProbeDropReason::UnknownSequence)?;
-        round.helpers[helper].found_silence = true;
-        if can_confirm && round.found_silence() && !self.members.may_be_slow(&report.id) {
-            round.deadline = now;
+        let can_report_unreachable = self.can_report_unreachable();
+        for round in self.rounds.iter_mut().flatten() {
+            let Some(helper_index) = round.reporter_index(report, from) else { continue };
+            round.helpers[helper_index].found_silence = true;
+
+            if can_report_unreachable && round.is_host_unreachable() && !self.members.may_be_slow(&report.id)
+            {
+                round.deadline = now;
+            }
+            return Ok(());
         }
-        Ok(())
+        Err(ProbeDropReason::UnknownSequence)
     }
 
     /// Returns evidence that the probed member's host is unreachable. This node must have failed to reach the
     /// host, and so must every peer that it asked for an indirect ping. Otherwise, returns `None`.
-    pub(super) fn silence(&self, round: &ProbeRound) -> Option<Evidence> {
-        let helpers = round.helpers.len() as u8;
-        (self.can_confirm() && round.found_silence()).then_some(Evidence::Silent { helpers })
+    pub(super) fn unreachable_evidence(&self, round: &ProbeRound) -> Option<Evidence> {
+        let is_unreachable = self.can_report_unreachable() && round.is_host_unreachable();
+        is_unreachable.then_some(Evidence::Silent { helpers: round.helpers.len() as u8 })
     }
 }
 
 impl ProbeRound {
     /// Finds the sender of `report` among the peers that were asked for an indirect ping, and returns its
     /// index. Returns `None` if the report is not about the target of this probe round.
-    fn helper(&self, report: &Suspect, from: SocketAddr) -> Option<usize> {
-        let is_match = |helper: &super::round::Helper| {
-            helper.member.addr == from && *helper.member.id.shared_name() == report.from
-        };
-        self.helpers.iter().position(is_match).filter(|_| self.target.id == report.id)
+    fn reporter_index(&self, report: &Suspect, from: SocketAddr) -> Option<usize> {
+        if self.target.id != report.id {
+            return None;
+        }
+        let is_reporter =
+            |helper: &Helper| helper.member.addr == from && *helper.member.id.shared_name() == report.from;
+        self.helpers.iter().position(is_reporter)
     }
 
-    fn found_silence(&self) -> bool {
-        let all = !self.helpers.is_empty() && self.helpers.iter().all(|h| h.nacked && h.found_silence);
-        (all || self.is_silent_alone) && self.direct && self.dialling
+    /// Returns `true` if neither this node nor any of its helpers has reached the target's host.
+    fn is_host_unreachable(&self) -> bool {
+        // The direct ping was sent, and the connection attempt has not reached the host.
+        let has_own_evidence = self.direct && self.dialling;
+        let is_confirmed = !self.helpers.is_empty()
+            && self.helpers.iter().all(|helper| helper.nacked && helper.found_silence);
+        has_own_evidence && (is_confirmed || self.is_silent_alone)
     }
 }

@@ -28,17 +28,18 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name, 1)
 }
 
-fn addr(n: usize) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, n as u8], 7946))
+fn addr(host: usize) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, host as u8], 7946))
 }
 
-fn member(n: usize) -> Member {
-    let name = if n == 0 { "self".into() } else { format!("m{n}") };
-    Member::new(id(&name), addr(n), 4, Instant::now())
+/// Returns the peer `m{index}`, or the local node for index 0.
+fn member(index: usize) -> Member {
+    let name = if index == 0 { "self".into() } else { format!("m{index}") };
+    Member::new(id(&name), addr(index), 4, Instant::now())
 }
 
-fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
+fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
 }
 
 impl Fixture {
@@ -47,12 +48,15 @@ impl Fixture {
     }
 
     fn with(members: usize, config: Config) -> Self {
-        let (now, mut rng) = (Instant::now(), Xoshiro256PlusPlus::seed_from_u64(9));
+        let now = Instant::now();
         let mut roster = MemberMap::new(0);
-        for n in 0..=members {
-            roster.put(Arc::new(member(n)));
+        for index in 0..=members {
+            roster.put(Arc::new(member(index)));
         }
-        let view = View::new(1, roster.get("self").unwrap().clone(), roster);
+        let local = roster.get("self").unwrap().clone();
+        let view = View::new(1, local, roster);
+
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(9);
         let mut detector = Detector::new(Arc::new(config), now, &mut rng);
         // Neighbour probes are tested separately.
         detector.next_probe[ProbeKind::Neighbour as usize] = None;
@@ -89,6 +93,12 @@ impl Fixture {
         self.detector.stream_ping(seq, outcome, &self.view, self.now)
     }
 
+    fn lose_pings(&mut self, count: usize) {
+        for _ in 0..count {
+            self.detector.losses.note_lost();
+        }
+    }
+
     /// Probes the next member, acknowledges the ping immediately and returns the member's name.
     fn probe(&mut self) -> String {
         let ping = pings(&self.step())[0].clone();
@@ -100,10 +110,10 @@ impl Fixture {
     fn failed_round(&mut self, nacks: usize) -> Vec<Action> {
         let ping = self.step();
         assert_eq!(pings(&ping).len(), 1, "{ping:?}");
-        let asked = self.step();
-        let helpers: Vec<u32> = requests(&asked).iter().map(|request| request.seq).collect();
-        for seq in &helpers[..nacks] {
-            self.detector.nack(&Nack { seq: *seq }).unwrap();
+
+        let actions = self.step();
+        for request in &requests(&actions)[..nacks] {
+            self.detector.nack(&Nack { seq: request.seq }).unwrap();
         }
         self.step()
     }
@@ -117,11 +127,20 @@ fn messages(actions: &[Action]) -> impl Iterator<Item = &Message> {
 }
 
 fn pings(actions: &[Action]) -> Vec<&Ping> {
-    messages(actions).filter_map(|m| if let Message::Ping(ping) = m { Some(ping) } else { None }).collect()
+    let pings = messages(actions).filter_map(|message| match message {
+        Message::Ping(ping) => Some(ping),
+        _ => None,
+    });
+    pings.collect()
 }
 
+/// Returns the indirect ping requests in `actions`.
 fn requests(actions: &[Action]) -> Vec<&IndirectPing> {
-    messages(actions).filter_map(|m| if let Message::IndirectPing(p) = m { Some(p) } else { None }).collect()
+    let requests = messages(actions).filter_map(|message| match message {
+        Message::IndirectPing(request) => Some(request),
+        _ => None,
+    });
+    requests.collect()
 }
 
 #[test]
@@ -185,20 +204,25 @@ fn indirect_pings_begin_when_an_ack_is_late_and_are_repeated() {
     assert!(fixture.step().iter().any(|action| matches!(action, Action::Accuse { .. })));
     assert_eq!(fixture.now - start, ms(1000), "the suspicion still waits for the full interval");
 
-    // A node waits for the full timeout if it is unhealthy or measured timeouts are disabled.
+    // An unhealthy node waits for the full timeout.
     fixture.detector.doubt(1);
     let start = fixture.now;
     fixture.step();
     assert_eq!(fixture.now - start, ms(500));
-    let mut told = Fixture::with(8, Config { measured_timeouts: false, ..Config::lan() });
-    let seq = pings(&told.step())[0].seq;
-    told.ack(seq).unwrap();
-    told.step();
-    let start = told.now;
-    told.step();
-    assert_eq!(told.now - start, ms(500));
-    told.step();
-    assert_eq!(told.now - start, ms(1000), "unresponsive helpers are not retried");
+}
+
+#[test]
+fn indirect_pings_wait_for_the_full_timeout_without_measured_timeouts() {
+    let mut fixture = Fixture::with(8, Config { measured_timeouts: false, ..Config::lan() });
+    let seq = pings(&fixture.step())[0].seq;
+    fixture.ack(seq).unwrap();
+
+    fixture.step();
+    let start = fixture.now;
+    fixture.step();
+    assert_eq!(fixture.now - start, ms(500));
+    fixture.step();
+    assert_eq!(fixture.now - start, ms(1000), "unresponsive helpers are not retried");
 }
 
 #[test]
@@ -262,12 +286,16 @@ fn stream_ack_ends_the_round_immediately() {
 }
 
 #[test]
-fn health_falls_with_each_missing_nack_and_rises_with_each_answer() {
+fn health_falls_with_each_missing_nack() {
     for (nacks, score) in [(3, 0), (2, 1), (0, 3)] {
         let mut fixture = Fixture::new(8);
         fixture.failed_round(nacks);
         assert_eq!(fixture.detector.score(), score, "{nacks} nacks");
     }
+}
+
+#[test]
+fn health_falls_without_helpers_and_rises_with_each_answer() {
     let mut alone = Fixture::new(1);
     let seq = pings(&alone.step())[0].seq;
     alone.step();
@@ -578,10 +606,8 @@ fn helper_forwards_an_ack_or_sends_an_early_nack() {
 }
 
 #[test]
-fn refused_connection_is_evidence_that_helpers_look_for_too() {
-    let config = Config { count_refusals: true, ..Config::lan() };
-    // After a refused connection, the prober waits briefly for its helpers and then suspects the target.
-    let mut fixture = Fixture::with(8, config.clone());
+fn prober_that_is_refused_waits_briefly_for_its_helpers_and_suspects_the_target() {
+    let mut fixture = Fixture::with(8, Config { count_refusals: true, ..Config::lan() });
     let seq = pings(&fixture.step())[0].seq;
     let start = fixture.now;
     fixture.step();
@@ -589,9 +615,12 @@ fn refused_connection_is_evidence_that_helpers_look_for_too() {
     let actions = fixture.step();
     assert!(matches!(&actions[..], [Action::Accuse { evidence: Evidence::Refused, .. }]), "{actions:?}");
     assert_eq!((fixture.now - start, fixture.detector.score()), (ms(700), 0));
-    // A helper that gets no ack connects to the target before sending its nack. If the connection is refused,
-    // the helper also suspects the target.
-    let mut fixture = Fixture::with(2, Config { probe_interval: Duration::ZERO, ..config.clone() });
+}
+
+#[test]
+fn helper_dials_before_its_nack_and_suspects_a_target_that_refuses() {
+    let config = Config { count_refusals: true, probe_interval: Duration::ZERO, ..Config::lan() };
+    let mut fixture = Fixture::with(2, config);
     let request = IndirectPing { seq: 70, target: id("m2"), addr: addr(2), from: id("m1") };
     let start = fixture.now;
     fixture.indirect_ping(&request, 1).unwrap();
@@ -604,6 +633,7 @@ fn refused_connection_is_evidence_that_helpers_look_for_too() {
         matches!(&all[..], [Message::Nack(Nack { seq: 70 }), Message::Suspect(s)] if s.evidence == Evidence::Refused)
     );
     assert!(matches!(&told[1], Action::Accuse { incarnation: 4, evidence: Evidence::Refused, .. }));
+
     // The helper sends a plain nack on time if the connection is not refused, or if the helper has left the
     // cluster.
     for outcome in [StreamPingOutcome::Silent, StreamPingOutcome::Refused] {
@@ -633,15 +663,16 @@ fn checked(fixture: &mut Fixture, outcome: Option<StreamPingOutcome>) -> Vec<Act
     assert!(matches!(ping[..], [Action::Send { to, .. }] if to == addr(1)));
     if outcome != Some(StreamPingOutcome::Answered) {
         let dial = fixture.step();
-        assert!(matches!(dial[..], [Action::StreamPing { addr: at, .. }] if at == addr(1)));
+        assert!(matches!(dial[..], [Action::StreamPing { addr: to, .. }] if to == addr(1)));
     }
-    let said = match outcome {
+
+    let actions = match outcome {
         Some(StreamPingOutcome::Answered) => fixture.ack(seq).unwrap().into_iter().collect(),
         Some(outcome) => fixture.stream_ping(seq, outcome).unwrap().into_vec(),
         None => fixture.step(),
     };
     assert!(fixture.detector.due().is_none() && fixture.detector.expected.is_empty());
-    said
+    actions
 }
 
 #[test]
@@ -740,11 +771,10 @@ fn send_failure_starts_indirect_pings_and_shows_in_the_evidence() {
     assert!(!direct);
 }
 
+/// Starts an application ping of any instance of the node `name`.
 fn ask(fixture: &mut Fixture, name: &str, to: usize) -> (u32, Action) {
-    fixture
-        .detector
-        .ask(NodeId::new(name, NodeId::ANY_RUN), addr(to), &fixture.view, fixture.now, &mut fixture.rng)
-        .unwrap()
+    let target = NodeId::new(name, NodeId::ANY_RUN);
+    fixture.detector.ask(target, addr(to), &fixture.view, fixture.now, &mut fixture.rng).unwrap()
 }
 
 #[test]

@@ -5,7 +5,8 @@
 //! idle timeouts close connections too, so it only starts a probe round.
 //!
 //! If that round finds the port closed, the FIN rules out a firewall, which sends resets or nothing. The
-//! verdict then needs no more witnesses than the cluster has, even if that is only this node.
+//! member is then declared dead as soon as the available nodes have confirmed the exit, even if this node is
+//! the only one.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -24,10 +25,12 @@ const CLOSE_LIFETIME: u32 = 3;
 pub(super) struct Close {
     id: NodeId,
     at: Instant,
+    /// Whether the connection ended with a FIN rather than an error.
     pub(super) is_fin: bool,
     pub(super) route: Route,
+    /// Whether the close has been considered for a probe round.
     is_probed: bool,
-    /// The helpers that got no response from the member either, if they cannot confirm a refusal.
+    /// The peers whose indirect pings got no response either, if they cannot confirm a refusal.
     witnesses: Vec<Name>,
 }
 
@@ -38,27 +41,38 @@ pub(super) struct Closes(Vec<Close>);
 impl Closes {
     /// Returns the time of the oldest close that still needs a probe.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.0.iter().find(|close| !close.is_probed).map(|close| close.at)
+        let Self(closes) = self;
+        let close = closes.iter().find(|close| !close.is_probed)?;
+        Some(close.at)
     }
 
     /// Returns the next member to probe because of a close.
     pub(super) fn next_target(&mut self, view: &View) -> Option<Arc<Member>> {
-        self.0.iter_mut().filter(|close| !close.is_probed).find_map(|close| {
+        let Self(closes) = self;
+        for close in closes.iter_mut().filter(|close| !close.is_probed) {
+            // Mark the close even if no probe follows, because it would otherwise stay due.
             close.is_probed = true;
-            let is_present = view.local().state != MemberState::Left;
-            view.get(close.id.name())
-                .filter(|m| is_present && m.id == close.id && m.state.is_present())
-                .cloned()
-        })
+
+            if view.local().state != MemberState::Left
+                && let Some(member) = view.get(close.id.name())
+                && member.id == close.id
+                && member.state.is_present()
+            {
+                return Some(member.clone());
+            }
+        }
+        None
     }
 
     /// Forgets a close if the member has answered a ping that was `sent` after it.
-    pub(super) fn answered(&mut self, id: &NodeId, sent: Instant) {
-        self.0.retain(|close| close.id != *id || close.at > sent);
+    pub(super) fn on_ack(&mut self, id: &NodeId, sent: Instant) {
+        let Self(closes) = self;
+        closes.retain(|close| close.id != *id || close.at > sent);
     }
 
     pub(super) fn set_witnesses(&mut self, id: &NodeId, witnesses: Vec<Name>) {
-        if let Some(close) = self.0.iter_mut().find(|close| close.id == *id) {
+        let Self(closes) = self;
+        if let Some(close) = closes.iter_mut().find(|close| close.id == *id) {
             close.witnesses = witnesses;
         }
     }
@@ -70,10 +84,13 @@ impl Detector {
         if !self.config.count_refusals || view.local().state == MemberState::Left {
             return None;
         }
-        let supports_it = |member: &Member| self.config.wire.has_version_4(member.versions);
+
         let successor = self.neighbour.successor(view)?;
-        (supports_it(view.local()) && supports_it(&successor) && self.is_pinged_over_streams(&successor))
-            .then_some(successor)
+        let wire = self.config.wire;
+        let is_supported =
+            wire.has_version_4(view.local().versions) && wire.has_version_4(successor.versions);
+        let can_watch = is_supported && self.is_pinged_over_streams(&successor);
+        can_watch.then_some(successor)
     }
 
     /// Schedules an immediate probe of `member`, whose connection has ended unexpectedly. `is_fin` says
@@ -82,16 +99,20 @@ impl Detector {
         if self.config.probe_interval.is_zero() || !self.is_pinged_over_streams(member) {
             return;
         }
+
         let lifetime = CLOSE_LIFETIME * self.config.probe_interval;
-        let closes = &mut self.closes.0;
+        let Closes(closes) = &mut self.closes;
         closes.retain(|close| now <= close.at + lifetime);
-        // A member that crashes closes all of its connections, but not all with a FIN.
-        if let Some(place) = closes.iter().position(|close| close.id == member.id) {
-            let earlier = closes.remove(place);
+
+        // Merge with an earlier close. A member that crashes closes all of its connections, but not all with a
+        // FIN.
+        if let Some(index) = closes.iter().position(|close| close.id == member.id) {
+            let earlier = closes.remove(index);
             is_fin |= earlier.is_fin;
             route.is_proxied |= earlier.route.is_proxied;
             route.has_udp &= earlier.route.has_udp;
         }
+
         if closes.len() < MAX_CLOSES {
             let id = member.id.clone();
             closes.push(Close { id, at: now, is_fin, route, is_probed: false, witnesses: Vec::new() });
@@ -102,21 +123,27 @@ impl Detector {
     /// connection. Returns `None` unless the member has recently closed a connection with a FIN.
     pub fn exit_of(&self, id: &NodeId, view: &View, now: Instant) -> Option<Exit> {
         let close = self.recent_close(id, now).filter(|close| close.is_fin)?;
-        let is_absent = |other: &&Close| {
-            other.id != *id
-                && self.recent_close(&other.id, now).is_some_and(|other| other.is_fin)
-                && view
-                    .get(other.id.name())
-                    .is_some_and(|m| m.id == other.id && m.state == MemberState::Alive)
-        };
-        Some(Exit {
-            witnesses: close.witnesses.clone(),
-            absent: self.closes.0.iter().filter(is_absent).count(),
-        })
+
+        let Closes(closes) = &self.closes;
+        let other_closes = closes.iter().filter(|other| other.id != *id);
+        let absent = other_closes.filter(|other| self.is_absent(&other.id, view, now)).count();
+        Some(Exit { witnesses: close.witnesses.clone(), absent })
     }
 
+    /// Returns `true` if the member `id` is still listed as alive, but has recently closed a connection with a
+    /// FIN. Such a member cannot confirm the exit of another member.
+    fn is_absent(&self, id: &NodeId, view: &View, now: Instant) -> bool {
+        let has_sent_fin = self.recent_close(id, now).is_some_and(|close| close.is_fin);
+        has_sent_fin
+            && view
+                .get(id.name())
+                .is_some_and(|member| member.id == *id && member.state == MemberState::Alive)
+    }
+
+    /// Returns the close of the member `id`, if it still counts as evidence.
     pub(super) fn recent_close(&self, id: &NodeId, now: Instant) -> Option<&Close> {
         let lifetime = CLOSE_LIFETIME * self.config.probe_interval;
-        self.closes.0.iter().find(|close| close.id == *id && now <= close.at + lifetime)
+        let Closes(closes) = &self.closes;
+        closes.iter().find(|close| close.id == *id && now <= close.at + lifetime)
     }
 }

@@ -72,7 +72,9 @@ fn neighbour_that_is_suspect_gives_way_to_another() {
 fn every_member_is_probed_by_a_neighbour() {
     for n in 2..40 {
         let mut members = MemberMap::new(0);
-        (0..n).for_each(|n| drop(members.put(Arc::new(member(n)))));
+        for index in 0..n {
+            members.put(Arc::new(member(index)));
+        }
         let neighbour = |local: &Arc<Member>| {
             let view = View::new(1, local.clone(), members.clone());
             (local.name().to_owned(), Neighbour::default().of(&view).unwrap().name().to_owned())

@@ -1,66 +1,85 @@
 use super::*;
 
-/// Runs a round until three helpers have been asked. Returns the fixture, the sequence number of the direct
-/// ping and the indirect ping requests.
-fn asked(config: Config) -> (Fixture, u32, Vec<(IndirectPing, SocketAddr)>) {
-    let mut fixture = Fixture::with(8, config);
-    let seq = pings(&fixture.step())[0].seq;
-    let requests = fixture.step().into_iter().filter_map(|action| match action {
-        Action::Send { to, messages, .. } => match &messages[0] {
-            Message::IndirectPing(request) => Some((request.clone(), to)),
-            _ => None,
-        },
-        _ => None,
-    });
-    let requests = requests.collect();
-    (fixture, seq, requests)
+/// A peer that was asked for an indirect ping.
+struct AskedHelper {
+    addr: SocketAddr,
+    request: IndirectPing,
 }
 
-/// Delivers a helper's nack, followed by an unreachable-host report if `silent` is set.
-fn answer(fixture: &mut Fixture, (request, helper): &(IndirectPing, SocketAddr), silent: bool) {
-    fixture.detector.nack(&Nack { seq: request.seq }).unwrap();
-    if silent {
-        let from = fixture.view.all().find(|m| m.addr == *helper).unwrap().id.shared_name().clone();
-        let report = Suspect {
-            id: request.target.clone(),
-            incarnation: 4,
-            from,
-            evidence: Evidence::Silent { helpers: 0 },
-        };
-        assert!(fixture.detector.expects_report(&report, *helper));
-        assert!(!fixture.detector.expects_report(&report, addr(99)), "from another address");
-        fixture.detector.report(&report, *helper, fixture.now).unwrap();
+/// A round in which three helpers have been asked.
+struct IndirectRound {
+    fixture: Fixture,
+    /// The sequence number of the direct ping.
+    seq: u32,
+    helpers: Vec<AskedHelper>,
+}
+
+fn indirect_round() -> IndirectRound {
+    let mut fixture = Fixture::new(8);
+    let seq = pings(&fixture.step())[0].seq;
+
+    let mut helpers = Vec::new();
+    for action in fixture.step() {
+        if let Action::Send { to, messages, .. } = action
+            && let Message::IndirectPing(request) = &messages[0]
+        {
+            helpers.push(AskedHelper { addr: to, request: request.clone() });
+        }
     }
+    IndirectRound { fixture, seq, helpers }
+}
+
+fn nack(fixture: &mut Fixture, helper: &AskedHelper) {
+    fixture.detector.nack(&Nack { seq: helper.request.seq }).unwrap();
+}
+
+/// Delivers a helper's nack, followed by its report that the host is unreachable.
+fn report_silence(fixture: &mut Fixture, helper: &AskedHelper) {
+    nack(fixture, helper);
+
+    let reporter = fixture.view.all().find(|member| member.addr == helper.addr).unwrap();
+    let report = Suspect {
+        id: helper.request.target.clone(),
+        incarnation: 4,
+        from: reporter.id.shared_name().clone(),
+        evidence: Evidence::Silent { helpers: 0 },
+    };
+    assert!(fixture.detector.expects_report(&report, helper.addr));
+    assert!(!fixture.detector.expects_report(&report, addr(99)), "from another address");
+    fixture.detector.report(&report, helper.addr, fixture.now).unwrap();
 }
 
 /// Finishes the round and returns its evidence and the time elapsed since the helpers responded.
 fn verdict(fixture: &mut Fixture) -> (Evidence, Duration) {
-    let answered = fixture.now;
+    let start = fixture.now;
     loop {
-        let actions = fixture.step();
-        if let Some(Action::Accuse { evidence, .. }) =
-            actions.iter().find(|action| matches!(action, Action::Accuse { .. }))
-        {
-            return (*evidence, fixture.now - answered);
+        for action in fixture.step() {
+            if let Action::Accuse { evidence, .. } = action {
+                return (evidence, fixture.now - start);
+            }
         }
     }
 }
 
 #[test]
 fn round_ends_once_all_helpers_find_the_host_silent() {
-    let (mut fixture, _, helpers) = asked(Config::lan());
+    let IndirectRound { mut fixture, helpers, .. } = indirect_round();
     fixture.now += ms(400);
-    helpers.iter().for_each(|helper| answer(&mut fixture, helper, true));
+    for helper in &helpers {
+        report_silence(&mut fixture, helper);
+    }
     assert_eq!(verdict(&mut fixture), (Evidence::Silent { helpers: 3 }, ms(0)));
     assert_eq!(fixture.detector.score(), 0);
 }
 
 #[test]
 fn member_that_has_refuted_gets_the_whole_probe_interval() {
-    let (mut fixture, _, helpers) = asked(Config::lan());
-    fixture.detector.refuted(&helpers[0].0.target);
+    let IndirectRound { mut fixture, helpers, .. } = indirect_round();
+    fixture.detector.refuted(&helpers[0].request.target);
     fixture.now += ms(400);
-    helpers.iter().for_each(|helper| answer(&mut fixture, helper, true));
+    for helper in &helpers {
+        report_silence(&mut fixture, helper);
+    }
     assert_eq!(verdict(&mut fixture), (Evidence::Silent { helpers: 3 }, ms(100)));
 }
 
@@ -83,17 +102,17 @@ fn rounds_end_early_again_only_after_a_prompt_ack() {
 
 #[test]
 fn late_acks_of_a_slow_member_are_not_packet_loss() {
-    let (mut fixture, seq, helpers) = asked(Config::lan());
-    (0..4).for_each(|_| fixture.detector.losses.note(true));
-    fixture.detector.refuted(&helpers[0].0.target);
+    let IndirectRound { mut fixture, seq, helpers } = indirect_round();
+    fixture.lose_pings(4);
+    fixture.detector.refuted(&helpers[0].request.target);
     fixture.ack(seq).unwrap();
     assert!(!fixture.detector.losses.is_lossy());
 }
 
 #[test]
 fn ping_is_missed_until_its_late_ack_arrives() {
-    let (mut fixture, seq, helpers) = asked(Config::lan());
-    let target = &helpers[0].0.target;
+    let IndirectRound { mut fixture, seq, helpers } = indirect_round();
+    let target = &helpers[0].request.target;
     verdict(&mut fixture);
     let sent = fixture.detector.missed_since(target).unwrap();
     assert!(fixture.detector.is_still_missed(target, sent));
@@ -106,9 +125,15 @@ fn ping_is_missed_until_its_late_ack_arrives() {
 fn silence_requires_all_helpers_and_a_pending_connection() {
     let usual = Evidence::NoAnswer { direct: true, helpers: 3, nacks: 3, healthy: true };
     let not_silent = |change: fn(&mut Fixture, u32), silent: [bool; 3]| {
-        let (mut fixture, seq, helpers) = asked(Config::lan());
+        let IndirectRound { mut fixture, seq, helpers } = indirect_round();
         change(&mut fixture, seq);
-        helpers.iter().zip(silent).for_each(|(helper, silent)| answer(&mut fixture, helper, silent));
+        for (helper, is_silent) in helpers.iter().zip(silent) {
+            if is_silent {
+                report_silence(&mut fixture, helper);
+            } else {
+                nack(&mut fixture, helper);
+            }
+        }
         verdict(&mut fixture)
     };
     assert_eq!(not_silent(|_, _| {}, [true, false, true]), (usual, ms(500)));
@@ -119,7 +144,7 @@ fn silence_requires_all_helpers_and_a_pending_connection() {
     // The stream could not be opened because of a local limit.
     let no_room = |fixture: &mut Fixture, seq| drop(fixture.stream_ping(seq, StreamPingOutcome::Silent));
     assert_eq!(not_silent(no_room, [true; 3]), (usual, ms(500)));
-    let lossy = |fixture: &mut Fixture, _| (0..5).for_each(|_| fixture.detector.losses.note(true));
+    let lossy = |fixture: &mut Fixture, _| fixture.lose_pings(5);
     assert_eq!(not_silent(lossy, [true; 3]), (usual, ms(500)), "many recent pings were lost");
 }
 

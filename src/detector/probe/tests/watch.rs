@@ -1,4 +1,5 @@
 use super::*;
+use crate::membership::Exit;
 
 const DIRECT: Route = Route { is_proxied: false, has_udp: true };
 const PROXIED: Route = Route { is_proxied: true, has_udp: true };
@@ -21,10 +22,16 @@ fn closed(peers: usize, is_fin: bool, route: Route) -> (Fixture, u32) {
 /// Ends every dial of the round with `outcome`, and nacks every indirect ping. Returns the evidence of the
 /// first suspicion, if any, and the duration of the round.
 fn finish(fixture: &mut Fixture, seq: u32, outcome: DialOutcome) -> (Option<Evidence>, Duration) {
-    let (start, mut evidence) = (fixture.now, None);
-    // The route at the time of the close takes precedence over this one.
-    while !fixture.detector.dial_ended(seq, outcome, DIRECT, &fixture.view, fixture.now).unwrap().is_empty() {
+    let start = fixture.now;
+    loop {
+        // The route at the time of the close takes precedence over this one.
+        let redials = fixture.detector.dial_ended(seq, outcome, DIRECT, &fixture.view, fixture.now).unwrap();
+        if redials.is_empty() {
+            break;
+        }
     }
+
+    let mut evidence = None;
     while fixture.detector.due().is_some() {
         let actions = fixture.step();
         for request in requests(&actions) {
@@ -84,12 +91,19 @@ fn reset_of_a_second_connection_does_not_erase_a_fin() {
     assert_eq!(finish(&mut fixture, seq, DialOutcome::Refused).0, Some(Evidence::Refused));
 }
 
+fn exit(fixture: &Fixture) -> Option<Exit> {
+    fixture.detector.exit_of(&id("m1"), &fixture.view, fixture.now)
+}
+
 #[test]
-fn close_is_forgotten_when_the_member_answers_or_time_passes() {
-    let exit = |fixture: &Fixture| fixture.detector.exit_of(&id("m1"), &fixture.view, fixture.now);
+fn close_is_forgotten_when_the_member_answers() {
     let (mut fixture, seq) = closed(1, true, DIRECT);
     let actions = fixture.stream_ping(seq, StreamPingOutcome::Answered).unwrap();
     assert_eq!((actions.len(), exit(&fixture), fixture.detector.due()), (0, None, None));
+}
+
+#[test]
+fn close_is_forgotten_after_three_probe_intervals() {
     let (mut fixture, _) = closed(1, true, DIRECT);
     fixture.now += ms(3001);
     assert_eq!(exit(&fixture), None);
@@ -113,6 +127,10 @@ fn only_a_successor_with_version_4_is_watched() {
     released.versions.protocol.max = 3;
     fixture.put(released);
     assert!(fixture.detector.watched(&fixture.view).is_none());
+}
+
+#[test]
+fn successor_is_not_watched_without_count_refusals() {
     let mut fixture = Fixture::with(1, Config { count_refusals: false, ..Config::lan() });
     assert!(fixture.detector.watched(&fixture.view).is_none());
 }
