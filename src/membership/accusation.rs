@@ -154,8 +154,8 @@ pub struct Accusation {
 
 impl Accusation {
     /// Creates an unconfirmed accusation by `node`.
-    pub(crate) fn by(node: &Name, evidence: Evidence, at: Instant) -> Self {
-        Self { by: node.clone(), confirmed_by: Vec::new(), evidence, at }
+    pub(crate) fn by(node: &Name, evidence: Evidence, now: Instant) -> Self {
+        Self { by: node.clone(), confirmed_by: Vec::new(), evidence, at: now }
     }
 }
 
@@ -206,48 +206,59 @@ impl AccusationHistory {
     /// Records an accusation against `member`. If the same accusation is already recorded and unresolved,
     /// updates its outcome instead.
     pub fn note(&mut self, member: &NodeId, accusation: &Accusation, outcome: AccusationOutcome) {
-        let history = self.entry(member);
-        if let Some((last, state @ AccusationOutcome::Open)) = history.accusations.last_mut() {
-            let same = (&last.by, last.at) == (&accusation.by, accusation.at);
-            // A new suspicion must be for a higher incarnation, so the open suspicion was refuted.
-            *state = if same || outcome != AccusationOutcome::Open {
-                outcome
-            } else {
-                AccusationOutcome::Refuted(accusation.at)
-            };
-            if same {
+        let accusations = &mut self.entry(member).accusations;
+
+        if let Some((last, last_outcome)) = accusations.last_mut()
+            && *last_outcome == AccusationOutcome::Open
+        {
+            let is_same_accusation = last.by == accusation.by && last.at == accusation.at;
+            if is_same_accusation {
                 last.clone_from(accusation);
+                *last_outcome = outcome;
                 return;
             }
+
+            // A different message closes the open accusation, and then gets its own entry.
+            *last_outcome = match outcome {
+                // A new suspicion must be for a higher incarnation, so the open suspicion was refuted.
+                AccusationOutcome::Open => AccusationOutcome::Refuted(accusation.at),
+                final_outcome => final_outcome,
+            };
         }
-        // If a different message closed the open accusation, that message gets its own entry.
-        if history.accusations.len() == MAX_PER_MEMBER {
-            history.accusations.remove(0);
+
+        if accusations.len() == MAX_PER_MEMBER {
+            accusations.remove(0);
         }
-        history.accusations.push((accusation.clone(), outcome));
+        accusations.push((accusation.clone(), outcome));
     }
 
     /// Records that `member` has refuted the unresolved accusation against it, if there is one.
     pub fn refuted(&mut self, member: &NodeId, now: Instant) {
-        let history = self.members.get_mut(member.name());
-        if let Some((_, state @ AccusationOutcome::Open)) =
-            history.and_then(|history| history.accusations.last_mut())
+        if let Some(history) = self.members.get_mut(member.name())
+            && let Some((_, outcome)) = history.accusations.last_mut()
+            && *outcome == AccusationOutcome::Open
         {
-            *state = AccusationOutcome::Refuted(now);
+            *outcome = AccusationOutcome::Refuted(now);
         }
     }
 
+    /// Returns the history of `member`, and creates it if necessary.
     fn entry(&mut self, member: &NodeId) -> &mut MemberAccusations {
         let name = member.shared_name();
         if !self.members.contains_key(name) {
-            if self.order.len() == MAX_MEMBERS {
-                let first = self.order.pop_front();
-                first.map(|name| self.members.remove(&name));
+            if self.order.len() == MAX_MEMBERS
+                && let Some(oldest) = self.order.pop_front()
+            {
+                self.members.remove(&oldest);
             }
             self.order.push_back(name.clone());
         }
-        let new = || MemberAccusations { member: member.clone(), accusations: Vec::new() };
-        let history = self.members.entry(name.clone()).or_insert_with(new);
+
+        let history = self
+            .members
+            .entry(name.clone())
+            .or_insert_with(|| MemberAccusations { member: member.clone(), accusations: Vec::new() });
+        // The member may have restarted since its last accusation.
         history.member = member.clone();
         history
     }

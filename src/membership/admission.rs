@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::internal::SortedMap;
 use crate::membership::{Name, NodeId};
 use crate::util::timer_queue::TimerQueue;
-use crate::wire::message::Remembered;
+use crate::wire::message::{Alive, Remembered};
 
 old_names!(membership::admission);
 
@@ -37,12 +37,14 @@ pub struct PendingNewcomer {
     pub news: Remembered,
     /// Whether to suppress the broadcast of the node's join.
     pub quiet: bool,
+    /// The ID of the admission request.
     number: u64,
 }
 
 /// Tracks pending admission requests and recent rejections, up to `max` of each.
 #[derive(Debug)]
 pub struct AdmissionControl {
+    /// The pending requests. An entry is removed when its timer in `timeouts` fires.
     waiting: SortedMap<Name, PendingNewcomer>,
     timeouts: TimerQueue<Name>,
     /// The incarnation at which each node was rejected. An entry is removed when its timer in `expiries`
@@ -50,6 +52,7 @@ pub struct AdmissionControl {
     refused: SortedMap<NodeId, u32>,
     expiries: TimerQueue<NodeId>,
     max: usize,
+    /// The ID of the next admission request.
     next: u64,
 }
 
@@ -66,32 +69,50 @@ impl AdmissionControl {
         }
     }
 
-    /// Requests admission for a joining node. The request is dropped if the application has not decided by
-    /// `until`.
-    pub fn request(&mut self, news: Remembered, quiet: bool, until: Instant, now: Instant) -> Admission {
-        let id = &news.alive.id;
-        if self.refused.get(id).is_some_and(|refused| news.alive.incarnation <= *refused)
-            && self.expiries.get(id).is_some_and(|at| at > now)
-        {
+    /// Requests admission for the joining node that `update` announces. The request is dropped if the
+    /// application has not decided by `deadline`. `is_quiet` suppresses the broadcast of the node's join.
+    pub fn request(
+        &mut self,
+        update: Remembered,
+        is_quiet: bool,
+        deadline: Instant,
+        now: Instant,
+    ) -> Admission {
+        if self.is_rejected(&update.alive, now) {
             return Admission::Refused;
         }
         // Keep the update that the application was asked about. Newer updates will be gossiped again.
-        if self.waiting.contains_key(id.name()) {
+        let name = update.alive.id.shared_name();
+        if self.waiting.contains_key(name) {
             return Admission::Asked;
         }
         if self.waiting.len() >= self.max {
             return Admission::Crowded;
         }
+
         let number = self.next;
         self.next += 1;
-        self.timeouts.set(id.shared_name().clone(), until);
-        self.waiting.insert(id.shared_name().clone(), PendingNewcomer { news, quiet, number });
+        self.timeouts.set(name.clone(), deadline);
+        self.waiting.insert(name.clone(), PendingNewcomer { news: update, quiet: is_quiet, number });
         Admission::Ask(number)
     }
 
+    /// Returns `true` if the application has recently rejected this node, at this incarnation or a higher one.
+    fn is_rejected(&self, alive: &Alive, now: Instant) -> bool {
+        let Some(&rejected_incarnation) = self.refused.get(&alive.id) else { return false };
+        alive.incarnation <= rejected_incarnation
+            && self.expiries.get(&alive.id).is_some_and(|expiry| expiry > now)
+    }
+
     /// Alias for [`AdmissionControl::request`], kept for compatibility.
-    pub fn knock(&mut self, news: Remembered, quiet: bool, until: Instant, now: Instant) -> Admission {
-        self.request(news, quiet, until, now)
+    pub fn knock(
+        &mut self,
+        update: Remembered,
+        is_quiet: bool,
+        deadline: Instant,
+        now: Instant,
+    ) -> Admission {
+        self.request(update, is_quiet, deadline, now)
     }
 
     /// Handles the application's decision on the admission request with the ID `number`. Returns the joining
@@ -100,20 +121,21 @@ impl AdmissionControl {
         &mut self,
         name: &str,
         number: u64,
-        admitted: bool,
+        is_admitted: bool,
         now: Instant,
     ) -> Option<PendingNewcomer> {
-        let waiting = self.waiting.get(name).filter(|waiting| waiting.number == number)?;
-        if !admitted {
-            let alive = &waiting.news.alive;
-            self.refuse(alive.id.clone(), alive.incarnation, now);
+        let pending = self.waiting.get(name).filter(|pending| pending.number == number)?;
+        if !is_admitted {
+            let alive = &pending.news.alive;
+            self.remember_rejection(alive.id.clone(), alive.incarnation, now);
         }
-        let (name, waiting) = self.waiting.remove_entry(name)?;
+
+        let (name, newcomer) = self.waiting.remove_entry(name)?;
         self.timeouts.cancel(&name);
-        Some(waiting)
+        Some(newcomer)
     }
 
-    fn refuse(&mut self, id: NodeId, incarnation: u32, now: Instant) {
+    fn remember_rejection(&mut self, id: NodeId, incarnation: u32, now: Instant) {
         if self.refused.len() >= self.max
             && !self.refused.contains_key(&id)
             && let Some(oldest) = self.expiries.pop()
@@ -126,7 +148,8 @@ impl AdmissionControl {
 
     /// Returns the time at which [`AdmissionControl::on_time`] should next be called.
     pub fn due(&self) -> Option<Instant> {
-        self.timeouts.next_due().into_iter().chain(self.expiries.next_due()).min()
+        let timers = [self.timeouts.next_due(), self.expiries.next_due()];
+        timers.into_iter().flatten().min()
     }
 
     /// Drops timed-out requests and expired rejections. Returns the number of timed-out requests.
@@ -134,6 +157,7 @@ impl AdmissionControl {
         while let Some(id) = self.expiries.pop_due(now) {
             self.refused.remove(&id);
         }
+
         let mut unanswered = 0;
         while let Some(name) = self.timeouts.pop_due(now) {
             self.waiting.remove(&name);
@@ -147,7 +171,6 @@ impl AdmissionControl {
 mod tests {
     use super::*;
     use crate::membership::{Member, MemberState};
-    use crate::wire::message::Alive;
 
     fn news(name: &str, run: u64, incarnation: u32) -> Remembered {
         let addr = ([10, 0, 0, 1], 7946).into();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rand::{Rng, RngExt};
 
 use crate::membership::Name;
-use crate::membership::tags::START;
+use crate::membership::tags::START_TAG_LEN;
 
 #[doc(no_inline)]
 pub use crate::membership::{
@@ -76,8 +76,8 @@ impl NodeId {
     /// - `target` is [`NodeId::anybody`].
     #[doc(alias = "matches")]
     pub fn answers_to(&self, target: &Self) -> bool {
-        let is_match = self.name == target.name && (target.run == Self::ANY_RUN || self.run == target.run);
-        is_match || target.is_anybody()
+        let matches_run = target.run == Self::ANY_RUN || self.run == target.run;
+        (self.name == target.name && matches_run) || target.is_anybody()
     }
 
     /// Returns the node's name, which is unique within the cluster. A valid name has 1 to [`MAX_NAME`] bytes
@@ -219,8 +219,9 @@ impl Member {
     /// Returns the member's start time for use in its alive message, in seconds since the Unix epoch. Returns
     /// 0 if the time is unknown, or if the tags and metadata leave no space for it.
     pub(crate) fn start(&self) -> u32 {
-        let room = meta_len(&self.meta, &self.tags) + START <= MAX_META && !self.tags.contains_key("");
-        if room { self.started } else { 0 }
+        let has_space = meta_len(&self.meta, &self.tags) + START_TAG_LEN <= MAX_META;
+        // The start time travels as a tag with an empty key, which the application may be using itself.
+        if has_space && !self.tags.contains_key("") { self.started } else { 0 }
     }
 
     /// Returns the member's address as it was received. An IPv4 address that arrived in IPv4-mapped IPv6 form
@@ -310,17 +311,15 @@ pub fn check_name(name: &str) -> Result<(), MemberError> {
 /// # Errors
 /// Returns [`MemberError::Address`] if the address is invalid.
 pub fn check_addr(addr: SocketAddr, local: SocketAddr) -> Result<(), MemberError> {
-    let one_host = match addr.ip() {
-        IpAddr::V4(ip) => !ip.is_broadcast(),
-        IpAddr::V6(_) => true,
-    };
     let ip = addr.ip();
-    let reachable = !ip.is_loopback() || local.ip().is_loopback();
-    if one_host && reachable && !ip.is_unspecified() && !ip.is_multicast() && addr.port() != 0 {
-        Ok(())
-    } else {
-        Err(MemberError::Address(addr))
-    }
+    let is_broadcast = match ip {
+        IpAddr::V4(ip) => ip.is_broadcast(),
+        IpAddr::V6(_) => false,
+    };
+    let is_unicast = !is_broadcast && !ip.is_multicast() && !ip.is_unspecified();
+    let is_reachable = !ip.is_loopback() || local.ip().is_loopback();
+
+    if is_unicast && is_reachable && addr.port() != 0 { Ok(()) } else { Err(MemberError::Address(addr)) }
 }
 
 /// Normalizes an address for comparison. IPv4-mapped addresses become IPv4, and the IPv6 flow info and scope
@@ -380,9 +379,9 @@ mod tests {
     fn start_time_is_left_out_where_tags_and_metadata_need_the_room() {
         let member = Member::new(NodeId::new("n", 1), "10.0.0.1:1".parse().unwrap(), 1, Instant::now());
         let mut member = member.with_start(1_797_890_077);
-        member.meta = Bytes::from(vec![0; MAX_META - START]).into();
+        member.meta = Bytes::from(vec![0; MAX_META - START_TAG_LEN]).into();
         assert!(member.started().is_some());
-        member.meta = Bytes::from(vec![0; MAX_META - START + 1]).into();
+        member.meta = Bytes::from(vec![0; MAX_META - START_TAG_LEN + 1]).into();
         assert_eq!((member.started(), PackedTags::of(&member).start()), (None, 0));
         member.meta = Sparse::default();
         member.tags = Tags::from([(String::new(), "mine".into())]).into();

@@ -29,13 +29,33 @@ const MAX_LOAD: usize = 16;
 /// Member count at which [`MemberMap::is_large`] becomes `true`.
 const LARGE_THRESHOLD: usize = 512;
 
+/// [`MemberMap::sample`] draws random entries only if the map has more than this many members per requested
+/// member. It scans a smaller map.
+const MIN_MEMBERS_PER_SAMPLE: usize = 8;
+
+/// Number of random draws per requested member after which [`MemberMap::sample`] falls back to a scan. This
+/// many draws almost always avoid the scan if at least a tenth of the members match.
+const MAX_DRAWS_PER_SAMPLE: usize = 32;
+
 /// An entry in a page (hash bucket). The entry is unused if `member` is `None`.
 #[derive(Clone, Default)]
 struct Entry {
     /// Hash of the member's name.
     hash: u32,
+    /// See [`MemberMap::fingerprinted`].
     fingerprint: u32,
     member: Option<Arc<Member>>,
+}
+
+impl Entry {
+    /// Returns the member in this entry if its name is `name`, which has the given `hash`.
+    #[inline]
+    fn member_named(&self, name: &str, hash: u32) -> Option<&Arc<Member>> {
+        if self.hash != hash {
+            return None;
+        }
+        self.member.as_ref().filter(|member| member.name() == name)
+    }
 }
 
 type Page = Arc<[Entry]>;
@@ -51,8 +71,11 @@ const PAGES_PER_SHELF: usize = 32;
 #[derive(Clone)]
 pub struct MemberMap {
     shelves: Arc<[Arc<[Page]>]>,
+    /// The secret key for hashing names.
     key: u64,
+    /// The number of entries in the longest page.
     max_page_len: usize,
+    /// The number of members in each state, indexed by [`MemberState`].
     counts: [usize; 4],
     digest: u32,
 }
@@ -133,8 +156,7 @@ impl MemberMap {
     /// Returns the member with the given name.
     pub fn get(&self, name: &str) -> Option<&Arc<Member>> {
         let hash = self.hash(name);
-        let same_hash = self.page(hash).iter().filter(|entry| entry.hash == hash);
-        same_hash.filter_map(|entry| entry.member.as_ref()).find(|m| m.name() == name)
+        self.page(hash).iter().find_map(|entry| entry.member_named(name, hash))
     }
 
     /// Returns a 32-bit hash of `name`, called its mark, which can be stored as a compact reference to a
@@ -145,13 +167,10 @@ impl MemberMap {
 
     /// Returns the members whose names hash to the given [mark](Self::mark), sorted by name.
     pub fn marked(&self, mark: u32) -> SmallVec<[&Arc<Member>; 1]> {
-        let mut members: SmallVec<_> = self
-            .page(mark)
-            .iter()
-            .filter(|entry| entry.hash == mark)
-            .filter_map(|entry| entry.member.as_ref())
-            .collect();
-        members.sort_unstable_by_key(|member: &&Arc<Member>| member.name());
+        let entries = self.page(mark).iter().filter(|entry| entry.hash == mark);
+        let mut members: SmallVec<[&Arc<Member>; 1]> =
+            entries.filter_map(|entry| entry.member.as_ref()).collect();
+        members.sort_unstable_by_key(|member| member.name());
         members
     }
 
@@ -161,34 +180,42 @@ impl MemberMap {
         let fingerprint = fingerprint(&member);
         self.counts[member.state as usize] += 1;
         self.digest ^= digest_part(member.state, fingerprint);
+
+        let old_entry = self.store(member, hash, fingerprint);
+        if let Some(old) = &old_entry.member {
+            self.counts[old.state as usize] -= 1;
+            self.digest ^= digest_part(old.state, old_entry.fingerprint);
+        } else if self.len() > self.page_count() * MAX_LOAD {
+            self.double_page_count();
+        }
+        old_entry.member
+    }
+
+    /// Writes a member to the entry that has its name, or else to an unused entry. Returns the previous content
+    /// of that entry.
+    fn store(&mut self, member: Arc<Member>, hash: u32, fingerprint: u32) -> Entry {
         let page = self.page_mut(hash);
-        let free = || page.iter().position(|entry| entry.member.is_none());
-        let place = position(page, hash, member.name()).or_else(free).unwrap_or(page.len());
-        if place == page.len() {
-            *page = grow_page(page);
-        }
-        let entry = Entry { hash, fingerprint, member: Some(member) };
-        let before = std::mem::replace(&mut Arc::make_mut(page)[place], entry);
-        let len = page.len();
-        self.max_page_len = self.max_page_len.max(len);
-        let old = before.member;
-        match &old {
-            Some(old) => {
-                self.counts[old.state as usize] -= 1;
-                self.digest ^= digest_part(old.state, before.fingerprint);
-            }
-            None if self.len() > self.page_count() * MAX_LOAD => self.double(),
-            None => {}
-        }
-        old
+        let index = match position(page, hash, member.name()) {
+            Some(index) => index,
+            None => unused_position(page),
+        };
+        let page_len = page.len();
+
+        let entries = Arc::make_mut(page);
+        let new_entry = Entry { hash, fingerprint, member: Some(member) };
+        let old_entry = std::mem::replace(&mut entries[index], new_entry);
+        self.max_page_len = self.max_page_len.max(page_len);
+        old_entry
     }
 
     /// Removes and returns the member with the given name.
     pub fn remove(&mut self, name: &str) -> Option<Arc<Member>> {
         let hash = self.hash(name);
-        let at = position(self.page(hash), hash, name)?;
-        let entry = std::mem::take(&mut Arc::make_mut(self.page_mut(hash))[at]);
+        let index = position(self.page(hash), hash, name)?;
+        let entries = Arc::make_mut(self.page_mut(hash));
+        let entry = std::mem::take(&mut entries[index]);
         let old = entry.member?;
+
         self.counts[old.state as usize] -= 1;
         self.digest ^= digest_part(old.state, entry.fingerprint);
         Some(old)
@@ -211,27 +238,31 @@ impl MemberMap {
     /// Compares this map with `old`, an earlier clone of it. Returns two lists: the removed records and the
     /// added records. The comparison is fast because it skips the pages that the two maps still share.
     ///
-    /// Returns `None` if there are more than `max` changes. Also returns `None` if the map has been rehashed.
+    /// Returns `None` if there are more than `max_changes` changes, or if the map has been rehashed.
     pub(crate) fn changes_since<'a>(
         &'a self,
         old: &'a Self,
-        max: usize,
+        max_changes: usize,
     ) -> Option<[Vec<&'a Arc<Member>>; 2]> {
-        if (self.key, self.page_count()) != (old.key, old.page_count()) {
+        if self.key != old.key || self.page_count() != old.page_count() {
             return None;
         }
-        let records = |page: &'a Page| page.iter().filter_map(|entry| entry.member.as_ref());
-        let only_in = |page, other| {
-            records(page).filter(move |member| !records(other).any(|same| Arc::ptr_eq(member, same)))
-        };
-        let (mut removed, mut added) = (Vec::new(), Vec::new());
-        let shelves = old.shelves.iter().zip(self.shelves.iter()).filter(|(old, new)| !Arc::ptr_eq(old, new));
-        let pages = shelves.flat_map(|(old, new)| old.iter().zip(new.iter()));
-        for (old, new) in pages.filter(|(old, new)| !Arc::ptr_eq(old, new)) {
-            removed.extend(only_in(old, new));
-            added.extend(only_in(new, old));
-            if removed.len() + added.len() > max {
-                return None;
+
+        let mut removed = Vec::new();
+        let mut added = Vec::new();
+        for (old_shelf, new_shelf) in old.shelves.iter().zip(self.shelves.iter()) {
+            if Arc::ptr_eq(old_shelf, new_shelf) {
+                continue;
+            }
+            for (old_page, new_page) in old_shelf.iter().zip(new_shelf.iter()) {
+                if Arc::ptr_eq(old_page, new_page) {
+                    continue;
+                }
+                removed.extend(difference(old_page, new_page));
+                added.extend(difference(new_page, old_page));
+                if removed.len() + added.len() > max_changes {
+                    return None;
+                }
             }
         }
         Some([removed, added])
@@ -247,48 +278,50 @@ impl MemberMap {
         self.shelves.len() * self.shelves[0].len()
     }
 
-    /// Returns up to `k` distinct members that satisfy `wanted`, chosen uniformly at random.
+    /// Returns up to `count` distinct members that satisfy `is_wanted`, chosen uniformly at random.
     ///
     /// Small maps are scanned. Large maps use rejection sampling, and fall back to a scan only if very few
     /// members match.
     pub fn sample<R: Rng + ?Sized>(
         &self,
-        k: usize,
+        count: usize,
         rng: &mut R,
-        mut wanted: impl FnMut(&Member) -> bool,
+        mut is_wanted: impl FnMut(&Member) -> bool,
     ) -> Vec<Arc<Member>> {
-        let mut picked: Vec<Arc<Member>> = Vec::with_capacity(k.min(self.len()));
-        if k == 0 {
+        let mut picked: Vec<Arc<Member>> = Vec::with_capacity(count.min(self.len()));
+        if count == 0 {
             return picked;
         }
-        if self.len() > 8 * k {
-            // This many draws almost always avoid the scan if at least a tenth of the members match.
-            for _ in 0..32 * k {
+
+        if self.len() > MIN_MEMBERS_PER_SAMPLE * count {
+            for _ in 0..MAX_DRAWS_PER_SAMPLE * count {
                 let Some(member) = self.draw(rng) else { continue };
-                if wanted(member) && !picked.iter().any(|p| Arc::ptr_eq(p, member)) {
+                if is_wanted(member) && !contains_record(&picked, member) {
                     picked.push(member.clone());
-                    if picked.len() == k {
+                    if picked.len() == count {
                         return picked;
                     }
                 }
             }
         }
-        let mut rest: Vec<&Arc<Member>> =
-            self.iter().filter(|m| wanted(m) && !picked.iter().any(|p| Arc::ptr_eq(p, m))).collect();
-        let missing = (k - picked.len()).min(rest.len());
-        let (chosen, _) = rest.partial_shuffle(rng, missing);
-        picked.extend(chosen.iter().map(|m| Arc::clone(m)));
+
+        // Choose the missing members from a scan.
+        let mut candidates: Vec<&Arc<Member>> =
+            self.iter().filter(|member| is_wanted(member) && !contains_record(&picked, member)).collect();
+        let missing = (count - picked.len()).min(candidates.len());
+        let (chosen, _) = candidates.partial_shuffle(rng, missing);
+        picked.extend(chosen.iter().map(|member| Arc::clone(member)));
         picked
     }
 
     /// Picks an entry of the hash table uniformly at random and returns its member. Returns `None` if the
     /// entry is unused.
     fn draw<R: Rng + ?Sized>(&self, rng: &mut R) -> Option<&Arc<Member>> {
-        let at = rng.random_range(0..self.page_count());
-        self.shelves[at / PAGES_PER_SHELF][at % PAGES_PER_SHELF]
-            .get(rng.random_range(0..self.max_page_len))?
-            .member
-            .as_ref()
+        let page_index = rng.random_range(0..self.page_count());
+        // Treat all pages as equally long, so that the members of short pages are not drawn more often.
+        let entry_index = rng.random_range(0..self.max_page_len);
+        let entry = self.page_at(page_index).get(entry_index)?;
+        entry.member.as_ref()
     }
 
     fn hash(&self, name: &str) -> u32 {
@@ -297,48 +330,86 @@ impl MemberMap {
         hasher.finish() as u32
     }
 
+    /// Returns the page for names with this `hash`.
     fn page(&self, hash: u32) -> &[Entry] {
-        let at = hash as usize & (self.page_count() - 1);
-        &self.shelves[at / PAGES_PER_SHELF][at % PAGES_PER_SHELF]
+        self.page_at(page_index(hash, self.page_count()))
     }
 
+    fn page_at(&self, index: usize) -> &[Entry] {
+        &self.shelves[index / PAGES_PER_SHELF][index % PAGES_PER_SHELF]
+    }
+
+    /// Returns the page for names with this `hash`. Copies its shelf and the list of shelves if a clone of the
+    /// map shares them.
     fn page_mut(&mut self, hash: u32) -> &mut Page {
-        let at = hash as usize & (self.page_count() - 1);
-        let shelf = &mut Arc::make_mut(&mut self.shelves)[at / PAGES_PER_SHELF];
-        &mut Arc::make_mut(shelf)[at % PAGES_PER_SHELF]
+        let index = page_index(hash, self.page_count());
+        let shelves = Arc::make_mut(&mut self.shelves);
+        let shelf = Arc::make_mut(&mut shelves[index / PAGES_PER_SHELF]);
+        &mut shelf[index % PAGES_PER_SHELF]
     }
 
-    fn double(&mut self) {
-        let count = self.page_count() * 2;
-        let mut pages: Vec<Vec<Entry>> = vec![Vec::new(); count];
-        for entry in self.pages().flat_map(|page| page.iter()).filter(|entry| entry.member.is_some()) {
-            pages[entry.hash as usize & (count - 1)].push(entry.clone());
+    fn double_page_count(&mut self) {
+        let page_count = self.page_count() * 2;
+        let mut pages: Vec<Vec<Entry>> = vec![Vec::new(); page_count];
+        let entries = self.pages().flat_map(|page| page.iter());
+        for entry in entries.filter(|entry| entry.member.is_some()) {
+            pages[page_index(entry.hash, page_count)].push(entry.clone());
         }
+
         self.max_page_len = pages.iter().map(Vec::len).max().unwrap_or(0);
-        let pages: Vec<_> = pages.into_iter().map(Page::from).collect();
+        let pages: Vec<Page> = pages.into_iter().map(Page::from).collect();
         self.shelves = pages.chunks(PAGES_PER_SHELF).map(Arc::from).collect();
     }
 }
 
+/// Returns `hash` modulo `page_count`, which is always a power of two.
+fn page_index(hash: u32, page_count: usize) -> usize {
+    hash as usize & (page_count - 1)
+}
+
 /// Returns the index of the member `name` within `page`, which is one hash bucket of the map.
 fn position(page: &[Entry], hash: u32, name: &str) -> Option<usize> {
-    page.iter()
-        .position(|entry| entry.hash == hash && entry.member.as_ref().is_some_and(|m| m.name() == name))
+    page.iter().position(|entry| entry.member_named(name, hash).is_some())
+}
+
+/// Returns the index of an unused entry in `page`, and grows the page if it has none.
+fn unused_position(page: &mut Page) -> usize {
+    if let Some(index) = page.iter().position(|entry| entry.member.is_none()) {
+        return index;
+    }
+    let old_len = page.len();
+    *page = grow_page(page);
+    old_len
+}
+
+fn records(page: &[Entry]) -> impl Iterator<Item = &Arc<Member>> {
+    page.iter().filter_map(|entry| entry.member.as_ref())
+}
+
+/// Iterates over the records that are in `page` but not in `other_page`.
+fn difference<'a>(page: &'a [Entry], other_page: &'a [Entry]) -> impl Iterator<Item = &'a Arc<Member>> {
+    records(page).filter(|record| !records(other_page).any(|other| Arc::ptr_eq(record, other)))
+}
+
+#[inline]
+fn contains_record(records: &[Arc<Member>], record: &Arc<Member>) -> bool {
+    records.iter().any(|other| Arc::ptr_eq(other, record))
 }
 
 /// Returns a larger page (hash bucket) with the same members. The members are moved out of the old page, or
 /// cloned if another map shares that page.
 fn grow_page(page: &mut Page) -> Page {
-    let free = std::iter::repeat_n(Entry::default(), PAGE_GROWTH);
+    let unused = std::iter::repeat_n(Entry::default(), PAGE_GROWTH);
     match Arc::get_mut(page) {
-        Some(entries) => entries.iter_mut().map(std::mem::take).chain(free).collect(),
-        None => page.iter().cloned().chain(free).collect(),
+        Some(entries) => entries.iter_mut().map(std::mem::take).chain(unused).collect(),
+        None => page.iter().cloned().chain(unused).collect(),
     }
 }
 
 /// Returns the value that a member contributes to the map's digest. Changing between alive and suspect does
 /// not change the value. A member that is dead or has left contributes zero.
 fn digest_part(state: MemberState, fingerprint: u32) -> u32 {
+    // The XOR cancels the state that `fingerprint` has mixed in.
     if state.is_gone() { 0 } else { fingerprint ^ state as u32 }
 }
 
@@ -353,7 +424,8 @@ fn fingerprint(member: &Member) -> u32 {
 
 impl fmt::Debug for MemberMap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.iter().map(|m| format!("{} {}", m.id, m.state))).finish()
+        let entries = self.iter().map(|member| format!("{} {}", member.id, member.state));
+        f.debug_list().entries(entries).finish()
     }
 }
 
@@ -456,7 +528,9 @@ pub(super) mod tests {
     fn digest_is_equal_where_present_members_and_incarnations_are() {
         let digest = |key, members: &[Arc<Member>]| {
             let mut roster = MemberMap::new(key);
-            members.iter().cloned().for_each(|member| drop(roster.put(member)));
+            for member in members {
+                roster.put(member.clone());
+            }
             roster.remove("n9");
             roster.digest()
         };

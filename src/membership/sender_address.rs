@@ -17,6 +17,7 @@ const MAX_ENTRIES: usize = 16_384;
 /// The source addresses of members that send from an address other than their advertised address.
 #[derive(Debug, Default)]
 pub struct SenderAddresses {
+    /// The source address of each such member, keyed by its advertised address.
     others: SortedMap<SocketAddr, IpAddr>,
 }
 
@@ -27,6 +28,7 @@ impl SenderAddresses {
             self.others.remove(&pinged);
             return;
         }
+
         if self.others.len() >= MAX_ENTRIES && !self.others.contains_key(&pinged) {
             self.others.pop_first();
         }
@@ -36,7 +38,8 @@ impl SenderAddresses {
     /// Returns `true` if a message from the IP address `from` can be attributed to the member whose
     /// advertised address is `member`.
     pub fn speaks(&self, member: SocketAddr, from: IpAddr) -> bool {
-        // Linux opens connections to all loopback addresses from 127.0.0.1, and any local process can use any of them.
+        // Linux opens connections to all loopback addresses from 127.0.0.1, and any local process can use any
+        // of them.
         let is_local = member.ip().is_loopback() && from == Ipv4Addr::LOCALHOST;
         is_local || member.ip() == from || self.others.get(&member) == Some(&from)
     }

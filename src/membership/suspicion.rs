@@ -1,6 +1,9 @@
 //! The suspicion timeout: how long a suspected member has to refute the suspicion before it is declared dead
 //! (Lifeguard, section IV.B).
 //!
+//! The members that report the suspect are its accusers. Each accuser after the first is a confirmation, and
+//! an accuser with [conclusive evidence](Evidence::is_full) is a witness.
+//!
 //! The timeout starts long and shrinks with each independent confirmation. If enough members find the
 //! suspect's host [unreachable](Evidence::Silent), the timeout drops to [`Config::frozen_host_limit`]. That
 //! limit is the longest time for which a host may be paused without being declared dead. The timeout can fall
@@ -39,12 +42,15 @@ impl Bounds {
     ///   three decimals.
     /// - `max` is `suspicion_max_timeout_mult * min`.
     pub fn new(config: &Config, members: usize) -> Self {
-        let wanted = config.suspicion_mult.saturating_sub(2);
-        let others = u32::try_from(members.saturating_sub(2)).unwrap_or(u32::MAX);
-        let needed = if others < wanted { 0 } else { wanted };
+        let desired_confirmations = config.suspicion_mult.saturating_sub(2);
+        // Neither the first accuser nor the suspect can confirm.
+        let possible_confirmations = u32::try_from(members.saturating_sub(2)).unwrap_or(u32::MAX);
+        let needed = if possible_confirmations < desired_confirmations { 0 } else { desired_confirmations };
+
         let scale = (members.max(1) as f64).log10().max(1.0);
-        let thousandths = (scale * 1000.0).floor() as u32;
-        let min = config.suspicion_base() * config.suspicion_mult * thousandths / 1000;
+        let scale_thousandths = (scale * 1000.0).floor() as u32;
+        let min = config.suspicion_base() * config.suspicion_mult * scale_thousandths / 1000;
+
         Self {
             needed,
             min,
@@ -62,16 +68,24 @@ impl Bounds {
         if self.needed == 0 {
             return self.min;
         }
-        let share = f64::from(confirmations + 1).ln() / f64::from(self.needed + 1).ln();
-        let span = (self.max - self.min).as_secs_f64();
-        let millis = ((self.max.as_secs_f64() - share * span) * 1000.0).floor().max(0.0);
+
+        let fraction = f64::from(confirmations + 1).ln() / f64::from(self.needed + 1).ln();
+        let reduction = fraction * (self.max - self.min).as_secs_f64();
+        let seconds = self.max.as_secs_f64() - reduction;
+        let millis = (seconds * 1000.0).floor().max(0.0);
         Duration::from_millis(millis as u64).max(self.min)
+    }
+
+    /// Returns `true` if conclusive evidence can reduce the timeout below `min`.
+    fn allows_early_timeout(&self) -> bool {
+        self.early && self.needed > 0
     }
 
     /// Returns the number of accusing members at which the suspicion timeout stops shrinking. Further
     /// accusers have an effect only if they report a refused connection or an unreachable host.
     fn max_effective_accusers(&self) -> u32 {
-        if self.early && self.needed > 0 { 2 * (self.needed + 1) } else { self.needed + 1 }
+        let accusers_for_min = self.needed + 1;
+        if self.allows_early_timeout() { 2 * accusers_for_min } else { accusers_for_min }
     }
 
     /// Returns a timeout below `min` if more than `needed + 1` members have reported conclusive evidence.
@@ -80,15 +94,18 @@ impl Bounds {
     ///
     /// The timeout is `min * (needed + 1) / witnesses`, but at least half of `min`. This lower bound gives a
     /// wrongly suspected member time to learn of the suspicion and spread its refutation.
-    fn early(&self, witnesses: u32) -> Option<Duration> {
-        let enough = self.needed + 1;
-        let counted = witnesses.min(self.max_effective_accusers());
-        (self.early && self.needed > 0 && counted > enough).then(|| self.min * enough / counted)
+    fn early_timeout(&self, witnesses: u32) -> Option<Duration> {
+        let accusers_for_min = self.needed + 1;
+        let effective_witnesses = witnesses.min(self.max_effective_accusers());
+        if !self.allows_early_timeout() || effective_witnesses <= accusers_for_min {
+            return None;
+        }
+        Some(self.min * accusers_for_min / effective_witnesses)
     }
 
     /// Returns the shortest timeout after which an unresponsive member can be declared dead.
     pub(crate) fn shortest(&self) -> Duration {
-        self.early(self.max_effective_accusers()).unwrap_or(self.min)
+        self.early_timeout(self.max_effective_accusers()).unwrap_or(self.min)
     }
 }
 
@@ -105,7 +122,9 @@ pub struct Suspicion {
     /// Time at which the most recent confirmation of the suspicion arrived. The suspicion's deadline is never
     /// earlier than this time.
     last_confirmed: Instant,
+    /// The first accuser.
     accuser: Name,
+    /// The other accusers, in order of arrival.
     confirmed_by: SmallVec<[Name; 4]>,
     /// Number of members that have reported conclusive evidence, including the first accuser.
     witnesses: u32,
@@ -131,10 +150,10 @@ pub struct Suspicion {
     exit_quorum: Option<u32>,
 }
 
-/// Returns the bit mask for the accuser at index `place`. A `u128` is wide enough because the upper limit on
+/// Returns the bit mask for the accuser at `index`. A `u128` is wide enough because the upper limit on
 /// `suspicion_mult` keeps the number of accusers below 128.
-fn bit(place: usize) -> u128 {
-    1_u128.checked_shl(place as u32).unwrap_or(0)
+fn accuser_bit(index: usize) -> u128 {
+    1_u128.checked_shl(index as u32).unwrap_or(0)
 }
 
 /// The effect of an additional suspect message on a suspicion.
@@ -152,13 +171,13 @@ pub enum Confirmation {
 impl Suspicion {
     /// Starts a suspicion based on a report by `accuser`.
     pub fn new(bounds: Bounds, accuser: Name, evidence: Evidence, now: Instant) -> Self {
-        let mut new = Self {
+        let mut suspicion = Self {
             bounds,
             start: now,
             last_confirmed: now,
             accuser,
             confirmed_by: SmallVec::new(),
-            witnesses: u32::from(evidence.is_full()),
+            witnesses: 0,
             refused: 0,
             silent: 0,
             silent_helpers: 0,
@@ -168,8 +187,12 @@ impl Suspicion {
             is_alone: false,
             exit_quorum: None,
         };
-        new.note_dial(0, evidence);
-        new
+
+        if evidence.is_full() {
+            suspicion.witnesses = 1;
+        }
+        suspicion.note_connection_attempt(0, evidence);
+        suspicion
     }
 
     /// Sets how long the suspect's host may be paused without being declared dead. With `None`, reports of an
@@ -188,22 +211,23 @@ impl Suspicion {
     /// Records that the suspect has closed a connection with a FIN. From now on, `quorum` refused connections
     /// are enough for a verdict.
     pub(crate) fn exited(&mut self, quorum: u32, now: Instant) {
-        self.exit_quorum = Some(self.exit_quorum.map_or(quorum, |before| before.min(quorum)));
+        let lowest_quorum = self.exit_quorum.map_or(quorum, |previous| previous.min(quorum));
+        self.exit_quorum = Some(lowest_quorum);
         if self.is_refused() {
             self.last_confirmed = now;
         }
     }
 
     /// Records the result of an accuser's attempt to connect to the suspect: whether the connection was
-    /// refused or the host was unreachable. `place` is the accuser's index.
-    fn note_dial(&mut self, place: usize, evidence: Evidence) {
+    /// refused or the host was unreachable.
+    fn note_connection_attempt(&mut self, accuser_index: usize, evidence: Evidence) {
         match evidence {
-            Evidence::Refused => self.refused |= bit(place),
+            Evidence::Refused => self.refused |= accuser_bit(accuser_index),
             Evidence::Silent { helpers } => {
                 if self.silent == 0 {
                     self.silent_since = self.last_confirmed;
                 }
-                self.silent |= bit(place);
+                self.silent |= accuser_bit(accuser_index);
                 self.silent_helpers = self.silent_helpers.max(helpers);
             }
             _ => {}
@@ -211,40 +235,55 @@ impl Suspicion {
     }
 
     /// Returns the index of `from` among the accusers, where the first accuser has index 0.
-    fn place(&self, from: &str) -> Option<usize> {
-        std::iter::once(&self.accuser).chain(&self.confirmed_by).position(|name| **name == *from)
+    fn accuser_index(&self, from: &str) -> Option<usize> {
+        let mut accusers = std::iter::once(&self.accuser).chain(&self.confirmed_by);
+        accusers.position(|name| **name == *from)
     }
 
     /// Returns the effect that a confirmation by `from` would have, without applying it.
     pub fn weigh(&self, from: &str, evidence: Evidence) -> Confirmation {
-        let refused = self.bounds.refusals && evidence == Evidence::Refused && !self.is_refused();
-        let silent = evidence.is_silence() && self.frozen_limit.is_some() && !self.is_silent();
-        let counts = if let Some(place) = self.place(from) {
+        // The result of a connection attempt is useful until enough accusers have reported the same result.
+        let is_useful_refusal = evidence == Evidence::Refused && self.bounds.refusals && !self.is_refused();
+        let is_useful_silence = evidence.is_silence() && self.frozen_limit.is_some() && !self.is_silent();
+
+        let is_new = if let Some(index) = self.accuser_index(from) {
             // A known accuser counts again if a later connection attempt gave it new evidence.
-            refused && self.refused & bit(place) == 0 || silent && self.silent & bit(place) == 0
+            let has_reported_refusal = self.refused & accuser_bit(index) != 0;
+            let has_reported_silence = self.silent & accuser_bit(index) != 0;
+            (is_useful_refusal && !has_reported_refusal) || (is_useful_silence && !has_reported_silence)
         } else {
             let accusers = self.confirmed_by.len() as u32 + 1;
-            accusers <= self.bounds.needed
-                || evidence.is_full() && accusers < self.bounds.max_effective_accusers()
-                || (refused || silent) && accusers < MAX_ACCUSERS
+            let is_needed = accusers <= self.bounds.needed;
+            let is_useful_witness = evidence.is_full() && accusers < self.bounds.max_effective_accusers();
+            let adds_connection_result = (is_useful_refusal || is_useful_silence) && accusers < MAX_ACCUSERS;
+            is_needed || is_useful_witness || adds_connection_result
         };
-        if counts { Confirmation::New } else { Confirmation::Known }
+        if is_new { Confirmation::New } else { Confirmation::Known }
     }
 
     /// Records a confirmation by the member `from`, unless the confirmation adds nothing new. Returns whether
     /// it was recorded.
     pub fn confirm(&mut self, from: Name, evidence: Evidence, now: Instant) -> Confirmation {
-        let weight = self.weigh(&from, evidence);
-        if weight == Confirmation::New {
-            self.last_confirmed = now;
-            let place = self.place(&from).unwrap_or_else(|| {
-                self.confirmed_by.push(from);
-                self.witnesses += u32::from(evidence.is_full());
-                self.confirmed_by.len()
-            });
-            self.note_dial(place, evidence);
+        if self.weigh(&from, evidence) == Confirmation::Known {
+            return Confirmation::Known;
         }
-        weight
+
+        self.last_confirmed = now;
+        let index = match self.accuser_index(&from) {
+            Some(index) => index,
+            None => self.add_accuser(from, evidence),
+        };
+        self.note_connection_attempt(index, evidence);
+        Confirmation::New
+    }
+
+    /// Adds an accuser, and returns its index.
+    fn add_accuser(&mut self, name: Name, evidence: Evidence) -> usize {
+        self.confirmed_by.push(name);
+        if evidence.is_full() {
+            self.witnesses += 1;
+        }
+        self.confirmed_by.len()
     }
 
     /// Records that another node at a different address is trying to join under the suspect's name.
@@ -252,7 +291,8 @@ impl Suspicion {
     /// Peers that already know the new node will never confirm a suspicion of the old one. The suspicion is
     /// therefore treated as fully confirmed.
     pub fn claim(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.claimed, true) {
+        if !self.claimed {
+            self.claimed = true;
             self.last_confirmed = now;
         }
     }
@@ -262,18 +302,35 @@ impl Suspicion {
         if self.is_refused() {
             return self.last_confirmed;
         }
+
+        let timeout = self.apply_frozen_limit(self.confirmed_timeout());
+        self.last_confirmed.max(self.start + timeout)
+    }
+
+    /// Returns the timeout that follows from the numbers of confirmations and witnesses.
+    fn confirmed_timeout(&self) -> Duration {
         let needed = self.bounds.needed;
         let confirmations = if self.claimed { needed } else { needed.min(self.confirmed_by.len() as u32) };
-        let usual = self.bounds.timeout(confirmations);
-        let time = self.bounds.early(self.witnesses).map_or(usual, |early| early.min(usual));
-        let time = match self.frozen_limit {
-            Some(limit) if self.is_silent() => time.clamp(limit, limit + (self.silent_since - self.start)),
-            // The pause limit applies only without refusals, because a paused host cannot refuse a
-            // connection.
-            Some(limit) if self.refused == 0 => time.max(limit),
-            _ => time,
-        };
-        self.last_confirmed.max(self.start + time)
+        let timeout = self.bounds.timeout(confirmations);
+        match self.bounds.early_timeout(self.witnesses) {
+            Some(early_timeout) => timeout.min(early_timeout),
+            None => timeout,
+        }
+    }
+
+    /// Adjusts `timeout` to the time for which the suspect's host may be paused.
+    fn apply_frozen_limit(&self, timeout: Duration) -> Duration {
+        let Some(frozen_limit) = self.frozen_limit else { return timeout };
+
+        if self.is_silent() {
+            // The suspicion ends at most `frozen_limit` after the host was first found unreachable.
+            let time_until_silence = self.silent_since - self.start;
+            return timeout.clamp(frozen_limit, frozen_limit + time_until_silence);
+        }
+
+        // The limit applies only without refusals, because a paused host cannot refuse a connection.
+        let may_be_paused = self.refused == 0;
+        if may_be_paused { timeout.max(frozen_limit) } else { timeout }
     }
 
     /// Returns `true` if enough members found the suspect's host unreachable.
@@ -281,10 +338,11 @@ impl Suspicion {
     /// More than `needed` members must agree, counting both the accusers and the peers that checked on their
     /// behalf. A single member is enough only in a cluster of two, because its own network may be at fault.
     pub fn is_silent(&self) -> bool {
-        let members = self.silent.count_ones() + u32::from(self.silent_helpers);
-        self.frozen_limit.is_some()
-            && self.silent > 0
-            && (self.is_alone || members > self.bounds.needed.max(1))
+        if self.frozen_limit.is_none() || self.silent == 0 {
+            return false;
+        }
+        let agreeing_members = self.silent.count_ones() + u32::from(self.silent_helpers);
+        self.is_alone || agreeing_members > self.bounds.needed.max(1)
     }
 
     /// Returns [`Evidence::Silent`] if enough members found the suspect's host unreachable, or `None`
@@ -297,9 +355,10 @@ impl Suspicion {
     /// Returns `true` if the suspect can be declared dead immediately because enough accusers had their
     /// connections to its host refused.
     pub fn is_refused(&self) -> bool {
-        let (refused, needed) = (self.refused.count_ones(), self.bounds.needed);
-        self.bounds.refusals
-            && (needed > 0 && refused > needed || self.exit_quorum.is_some_and(|n| refused >= n))
+        let refusals = self.refused.count_ones();
+        let is_confirmed = self.bounds.needed > 0 && refusals > self.bounds.needed;
+        let has_exit_quorum = self.exit_quorum.is_some_and(|quorum| refusals >= quorum);
+        self.bounds.refusals && (is_confirmed || has_exit_quorum)
     }
 
     /// Returns `true` if at least one accuser has [conclusive evidence](Evidence::is_full).
@@ -325,7 +384,9 @@ impl Suspicion {
 
     /// Restarts the suspicion timeout, keeping the confirmations received so far.
     pub fn renew(&mut self, now: Instant) {
-        (self.start, self.last_confirmed, self.silent_since) = (now, now, now);
+        self.start = now;
+        self.last_confirmed = now;
+        self.silent_since = now;
     }
 
     /// Extends the suspicion's deadline after the local node was stalled. The stall lasted for `stall` and
@@ -334,8 +395,9 @@ impl Suspicion {
     /// If a timestamp was recorded during the stall, it moves only by the remainder of the stall plus
     /// `grace`.
     pub fn postpone(&mut self, stall: Duration, grace: Duration, now: Instant) {
-        for at in [&mut self.start, &mut self.last_confirmed, &mut self.silent_since] {
-            *at += stall.min(now.saturating_duration_since(*at)) + grace;
+        for timestamp in [&mut self.start, &mut self.last_confirmed, &mut self.silent_since] {
+            let age = now.saturating_duration_since(*timestamp);
+            *timestamp += stall.min(age) + grace;
         }
     }
 }
@@ -347,8 +409,8 @@ mod tests {
     const HEARSAY: Evidence = Evidence::Hearsay;
     const FULL: Evidence = Evidence::NoAnswer { direct: true, helpers: 3, nacks: 3, healthy: true };
 
-    fn ms(n: u64) -> Duration {
-        Duration::from_millis(n)
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
     }
 
     #[test]
@@ -406,11 +468,14 @@ mod tests {
         assert!(!suspicion.is_degraded());
     }
 
+    fn early_bounds() -> Bounds {
+        Bounds { needed: 2, min: ms(9000), max: ms(54_000), early: true, refusals: false }
+    }
+
     #[test]
     fn extra_full_confirmations_end_a_suspicion_sooner() {
         let now = Instant::now();
-        let bounds = Bounds { needed: 2, min: ms(9000), max: ms(54_000), early: true, refusals: false };
-        let mut suspicion = Suspicion::new(bounds, "a".into(), FULL, now);
+        let mut suspicion = Suspicion::new(early_bounds(), "a".into(), FULL, now);
         let mut times = Vec::new();
         for from in ["b", "c", "d", "e", "f", "g"] {
             suspicion.confirm(from.into(), FULL, now);
@@ -419,14 +484,22 @@ mod tests {
         // Three accusers reduce the timeout to `min`, six reduce it to half of `min`, and a seventh has no
         // effect.
         assert_eq!(times[1..], [9000, 6750, 5400, 4500, 4500].map(ms));
-        // Accusers without conclusive evidence cannot reduce the timeout below `min`.
-        let mut suspicion = Suspicion::new(bounds, "a".into(), HEARSAY, now);
+    }
+
+    #[test]
+    fn accusers_without_conclusive_evidence_cannot_reduce_the_timeout_below_the_minimum() {
+        let now = Instant::now();
+        let mut suspicion = Suspicion::new(early_bounds(), "a".into(), HEARSAY, now);
         for from in ["b", "c", "d", "e", "f", "g"] {
             suspicion.confirm(from.into(), HEARSAY, now);
         }
         assert_eq!((suspicion.deadline() - now, suspicion.confirmed_by().len()), (ms(9000), 2));
-        // With `early` disabled, conclusive evidence has no additional effect.
-        let mut suspicion = Suspicion::new(Bounds { early: false, ..bounds }, "a".into(), FULL, now);
+    }
+
+    #[test]
+    fn conclusive_evidence_has_no_additional_effect_without_early_verdicts() {
+        let now = Instant::now();
+        let mut suspicion = Suspicion::new(Bounds { early: false, ..early_bounds() }, "a".into(), FULL, now);
         for from in ["b", "c", "d", "e", "f", "g"] {
             suspicion.confirm(from.into(), FULL, now);
         }
@@ -453,8 +526,12 @@ mod tests {
         assert_eq!(suspicion.confirm("b".into(), Evidence::Refused, now + ms(20)), Confirmation::New);
         assert_eq!(suspicion.deadline() - now, ms(20));
         assert_eq!(suspicion.confirm("h".into(), Evidence::Refused, now + ms(30)), Confirmation::Known);
-        // If no other member can confirm, a refusal counts like a missing ack.
-        let bounds = Bounds { needed: 0, ..bounds };
+    }
+
+    #[test]
+    fn refusal_counts_like_a_missing_ack_if_no_other_member_can_confirm() {
+        let now = Instant::now();
+        let bounds = Bounds { needed: 0, min: ms(9000), max: ms(54_000), early: false, refusals: true };
         let suspicion = Suspicion::new(bounds, "a".into(), Evidence::Refused, now);
         assert_eq!(suspicion.deadline() - now, ms(9000));
     }
@@ -464,8 +541,10 @@ mod tests {
     /// Starts a suspicion in a 100-member cluster with the LAN preset. A host may be paused for `limit`
     /// milliseconds without being declared dead.
     fn suspicion(evidence: Evidence, limit: u64) -> (Suspicion, Instant) {
-        let (now, bounds) = (Instant::now(), Bounds::new(&Config::lan(), 100));
-        (Suspicion::new(bounds, "a".into(), evidence, now).with_frozen_limit(Some(ms(limit))), now)
+        let now = Instant::now();
+        let bounds = Bounds::new(&Config::lan(), 100);
+        let suspicion = Suspicion::new(bounds, "a".into(), evidence, now).with_frozen_limit(Some(ms(limit)));
+        (suspicion, now)
     }
 
     #[test]
@@ -474,7 +553,10 @@ mod tests {
         assert_eq!((silent.is_silent(), silent.deadline() - now), (true, ms(3000)));
         let off = silent.with_frozen_limit(None);
         assert_eq!((off.is_silent(), off.deadline() - now), (false, ms(48_000)));
-        // Even conclusive evidence cannot reduce the timeout below `frozen_limit`.
+    }
+
+    #[test]
+    fn only_a_refusal_reduces_the_timeout_below_the_frozen_limit() {
         let (mut stalled, now) = suspicion(FULL, 20_000);
         for name in ["b", "c", "d", "e", "f"] {
             assert_eq!(stalled.confirm(name.into(), FULL, now), Confirmation::New);
@@ -491,11 +573,18 @@ mod tests {
         assert_eq!(alone.confirm("a".into(), SILENT, now), Confirmation::Known, "one accuser counts once");
         assert_eq!(alone.confirm("b".into(), SILENT, now), Confirmation::New);
         assert_eq!(alone.silence(), Some(SILENT));
-        // A known accuser reports new evidence.
+    }
+
+    #[test]
+    fn known_accuser_counts_again_when_it_finds_the_host_unreachable() {
         let (mut usual, now) = suspicion(FULL, 3000);
         assert_eq!(usual.confirm("a".into(), SILENT, now), Confirmation::New);
         assert_eq!((usual.is_silent(), usual.confirmed_by().len()), (true, 0));
-        // A three-node cluster has only one possible helper, which suffices. The accuser alone does not.
+    }
+
+    #[test]
+    fn unreachable_host_in_a_cluster_of_three_requires_the_only_possible_helper() {
+        let now = Instant::now();
         let bounds = Bounds::new(&Config::lan(), 3);
         for (helpers, silent) in [(1, true), (0, false)] {
             let evidence = Evidence::Silent { helpers };

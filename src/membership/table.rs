@@ -17,19 +17,20 @@
 //!
 //! A member becomes `Left` through its own leave message or an operator's command. A dead or left member
 //! becomes `Alive` again with a higher incarnation or as a new instance.
+//!
+//! An incarnation is a counter that a member increments to refute a suspicion. An instance, or run, is one
+//! start of a node. A tombstone remembers the last incarnation of a member that was reaped (removed).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use smallvec::SmallVec;
+use smallvec::smallvec;
 
 use crate::config::Config;
 use crate::membership::tombstones::Tombstones;
-use crate::membership::{
-    Accusation, Evidence, Member, MemberMap, MemberState, Name, NodeId, View, canonical,
-};
+use crate::membership::{Evidence, Member, MemberMap, MemberState, Name, NodeId, View, canonical};
 use crate::util::rate_limit::KeyedRateLimit;
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::Message;
@@ -88,19 +89,26 @@ pub struct Members {
     replacement_scan: Option<Instant>,
     unconfirmed_deaths: UnconfirmedDeaths,
     flaps: FlapDamping,
+    /// Limits the events about name conflicts.
     conflict_reports: KeyedRateLimit<Name>,
-    /// Separate from `conflict_reports`, which also limits claims, so that a refusal cannot suppress a claim.
+    /// Limits the events about push/pulls that were refused because of a name conflict. Separate from
+    /// `conflict_reports`, which also limits claims, so that a refusal cannot suppress a claim.
     refusal_reports: KeyedRateLimit<Name>,
+    /// Limits the corrections that are sent to nodes with outdated state.
     answers: KeyedRateLimit<Name>,
     name_conflicts: NameConflicts,
     /// Time at which a member most recently left the cluster. This node rebroadcasts leave messages when a
     /// returning member may have missed them, and then resets this field to `None`.
     last_leave: Option<Instant>,
+    /// Whether the local node has left the cluster.
     leaving: bool,
+    /// The revision of the latest event.
     rev: u64,
+    /// Counts all changes, including those that produce no event.
     version: u64,
     /// Time by which all nodes should have learned of the latest change among the alive and suspect members.
     settled: Instant,
+    /// The time of the next scan for expired tombstones.
     next_sweep: Instant,
 }
 
@@ -108,19 +116,20 @@ impl Members {
     /// Creates a table that contains only the local node. `key` is the secret key for hashing names.
     pub fn new(config: Arc<Config>, mut local: Member, key: u64) -> Self {
         local.addr = canonical(local.addr);
-        let since = local.since;
+        let started = local.since;
         let local = Arc::new(local);
         let mut members = MemberMap::new(key);
         members.put(local.clone());
+
         // Keep the interval short, so that a peer that repeats its suspicion after one probe interval gets
         // another response.
-        let answers = KeyedRateLimit::new(ANSWER_INTERVAL.min(config.suspicion_base() / 2));
+        let correction_interval = ANSWER_INTERVAL.min(config.suspicion_base() / 2);
         Self {
             tombstones: Tombstones::new(config.max_tombstones, config.tombstone_retention),
             flaps: FlapDamping::new(&config),
             suspicions: Suspicions::new(config.clone(), local.id.shared_name().clone()),
             config,
-            start: (since, local.start()),
+            start: (started, local.start()),
             local,
             oldest: OldestMember::of(&members),
             members,
@@ -130,14 +139,14 @@ impl Members {
             unconfirmed_deaths: UnconfirmedDeaths::default(),
             refusal_reports: KeyedRateLimit::new(ANSWER_INTERVAL),
             conflict_reports: KeyedRateLimit::new(ANSWER_INTERVAL),
-            answers,
+            answers: KeyedRateLimit::new(correction_interval),
             name_conflicts: NameConflicts::default(),
             last_leave: None,
             leaving: false,
             rev: 1,
             version: 1,
-            settled: since,
-            next_sweep: since + SWEEP_INTERVAL,
+            settled: started,
+            next_sweep: started + SWEEP_INTERVAL,
         }
     }
 
@@ -191,11 +200,14 @@ impl Members {
 
     /// Returns the time at which [`Members::on_time`] should next be called.
     pub fn due(&self) -> Instant {
-        let (suspicions, reaping) = (self.suspicions.next_due(), self.reaping.next_due());
-        [suspicions, reaping, self.unconfirmed_deaths.due(), self.flaps.due(), self.replacement_scan]
-            .into_iter()
-            .flatten()
-            .fold(self.next_sweep, Instant::min)
+        let timers = [
+            self.suspicions.next_due(),
+            self.reaping.next_due(),
+            self.unconfirmed_deaths.due(),
+            self.flaps.due(),
+            self.replacement_scan,
+        ];
+        timers.into_iter().flatten().fold(self.next_sweep, Instant::min)
     }
 
     /// Handles the next expired timer and returns the resulting decision. A timer may end a suspicion, end
@@ -205,56 +217,26 @@ impl Members {
     /// A stalled node cannot receive refutations. After a stall, all suspicion timeouts are therefore
     /// extended by the length of the stall.
     pub fn on_time(&mut self, now: Instant, rng: &mut impl Rng) -> Option<Decision> {
-        let base = self.config.suspicion_base();
-        let stall_threshold = self.config.frozen_limit().map_or(base, |limit| base.min(limit / 4));
-        if let Some(late) = self.suspicions.overdue(now).filter(|late| *late > stall_threshold) {
-            self.suspicions.postpone(late, now);
+        self.postpone_suspicions_if_stalled(now);
+        if let Some(decision) = self.next_suspicion_decision(now, rng) {
+            return Some(decision);
         }
-        while let Some(name) = self.suspicions.expired(now) {
-            match self.expire(&name, now, rng) {
-                Ok(decision) => return Some(decision),
-                Err(_) => self.suspicions.drop_deadline(&name),
-            }
-        }
-        while let Some(name) = self.suspicions.next_reminder(now) {
-            if let Some(decision) = self.remind_suspect(&name, now) {
-                return Some(decision);
-            }
-        }
-        while let Some((name, death)) = self.unconfirmed_deaths.next(now) {
+
+        while let Some((name, death)) = self.unconfirmed_deaths.pop_due(now) {
             if let Some(decision) = self.resolve_unconfirmed(&name, death, now, rng) {
                 return Some(decision);
             }
         }
-        self.version += u64::from(self.flaps.expire_reports(now));
-        while let Some(overdue) = self.flaps.overdue(now) {
-            self.version += u64::from(matches!(overdue, Overdue::Dead(_)));
-            if let Some(decision) = self.unrefuted_on_probation(overdue) {
-                return Some(decision);
-            }
+
+        if let Some(decision) = self.next_flap_damping_decision(now) {
+            return Some(decision);
         }
-        while let Some(alive) = self.flaps.next(now) {
-            self.version += 1;
-            let record = self.members.get(alive.id.name());
-            let waits = |record: &&Arc<Member>| {
-                record.id == alive.id
-                    && record.state == MemberState::Dead
-                    && record.incarnation < alive.incarnation
-            };
-            if let Some(record) = record.filter(waits) {
-                return Some(self.accept_alive(record, alive, now));
-            }
-        }
+
         self.scan_for_replacements(now);
-        while let Some(name) = self.reaping.pop_due(now) {
-            if let Some(old) = self.members.get(&name).filter(|m| m.state.is_gone()) {
-                return Some(Decision {
-                    changes: SmallVec::from_iter([Change::Reaped(old.id.clone())]),
-                    evict: Some(name),
-                    ..Decision::default()
-                });
-            }
+        if let Some(decision) = self.next_reaping_decision(now) {
+            return Some(decision);
         }
+
         if self.next_sweep <= now {
             self.tombstones.expire(now);
             self.next_sweep = now + SWEEP_INTERVAL;
@@ -262,45 +244,124 @@ impl Members {
         None
     }
 
-    fn expire(&self, name: &Name, now: Instant, rng: &mut impl Rng) -> RuleResult {
+    /// Extends all suspicions if a deadline is so far overdue that this node must have been stalled.
+    fn postpone_suspicions_if_stalled(&mut self, now: Instant) {
+        let Some(lateness) = self.suspicions.lateness(now) else { return };
+
+        let interval = self.config.suspicion_base();
+        let stall_threshold = match self.config.frozen_limit() {
+            Some(frozen_limit) => interval.min(frozen_limit / 4),
+            None => interval,
+        };
+        if lateness > stall_threshold {
+            self.suspicions.postpone(lateness, now);
+        }
+    }
+
+    /// Returns a decision that declares a suspect dead or reminds it to refute, if either is due.
+    fn next_suspicion_decision(&mut self, now: Instant, rng: &mut impl Rng) -> Option<Decision> {
+        while let Some(name) = self.suspicions.next_expired(now) {
+            match self.declare_suspect_dead(&name, now, rng) {
+                Ok(decision) => return Some(decision),
+                Err(_) => self.suspicions.drop_deadline(&name),
+            }
+        }
+
+        while let Some(name) = self.suspicions.next_reminder(now) {
+            if let Some(decision) = self.remind_suspect(&name, now) {
+                return Some(decision);
+            }
+        }
+        None
+    }
+
+    fn declare_suspect_dead(&self, name: &Name, now: Instant, rng: &mut impl Rng) -> RuleResult {
         let record = self.members.get(name).ok_or(UpdateDropReason::Unknown)?;
         let running = self.suspicions.get(name).ok_or(UpdateDropReason::Unknown)?;
-        let accusation = running.accusation();
-        let evidence = match accusation.evidence {
-            _ if running.suspicion.is_refused() => Evidence::Refused,
-            // Too few accusers had their connections refused, so the dead message must not cite a refusal as
-            // evidence.
-            Evidence::Refused => Evidence::Hearsay,
-            other => other,
-        };
-        let verdict =
-            self.own_dead_message(record, Accusation { evidence, ..accusation }, record.incarnation);
-        self.dead(&verdict, now, rng)
+
+        // The dead message cites a refusal only if enough accusers had their connections refused.
+        let mut accusation = running.accusation();
+        if running.suspicion.is_refused() {
+            accusation.evidence = Evidence::Refused;
+        } else if accusation.evidence == Evidence::Refused {
+            accusation.evidence = Evidence::Hearsay;
+        }
+
+        let message = self.own_dead_message(record, accusation, record.incarnation);
+        self.dead(&message, now, rng)
     }
 
     /// Returns a decision that reminds the member `name` that it is suspected, so that the member can refute
     /// the suspicion.
     fn remind_suspect(&mut self, name: &Name, now: Instant) -> Option<Decision> {
-        let record = self.members.get(name).filter(|_| !self.leaving)?;
+        if self.leaving {
+            return None;
+        }
+        let record = self.members.get(name)?;
+        let reminder = self.suspicions.remind(name, now)?;
+
         let mut suspect = self.suspicion_message(record);
-        if self.suspicions.remind(name, now)? == Reminder::Question {
+        if reminder == Reminder::Question {
             // Ask for the current incarnation: all library versions send it in response to an outdated
             // suspect message.
             suspect.incarnation = suspect.incarnation.saturating_sub(1);
         }
-        let send = Some((record.addr, record.id.run(), Message::Suspect(suspect)));
-        Some(Decision { send, ..Decision::default() })
+        Some(Decision::send_to(record.addr, record.id.run(), Message::Suspect(suspect)))
+    }
+
+    /// Returns the next decision that is due for a member on probation. Such a member has come back too often,
+    /// and stays listed as dead for some time.
+    fn next_flap_damping_decision(&mut self, now: Instant) -> Option<Decision> {
+        let has_expired_reports = self.flaps.expire_reports(now);
+        if has_expired_reports {
+            self.version += 1;
+        }
+
+        while let Some(overdue) = self.flaps.next_overdue(now) {
+            let has_probation_ended = matches!(overdue, Overdue::Dead(_));
+            if has_probation_ended {
+                self.version += 1;
+            }
+            if let Some(decision) = self.unrefuted_on_probation(overdue) {
+                return Some(decision);
+            }
+        }
+
+        while let Some(alive) = self.flaps.pop_completed_probation(now) {
+            self.version += 1;
+            let Some(record) = self.members.get(alive.id.name()) else { continue };
+            let awaits_readmission = record.id == alive.id
+                && record.state == MemberState::Dead
+                && record.incarnation < alive.incarnation;
+            if awaits_readmission {
+                return Some(self.accept_alive(record, alive, now));
+            }
+        }
+        None
+    }
+
+    /// Returns a decision that removes a dead or left member whose retention time has passed.
+    fn next_reaping_decision(&mut self, now: Instant) -> Option<Decision> {
+        while let Some(name) = self.reaping.pop_due(now) {
+            if let Some(record) = self.members.get(&name)
+                && record.state.is_gone()
+            {
+                let changes = smallvec![Change::Reaped(record.id.clone())];
+                return Some(Decision { changes, evict: Some(name), ..Decision::default() });
+            }
+        }
+        None
     }
 
     /// Returns the time at which a dead or left member is removed from the table, or `None` for any other
     /// member.
     fn reap_at(&self, member: &Member) -> Option<Instant> {
-        let kept_for = match member.state {
+        let retention = match member.state {
             MemberState::Dead => self.config.dead_retention,
             MemberState::Left => self.config.left_retention,
-            _ => return None,
+            MemberState::Alive | MemberState::Suspect => return None,
         };
-        Some(member.since + kept_for)
+        Some(member.since + retention)
     }
 
     /// Records that the node `id` has acknowledged a ping.
@@ -308,7 +369,7 @@ impl Members {
     /// Returns `true` if the node `id` is trying to join under the name of an alive or suspect member. Any
     /// suspicion of that existing member is then treated as fully confirmed.
     pub fn answered(&mut self, id: &NodeId, now: Instant) -> bool {
-        let is_claimant = self.name_conflicts.answered(id, now);
+        let is_claimant = self.name_conflicts.on_ack(id, now);
         if is_claimant {
             self.suspicions.change(id.shared_name(), now, |suspicion| suspicion.claim(now));
         }

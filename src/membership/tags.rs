@@ -1,4 +1,7 @@
 //! Application-defined tags and metadata of a member, and their encoding.
+//!
+//! Encoded tags are a sequence of strings, alternately a key and its value. Each string is preceded by its
+//! length in bytes, as a little-endian `u16`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,7 +41,7 @@ impl<T> Default for Sparse<T> {
 
 impl<T: Default + PartialEq> From<T> for Sparse<T> {
     fn from(value: T) -> Self {
-        Self((value != T::default()).then(|| Arc::new(value)))
+        if value == T::default() { Self(None) } else { Self(Some(Arc::new(value))) }
     }
 }
 
@@ -46,8 +49,9 @@ impl Deref for Sparse<Tags> {
     type Target = Tags;
 
     fn deref(&self) -> &Tags {
-        static NONE: Tags = Tags::new();
-        self.0.as_deref().unwrap_or(&NONE)
+        static EMPTY: Tags = Tags::new();
+        let Self(tags) = self;
+        tags.as_deref().unwrap_or(&EMPTY)
     }
 }
 
@@ -55,8 +59,9 @@ impl Deref for Sparse<Bytes> {
     type Target = Bytes;
 
     fn deref(&self) -> &Bytes {
-        static NONE: Bytes = Bytes::new();
-        self.0.as_deref().unwrap_or(&NONE)
+        static EMPTY: Bytes = Bytes::new();
+        let Self(bytes) = self;
+        bytes.as_deref().unwrap_or(&EMPTY)
     }
 }
 
@@ -87,11 +92,20 @@ where
 /// Returns the encoded size of metadata and tags, in bytes. Each tag has 4 bytes of overhead for its length
 /// fields.
 pub fn meta_len(meta: &[u8], tags: &Tags) -> usize {
-    meta.len() + tags.iter().map(|(k, v)| 4 + k.len() + v.len()).sum::<usize>()
+    let tags_len: usize =
+        tags.iter().map(|(key, value)| 2 * LENGTH_FIELD_LEN + key.len() + value.len()).sum();
+    meta.len() + tags_len
 }
 
+/// Size in bytes of the length that precedes each key and each value.
+const LENGTH_FIELD_LEN: usize = 2;
+
+/// The beginning of the tag that carries a node's start time: a key length of 0, a value length of 11, and the
+/// value's first character. Ten decimal digits follow.
+const START_TAG_PREFIX: &[u8; 5] = b"\0\0\x0b\0@";
+
 /// Encoded size in bytes of the tag that carries a node's start time.
-pub(crate) const START: usize = 15;
+pub(crate) const START_TAG_LEN: usize = 15;
 
 /// Tags in their compact wire encoding, sorted by key. Packed tags are compared bytewise, and are unpacked
 /// only when the member is stored in the table.
@@ -100,7 +114,9 @@ pub(crate) const START: usize = 15;
 /// forward it like any other tag.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PackedTags {
+    /// The start time in seconds since the Unix epoch, or 0 if unknown.
     start: u32,
+    /// The encoded tags, without the start time.
     tags: Sparse<Bytes>,
 }
 
@@ -109,9 +125,9 @@ impl PackedTags {
     /// not check.
     pub fn pack(tags: &Tags) -> Self {
         let mut bytes = Vec::new();
-        for text in tags.iter().flat_map(|(k, v)| [k, v]) {
-            bytes.extend_from_slice(&u16::try_from(text.len()).unwrap_or(u16::MAX).to_le_bytes());
-            bytes.extend_from_slice(text.as_bytes());
+        for (key, value) in tags {
+            write_string(&mut bytes, key);
+            write_string(&mut bytes, value);
         }
         Self { start: 0, tags: Bytes::from(bytes).into() }
     }
@@ -124,26 +140,33 @@ impl PackedTags {
     /// Parses tags received from a peer. Returns `None` if the encoding is malformed, or if the keys are
     /// duplicated or unsorted.
     pub fn from_wire(bytes: &[u8]) -> Option<Self> {
-        let (start, bytes) = split_start(bytes);
-        let (mut rest, mut last) = (bytes, (start != 0).then_some(""));
-        while !rest.is_empty() {
-            let (key, after) = text(rest)?;
-            let (_, after) = text(after)?;
-            if last.is_some_and(|last| last >= key) {
+        let (start, encoded_tags) = split_start(bytes);
+
+        // The start time has taken the empty key, so no other tag may have it.
+        let mut previous_key = if start == 0 { None } else { Some("") };
+        let mut remaining = encoded_tags;
+        while !remaining.is_empty() {
+            let (key, after_key) = split_string(remaining)?;
+            let (_value, after_value) = split_string(after_key)?;
+            if previous_key.is_some_and(|previous_key| previous_key >= key) {
                 return None;
             }
-            (rest, last) = (after, Some(key));
+            previous_key = Some(key);
+            remaining = after_value;
         }
-        Some(Self { start, tags: Bytes::copy_from_slice(bytes).into() })
+
+        Some(Self { start, tags: Bytes::copy_from_slice(encoded_tags).into() })
     }
 
     /// Decodes the tags into a map.
     pub fn unpack(&self) -> Tags {
-        let (mut tags, mut rest) = (Tags::new(), &self.tags[..]);
-        while let Some((key, after)) = text(rest) {
-            let Some((value, after)) = text(after) else { break };
+        let mut tags = Tags::new();
+        let mut remaining = self.as_bytes();
+        while let Some((key, after_key)) = split_string(remaining)
+            && let Some((value, after_value)) = split_string(after_key)
+        {
             tags.insert(key.to_owned(), value.to_owned());
-            rest = after;
+            remaining = after_value;
         }
         tags
     }
@@ -159,38 +182,63 @@ impl PackedTags {
     }
 
     /// Encodes the start time as a tag with an empty key. The value is `@` followed by ten decimal digits.
-    pub(crate) fn start_on_wire(&self) -> Option<[u8; START]> {
-        let (mut bytes, mut rest) = (*b"\0\0\x0b\0@0000000000", self.start);
-        for digit in bytes[5..].iter_mut().rev() {
-            *digit += (rest % 10) as u8;
-            rest /= 10;
+    pub(crate) fn start_on_wire(&self) -> Option<[u8; START_TAG_LEN]> {
+        if self.start == 0 {
+            return None;
         }
-        (self.start != 0).then_some(bytes)
+
+        let mut tag = [0; START_TAG_LEN];
+        let (prefix, digits) = tag.split_at_mut(START_TAG_PREFIX.len());
+        prefix.copy_from_slice(START_TAG_PREFIX);
+
+        let mut remaining = self.start;
+        for digit in digits.iter_mut().rev() {
+            *digit = b'0' + (remaining % 10) as u8;
+            remaining /= 10;
+        }
+        Some(tag)
     }
 }
 
 /// Splits encoded tags into the start time and the remaining tags. The start time is 0 if there is no start
 /// time tag.
 fn split_start(bytes: &[u8]) -> (u32, &[u8]) {
-    // Parsed by hand for speed, because this runs for every alive message.
-    let start = |bytes: &[u8; START]| {
-        let digits = bytes.strip_prefix(b"\0\0\x0b\0@")?;
-        let seconds = digits.iter().try_fold(0, |seconds: u64, byte| {
-            let digit = byte.wrapping_sub(b'0');
-            (digit < 10).then(|| seconds * 10 + u64::from(digit))
-        });
-        seconds.and_then(|seconds| u32::try_from(seconds).ok()).filter(|seconds| *seconds != 0)
-    };
-    match bytes.split_first_chunk::<START>() {
-        Some((first, rest)) => start(first).map_or((0, bytes), |seconds| (seconds, rest)),
-        None => (0, bytes),
+    if let Some((first_tag, other_tags)) = bytes.split_first_chunk::<START_TAG_LEN>()
+        && let Some(start) = parse_start_tag(first_tag)
+    {
+        return (start, other_tags);
     }
+    (0, bytes)
 }
 
-fn text(bytes: &[u8]) -> Option<(&str, &[u8])> {
-    let (len, rest) = bytes.split_first_chunk::<2>()?;
-    let (text, rest) = rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))?;
-    Some((std::str::from_utf8(text).ok()?, rest))
+/// Returns the start time in `tag`, or `None` if these bytes are not a valid start time tag.
+fn parse_start_tag(tag: &[u8; START_TAG_LEN]) -> Option<u32> {
+    let digits = tag.strip_prefix(START_TAG_PREFIX)?;
+
+    // Parsed by hand for speed, because this runs for every alive message.
+    let mut seconds: u64 = 0;
+    for digit in digits {
+        if !digit.is_ascii_digit() {
+            return None;
+        }
+        seconds = seconds * 10 + u64::from(digit - b'0');
+    }
+    u32::try_from(seconds).ok().filter(|seconds| *seconds != 0)
+}
+
+fn write_string(bytes: &mut Vec<u8>, string: &str) {
+    let len = u16::try_from(string.len()).unwrap_or(u16::MAX);
+    bytes.extend_from_slice(&len.to_le_bytes());
+    bytes.extend_from_slice(string.as_bytes());
+}
+
+/// Decodes the string at the beginning of `bytes`, and returns it with the bytes that follow.
+fn split_string(bytes: &[u8]) -> Option<(&str, &[u8])> {
+    let (length_field, after_length) = bytes.split_first_chunk::<LENGTH_FIELD_LEN>()?;
+    let len = usize::from(u16::from_le_bytes(*length_field));
+    let (content, remaining) = after_length.split_at_checked(len)?;
+    let string = std::str::from_utf8(content).ok()?;
+    Some((string, remaining))
 }
 
 #[cfg(test)]

@@ -10,8 +10,10 @@ use crate::util::timer_queue::TimerQueue;
 /// A set of tombstones with a size limit and a retention time.
 #[derive(Debug)]
 pub struct Tombstones {
+    /// Maximum number of tombstones.
     max: usize,
     retention: Duration,
+    /// The last incarnation of each instance that has a tombstone.
     entries: SortedMap<NodeId, u32>,
     /// Time at which each tombstone was last set.
     order: TimerQueue<NodeId>,
@@ -29,12 +31,15 @@ impl Tombstones {
     /// is needed mainly later, after the member's record has been removed from the table.
     #[doc(alias = "insert")]
     pub fn bury(&mut self, id: NodeId, incarnation: u32, now: Instant) {
-        let known = self.last(&id);
-        if known.is_none() && self.entries.len() >= self.max {
+        let previous_incarnation = self.last(&id);
+        if previous_incarnation.is_none() && self.entries.len() >= self.max {
+            // A full set is empty only if the limit is zero.
             let Some(oldest) = self.order.pop() else { return };
             self.entries.remove(&oldest);
         }
-        self.entries.insert(id.clone(), incarnation.max(known.unwrap_or(0)));
+
+        let last_incarnation = incarnation.max(previous_incarnation.unwrap_or(0));
+        self.entries.insert(id.clone(), last_incarnation);
         self.order.set(id, now);
     }
 
@@ -45,14 +50,17 @@ impl Tombstones {
 
     /// Returns `true` if `id` has a tombstone at `incarnation` or higher.
     pub fn covers(&self, id: &NodeId, incarnation: u32) -> bool {
-        self.last(id).is_some_and(|gone| incarnation <= gone)
+        self.last(id).is_some_and(|last_incarnation| incarnation <= last_incarnation)
     }
 
     /// Removes the tombstones that are older than the retention time.
     pub fn expire(&mut self, now: Instant) {
-        let is_over = |at| now.saturating_duration_since(at) > self.retention;
-        while self.order.next_due().is_some_and(is_over) {
-            self.order.pop().map(|id| self.entries.remove(&id));
+        while let Some(oldest_time) = self.order.next_due()
+            && now.saturating_duration_since(oldest_time) > self.retention
+        {
+            if let Some(id) = self.order.pop() {
+                self.entries.remove(&id);
+            }
         }
     }
 

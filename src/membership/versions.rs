@@ -18,7 +18,11 @@ impl VersionRange {
     /// Returns `true` if the range includes the version in use.
     #[doc(alias = "is_valid")]
     pub fn is_sound(self) -> bool {
-        self.min <= self.current && self.current <= self.max
+        self.supports(self.current)
+    }
+
+    fn supports(self, version: u8) -> bool {
+        self.min <= version && version <= self.max
     }
 }
 
@@ -55,22 +59,21 @@ impl Versions {
     /// other node uses.
     #[doc(alias = "is_compatible")]
     pub fn can_talk_to(self, other: Self) -> bool {
-        let fits = |a: VersionRange, b: VersionRange| a.min <= b.current && b.current <= a.max;
-        fits(self.protocol, other.protocol)
-            && fits(other.protocol, self.protocol)
-            && fits(self.delegate, other.delegate)
-            && fits(other.delegate, self.delegate)
+        self.protocol.supports(other.protocol.current)
+            && other.protocol.supports(self.protocol.current)
+            && self.delegate.supports(other.delegate.current)
+            && other.delegate.supports(self.delegate.current)
     }
 
     pub(crate) fn to_bytes(self) -> [u8; 6] {
-        let Self { protocol: p, delegate: d } = self;
-        [p.min, p.max, p.current, d.min, d.max, d.current]
+        let Self { protocol, delegate } = self;
+        [protocol.min, protocol.max, protocol.current, delegate.min, delegate.max, delegate.current]
     }
 
-    pub(crate) fn from_bytes(b: [u8; 6]) -> Self {
+    pub(crate) fn from_bytes(bytes: [u8; 6]) -> Self {
         Self {
-            protocol: VersionRange { min: b[0], max: b[1], current: b[2] },
-            delegate: VersionRange { min: b[3], max: b[4], current: b[5] },
+            protocol: VersionRange { min: bytes[0], max: bytes[1], current: bytes[2] },
+            delegate: VersionRange { min: bytes[3], max: bytes[4], current: bytes[5] },
         }
     }
 }

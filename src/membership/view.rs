@@ -22,6 +22,7 @@ pub struct View {
     probations: Arc<BTreeMap<Name, Instant>>,
     /// The flapping members that are not on probation, each with the time at which its report ends.
     flapping: Arc<BTreeMap<Name, Instant>>,
+    /// The dead members that the node knows only from before its restart.
     restored: Arc<BTreeSet<Name>>,
     /// The suspects whose hosts are unreachable.
     unreachable: Arc<BTreeSet<Name>>,
@@ -34,14 +35,23 @@ pub struct View {
 impl View {
     /// Creates a view that includes all events up to revision `rev`.
     pub fn new(rev: u64, local: Arc<Member>, members: MemberMap) -> Self {
-        let (probations, flapping, restored, unreachable) = Default::default();
-        Self { rev, local, members, probations, flapping, restored, unreachable, oldest: None, settled: None }
+        Self {
+            rev,
+            local,
+            members,
+            probations: Arc::default(),
+            flapping: Arc::default(),
+            restored: Arc::default(),
+            unreachable: Arc::default(),
+            oldest: None,
+            settled: None,
+        }
     }
 
     /// Sets the earliest time at which [`View::digest`] returns a digest. `None` disables the digest.
     #[must_use]
-    pub fn settled(self, at: Option<Instant>) -> Self {
-        Self { settled: at, ..self }
+    pub fn settled(self, settled: Option<Instant>) -> Self {
+        Self { settled, ..self }
     }
 
     /// Sets the members that flap damping has put on probation, each with the time at which its probation is
@@ -69,6 +79,7 @@ impl View {
     /// Returns `true` if the node has learned of a peer since it started, whatever that peer's state is now.
     #[doc(hidden)]
     pub fn has_met_peers(&self) -> bool {
+        // The map always contains the local node.
         self.members.len() > 1 + self.restored.len()
     }
 
@@ -81,9 +92,10 @@ impl View {
     /// Sets the names of the members that flap damping has put on probation. Use [`View::with_probations`] to
     /// also set the times at which the probations end.
     #[must_use]
-    pub fn with_watched(self, watched: Arc<BTreeSet<Name>>) -> Self {
-        let over = self.local.since;
-        self.with_probations(Arc::new(watched.iter().map(|name| (name.clone(), over)).collect()))
+    pub fn with_watched(self, names: Arc<BTreeSet<Name>>) -> Self {
+        let placeholder_end = self.local.since;
+        let probations = names.iter().map(|name| (name.clone(), placeholder_end)).collect();
+        self.with_probations(Arc::new(probations))
     }
 
     /// Sets the oldest member.
@@ -124,7 +136,7 @@ impl View {
     /// Iterates over the alive and suspect members, including the local node, in arbitrary order. Suspects
     /// are included because they may still refute.
     pub fn alive(&self) -> impl Iterator<Item = &Arc<Member>> {
-        self.all().filter(|m| m.state.is_present())
+        self.all().filter(|member| member.state.is_present())
     }
 
     /// Iterates over all members, including dead and left members, in arbitrary order.
@@ -148,8 +160,12 @@ impl View {
     /// All nodes with the same view compute the same rank, so the rank can be used to stagger work across
     /// nodes.
     pub fn rank(&self, id: &NodeId) -> Option<usize> {
-        let own = self.get(id.name()).filter(|m| m.id == *id && m.state.is_present())?;
-        Some(self.alive().filter(|m| m.name() < own.name()).count())
+        let member = self.get(id.name())?;
+        if member.id != *id || member.state.is_gone() {
+            return None;
+        }
+        let predecessors = self.alive().filter(|other| other.name() < member.name());
+        Some(predecessors.count())
     }
 
     /// Returns `true` if flap damping has put the named member on probation.
@@ -209,15 +225,14 @@ impl View {
     /// Gossip delivers many such duplicates. [`Members::alive`](crate::membership::table::Members::alive)
     /// would drop the message as [stale](crate::membership::table::UpdateDropReason::Stale).
     #[doc(alias = "is_duplicate")]
-    pub fn is_echo(&self, news: &Alive) -> bool {
-        self.get(news.id.name()).is_some_and(|record| {
-            record.state == MemberState::Alive
-                && record.id == news.id
-                && record.incarnation >= news.incarnation
-                && record.addr == canonical(news.addr)
-                && record.versions == news.versions
-                && record.id != self.local.id
-        })
+    pub fn is_echo(&self, alive: &Alive) -> bool {
+        let Some(record) = self.get(alive.id.name()) else { return false };
+        record.state == MemberState::Alive
+            && record.id == alive.id
+            && record.incarnation >= alive.incarnation
+            && record.addr == canonical(alive.addr)
+            && record.versions == alive.versions
+            && record.id != self.local.id
     }
 
     /// Returns the [digest](MemberMap::digest) of the membership, or `None` if the membership changed within
@@ -226,7 +241,8 @@ impl View {
     /// After that time, all updates should have finished spreading. If two nodes still have different
     /// digests, gossip alone will not reconcile them.
     pub fn digest(&self, now: Instant) -> Option<u32> {
-        self.settled.filter(|at| now >= *at).map(|_| self.members.digest())
+        let has_settled = self.settled.is_some_and(|settled| now >= settled);
+        has_settled.then(|| self.members.digest())
     }
 
     /// Returns the map of all members.

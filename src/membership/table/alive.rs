@@ -1,5 +1,10 @@
 //! Rules for handling alive messages. A node sends an alive message to join or rejoin, to refute a suspicion,
 //! or to change its address. The message may also claim a name that is already in use.
+//!
+//! The rules compare the message with the table's record of the same name, on two numbers:
+//!
+//! - The instance number (the "run") changes when a node restarts. HashiCorp's wire format has none.
+//! - The incarnation increases with each update from one instance.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -7,15 +12,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rand::Rng;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use super::Members;
 use super::change::{Change, Decision, RateLimited, RuleResult, SuspicionChange, UpdateDropReason};
 use super::suspicions::Reminder;
 use crate::membership::member::{MAX_FIRST_INCARNATION, check_addr};
 use crate::membership::suspicion::Bounds;
-use crate::membership::table::flap_damping;
-use crate::membership::{Accusation, Evidence, Member, MemberState, NodeId, canonical};
+use crate::membership::table::flap_damping::ProbationChange;
+use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId, canonical};
 use crate::wire::message::{Alive, Message};
 
 impl Members {
@@ -23,123 +28,147 @@ impl Members {
     ///
     /// # Errors
     /// Returns the reason if the message is dropped.
-    pub fn alive(&self, m: &Alive, now: Instant, rng: &mut impl Rng) -> RuleResult {
-        let m = self.with_valid_address(m)?;
-        let addr = canonical(m.addr);
-        if m.id.name() == self.local.name() {
-            return self.alive_local(&m, now, rng);
+    pub fn alive(&self, alive: &Alive, now: Instant, rng: &mut impl Rng) -> RuleResult {
+        let alive = self.validate(alive)?;
+        if alive.id.name() == self.local.name() {
+            return self.alive_with_local_name(&alive, now, rng);
         }
-        self.check_peer(&m)?;
-        let tombstoned = self.tombstones.covers(&m.id, m.incarnation);
-        let is_restored = self.restored.contains(m.id.name());
-        let Some(record) = self.members.get(m.id.name()).filter(|_| !is_restored) else {
-            return if tombstoned {
-                self.answer_tombstoned(&m, now)
-            } else {
-                self.add_member(m.into_owned(), now)
-            };
-        };
-        let same_run = record.id.run() == m.id.run();
-        // If the wire format has no instance numbers, a new address is the only sign of a restart.
-        let restarted = record.addr != addr && !self.config.wire.has_instances();
-        if record.addr != addr && !self.may_move(record, &m, now) {
-            // The message predates the member's change of address.
-            let outdated = same_run && self.config.wire.has_instances() && m.incarnation < record.incarnation;
-            return if outdated {
-                Err(UpdateDropReason::Stale)
-            } else {
-                self.claim_name(record, m.into_owned(), now)
-            };
+        self.check_peer(&alive)?;
+
+        // A record that was restored from before this node's restart may be wrong, so it counts as no record.
+        let is_restored = self.restored.contains(alive.id.name());
+        let is_tombstoned = self.tombstones.covers(&alive.id, alive.incarnation);
+        match self.members.get(alive.id.name()) {
+            Some(record) if !is_restored => self.update_member(record, alive, is_tombstoned, now),
+            _ if is_tombstoned => self.answer_tombstoned(&alive, now),
+            _ => self.add_member(alive.into_owned(), now),
         }
-        if !same_run && tombstoned {
-            return self.answer_tombstoned(&m, now);
+    }
+
+    /// Handles an alive message about a peer whose name has a record in the table.
+    fn update_member(
+        &self,
+        record: &Arc<Member>,
+        alive: Cow<'_, Alive>,
+        is_tombstoned: bool,
+        now: Instant,
+    ) -> RuleResult {
+        let has_instances = self.config.wire.has_instances();
+        let is_same_instance = record.id.run() == alive.id.run();
+        let is_same_address = record.addr == canonical(alive.addr);
+
+        if !is_same_address && !self.may_move(record, &alive, now) {
+            let predates_move = is_same_instance && has_instances && alive.incarnation < record.incarnation;
+            if predates_move {
+                return Err(UpdateDropReason::Stale);
+            }
+            return self.claim_name(record, alive.into_owned(), now);
         }
-        let higher = m.incarnation > record.incarnation;
-        if higher && m.incarnation - record.incarnation > self.config.max_incarnation_step {
+        if !is_same_instance && is_tombstoned {
+            return self.answer_tombstoned(&alive, now);
+        }
+
+        let has_higher_incarnation = alive.incarnation > record.incarnation;
+        if has_higher_incarnation && alive.incarnation - record.incarnation > self.config.max_incarnation_step
+        {
             return Err(UpdateDropReason::IncarnationStep);
         }
-        if !higher && !restarted && (same_run || record.state.is_present()) {
-            return self.answer_outdated(record, &m, now);
+
+        // If the wire format has no instance numbers, a new address is the only sign of a restart.
+        let has_restarted_elsewhere = !is_same_address && !has_instances;
+        let replaces_gone_instance = !is_same_instance && record.state.is_gone();
+        let is_newer = has_higher_incarnation || has_restarted_elsewhere || replaces_gone_instance;
+        if !is_newer {
+            return self.answer_outdated(record, &alive, now);
         }
+
         // Flap damping applies only to the same instance at the same address, because a restart or move may
         // have fixed the problem.
-        let stays = same_run && record.addr == addr;
-        if record.state == MemberState::Dead && stays && self.needs_probation(&m.id, now) {
-            return self.hold_on_probation(m.into_owned());
+        let returns_unchanged = record.state == MemberState::Dead && is_same_instance && is_same_address;
+        if returns_unchanged && self.needs_probation(&alive.id, now) {
+            return self.hold_on_probation(alive.into_owned());
         }
-        Ok(self.accept_alive(record, m.into_owned(), now))
+        Ok(self.accept_alive(record, alive.into_owned(), now))
     }
 
     /// Validates the versions and address in a message, and returns the message with its address normalized.
-    fn with_valid_address<'a>(&self, m: &'a Alive) -> Result<Cow<'a, Alive>, UpdateDropReason> {
-        if !m.versions.is_sound() {
+    fn validate<'a>(&self, alive: &'a Alive) -> Result<Cow<'a, Alive>, UpdateDropReason> {
+        if !alive.versions.is_sound() {
             return Err(UpdateDropReason::Versions);
         }
-        let mut m = Cow::Borrowed(m);
-        if m.addr.port() == 0 && self.config.wire.has_default_port() {
-            m.to_mut().addr.set_port(self.local.addr.port());
+
+        let mut alive = Cow::Borrowed(alive);
+        if alive.addr.port() == 0 && self.config.wire.has_default_port() {
+            alive.to_mut().addr.set_port(self.local.addr.port());
         }
-        let addr = canonical(m.addr);
+        let addr = canonical(alive.addr);
         check_addr(addr, self.local.addr).map_err(|_| UpdateDropReason::Address)?;
-        if m.addr != addr && !self.config.wire.keeps_address_form() {
-            m.to_mut().addr = addr;
+        if alive.addr != addr && !self.config.wire.keeps_address_form() {
+            alive.to_mut().addr = addr;
         }
+
         if addr != self.local.addr && !self.config.allows(addr.ip()) {
             return Err(UpdateDropReason::NotAllowed);
         }
-        Ok(m)
+        Ok(alive)
     }
 
-    fn check_peer(&self, m: &Alive) -> Result<(), UpdateDropReason> {
-        if !m.versions.can_talk_to(self.local.versions) {
+    /// Performs the checks that apply only to messages about other nodes.
+    fn check_peer(&self, alive: &Alive) -> Result<(), UpdateDropReason> {
+        if !alive.versions.can_talk_to(self.local.versions) {
             return Err(UpdateDropReason::Incompatible);
         }
         // Incarnations start at 1. A record with incarnation 0 would stay in the table without ever being
         // alive.
-        if m.incarnation == 0 {
+        if alive.incarnation == 0 {
             return Err(UpdateDropReason::Stale);
         }
         Ok(())
     }
 
     /// Inserts a previously unknown member from a peer's push/pull state. This is a fast path that has the
-    /// same effect as handling the alive message `m` in the usual way.
+    /// same effect as handling the message `alive` in the usual way.
     ///
     /// Returns the revision of the resulting join event and the new member record. Returns `None` if the fast
     /// path does not apply, in which case the caller must pass the message to [`Members::alive`].
-    pub fn learn(&mut self, m: &Alive, now: Instant) -> Option<(u64, Arc<Member>)> {
-        let m = self.with_valid_address(m).ok()?;
-        let is_new = m.id.name() != self.local.name()
-            && self.check_peer(&m).is_ok()
-            && m.incarnation <= MAX_FIRST_INCARNATION
+    pub fn learn(&mut self, alive: &Alive, now: Instant) -> Option<(u64, Arc<Member>)> {
+        let alive = self.validate(alive).ok()?;
+        let is_plain_join = alive.id.name() != self.local.name()
+            && self.check_peer(&alive).is_ok()
+            && alive.incarnation <= MAX_FIRST_INCARNATION
             && self.members.len() < self.config.max_members
-            && self.members.get(m.id.name()).is_none()
-            && !self.tombstones.covers(&m.id, m.incarnation);
-        if !is_new {
+            && self.members.get(alive.id.name()).is_none()
+            && !self.tombstones.covers(&alive.id, alive.incarnation);
+        if !is_plain_join {
             return None;
         }
-        let member = Arc::new(m.into_owned().into_member(now));
+
+        let member = Arc::new(alive.into_owned().into_member(now));
         self.members.put(member.clone());
         self.schedule_replacement_scan(&member, now);
-        self.oldest.changed(member.name(), Some(&member), &self.members);
+        self.oldest.update(member.name(), Some(&member), &self.members);
+
         self.settled = now + self.config.settling_time(self.members.present());
         self.version += 1;
         self.rev += 1;
         Some((self.rev, member))
     }
 
-    /// Returns `true` if the alive message `m` is allowed to change the address stored in `record`.
-    fn may_move(&self, record: &Member, m: &Alive, now: Instant) -> bool {
-        let same_run = record.id.run() == m.id.run();
+    /// Returns `true` if the message `alive` is allowed to change the address stored in `record`.
+    fn may_move(&self, record: &Member, alive: &Alive, now: Instant) -> bool {
+        let is_same_instance = record.id.run() == alive.id.run();
         // The same instance announces a new address with a higher incarnation.
-        let moves = same_run && self.config.wire.has_instances() && m.incarnation > record.incarnation;
+        let is_announced_move =
+            is_same_instance && self.config.wire.has_instances() && alive.incarnation > record.incarnation;
+
         match record.state {
-            MemberState::Alive | MemberState::Suspect => moves,
+            MemberState::Alive | MemberState::Suspect => is_announced_move,
             MemberState::Left => true,
             MemberState::Dead => {
-                let reclaim = self.config.dead_node_reclaim_time;
-                let gone_for = now.saturating_duration_since(record.since);
-                !same_run || moves || !reclaim.is_zero() && gone_for > reclaim
+                let reclaim_time = self.config.dead_node_reclaim_time;
+                let time_dead = now.saturating_duration_since(record.since);
+                let is_reclaimable = !reclaim_time.is_zero() && time_dead > reclaim_time;
+                !is_same_instance || is_announced_move || is_reclaimable
             }
         }
     }
@@ -147,73 +176,81 @@ impl Members {
     /// Returns `true` if flap damping should delay a dead member's return. Flap damping is disabled if the
     /// cluster has too few members to confirm a suspicion.
     fn needs_probation(&self, id: &NodeId, now: Instant) -> bool {
-        let present = self.members.present();
-        Bounds::new(&self.config, present).needed > 0 && self.flaps.is_relapse(id, present, now)
+        let cluster_size = self.members.present();
+        let bounds = Bounds::new(&self.config, cluster_size);
+        bounds.needed > 0 && self.flaps.is_relapse(id, cluster_size, now)
     }
 
     /// Handles an alive message from a member on probation. Probation means that flap damping is delaying the
     /// member's return to the cluster. The message is broadcast immediately, but is applied to the table only
     /// when the probation ends.
-    pub(super) fn hold_on_probation(&self, m: Alive) -> RuleResult {
-        if self.flaps.last_alive(&m.id).is_some_and(|last| last.incarnation >= m.incarnation) {
+    fn hold_on_probation(&self, alive: Alive) -> RuleResult {
+        if let Some(deferred) = self.flaps.deferred_alive(&alive.id)
+            && deferred.incarnation >= alive.incarnation
+        {
             return Err(UpdateDropReason::Stale);
         }
-        let broadcast = Some((m.id.shared_name().clone(), Message::Alive(m.clone())));
-        let flap = Some(flap_damping::ProbationChange::Alive(Box::new(m)));
+
+        let broadcast = Some(alive_broadcast(&alive));
+        let flap = Some(ProbationChange::Alive(Box::new(alive)));
         Ok(Decision { flap, broadcast, ..Decision::default() })
     }
 
-    fn add_member(&self, m: Alive, now: Instant) -> RuleResult {
+    /// Adds an unknown member. If the table is full, the dead or left member that is next due for removal
+    /// makes room.
+    fn add_member(&self, alive: Alive, now: Instant) -> RuleResult {
         // A higher incarnation could leave the member unable to refute.
-        if m.incarnation > MAX_FIRST_INCARNATION {
+        if alive.incarnation > MAX_FIRST_INCARNATION {
             return Err(UpdateDropReason::IncarnationStep);
         }
-        let evict = if self.members.len() < self.config.max_members {
-            None
-        } else {
-            Some(self.reaping.first().ok_or(UpdateDropReason::TableFull)?.clone())
-        };
-        let broadcast = Some((m.id.shared_name().clone(), Message::Alive(m.clone())));
-        let member = Arc::new(m.into_member(now));
+
         let mut changes = SmallVec::new();
-        if let Some(old) = evict.as_ref().and_then(|name| self.members.get(name)) {
-            changes.push(Change::Reaped(old.id.clone()));
+        let mut evict = None;
+        if self.members.len() >= self.config.max_members {
+            let name = self.reaping.first().ok_or(UpdateDropReason::TableFull)?;
+            if let Some(evicted) = self.members.get(name) {
+                changes.push(Change::Reaped(evicted.id.clone()));
+            }
+            evict = Some(name.clone());
         }
+
+        let broadcast = Some(alive_broadcast(&alive));
+        let member = Arc::new(alive.into_member(now));
         changes.push(Change::Joined(member.clone()));
         Ok(Decision { put: Some(member), evict, broadcast, changes, ..Decision::default() })
     }
 
-    pub(super) fn accept_alive(&self, record: &Arc<Member>, m: Alive, now: Instant) -> Decision {
-        let mut decision = Decision {
-            broadcast: Some((m.id.shared_name().clone(), Message::Alive(m.clone()))),
-            suspicion: SuspicionChange::End,
-            ..Decision::default()
-        };
-        let same_content = m.matches(record);
-        let mut member = m.into_member(now);
-        if record.state == MemberState::Alive && record.id == member.id {
+    /// Replaces `record` with the member that `alive` describes, and ends any suspicion of it.
+    pub(super) fn accept_alive(&self, record: &Arc<Member>, alive: Alive, now: Instant) -> Decision {
+        let broadcast = Some(alive_broadcast(&alive));
+        let is_same_instance = record.id == alive.id;
+        let has_same_content = alive.matches(record);
+
+        let mut member = alive.into_member(now);
+        if is_same_instance && record.state == MemberState::Alive {
             member.since = record.since;
         }
         let member = Arc::new(member);
-        if record.id != member.id {
-            decision.tombstone = Some((record.id.clone(), record.incarnation));
+
+        let mut decision = Decision { broadcast, suspicion: SuspicionChange::End, ..Decision::default() };
+        if record.state.is_gone() {
+            decision.changes.push(Change::Joined(member.clone()));
+        } else if !is_same_instance {
+            let replaced = Arc::new(record.turned(MemberState::Dead, record.incarnation, now));
+            let why = Accusation::by(member.id.shared_name(), Evidence::Replaced, now);
+            decision.changes.push(Change::Dead { member: replaced, why });
+            decision.changes.push(Change::Joined(member.clone()));
+        } else {
+            if record.state == MemberState::Suspect {
+                decision.changes.push(Change::Refuted(member.clone()));
+            }
+            if !has_same_content {
+                decision.changes.push(Change::Updated { member: member.clone(), before: record.clone() });
+            }
         }
-        match record.state {
-            MemberState::Dead | MemberState::Left => decision.changes.push(Change::Joined(member.clone())),
-            _ if record.id != member.id => {
-                let why = Accusation::by(member.id.shared_name(), Evidence::Replaced, now);
-                let gone = Arc::new(record.turned(MemberState::Dead, record.incarnation, now));
-                decision.changes.push(Change::Dead { member: gone, why });
-                decision.changes.push(Change::Joined(member.clone()));
-            }
-            state => {
-                if state == MemberState::Suspect {
-                    decision.changes.push(Change::Refuted(member.clone()));
-                }
-                if !same_content {
-                    decision.changes.push(Change::Updated { member: member.clone(), before: record.clone() });
-                }
-            }
+
+        if !is_same_instance {
+            decision.tombstone = Some((record.id.clone(), record.incarnation));
         }
         decision.put = Some(member);
         decision
@@ -226,20 +263,22 @@ impl Members {
     ///
     /// - The record is not in the alive state, or it describes a different instance.
     /// - The address in the message matches the address in the record.
-    fn answer_outdated(&self, record: &Arc<Member>, m: &Alive, now: Instant) -> RuleResult {
-        let outdated = record.id != m.id || record.state != MemberState::Alive;
-        let name = record.id.shared_name().clone();
-        if !outdated || record.addr != canonical(m.addr) || !self.answers.allows(&name, now) {
+    fn answer_outdated(&self, record: &Arc<Member>, alive: &Alive, now: Instant) -> RuleResult {
+        let name = record.id.shared_name();
+        let is_same_instance = record.id == alive.id;
+        let is_duplicate = is_same_instance && record.state == MemberState::Alive;
+        if is_duplicate || record.addr != canonical(alive.addr) || !self.answers.allows(name, now) {
             return Err(UpdateDropReason::Stale);
         }
-        let reminded = self.suspicions.get(&name).and_then(|running| running.reminded);
-        let message = match record.state {
+
+        let last_reminder = self.suspicions.get(name).and_then(|running| running.reminded);
+        let reply = match record.state {
             MemberState::Alive => Message::Alive(Alive::of(record)),
             // The suspicion concerns the previous instance. Send that instance's alive message instead, so
             // that the new instance overrides it with a higher incarnation.
-            MemberState::Suspect if record.id != m.id => Message::Alive(Alive::of(record)),
+            MemberState::Suspect if !is_same_instance => Message::Alive(Alive::of(record)),
             // This message is the reply to the reminder, and shows that the suspect has not refuted.
-            MemberState::Suspect if reminded == Some(Reminder::Question) => {
+            MemberState::Suspect if last_reminder == Some(Reminder::Question) => {
                 return Err(UpdateDropReason::Stale);
             }
             MemberState::Suspect => Message::Suspect(self.suspicion_message(record)),
@@ -247,8 +286,10 @@ impl Members {
                 Message::Dead(self.death_notice(&record.id, record.incarnation))
             }
         };
-        let rate_limited = Some(RateLimited::Answer(name));
-        Ok(Decision { send: Some((record.addr, m.id.run(), message)), rate_limited, ..Decision::default() })
+
+        let mut decision = Decision::send_to(record.addr, alive.id.run(), reply);
+        decision.rate_limited = Some(RateLimited::Answer(name.clone()));
+        Ok(decision)
     }
 
     /// Handles an alive message from a node instance that has a tombstone. Such an instance was replaced or
@@ -257,17 +298,18 @@ impl Members {
     /// The instance may still be running. For example, a partition may have outlasted its record. This node
     /// therefore replies with a dead message, which prompts the instance to rejoin with a higher incarnation.
     /// No reply is sent if an alive or suspect member uses the name.
-    fn answer_tombstoned(&self, m: &Alive, now: Instant) -> RuleResult {
-        let name = m.id.shared_name();
-        let taken = self.members.get(name).is_some_and(|record| record.state.is_present());
-        if taken || !self.answers.allows(name, now) {
+    fn answer_tombstoned(&self, alive: &Alive, now: Instant) -> RuleResult {
+        let name = alive.id.shared_name();
+        let is_name_taken = self.members.get(name).is_some_and(|record| record.state.is_present());
+        if is_name_taken || !self.answers.allows(name, now) {
             return Err(UpdateDropReason::Tombstone);
         }
-        let ended = self.tombstones.last(&m.id).unwrap_or(m.incarnation);
-        let death = self.death_notice(&m.id, ended);
-        let send = Some((canonical(m.addr), m.id.run(), Message::Dead(death)));
-        let rate_limited = Some(RateLimited::Answer(name.clone()));
-        Ok(Decision { send, rate_limited, ..Decision::default() })
+
+        let last_incarnation = self.tombstones.last(&alive.id).unwrap_or(alive.incarnation);
+        let reply = Message::Dead(self.death_notice(&alive.id, last_incarnation));
+        let mut decision = Decision::send_to(canonical(alive.addr), alive.id.run(), reply);
+        decision.rate_limited = Some(RateLimited::Answer(name.clone()));
+        Ok(decision)
     }
 
     /// Handles an alive message that uses the name of an alive or suspect member but has a different address.
@@ -275,11 +317,11 @@ impl Members {
     /// The conflict is reported. The existing member may have died without this node's knowledge, so a
     /// message from another instance is also remembered. The message is not remembered if that instance has a
     /// tombstone.
-    pub(super) fn claim_name(&self, holder: &Arc<Member>, m: Alive, now: Instant) -> RuleResult {
-        let mut decision = self.report_conflict(holder, canonical(m.addr), now)?;
-        if m.id != holder.id && !self.tombstones.covers(&m.id, m.incarnation) {
-            let within = Bounds::new(&self.config, self.members.present()).max;
-            decision.claim = Some((Box::new(m), within));
+    fn claim_name(&self, holder: &Arc<Member>, alive: Alive, now: Instant) -> RuleResult {
+        let mut decision = self.report_conflict(holder, canonical(alive.addr), now)?;
+        if alive.id != holder.id && !self.tombstones.covers(&alive.id, alive.incarnation) {
+            let max_suspicion_timeout = Bounds::new(&self.config, self.members.present()).max;
+            decision.claim = Some((Box::new(alive), max_suspicion_timeout));
         }
         Ok(decision)
     }
@@ -298,6 +340,7 @@ impl Members {
         Some((self.rev, Change::Conflict { kept, other: canonical(rival.addr) }))
     }
 
+    /// Reports that a node at the address `other` uses the name of `holder`, subject to a rate limit.
     pub(super) fn report_conflict(
         &self,
         holder: &Arc<Member>,
@@ -308,8 +351,14 @@ impl Members {
         if !self.conflict_reports.allows(name, now) {
             return Err(UpdateDropReason::NameTaken);
         }
-        let changes = SmallVec::from_iter([Change::Conflict { kept: holder.clone(), other }]);
+
+        let changes = smallvec![Change::Conflict { kept: holder.clone(), other }];
         let rate_limited = Some(RateLimited::Conflict(name.clone()));
         Ok(Decision { changes, rate_limited, ..Decision::default() })
     }
+}
+
+/// Returns the broadcast that passes `alive` on to the cluster.
+fn alive_broadcast(alive: &Alive) -> (Name, Message) {
+    (alive.id.shared_name().clone(), Message::Alive(alive.clone()))
 }

@@ -1,4 +1,8 @@
 //! Applies a decision to the table and returns the resulting actions.
+//!
+//! A rule computes a [`Decision`] without changing anything. Applying the decision cannot fail. It yields the
+//! [`MembershipAction`]s that the node must perform: first those that the decision asks for, and then the
+//! follow-ups, which arise while the table is updated.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,8 +11,9 @@ use std::time::{Duration, Instant};
 use smallvec::SmallVec;
 
 use super::Members;
-use super::change::{Change, Decision, RateLimited, SuspicionChange};
-use crate::membership::suspicion::Suspicion;
+use super::change::{Change, Confirmations, Decision, RateLimited, SuspicionChange};
+use super::flap_damping::DeathCause;
+use super::suspicions::RunningSuspicion;
 use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId};
 use crate::wire::message::{Alive, Message};
 
@@ -86,71 +91,34 @@ pub struct Effects {
 
 impl Members {
     /// Applies a decision to the table, and returns the actions to perform, in order.
-    pub fn carry_out(&mut self, decision: Decision, now: Instant) -> Vec<MembershipAction> {
-        let digest = self.members.digest();
+    pub fn carry_out(&mut self, mut decision: Decision, now: Instant) -> Vec<MembershipAction> {
+        let old_digest = self.members.digest();
         let mut follow_ups = Vec::new();
-        if decision.refuted {
-            self.flaps.refuted_locally(now);
-        }
-        if decision.death_refuted {
-            self.suspicions.renew(now);
-        }
-        match decision.rate_limited {
-            Some(RateLimited::Conflict(name)) => self.conflict_reports.note(name, now),
-            Some(RateLimited::Answer(name)) => self.answers.note(name, now),
-            None => {}
-        }
-        if let Some((claim, within)) = decision.claim {
-            self.keep_claim(*claim, within, now, &mut follow_ups);
-        }
-        if let Some(name) = decision.evict {
-            self.forget(&name, now);
-        }
-        if let Some((id, incarnation)) = decision.tombstone {
-            self.tombstones.bury(id, incarnation, now);
-        }
-        if let Some((name, death)) = decision.unconfirmed {
-            self.unconfirmed_deaths.begin(name, death, now + self.config.suspicion_base());
-        }
-        if let Some(change) = decision.flap {
-            follow_ups.extend(self.flaps.step(change, now).map(MembershipAction::ProbeOnProbation));
-            self.version += 1;
-        }
-        let about = decision.put.as_ref().map(|member| member.id.shared_name());
-        let suspect = match &decision.suspicion {
-            SuspicionChange::Start(_) => about.cloned(),
-            SuspicionChange::Confirm(name, _) => Some(name.clone()),
-            SuspicionChange::Keep | SuspicionChange::End => None,
-        };
-        self.change_suspicion(decision.suspicion, about, &decision.changes, now, &mut follow_ups);
-        if let Some(member) = decision.put {
-            self.put(member, now, &mut follow_ups);
-        }
-        let unreachable = suspect.and_then(|name| {
-            let member = self.members.get(&name)?.clone();
-            Some(Change::Suspected { member, why: self.suspicions.became_unreachable(&name)? })
-        });
-        if let Some(Change::Dead { member, why }) = decision.changes.first()
-            && why.evidence != Evidence::Replaced
-        {
-            self.flaps.died(&member.id, decision.flapping, now);
-        }
-        if self.members.digest() != digest {
+        self.apply_bookkeeping(&mut decision, now, &mut follow_ups);
+        self.apply_member_change(&mut decision, now, &mut follow_ups);
+
+        if self.members.digest() != old_digest {
             self.settled = now + self.config.settling_time(self.members.present());
         }
-        self.leaving = decision.leaving.unwrap_or(self.leaving);
+        if let Some(is_leaving) = decision.leaving {
+            self.leaving = is_leaving;
+        }
 
         // Most decisions are joins with one event and one broadcast, and joins arrive in bursts.
         let mut actions = Vec::with_capacity(decision.changes.len() + 1);
-        for change in decision.changes.into_iter().chain(unreachable) {
+        for change in decision.changes {
             self.rev += 1;
             actions.push(MembershipAction::Publish { rev: self.rev, change });
         }
-        actions.extend(
-            decision.broadcast.map(|(about, message)| MembershipAction::Broadcast { about, message }),
-        );
-        actions.extend(decision.send.map(|(to, run, message)| MembershipAction::Send { to, run, message }));
-        actions.extend(decision.refuted.then_some(MembershipAction::LowerHealth));
+        if let Some((about, message)) = decision.broadcast {
+            actions.push(MembershipAction::Broadcast { about, message });
+        }
+        if let Some((to, run, message)) = decision.send {
+            actions.push(MembershipAction::Send { to, run, message });
+        }
+        if decision.refuted {
+            actions.push(MembershipAction::LowerHealth);
+        }
         actions.extend(follow_ups);
         actions
     }
@@ -167,7 +135,7 @@ impl Members {
                 MembershipAction::Send { to, run, message } => effects.tell = Some((to, run, message)),
                 MembershipAction::LowerHealth => effects.refuted = true,
                 MembershipAction::RecordConfirmation(id, accusation) => {
-                    effects.confirmed = Some((id, accusation))
+                    effects.confirmed = Some((id, accusation));
                 }
                 MembershipAction::ProbeOnProbation(name) => effects.watched = Some(name),
                 MembershipAction::ProbeHolder(id) => effects.claimed = Some(id),
@@ -178,64 +146,175 @@ impl Members {
         effects
     }
 
-    /// Starts, confirms or ends the suspicion of the member named `about`.
+    /// Applies the parts of a decision that precede the change to a member's record and suspicion.
+    fn apply_bookkeeping(
+        &mut self,
+        decision: &mut Decision,
+        now: Instant,
+        follow_ups: &mut Vec<MembershipAction>,
+    ) {
+        if decision.refuted {
+            self.flaps.note_own_refutation(now);
+        }
+        if decision.death_refuted {
+            self.suspicions.renew(now);
+        }
+
+        match decision.rate_limited.take() {
+            Some(RateLimited::Conflict(name)) => self.conflict_reports.note(name, now),
+            Some(RateLimited::Answer(name)) => self.answers.note(name, now),
+            None => {}
+        }
+        if let Some((claim, lifetime)) = decision.claim.take() {
+            self.keep_claim(*claim, lifetime, now, follow_ups);
+        }
+
+        if let Some(name) = &decision.evict {
+            self.remove_record(name, now);
+        }
+        if let Some((id, incarnation)) = decision.tombstone.take() {
+            self.tombstones.bury(id, incarnation, now);
+        }
+
+        if let Some((name, death)) = decision.unconfirmed.take() {
+            let due = now + self.config.suspicion_base();
+            self.unconfirmed_deaths.begin(name, death, due);
+        }
+        if let Some(change) = decision.flap.take() {
+            if let Some(newly_on_probation) = self.flaps.apply(change, now) {
+                follow_ups.push(MembershipAction::ProbeOnProbation(newly_on_probation));
+            }
+            self.version += 1;
+        }
+    }
+
+    /// Updates a member's suspicion and record. Adds an event to the decision if the member's host thereby
+    /// turns out to be unreachable.
+    fn apply_member_change(
+        &mut self,
+        decision: &mut Decision,
+        now: Instant,
+        follow_ups: &mut Vec<MembershipAction>,
+    ) {
+        let accused_name = self.change_suspicion(decision, now, follow_ups);
+        if let Some(member) = decision.put.take() {
+            self.put_record(member, now, follow_ups);
+        }
+
+        if let Some(Change::Dead { member, why }) = decision.changes.first()
+            && why.evidence != Evidence::Replaced
+        {
+            let cause = if decision.flapping { DeathCause::Flapping } else { DeathCause::Ordinary };
+            self.flaps.note_death(&member.id, cause, now);
+        }
+
+        if let Some(name) = accused_name
+            && let Some(member) = self.members.get(&name)
+            && let Some(why) = self.suspicions.mark_if_unreachable(&name)
+        {
+            decision.changes.push(Change::Suspected { member: member.clone(), why });
+        }
+    }
+
+    /// Starts, confirms or ends a suspicion. Returns the suspect's name if its suspicion was started or
+    /// confirmed.
     fn change_suspicion(
         &mut self,
-        suspicion: SuspicionChange,
-        about: Option<&Name>,
+        decision: &mut Decision,
+        now: Instant,
+        follow_ups: &mut Vec<MembershipAction>,
+    ) -> Option<Name> {
+        let record_name = decision.put.as_ref().map(|member| member.id.shared_name());
+        match std::mem::take(&mut decision.suspicion) {
+            SuspicionChange::Keep => None,
+            SuspicionChange::Start(running) => {
+                let name = record_name?;
+                self.add_suspicion(name, *running, now, follow_ups);
+                Some(name.clone())
+            }
+            SuspicionChange::Confirm(name, confirmations) => {
+                self.add_confirmations(&name, confirmations, now, follow_ups);
+                Some(name)
+            }
+            SuspicionChange::End => {
+                let name = record_name?;
+                self.end_suspicion(name, &decision.changes, now, follow_ups);
+                None
+            }
+        }
+    }
+
+    fn add_suspicion(
+        &mut self,
+        name: &Name,
+        mut running: RunningSuspicion,
+        now: Instant,
+        follow_ups: &mut Vec<MembershipAction>,
+    ) {
+        // An earlier suspicion was at a lower incarnation, so the member has refuted it in the meantime.
+        let earlier = self.suspicions.end(name);
+        if earlier.is_some_and(|earlier| earlier.suspicion.is_witnessed())
+            && let Some(member) = self.members.get(name)
+        {
+            self.flaps.note_refutation(&member.id, now);
+        }
+
+        if self.name_conflicts.has_live_claimant(name, now) {
+            running.suspicion.claim(now);
+        }
+        self.probe_claimant(name, now, follow_ups);
+        self.suspicions.start(name, running, now);
+    }
+
+    fn add_confirmations(
+        &mut self,
+        name: &Name,
+        confirmations: Confirmations,
+        now: Instant,
+        follow_ups: &mut Vec<MembershipAction>,
+    ) {
+        self.suspicions.change(name, now, |suspicion| {
+            for (accuser, evidence) in confirmations {
+                suspicion.confirm(accuser, evidence, now);
+            }
+        });
+
+        if let Some(member) = self.members.get(name)
+            && let Some(running) = self.suspicions.get(name)
+        {
+            follow_ups.push(MembershipAction::RecordConfirmation(member.id.clone(), running.accusation()));
+        }
+    }
+
+    /// Ends the suspicion of the member `name`, if there is one. `changes` show how the suspicion ended.
+    fn end_suspicion(
+        &mut self,
+        name: &Name,
         changes: &[Change],
         now: Instant,
         follow_ups: &mut Vec<MembershipAction>,
     ) {
-        match (suspicion, about) {
-            (SuspicionChange::Start(mut started), Some(name)) => {
-                if self.suspicions.end(name).is_some_and(|before| before.suspicion.is_witnessed())
-                    && let Some(member) = self.members.get(name)
-                {
-                    self.flaps.refuted(&member.id, now);
+        let ended = self.suspicions.end(name);
+        let lacked_confirmations = ended.as_ref().is_some_and(|ended| ended.suspicion.is_degraded());
+        let had_conclusive_evidence = ended.as_ref().is_some_and(|ended| ended.suspicion.is_witnessed());
+
+        for change in changes {
+            match change {
+                Change::Dead { .. } if lacked_confirmations => {
+                    follow_ups.push(MembershipAction::CountDegradedSuspicion);
                 }
-                if self.name_conflicts.has_live_claimant(name, now) {
-                    started.suspicion.claim(now);
-                }
-                self.probe_claimant(name, now, follow_ups);
-                self.suspicions.start(name, *started, now);
-            }
-            (SuspicionChange::Confirm(name, by), _) => {
-                self.suspicions.change(&name, now, |suspicion| {
-                    for (from, evidence) in by {
-                        suspicion.confirm(from, evidence, now);
+                Change::Refuted(member) => {
+                    // The refutation may be a stale message from an instance that is gone, and no other node
+                    // will suspect that instance.
+                    if self.name_conflicts.is_claimed(name, now) {
+                        follow_ups.push(MembershipAction::ProbeHolder(member.id.clone()));
                     }
-                });
-                if let (Some(member), Some(running)) = (self.members.get(&name), self.suspicions.get(&name)) {
-                    let (id, accusation) = (member.id.clone(), running.accusation());
-                    follow_ups.push(MembershipAction::RecordConfirmation(id, accusation));
-                }
-            }
-            (SuspicionChange::End, Some(name)) => {
-                let ended = self.suspicions.end(name);
-                let ended_with = |counts: fn(&Suspicion) -> bool| {
-                    ended.as_ref().is_some_and(|ended| counts(&ended.suspicion))
-                };
-                for change in changes {
-                    match change {
-                        Change::Dead { .. } if ended_with(Suspicion::is_degraded) => {
-                            follow_ups.push(MembershipAction::CountDegradedSuspicion);
-                        }
-                        Change::Refuted(member) => {
-                            // The refutation may be a stale message from an instance that is gone, and no
-                            // other node will suspect that instance.
-                            if self.name_conflicts.is_claimed(name, now) {
-                                follow_ups.push(MembershipAction::ProbeHolder(member.id.clone()));
-                            }
-                            if ended_with(Suspicion::is_witnessed) {
-                                self.flaps.refuted(&member.id, now);
-                            }
-                        }
-                        _ => {}
+                    if had_conclusive_evidence {
+                        self.flaps.note_refutation(&member.id, now);
                     }
                 }
+                _ => {}
             }
-            _ => {}
         }
     }
 
@@ -244,58 +323,75 @@ impl Members {
     fn keep_claim(
         &mut self,
         claim: Alive,
-        within: Duration,
+        lifetime: Duration,
         now: Instant,
         follow_ups: &mut Vec<MembershipAction>,
     ) {
         let name = claim.id.shared_name().clone();
-        if self.name_conflicts.note(claim, within, now) {
-            let holder = self.members.get(&name).map(|member| member.id.clone());
-            follow_ups.extend(holder.map(MembershipAction::ProbeHolder));
+        let should_probe_holder = self.name_conflicts.note(claim, lifetime, now);
+        if should_probe_holder && let Some(holder) = self.members.get(&name) {
+            follow_ups.push(MembershipAction::ProbeHolder(holder.id.clone()));
         }
-        if self.suspicions.get(&name).is_some() {
+
+        let is_holder_suspect = self.suspicions.get(&name).is_some();
+        if is_holder_suspect {
             self.probe_claimant(&name, now, follow_ups);
         }
     }
 
+    /// Requests a ping of the node that wants to join under `name`, unless that node has already responded.
     fn probe_claimant(&self, name: &Name, now: Instant, follow_ups: &mut Vec<MembershipAction>) {
-        let claimant = self.name_conflicts.unverified_claimant(name, now).cloned();
-        follow_ups.extend(claimant.map(MembershipAction::ProbeClaimant));
+        if let Some(claimant) = self.name_conflicts.unverified_claimant(name, now) {
+            follow_ups.push(MembershipAction::ProbeClaimant(claimant.clone()));
+        }
     }
 
     /// Inserts a record, replacing any record with the same name.
-    fn put(&mut self, member: Arc<Member>, now: Instant, follow_ups: &mut Vec<MembershipAction>) {
-        let name = member.id.shared_name().clone();
-        // A restored member that stays dead keeps the time of its removal.
-        let is_restored = member.state == MemberState::Dead && self.restored.contains(&name);
-        if !is_restored {
-            self.reaping.cancel(&name);
-            self.forget_restored(&name);
+    fn put_record(&mut self, member: Arc<Member>, now: Instant, follow_ups: &mut Vec<MembershipAction>) {
+        let name = member.id.shared_name();
+
+        // A member that was restored from before this node's restart keeps the time of its removal while it
+        // stays dead.
+        let stays_restored = member.state == MemberState::Dead && self.restored.contains(name);
+        if !stays_restored {
+            self.reaping.cancel(name);
+            self.forget_restored(name);
         }
+
         // The local node is never reaped, even after it has left.
-        if name == *self.local.id.shared_name() {
+        if name == self.local.id.shared_name() {
             self.local = member.clone();
-        } else if let Some(at) = self.reap_at(&member).filter(|_| !is_restored) {
-            follow_ups.extend(self.name_conflicts.take(&name, now).map(MembershipAction::ProbeClaimant));
-            self.reaping.set(name.clone(), at);
+        } else if !stays_restored && let Some(reap_at) = self.reap_at(&member) {
+            // The member is gone, so its name is free.
+            if let Some(claimant) = self.name_conflicts.take(name, now) {
+                follow_ups.push(MembershipAction::ProbeClaimant(claimant));
+            }
+            self.reaping.set(name.clone(), reap_at);
         }
+
+        // This reads the old record, so it must precede the insertion.
         self.repeat_missed_leaves(&member, follow_ups);
-        self.flaps.settle(&member);
-        if let Some(old) = self.members.put(member.clone()).filter(|_| member.id != self.local.id) {
-            self.flaps.report(&old, &member, self.members.present(), now);
+        self.flaps.cancel_obsolete_probation(&member);
+        let old = self.members.put(member.clone());
+
+        if let Some(old) = old
+            && member.id != self.local.id
+        {
+            self.flaps.update_report(&old, &member, self.members.present(), now);
         }
         self.schedule_replacement_scan(&member, now);
-        self.oldest.changed(&name, Some(&member), &self.members);
+        self.oldest.update(name, Some(&member), &self.members);
         self.version += 1;
     }
 
     /// Removes a record and leaves a tombstone.
-    fn forget(&mut self, name: &Name, now: Instant) {
+    fn remove_record(&mut self, name: &Name, now: Instant) {
         let Some(old) = self.members.remove(name) else { return };
         self.suspicions.end(name);
-        self.oldest.changed(name, None, &self.members);
-        self.flaps.forget(name);
+        self.oldest.update(name, None, &self.members);
+        self.flaps.end_probation(name);
         self.reaping.cancel(name);
+
         // A restored record may be wrong, so it must not leave a tombstone that blocks the member.
         if !self.restored.contains(name) {
             self.tombstones.bury(old.id.clone(), old.incarnation, now);

@@ -123,19 +123,27 @@ pub enum Change {
 /// the decision is passed to [`Members::carry_out`](super::Members::carry_out).
 #[derive(Debug, Default)]
 pub struct Decision {
+    /// The record to insert, which replaces any record with the same name.
     pub(super) put: Option<Arc<Member>>,
+    /// The name of the record to remove.
     pub(super) evict: Option<Name>,
     pub(super) suspicion: SuspicionChange,
+    /// The instance that gets a tombstone, and its last incarnation.
     pub(super) tombstone: Option<(NodeId, u32)>,
     /// `Some(true)` if the local node leaves, and `Some(false)` if it rejoins.
     pub(super) leaving: Option<bool>,
+    /// The rate limit that this decision counts against.
     pub(super) rate_limited: Option<RateLimited>,
     /// The alive message of a node that wants to join under an existing member's name, and how long to
     /// remember that message.
     pub(super) claim: Option<(Box<Alive>, Duration)>,
+    /// The events to publish.
     pub(super) changes: SmallVec<[Change; 2]>,
+    /// The name of a member, and the update about it to broadcast.
     pub(super) broadcast: Option<(Name, Message)>,
+    /// A message for a single node, after that node's address and instance number.
     pub(super) send: Option<(SocketAddr, u64, Message)>,
+    /// Whether this decision refutes a message about the local node.
     pub(super) refuted: bool,
     /// Whether this decision refutes a message that declared the local node dead. `false` if the message only
     /// declared it suspect.
@@ -150,6 +158,11 @@ pub struct Decision {
 }
 
 impl Decision {
+    /// Creates a decision that only sends `message` to the instance `run` at `addr`.
+    pub(super) fn send_to(addr: SocketAddr, run: u64, message: Message) -> Self {
+        Self { send: Some((addr, run, message)), ..Self::default() }
+    }
+
     /// Returns the member that this decision would admit: a new member, a returning member, or a member with
     /// a new address.
     pub fn introduces(&self) -> Option<&Arc<Member>> {
@@ -186,13 +199,21 @@ pub(super) enum RateLimited {
     Answer(Name),
 }
 
+/// What a decision does to a member's suspicion.
 #[derive(Debug, Default)]
 pub(super) enum SuspicionChange {
     #[default]
     Keep,
+    /// Starts a suspicion of the member in [`Decision::put`].
     Start(Box<RunningSuspicion>),
-    Confirm(Name, SmallVec<[(Name, Evidence); 1]>),
+    /// Adds confirmations to the suspicion of the named member.
+    Confirm(Name, Confirmations),
+    /// Ends any suspicion of the member in [`Decision::put`].
     End,
 }
 
+/// The names of the members that confirm a suspicion, each with its evidence.
+pub(super) type Confirmations = SmallVec<[(Name, Evidence); 1]>;
+
+/// The result of a rule: a decision to apply, or the reason for dropping the message.
 pub(super) type RuleResult = Result<Decision, UpdateDropReason>;

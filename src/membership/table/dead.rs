@@ -1,14 +1,19 @@
 //! Rules for dead messages, which declare a member dead, announce a graceful leave, or carry an operator's
 //! force-leave.
+//!
+//! A dead message names its sender (`from`), the member's first accuser (`by`), and the peers that confirmed
+//! the accusation (`confirmed_by`).
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use rand::Rng;
-use smallvec::SmallVec;
+use smallvec::smallvec;
 
 use super::Members;
-use super::change::{Change, Decision, ForceLeaveError, RuleResult, SuspicionChange, UpdateDropReason};
+use super::change::{
+    Change, Confirmations, Decision, ForceLeaveError, RuleResult, SuspicionChange, UpdateDropReason,
+};
 use super::suspicions::RunningSuspicion;
 use crate::membership::suspicion::Confirmation;
 use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId};
@@ -22,56 +27,60 @@ impl Members {
     ///
     /// # Errors
     /// Returns the reason if the message is dropped.
-    pub fn dead(&self, m: &Dead, now: Instant, rng: &mut impl Rng) -> RuleResult {
-        if m.id.name() == self.local.name() && m.id.run() != self.local.id.run() && !self.leaving {
+    pub fn dead(&self, message: &Dead, now: Instant, rng: &mut impl Rng) -> RuleResult {
+        if self.is_former_local_instance(&message.id) && !self.leaving {
             return self.repeat_alive(now);
         }
-        if self.has_refuted(&m.id, m.incarnation) {
-            return self.repeat_refutation(&m.from, now);
+        if self.has_refuted(&message.id, message.incarnation) {
+            return self.repeat_refutation(&message.from, now);
         }
-        if let Some(left) = self.restored_left(m, now) {
-            return Ok(left);
+        if let Some(decision) = self.leave_of_restored_member(message, now) {
+            return Ok(decision);
         }
-        let record = self.accused_record(&m.id, m.incarnation)?;
+
+        let record = self.accused_record(&message.id, message.incarnation)?;
         if record.id == self.local.id {
-            let answer = self.refute_to(&m.from, m.incarnation, now, rng)?;
-            return Ok(Decision { death_refuted: true, ..answer });
+            let refutation = self.refute_and_reply(&message.from, message.incarnation, now, rng)?;
+            return Ok(Decision { death_refuted: true, ..refutation });
         }
-        let state = if m.is_left() { MemberState::Left } else { MemberState::Dead };
-        if record.state == MemberState::Left || record.state == state {
-            return self.raise_incarnation(record, m.incarnation);
+
+        let new_state = if message.is_left() { MemberState::Left } else { MemberState::Dead };
+        if record.state == MemberState::Left || record.state == new_state {
+            return self.raise_incarnation(record, message.incarnation);
         }
-        if self.config.own_verdicts && state == MemberState::Dead && m.from != *self.local.id.shared_name() {
-            return self.dead_as_suspicions(record, m, now, rng);
+
+        // With `own_verdicts`, a member is declared dead only by this node's own suspicion timeout.
+        let is_from_peer = message.from != *self.local.id.shared_name();
+        if self.config.own_verdicts && new_state == MemberState::Dead && is_from_peer {
+            return self.dead_as_suspicions(record, message, now, rng);
         }
-        let name = record.id.shared_name();
-        let member = Arc::new(record.turned(state, m.incarnation, now));
-        let reported = || Accusation {
-            by: m.by.clone(),
-            confirmed_by: m.confirmed_by.clone(),
-            evidence: m.evidence,
-            at: now,
-        };
-        // Broadcast a death only if the accuser appears to receive packets or other members have confirmed
-        // it.
-        let shared = self.is_shared(m.evidence) || !m.confirmed_by.is_empty();
-        let change = if state == MemberState::Left {
-            Change::Left { member: member.clone(), why: reported() }
+        Ok(self.accept_dead(record, message, new_state, now))
+    }
+
+    /// Changes the member in `record` to `new_state`, which is `Dead` or `Left`.
+    fn accept_dead(&self, record: &Member, message: &Dead, new_state: MemberState, now: Instant) -> Decision {
+        let member = Arc::new(record.turned(new_state, message.incarnation, now));
+        let change = if new_state == MemberState::Left {
+            Change::Left { member: member.clone(), why: accusation_in(message, now) }
         } else {
-            let why = self
-                .suspicion_of(record, m.incarnation)
-                .map(RunningSuspicion::accusation)
-                .unwrap_or_else(reported);
+            let why = match self.suspicion_of(record, message.incarnation) {
+                Some(running) => running.accusation(),
+                None => accusation_in(message, now),
+            };
             Change::Dead { member: member.clone(), why }
         };
-        Ok(Decision {
+
+        // Broadcast a death only if the accuser appears to receive packets or other members have confirmed
+        // it.
+        let should_broadcast = self.should_broadcast(message.evidence) || !message.confirmed_by.is_empty();
+        Decision {
             put: Some(member),
             suspicion: SuspicionChange::End,
-            tombstone: Some((record.id.clone(), m.incarnation)),
-            changes: SmallVec::from_iter([change]),
-            broadcast: shared.then(|| (name.clone(), Message::Dead(m.clone()))),
+            tombstone: Some((record.id.clone(), message.incarnation)),
+            changes: smallvec![change],
+            broadcast: should_broadcast.then(|| dead_broadcast(record, message)),
             ..Decision::default()
-        })
+        }
     }
 
     /// Handles a peer's dead message about a member that is alive or suspect in this table. The dead message
@@ -81,50 +90,82 @@ impl Members {
     /// node that recovers from an outage sends its suspect and dead messages together.
     fn dead_as_suspicions(
         &self,
-        record: &Arc<Member>,
-        m: &Dead,
+        record: &Member,
+        message: &Dead,
         now: Instant,
         rng: &mut impl Rng,
     ) -> RuleResult {
-        // A dead message cites `Refused` only if enough of its accusers had their connections refused. See
-        // `expire`.
-        let of_others = if m.evidence == Evidence::Refused { m.evidence } else { Evidence::Hearsay };
-        let broadcast = Some((record.id.shared_name().clone(), Message::Dead(m.clone())));
-        let mut accusers =
-            std::iter::once(&m.by).chain(&m.confirmed_by).filter(|by| !self.is_accuser_gone(by));
-        let Some(running) = self.suspicion_of(record, m.incarnation) else {
-            let from = accusers.next().ok_or(UpdateDropReason::Accuser)?.clone();
-            let evidence = if from == m.by && m.evidence.is_full() { m.evidence } else { of_others };
-            let first = Suspect { id: m.id.clone(), incarnation: m.incarnation, from, evidence };
-            let mut decision = self.suspect(&first, now, rng)?;
-            if let SuspicionChange::Start(running) = &mut decision.suspicion {
-                for by in accusers {
-                    running.suspicion.confirm(by.clone(), of_others, now);
-                }
-                // Forward the original message, which lists all accusers.
-                decision.broadcast = broadcast;
+        match self.suspicion_of(record, message.incarnation) {
+            Some(running) => self.confirm_suspicion_from_dead(record, running, message),
+            None => self.start_suspicion_from_dead(record, message, now, rng),
+        }
+    }
+
+    /// Starts a suspicion in the name of the first accuser in `message`, confirmed by the other accusers.
+    fn start_suspicion_from_dead(
+        &self,
+        record: &Member,
+        message: &Dead,
+        now: Instant,
+        rng: &mut impl Rng,
+    ) -> RuleResult {
+        let mut accusers = self.credible_accusers(message);
+        let from = accusers.next().ok_or(UpdateDropReason::Accuser)?.clone();
+        let has_conclusive_evidence = from == message.by && message.evidence.is_full();
+        let evidence = if has_conclusive_evidence { message.evidence } else { common_evidence(message) };
+
+        let suspect = Suspect { id: message.id.clone(), incarnation: message.incarnation, from, evidence };
+        let mut decision = self.suspect(&suspect, now, rng)?;
+
+        if let SuspicionChange::Start(running) = &mut decision.suspicion {
+            for accuser in accusers {
+                running.suspicion.confirm(accuser.clone(), common_evidence(message), now);
             }
-            return Ok(decision);
-        };
-        let evidence_of =
-            |by: &Name| if m.evidence.is_silence() && *by == m.by { m.evidence } else { of_others };
-        let new = accusers.map(|by| (by.clone(), evidence_of(by)));
-        let new: SmallVec<_> = new
-            .filter(|(by, evidence)| running.suspicion.weigh(by, *evidence) == Confirmation::New)
-            .collect();
-        if new.is_empty() {
+            // Forward the original message, which lists all accusers.
+            decision.broadcast = Some(dead_broadcast(record, message));
+        }
+        Ok(decision)
+    }
+
+    /// Confirms an active suspicion with those accusers in `message` that add something new.
+    fn confirm_suspicion_from_dead(
+        &self,
+        record: &Member,
+        running: &RunningSuspicion,
+        message: &Dead,
+    ) -> RuleResult {
+        let mut confirmations = Confirmations::new();
+        for accuser in self.credible_accusers(message) {
+            let found_host_unreachable = *accuser == message.by && message.evidence.is_silence();
+            let evidence = if found_host_unreachable { message.evidence } else { common_evidence(message) };
+            if running.suspicion.weigh(accuser, evidence) == Confirmation::New {
+                confirmations.push((accuser.clone(), evidence));
+            }
+        }
+        if confirmations.is_empty() {
             return Err(UpdateDropReason::Stale);
         }
-        let suspicion = SuspicionChange::Confirm(record.id.shared_name().clone(), new);
-        Ok(Decision { suspicion, broadcast, ..Decision::default() })
+
+        Ok(Decision {
+            suspicion: SuspicionChange::Confirm(record.id.shared_name().clone(), confirmations),
+            broadcast: Some(dead_broadcast(record, message)),
+            ..Decision::default()
+        })
+    }
+
+    /// Iterates over the accusers in `message`, except those that are ignored because they are dead or have
+    /// left.
+    fn credible_accusers<'a>(&self, message: &'a Dead) -> impl Iterator<Item = &'a Name> {
+        let accusers = std::iter::once(&message.by).chain(&message.confirmed_by);
+        accusers.filter(|accuser| !self.is_accuser_gone(accuser))
     }
 
     /// Builds the message with which the local node declares a member dead.
     pub(super) fn own_dead_message(&self, record: &Member, accusation: Accusation, incarnation: u32) -> Dead {
         let Accusation { by, mut confirmed_by, evidence, .. } = accusation;
         confirmed_by.truncate(Dead::MAX_CONFIRMATIONS);
-        let (id, from) = (record.id.clone(), self.local.id.shared_name().clone());
-        Dead { id, incarnation, from, by, confirmed_by, evidence }
+        let from = self.local.id.shared_name().clone();
+        Dead { id: record.id.clone(), incarnation, from, by, confirmed_by, evidence }
     }
 
     /// Raises a member's incarnation without changing its state.
@@ -135,9 +176,10 @@ impl Members {
         if incarnation <= record.incarnation {
             return Err(UpdateDropReason::Stale);
         }
-        let put = Some(Arc::new(record.turned(record.state, incarnation, record.since)));
+
+        let member = Arc::new(record.turned(record.state, incarnation, record.since));
         let tombstone = record.state.is_gone().then(|| (record.id.clone(), incarnation));
-        Ok(Decision { put, tombstone, ..Decision::default() })
+        Ok(Decision { put: Some(member), tombstone, ..Decision::default() })
     }
 
     /// Marks a dead member as left, on behalf of an operator who knows that the member will not return.
@@ -159,6 +201,8 @@ impl Members {
         if record.state.is_present() || record.name() == self.local.name() {
             return Err(ForceLeaveError::StillAlive);
         }
+
+        // Start with the broadcast, which a member that has already left gets too.
         let mut decision = self.force_leave_unmet(record);
         if record.state == MemberState::Dead {
             let member = Arc::new(record.turned(MemberState::Left, record.incarnation, now));
@@ -172,9 +216,9 @@ impl Members {
     /// Returns a decision that broadcasts a force-leave message for `member` without changing the local
     /// table. Use this for a dead member that other nodes know about but this node does not.
     pub fn force_leave_unmet(&self, member: &Member) -> Decision {
-        let (local, id) = (self.local.id.shared_name(), &member.id);
-        let left = Dead::by(local, id, member.incarnation, Evidence::ForceLeave);
-        let broadcast = Some((member.id.shared_name().clone(), Message::Dead(left)));
+        let local_name = self.local.id.shared_name();
+        let message = Dead::by(local_name, &member.id, member.incarnation, Evidence::ForceLeave);
+        let broadcast = Some((member.id.shared_name().clone(), Message::Dead(message)));
         Decision { broadcast, ..Decision::default() }
     }
 
@@ -183,4 +227,30 @@ impl Members {
     pub(super) fn death_notice(&self, id: &NodeId, incarnation: u32) -> Dead {
         Dead::by(self.local.id.shared_name(), id, incarnation, Evidence::Hearsay)
     }
+}
+
+/// Returns the accusation that `message` reports.
+fn accusation_in(message: &Dead, now: Instant) -> Accusation {
+    Accusation {
+        by: message.by.clone(),
+        confirmed_by: message.confirmed_by.clone(),
+        evidence: message.evidence,
+        at: now,
+    }
+}
+
+/// Returns the evidence that can be attributed to every accuser in `message`, and not only to the first.
+///
+/// A dead message cites `Refused` only if enough of its accusers had their connections refused. See
+/// [`Members::declare_suspect_dead`].
+fn common_evidence(message: &Dead) -> Evidence {
+    match message.evidence {
+        Evidence::Refused => Evidence::Refused,
+        _ => Evidence::Hearsay,
+    }
+}
+
+/// Returns the broadcast that passes `message` on to the cluster.
+fn dead_broadcast(record: &Member, message: &Dead) -> (Name, Message) {
+    (record.id.shared_name().clone(), Message::Dead(message.clone()))
 }

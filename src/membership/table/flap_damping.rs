@@ -19,7 +19,7 @@
 //!
 //! Some flapping members are readmitted immediately, and only reported: a member of a cluster that is too
 //! small for probation, one of two flapping members, and a process in a crash loop, whose restart may have
-//! fixed the problem.
+//! fixed the problem. A report lists the member as flapping in the view for some time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -45,6 +45,10 @@ const RELAPSE_PERIODS: u32 = 10;
 /// Length of the window in which refutations are counted, in probe intervals.
 const REFUTATION_WINDOW: u32 = 60;
 
+/// Number of refutations that are stored per member, as a multiple of `flap_limit`. It exceeds 1 because the
+/// effective threshold for flapping is higher on a lossy network.
+const STORED_REFUTATIONS_FACTOR: usize = 4;
+
 /// Rate limit for broadcasting suspicions of a member on probation. A suspicion is broadcast only if at least
 /// `1 / GOSSIP_DIVISOR` of the probation period has passed since the previous suspicion.
 const GOSSIP_DIVISOR: u32 = 6;
@@ -67,11 +71,16 @@ const CRASH_LOOP_REPORT: Duration = Duration::from_secs(50);
 /// Number of times that a member on probation is reminded of a suspicion before it counts as dead again.
 const REMINDERS: u32 = 3;
 
+/// The recent deaths, refutations and restarts of one member.
 #[derive(Clone, Debug, Default)]
 struct FlapRecord {
+    /// The number of the instance that the record describes.
     run: u64,
+    /// The time at which the member was last declared dead.
     died: Option<Instant>,
+    /// Whether that death soon followed another, or was caused by too many suspicions.
     relapsed: bool,
+    /// The times of the member's recent refutations, oldest first.
     refuted: SmallVec<[Instant; 4]>,
     probation: Option<Probation>,
     /// Whether the member has completed a probation, and is about to be readmitted.
@@ -80,10 +89,24 @@ struct FlapRecord {
     restarts: SmallVec<[Instant; CRASH_LOOP_RESTARTS]>,
 }
 
+impl FlapRecord {
+    fn new(run: u64) -> Self {
+        Self { run, ..Self::default() }
+    }
+
+    /// Returns the time of the latest death, refutation or restart.
+    fn last_incident(&self) -> Option<Instant> {
+        let last_refutation = self.refuted.last().copied();
+        let last_restart = self.restarts.last().copied();
+        self.died.max(last_refutation).max(last_restart)
+    }
+}
+
 /// The quarantine (probation) state of a flapping member. The member was declared dead, and has since
 /// announced that it is alive.
 #[derive(Clone, Debug)]
 struct Probation {
+    /// The member's latest alive message, which is deferred until the probation ends.
     alive: Box<Alive>,
     /// The time from which the probation period is measured. This is the start of the probation, or the time
     /// at which the member was last suspected.
@@ -96,8 +119,31 @@ struct Probation {
 struct Unrefuted {
     /// The time of the next reminder, or of the verdict if no reminders are left.
     due: Instant,
+    /// The time between two reminders.
     interval: Duration,
+    /// The number of reminders that are left.
     reminders: u32,
+}
+
+impl Unrefuted {
+    /// Spreads the reminders evenly over `timeout`.
+    fn new(timeout: Duration, now: Instant) -> Self {
+        let interval = timeout / (REMINDERS + 1);
+        Self { due: now + interval, interval, reminders: REMINDERS }
+    }
+
+    /// Returns the time at which the member counts as dead again.
+    fn deadline(self) -> Instant {
+        self.due + self.interval * self.reminders
+    }
+}
+
+/// The reason why a member was declared dead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeathCause {
+    Ordinary,
+    /// The member was suspected too often, or did not refute a suspicion during its probation.
+    Flapping,
 }
 
 /// The next step for a member on probation that has not refuted a suspicion of the given alive message.
@@ -118,9 +164,13 @@ pub(super) enum ProbationChange {
 /// Tracks flapping members.
 #[derive(Debug, Default)]
 pub(super) struct FlapDamping {
+    /// The length of a probation. Zero disables probation.
     probation: Duration,
+    /// The length of the window in which refutations are counted.
     window: Duration,
+    /// The number of refutations within `window` from which a member may be flapping. Zero disables this rule.
     limit: usize,
+    /// The history of each recently unstable member.
     known: SortedMap<Name, FlapRecord>,
     /// The times of the local node's last `limit` refutations.
     own_refutations: VecDeque<Instant>,
@@ -148,63 +198,81 @@ impl FlapDamping {
         &self.reported
     }
 
-    fn of(&self, id: &NodeId) -> Option<&FlapRecord> {
-        self.known.get(id.name()).filter(|flap| flap.run == id.run())
+    /// Returns how long a death or a restart counts against a member.
+    fn relapse_window(&self) -> Duration {
+        self.probation * RELAPSE_PERIODS
     }
 
-    fn entry(&mut self, id: &NodeId, now: Instant) -> &mut FlapRecord {
+    fn record(&self, id: &NodeId) -> Option<&FlapRecord> {
+        self.known.get(id.name()).filter(|record| record.run == id.run())
+    }
+
+    /// Returns the record of `id`, after creating it or discarding its outdated parts.
+    fn current_record(&mut self, id: &NodeId, now: Instant) -> &mut FlapRecord {
         if self.known.len() >= MAX_RECORDS && !self.known.contains_key(id.name()) {
-            self.make_room();
+            self.evict_stable_records();
         }
-        let new = || FlapRecord { run: id.run(), ..FlapRecord::default() };
-        let flap = self.known.entry(id.shared_name().clone()).or_insert_with(new);
-        if flap.run != id.run() {
-            *flap = FlapRecord { restarts: std::mem::take(&mut flap.restarts), ..new() };
+        let relapse_window = self.relapse_window();
+        let name = id.shared_name().clone();
+        let record = self.known.entry(name).or_insert_with(|| FlapRecord::new(id.run()));
+
+        // A new instance inherits only the times of the restarts.
+        if record.run != id.run() {
+            let restarts = std::mem::take(&mut record.restarts);
+            *record = FlapRecord { restarts, ..FlapRecord::new(id.run()) };
         }
-        if flap.died.is_some_and(|at| now.saturating_duration_since(at) > self.probation * RELAPSE_PERIODS) {
-            (flap.died, flap.relapsed) = (None, false);
+
+        if record.died.is_some_and(|died| now.saturating_duration_since(died) > relapse_window) {
+            record.died = None;
+            record.relapsed = false;
         }
-        flap
+        record
     }
 
-    fn make_room(&mut self) {
-        let last = |flap: &FlapRecord| flap.died.max(flap.refuted.last().max(flap.restarts.last()).copied());
-        let free = self.known.iter().filter(|(_, flap)| flap.probation.is_none());
-        let mut free: Vec<_> = free.map(|(name, flap)| (last(flap), name.clone())).collect();
-        free.sort_unstable();
-        for (_, name) in &free[..free.len().div_ceil(EVICTION_DIVISOR)] {
+    fn evict_stable_records(&mut self) {
+        let evictable = self.known.iter().filter(|(_, record)| record.probation.is_none());
+        let mut candidates: Vec<_> =
+            evictable.map(|(name, record)| (record.last_incident(), name.clone())).collect();
+        candidates.sort_unstable();
+
+        let eviction_count = candidates.len().div_ceil(EVICTION_DIVISOR);
+        for (_, name) in &candidates[..eviction_count] {
             self.known.remove(name);
         }
     }
 
-    /// Records that a member was declared dead. `flapping` is `true` if the reason was that it had been
-    /// suspected too often.
-    pub(super) fn died(&mut self, id: &NodeId, flapping: bool, now: Instant) {
+    /// Records that a member was declared dead.
+    pub(super) fn note_death(&mut self, id: &NodeId, cause: DeathCause, now: Instant) {
         if self.probation.is_zero() {
             return;
         }
-        let flap = self.entry(id, now);
-        flap.relapsed |= flapping || flap.died.is_some();
-        flap.died = Some(now);
-        flap.refuted.clear();
+
+        let record = self.current_record(id, now);
+        let has_died_recently = record.died.is_some();
+        if has_died_recently || cause == DeathCause::Flapping {
+            record.relapsed = true;
+        }
+        record.died = Some(now);
+        record.refuted.clear();
     }
 
     /// Records that a member refuted a suspicion that was backed by conclusive evidence.
-    pub(super) fn refuted(&mut self, id: &NodeId, now: Instant) {
-        let (window, limit) = (self.window, self.limit);
-        if limit == 0 {
+    pub(super) fn note_refutation(&mut self, id: &NodeId, now: Instant) {
+        if self.limit == 0 {
             return;
         }
-        let flap = self.entry(id, now);
-        flap.refuted.retain(|at| now.saturating_duration_since(*at) < window);
-        // Keep more than `limit` entries, because the effective threshold is higher on a lossy network.
-        if flap.refuted.len() == 4 * limit {
-            flap.refuted.remove(0);
+        let window = self.window;
+        let max_refutations = STORED_REFUTATIONS_FACTOR * self.limit;
+
+        let refutations = &mut self.current_record(id, now).refuted;
+        refutations.retain(|time| now.saturating_duration_since(*time) < window);
+        if refutations.len() == max_refutations {
+            refutations.remove(0);
         }
-        flap.refuted.push(now);
+        refutations.push(now);
     }
 
-    pub(super) fn refuted_locally(&mut self, now: Instant) {
+    pub(super) fn note_own_refutation(&mut self, now: Instant) {
         self.own_refutations.push_back(now);
         if self.own_refutations.len() > self.limit {
             self.own_refutations.pop_front();
@@ -214,86 +282,119 @@ impl FlapDamping {
     /// Returns `true` if peers may consider the local node to be flapping. The window is twice as long as
     /// theirs, because the refutations and the verdict take time to arrive.
     pub(super) fn may_be_flapping(&self, now: Instant) -> bool {
-        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < 2 * self.window;
-        self.own_refutations.len() == self.limit && self.own_refutations.front().is_some_and(is_recent)
+        let Some(oldest) = self.own_refutations.front() else { return false };
+        self.own_refutations.len() == self.limit && now.saturating_duration_since(*oldest) < 2 * self.window
     }
 
     /// Returns `true` if the member is flapping. A flapping member should be declared dead as soon as it is
-    /// suspected again. `present` is the number of alive and suspect members.
+    /// suspected again. `cluster_size` is the number of alive and suspect members.
     ///
     /// A member is flapping if its number of recent refutations meets two conditions:
     ///
     /// - The number has reached the configured limit.
     /// - The number is far above the average of the other members.
-    pub(super) fn is_flapping(&self, id: &NodeId, present: usize, now: Instant) -> bool {
-        let recent = |flap: &FlapRecord| {
-            flap.refuted.iter().filter(|at| now.saturating_duration_since(**at) < self.window).count()
-        };
-        let Some(own) = self.of(id).map(recent).filter(|own| self.limit > 0 && *own >= self.limit) else {
+    pub(super) fn is_flapping(&self, id: &NodeId, cluster_size: usize, now: Instant) -> bool {
+        let Some(record) = self.record(id) else { return false };
+        let member_refutations = self.recent_refutations(record, now);
+        if self.limit == 0 || member_refutations < self.limit {
             return false;
-        };
-        let others = self.known.values().map(recent).sum::<usize>() - own;
-        own * present.max(1) > OUTLIER_FACTOR * others
+        }
+
+        // Compare with the average, but multiply instead of dividing.
+        let all_refutations: usize =
+            self.known.values().map(|record| self.recent_refutations(record, now)).sum();
+        let other_refutations = all_refutations - member_refutations;
+        member_refutations * cluster_size.max(1) > OUTLIER_FACTOR * other_refutations
+    }
+
+    fn recent_refutations(&self, record: &FlapRecord, now: Instant) -> usize {
+        record.refuted.iter().filter(|time| now.saturating_duration_since(**time) < self.window).count()
     }
 
     /// Returns `true` if flap damping should put a returning dead member on probation instead of readmitting
-    /// it immediately. `present` is the number of alive and suspect members.
-    pub(super) fn is_relapse(&self, id: &NodeId, present: usize, now: Instant) -> bool {
-        self.is_relapse_among((present / RELAPSE_DIVISOR).max(1), id, now)
+    /// it immediately. `cluster_size` is the number of alive and suspect members.
+    pub(super) fn is_relapse(&self, id: &NodeId, cluster_size: usize, now: Instant) -> bool {
+        let max_relapsed = (cluster_size / RELAPSE_DIVISOR).max(1);
+        self.is_isolated_relapse(id, max_relapsed, now)
     }
 
-    /// Returns `true` if the member has relapsed, and at most `limit` members have.
-    fn is_relapse_among(&self, limit: usize, id: &NodeId, now: Instant) -> bool {
-        let fresh = |flap: &FlapRecord| {
-            let died = flap.died.filter(|_| flap.relapsed);
-            died.is_some_and(|at| now.saturating_duration_since(at) <= self.probation * RELAPSE_PERIODS)
-        };
-        let Some(flap) = self.of(id) else { return false };
-        flap.probation.is_some()
-            || (fresh(flap) && self.known.values().filter(|flap| fresh(flap)).count() <= limit)
+    /// Returns `true` if the member is on probation, or is one of at most `max_relapsed` members that have
+    /// relapsed.
+    fn is_isolated_relapse(&self, id: &NodeId, max_relapsed: usize, now: Instant) -> bool {
+        let Some(record) = self.record(id) else { return false };
+        if record.probation.is_some() {
+            return true;
+        }
+        if !self.has_relapsed_recently(record, now) {
+            return false;
+        }
+
+        let relapsed = self.known.values().filter(|record| self.has_relapsed_recently(record, now));
+        relapsed.count() <= max_relapsed
+    }
+
+    fn has_relapsed_recently(&self, record: &FlapRecord, now: Instant) -> bool {
+        let Some(died) = record.died else { return false };
+        record.relapsed && now.saturating_duration_since(died) <= self.relapse_window()
+    }
+
+    fn probation_of(&self, id: &NodeId) -> Option<&Probation> {
+        self.record(id)?.probation.as_ref()
     }
 
     /// Returns the most recent alive message of a member on probation.
-    pub(super) fn last_alive(&self, id: &NodeId) -> Option<&Alive> {
-        Some(&self.of(id)?.probation.as_ref()?.alive)
+    pub(super) fn deferred_alive(&self, id: &NodeId) -> Option<&Alive> {
+        let probation = self.probation_of(id)?;
+        Some(&probation.alive)
     }
 
     /// Returns `true` if a new suspicion of a member on probation should be broadcast.
-    pub(super) fn is_gossiped(&self, id: &NodeId, now: Instant) -> bool {
-        let since = self.of(id).and_then(|flap| Some(flap.probation.as_ref()?.since));
-        since.is_some_and(|since| now.saturating_duration_since(since) >= self.probation / GOSSIP_DIVISOR)
+    pub(super) fn should_broadcast_suspicion(&self, id: &NodeId, now: Instant) -> bool {
+        let Some(probation) = self.probation_of(id) else { return false };
+        now.saturating_duration_since(probation.since) >= self.probation / GOSSIP_DIVISOR
     }
 
     /// Applies a change to a member's probation state. Returns the member's name if the member has just been
     /// put on probation.
-    pub(super) fn step(&mut self, step: ProbationChange, now: Instant) -> Option<Name> {
-        match step {
-            ProbationChange::Alive(alive) => {
-                let (id, name) = (alive.id.clone(), alive.id.shared_name().clone());
-                let flap = self.entry(&id, now);
-                // A further alive message means that other nodes suspected the member or declared it dead.
-                let since = flap.probation.as_ref().map_or(now, |probation| probation.since);
-                flap.probation = Some(Probation { alive, since, unrefuted: None });
-                let before = Arc::make_mut(&mut self.probations).insert(name.clone(), since + self.probation);
-                before.is_none().then_some(name)
-            }
+    pub(super) fn apply(&mut self, change: ProbationChange, now: Instant) -> Option<Name> {
+        match change {
+            ProbationChange::Alive(alive) => self.defer_alive(alive, now),
             ProbationChange::Accused(name, timeout) => {
-                let flap = self.known.get_mut(&name);
-                if let Some(probation) = flap.and_then(|flap| flap.probation.as_mut()) {
-                    probation.since = now;
-                    let interval = timeout.min(self.probation) / (REMINDERS + 1);
-                    let is_sooner = |old: Unrefuted| {
-                        now + interval * (REMINDERS + 1) < old.due + old.interval * old.reminders
-                    };
-                    if probation.unrefuted.is_none_or(is_sooner) {
-                        let due = now + interval;
-                        probation.unrefuted = Some(Unrefuted { due, interval, reminders: REMINDERS });
-                    }
-                    Arc::make_mut(&mut self.probations).insert(name, now + self.probation);
-                }
+                self.restart_probation(name, timeout, now);
                 None
             }
         }
+    }
+
+    /// Holds back `alive` until the member's probation ends. Returns the member's name if this starts the
+    /// probation.
+    fn defer_alive(&mut self, alive: Box<Alive>, now: Instant) -> Option<Name> {
+        let name = alive.id.shared_name().clone();
+        let record = self.current_record(&alive.id, now);
+
+        // A further alive message means that other nodes suspected the member or declared it dead. The message
+        // refutes that, and the probation period continues.
+        let since = record.probation.as_ref().map_or(now, |probation| probation.since);
+        record.probation = Some(Probation { alive, since, unrefuted: None });
+
+        let end = since + self.probation;
+        let previous_end = Arc::make_mut(&mut self.probations).insert(name.clone(), end);
+        previous_end.is_none().then_some(name)
+    }
+
+    /// Restarts the probation period of a member that was suspected, and must refute within `timeout`.
+    fn restart_probation(&mut self, name: Name, timeout: Duration, now: Instant) {
+        let Some(record) = self.known.get_mut(&name) else { return };
+        let Some(probation) = &mut record.probation else { return };
+        probation.since = now;
+
+        // Of two unrefuted suspicions, keep the one that ends sooner.
+        let suspicion = Unrefuted::new(timeout.min(self.probation), now);
+        if probation.unrefuted.is_none_or(|earlier| suspicion.deadline() < earlier.deadline()) {
+            probation.unrefuted = Some(suspicion);
+        }
+
+        Arc::make_mut(&mut self.probations).insert(name, now + self.probation);
     }
 
     /// Cancels a member's flap damping probation if a change to its record has made the probation obsolete.
@@ -302,20 +403,21 @@ impl FlapDamping {
     ///
     /// - The member is still dead.
     /// - The member's deferred alive message has a higher incarnation than its record.
-    pub(super) fn settle(&mut self, member: &Member) {
-        if self.probations.contains_key(member.name()) {
-            let waits = self.last_alive(&member.id).is_some_and(|alive| {
-                member.state == MemberState::Dead && alive.incarnation > member.incarnation
-            });
-            if !waits {
-                self.forget(member.name());
-            }
+    pub(super) fn cancel_obsolete_probation(&mut self, member: &Member) {
+        if !self.probations.contains_key(member.name()) {
+            return;
+        }
+
+        let awaits_readmission = member.state == MemberState::Dead
+            && self.deferred_alive(&member.id).is_some_and(|alive| alive.incarnation > member.incarnation);
+        if !awaits_readmission {
+            self.end_probation(member.name());
         }
     }
 
     /// Starts or ends the report that a member is flapping, after its record has changed from `old` to `new`.
-    /// `present` is the number of alive and suspect members.
-    pub(super) fn report(&mut self, old: &Member, new: &Member, present: usize, now: Instant) {
+    /// `cluster_size` is the number of alive and suspect members.
+    pub(super) fn update_report(&mut self, old: &Member, new: &Member, cluster_size: usize, now: Instant) {
         let name = new.id.shared_name();
         if new.state.is_gone() {
             if self.reported.contains_key(name) {
@@ -326,27 +428,54 @@ impl FlapDamping {
         if self.probation.is_zero() || old.state == MemberState::Left {
             return;
         }
-        let is_flapping = if old.id != new.id {
-            let window = self.probation * RELAPSE_PERIODS;
-            let restarts = &mut self.entry(&new.id, now).restarts;
-            restarts.retain(|at| now.saturating_duration_since(*at) <= window);
-            if restarts.len() == CRASH_LOOP_RESTARTS {
-                restarts.remove(0);
+
+        if old.id != new.id {
+            let is_crash_loop = self.note_restart(&new.id, now);
+            if is_crash_loop {
+                self.start_report(name, now + CRASH_LOOP_REPORT);
             }
-            restarts.push(now);
-            restarts.len() == CRASH_LOOP_RESTARTS
         } else if old.state == MemberState::Dead {
-            let has_served =
-                self.known.get_mut(name).is_some_and(|flap| std::mem::take(&mut flap.has_served));
-            // Two faulty hosts suspend flap damping in a small cluster, but are still reported if they are a minority.
-            let limit = (present / RELAPSE_DIVISOR).max(if present > 4 { 2 } else { 1 });
-            !has_served && self.is_relapse_among(limit, &new.id, now)
-        } else {
-            false
-        };
-        if is_flapping && (self.reported.len() < MAX_RECORDS || self.reported.contains_key(name)) {
-            let period = if old.id == new.id { self.probation } else { CRASH_LOOP_REPORT };
-            Arc::make_mut(&mut self.reported).insert(name.clone(), now + period);
+            let is_flapping = self.note_return(&new.id, cluster_size, now);
+            if is_flapping {
+                self.start_report(name, now + self.probation);
+            }
+        }
+    }
+
+    /// Records that `id` has replaced an instance that had not left. Returns `true` if the member is in a
+    /// crash loop.
+    fn note_restart(&mut self, id: &NodeId, now: Instant) -> bool {
+        let window = self.relapse_window();
+        let restarts = &mut self.current_record(id, now).restarts;
+        restarts.retain(|time| now.saturating_duration_since(*time) <= window);
+        if restarts.len() == CRASH_LOOP_RESTARTS {
+            restarts.remove(0);
+        }
+        restarts.push(now);
+        restarts.len() == CRASH_LOOP_RESTARTS
+    }
+
+    /// Records that the dead member `id` was readmitted. Returns `true` if the member has relapsed, but has
+    /// not been on probation.
+    fn note_return(&mut self, id: &NodeId, cluster_size: usize, now: Instant) -> bool {
+        if let Some(record) = self.known.get_mut(id.name())
+            && record.has_served
+        {
+            record.has_served = false;
+            return false;
+        }
+
+        // Two faulty hosts suspend flap damping in a small cluster, but are still reported if they are a
+        // minority.
+        let are_two_a_minority = cluster_size > 4;
+        let always_reported = if are_two_a_minority { 2 } else { 1 };
+        let max_relapsed = (cluster_size / RELAPSE_DIVISOR).max(always_reported);
+        self.is_isolated_relapse(id, max_relapsed, now)
+    }
+
+    fn start_report(&mut self, name: &Name, end: Instant) {
+        if self.reported.len() < MAX_RECORDS || self.reported.contains_key(name) {
+            Arc::make_mut(&mut self.reported).insert(name.clone(), end);
         }
     }
 
@@ -361,47 +490,60 @@ impl FlapDamping {
 
     /// Ends the probation of the member `name`, and returns the alive message that was held back during the
     /// probation.
-    pub(super) fn forget(&mut self, name: &str) -> Option<Alive> {
+    pub(super) fn end_probation(&mut self, name: &str) -> Option<Alive> {
         Arc::make_mut(&mut self.probations).remove(name);
-        Some(*self.known.get_mut(name)?.probation.take()?.alive)
+        let record = self.known.get_mut(name)?;
+        let probation = record.probation.take()?;
+        Some(*probation.alive)
     }
 
+    /// Returns the suspicion that the member `name` has not refuted, if the member is on probation.
     fn unrefuted(&self, name: &str) -> Option<Unrefuted> {
-        self.known.get(name)?.probation.as_ref()?.unrefuted
+        let probation = self.known.get(name)?.probation.as_ref()?;
+        probation.unrefuted
     }
 
     /// Returns the time of the next reminder or verdict, or at which a probation or a report ends.
     pub(super) fn due(&self) -> Option<Instant> {
-        let probations =
-            self.probations.iter().map(|(name, end)| self.unrefuted(name).map_or(*end, |open| open.due));
-        probations.chain(self.reported.values().copied()).min()
+        // A probation cannot end while a suspicion is unrefuted.
+        let probation_timers = self.probations.iter().map(|(name, end)| match self.unrefuted(name) {
+            Some(suspicion) => suspicion.due,
+            None => *end,
+        });
+        let report_ends = self.reported.values().copied();
+        probation_timers.chain(report_ends).min()
     }
 
     /// Returns the next step for one member on probation whose refutation is overdue.
-    pub(super) fn overdue(&mut self, now: Instant) -> Option<Overdue> {
-        let is_overdue = |name: &&Name| self.unrefuted(name).is_some_and(|open| open.due <= now);
-        let name = self.probations.keys().find(is_overdue)?.clone();
+    pub(super) fn next_overdue(&mut self, now: Instant) -> Option<Overdue> {
+        let is_overdue = |name: &Name| self.unrefuted(name).is_some_and(|suspicion| suspicion.due <= now);
+        let name = self.probations.keys().find(|name| is_overdue(name))?.clone();
         let probation = self.known.get_mut(&name)?.probation.as_mut()?;
-        let open = probation.unrefuted.as_mut()?;
-        if open.reminders > 0 {
+        let suspicion = probation.unrefuted.as_mut()?;
+
+        if suspicion.reminders > 0 {
             // The interval counts from now, so that a stall of this node leaves time for the refutation.
-            (open.due, open.reminders) = (now + open.interval, open.reminders - 1);
+            suspicion.due = now + suspicion.interval;
+            suspicion.reminders -= 1;
             return Some(Overdue::Remind(Alive::clone(&probation.alive)));
         }
-        let alive = self.forget(&name)?;
-        self.died(&alive.id, true, now);
+
+        let alive = self.end_probation(&name)?;
+        self.note_death(&alive.id, DeathCause::Flapping, now);
         Some(Overdue::Dead(alive))
     }
 
     /// Ends one probation whose time is up, and returns the alive message that was held back during that
     /// probation.
-    pub(super) fn next(&mut self, now: Instant) -> Option<Alive> {
-        let is_over = |(name, end): &(&Name, &Instant)| **end <= now && self.unrefuted(name).is_none();
-        let name = self.probations.iter().find(is_over)?.0.clone();
-        if let Some(flap) = self.known.get_mut(&name) {
-            flap.has_served = true;
+    pub(super) fn pop_completed_probation(&mut self, now: Instant) -> Option<Alive> {
+        let (name, _) =
+            self.probations.iter().find(|(name, end)| **end <= now && self.unrefuted(name).is_none())?;
+        let name = name.clone();
+
+        if let Some(record) = self.known.get_mut(&name) {
+            record.has_served = true;
         }
-        self.forget(&name)
+        self.end_probation(&name)
     }
 }
 
@@ -417,13 +559,13 @@ mod tests {
         for now in [start, start + period] {
             for _ in 0..flaps.limit {
                 assert!(!flaps.may_be_flapping(now));
-                flaps.refuted_locally(now);
+                flaps.note_own_refutation(now);
             }
             assert!(flaps.may_be_flapping(now + period - Duration::from_millis(1)));
         }
 
         let mut disabled = FlapDamping::default();
-        disabled.refuted_locally(start);
+        disabled.note_own_refutation(start);
         assert!(!disabled.may_be_flapping(start) && disabled.own_refutations.is_empty());
     }
 
@@ -434,17 +576,17 @@ mod tests {
         let id = |i: usize| NodeId::new(format!("n{i}"), 1);
         let at = |i: usize| start + Duration::from_millis(i as u64);
         let alive = Alive::of(&Member::new(id(0), "10.0.0.1:1".parse().unwrap(), 2, start));
-        flaps.died(&id(0), false, start);
-        flaps.step(ProbationChange::Alive(Box::new(alive)), start);
+        flaps.note_death(&id(0), DeathCause::Ordinary, start);
+        flaps.apply(ProbationChange::Alive(Box::new(alive)), start);
         for i in 1..1000 {
             // The bound also holds if many members die at the same time.
-            flaps.died(&id(i), false, at(i / 300 * 300));
+            flaps.note_death(&id(i), DeathCause::Ordinary, at(i / 300 * 300));
             assert!(
                 flaps.known.len() <= MAX_RECORDS
                     && flaps.known.len() > i.min(MAX_RECORDS - MAX_RECORDS / EVICTION_DIVISOR)
             );
         }
-        assert!(flaps.of(&id(0)).is_some() && flaps.of(&id(1)).is_none());
-        assert!((900..1000).all(|i| flaps.of(&id(i)).is_some()), "the most recent records are kept");
+        assert!(flaps.record(&id(0)).is_some() && flaps.record(&id(1)).is_none());
+        assert!((900..1000).all(|i| flaps.record(&id(i)).is_some()), "the most recent records are kept");
     }
 }

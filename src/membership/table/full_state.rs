@@ -37,24 +37,26 @@ impl Members {
         match remote.state {
             MemberState::Alive => self.alive(&remote.alive, now, rng),
             // A previous instance of this node is still suspect. Override it with a higher incarnation.
-            MemberState::Suspect if id.name() == self.local.name() && *id != self.local.id => {
-                self.alive(&remote.alive, now, rng)
-            }
+            MemberState::Suspect if self.is_former_local_instance(id) => self.alive(&remote.alive, now, rng),
             MemberState::Suspect | MemberState::Dead if self.is_unconfirmed(id, *incarnation) => {
                 self.note_unconfirmed(id, *incarnation)
             }
             MemberState::Suspect | MemberState::Dead => {
                 self.accuse(id, *incarnation, Evidence::PushPull, now, rng)
             }
-            MemberState::Left => self.dead(&self.reported_leave(id, *incarnation), now, rng),
+            MemberState::Left => {
+                let leave_message = self.reported_leave(id, *incarnation);
+                self.dead(&leave_message, now, rng)
+            }
         }
     }
 
     /// Builds a leave message for a member that is listed as left, either locally or in a peer's push/pull
     /// state. Member records do not store whether the member left gracefully or was forced to leave.
     fn reported_leave(&self, id: &NodeId, incarnation: u32) -> Dead {
-        let by = self.local.id.shared_name().clone();
-        Dead { by, ..Dead::by(id.shared_name(), id, incarnation, Evidence::PushPull) }
+        // A dead message whose sender is the member itself is a leave message.
+        let leave_message = Dead::by(id.shared_name(), id, incarnation, Evidence::PushPull);
+        Dead { by: self.local.id.shared_name().clone(), ..leave_message }
     }
 
     /// Rebroadcasts the leave messages that a returning member may have missed while it was considered dead.
@@ -65,37 +67,43 @@ impl Members {
     pub(super) fn repeat_missed_leaves(&mut self, new: &Member, actions: &mut Vec<MembershipAction>) {
         if new.state == MemberState::Left {
             self.last_leave = self.last_leave.max(Some(new.since));
-        } else if let Some(last_leave) = self.last_leave
-            && self.config.compare_views
-            && let Some(old) = self.members.get(new.name())
-            && (old.state, new.state) == (MemberState::Dead, MemberState::Alive)
-            && old.id == new.id
-            && old.since <= last_leave
-        {
-            self.last_leave = None;
-            let others = self.members.iter().filter(|m| m.id != self.local.id);
-            let missed = others.filter(|m| m.state == MemberState::Left && m.since >= old.since);
-            actions.extend(missed.take(MAX_REPEATED_LEAVES).map(|m| MembershipAction::Broadcast {
-                about: m.id.shared_name().clone(),
-                message: Message::Dead(self.reported_leave(&m.id, m.incarnation)),
-            }));
+            return;
+        }
+
+        let Some(last_leave) = self.last_leave else { return };
+        if !self.config.compare_views {
+            return;
+        }
+        let Some(old) = self.members.get(new.name()) else { return };
+        let has_returned =
+            old.id == new.id && old.state == MemberState::Dead && new.state == MemberState::Alive;
+        let dead_since = old.since;
+        if !has_returned || last_leave < dead_since {
+            return;
+        }
+
+        self.last_leave = None;
+        let peers = self.members.iter().filter(|member| member.id != self.local.id);
+        let left_meanwhile = peers.filter(|peer| peer.state == MemberState::Left && peer.since >= dead_since);
+        for peer in left_meanwhile.take(MAX_REPEATED_LEAVES) {
+            let about = peer.id.shared_name().clone();
+            let message = Message::Dead(self.reported_leave(&peer.id, peer.incarnation));
+            actions.push(MembershipAction::Broadcast { about, message });
         }
     }
 
     /// Returns `true` if this table contradicts a peer's report by listing the member `id` as alive. The
     /// report states that the member is dead or suspect at `incarnation`.
     fn is_unconfirmed(&self, id: &NodeId, incarnation: u32) -> bool {
-        self.members.get(id.name()).is_some_and(|record| {
-            record.id == *id
-                && record.id != self.local.id
-                && record.state == MemberState::Alive
-                && (record.incarnation..=record.incarnation.saturating_add(self.config.accusation_step()))
-                    .contains(&incarnation)
-        })
+        let Some(record) = self.members.get(id.name()) else { return false };
+        let is_alive_peer =
+            record.id == *id && record.id != self.local.id && record.state == MemberState::Alive;
+        let max_incarnation = record.incarnation.saturating_add(self.config.accusation_step());
+        is_alive_peer && (record.incarnation..=max_incarnation).contains(&incarnation)
     }
 
-    pub(super) fn note_unconfirmed(&self, id: &NodeId, incarnation: u32) -> RuleResult {
-        if self.unconfirmed_deaths.holds(id, incarnation) {
+    fn note_unconfirmed(&self, id: &NodeId, incarnation: u32) -> RuleResult {
+        if self.unconfirmed_deaths.covers(id, incarnation) {
             return Err(UpdateDropReason::Stale);
         }
         let death = UnconfirmedDeath { id: id.clone(), incarnation, informed: false };
@@ -118,10 +126,11 @@ impl Members {
         if death.informed {
             return self.accuse(&death.id, death.incarnation, Evidence::PushPull, now, rng).ok();
         }
-        let reported = self.death_notice(&death.id, death.incarnation);
-        let to = self.members.get(name)?.addr;
-        let send = Some((to, death.id.run(), Message::Dead(reported)));
-        let unconfirmed = Some((name.clone(), UnconfirmedDeath { informed: true, ..death }));
-        Some(Decision { send, unconfirmed, ..Decision::default() })
+
+        let record = self.members.get(name)?;
+        let notice = Message::Dead(self.death_notice(&death.id, death.incarnation));
+        let mut decision = Decision::send_to(record.addr, death.id.run(), notice);
+        decision.unconfirmed = Some((name.clone(), UnconfirmedDeath { informed: true, ..death }));
+        Some(decision)
     }
 }

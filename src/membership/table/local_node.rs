@@ -1,4 +1,7 @@
 //! Rules for the local node: refuting, updating tags and address, leaving and rejoining.
+//!
+//! Only the node itself increments its incarnation, which is the version number of its record. It refutes a
+//! false message about itself by broadcasting an alive message with a higher incarnation.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -6,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use rand::Rng;
-use smallvec::SmallVec;
+use smallvec::smallvec;
 
 use super::Members;
 use super::change::{Change, Decision, RateLimited, RuleResult, UpdateDropReason};
@@ -14,34 +17,42 @@ use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId,
 use crate::wire::message::{Alive, Dead, Message};
 
 impl Members {
-    pub(super) fn alive_local(&self, m: &Alive, now: Instant, rng: &mut impl Rng) -> RuleResult {
-        let local = &self.local;
+    /// Handles an alive message that carries the local node's name.
+    pub(super) fn alive_with_local_name(
+        &self,
+        alive: &Alive,
+        now: Instant,
+        rng: &mut impl Rng,
+    ) -> RuleResult {
         if self.leaving {
             return Err(UpdateDropReason::Leaving);
         }
-        let addr = canonical(m.addr);
-        // Two live nodes with the same name would keep raising their incarnations forever.
-        let other_instance = m.id.run() != local.id.run() || !self.config.wire.has_instances();
-        if other_instance && addr != local.addr {
+        let local = &self.local;
+
+        // Only report a conflict, because two live nodes with the same name would keep raising their
+        // incarnations forever.
+        let addr = canonical(alive.addr);
+        let may_be_other_instance = alive.id.run() != local.id.run() || !self.config.wire.has_instances();
+        if may_be_other_instance && addr != local.addr {
             return self.report_conflict(local, addr, now);
         }
-        // The message is an echo of this node's own update.
-        if m.incarnation < local.incarnation
-            || (m.incarnation == local.incarnation && m.id == local.id && m.matches(local))
-        {
+
+        let is_outdated = alive.incarnation < local.incarnation;
+        let is_echo = alive.incarnation == local.incarnation && alive.id == local.id && alive.matches(local);
+        if is_outdated || is_echo {
             return Err(UpdateDropReason::Stale);
         }
-        self.refute(m.incarnation, rng)
+        self.refute(alive.incarnation, rng)
     }
 
-    /// Refutes a suspect or dead message about the local node by announcing an incarnation higher than
-    /// `accused`. If the incarnation would overflow, the node becomes a new instance with incarnation 1.
-    fn refute(&self, accused: u32, rng: &mut impl Rng) -> RuleResult {
-        let above = accused.max(self.local.incarnation);
-        if above - self.local.incarnation > self.config.max_incarnation_step {
+    /// Refutes a message about the local node by announcing an incarnation higher than `accused_incarnation`.
+    fn refute(&self, accused_incarnation: u32, rng: &mut impl Rng) -> RuleResult {
+        let highest_incarnation = accused_incarnation.max(self.local.incarnation);
+        if highest_incarnation - self.local.incarnation > self.config.max_incarnation_step {
             return Err(UpdateDropReason::IncarnationStep);
         }
-        let local = Arc::new(self.next_incarnation(above, rng));
+
+        let local = Arc::new(self.local_record_after(highest_incarnation, rng));
         Ok(Decision { refuted: true, ..self.announce(local) })
     }
 
@@ -50,20 +61,26 @@ impl Members {
     ///
     /// After a partition, this node still considers the members on the other side dead. Gossip alone would
     /// therefore not reach an accuser on that side.
-    pub(super) fn refute_to(
+    pub(super) fn refute_and_reply(
         &self,
-        accuser: &Name,
-        accused: u32,
+        accuser_name: &Name,
+        accused_incarnation: u32,
         now: Instant,
         rng: &mut impl Rng,
     ) -> RuleResult {
-        let mut decision = self.refute(accused, rng)?;
-        if let (Some((_, refutation)), Ok(Decision { send: Some((to, run, _)), rate_limited, .. })) =
-            (&decision.broadcast, self.repeat_refutation(accuser, now))
+        let mut decision = self.refute(accused_incarnation, rng)?;
+        if let Some(accuser) = self.accuser_to_answer(accuser_name, now)
+            && let Some((_, refutation)) = &decision.broadcast
         {
-            (decision.send, decision.rate_limited) = (Some((to, run, refutation.clone())), rate_limited);
+            decision.send = Some((accuser.addr, accuser.id.run(), refutation.clone()));
+            decision.rate_limited = Some(RateLimited::Answer(accuser.id.shared_name().clone()));
         }
         Ok(decision)
+    }
+
+    /// Returns `true` if `id` has the local node's name, but another instance number.
+    pub(super) fn is_former_local_instance(&self, id: &NodeId) -> bool {
+        id.name() == self.local.name() && id.run() != self.local.id.run()
     }
 
     /// Returns `true` if the local node has already refuted an accusation against `id` at `incarnation`. That
@@ -74,15 +91,19 @@ impl Members {
 
     /// Resends this node's last refutation to an accuser that missed it. Otherwise, the accuser's suspicion
     /// would time out, and the accuser would declare this node dead.
-    pub(super) fn repeat_refutation(&self, accuser: &Name, now: Instant) -> RuleResult {
-        let accuser =
-            self.members.get(accuser).filter(|m| m.id != self.local.id).ok_or(UpdateDropReason::Stale)?;
-        let name = accuser.id.shared_name().clone();
-        if !self.answers.allows(&name, now) {
-            return Err(UpdateDropReason::Stale);
-        }
-        let send = Some((accuser.addr, accuser.id.run(), Message::Alive(Alive::of(&self.local))));
-        Ok(Decision { send, rate_limited: Some(RateLimited::Answer(name)), ..Decision::default() })
+    pub(super) fn repeat_refutation(&self, accuser_name: &Name, now: Instant) -> RuleResult {
+        let accuser = self.accuser_to_answer(accuser_name, now).ok_or(UpdateDropReason::Stale)?;
+        let refutation = Message::Alive(Alive::of(&self.local));
+        let mut decision = Decision::send_to(accuser.addr, accuser.id.run(), refutation);
+        decision.rate_limited = Some(RateLimited::Answer(accuser.id.shared_name().clone()));
+        Ok(decision)
+    }
+
+    /// Returns the record of the accuser `name`, if it is a known peer and the rate limit allows a response.
+    fn accuser_to_answer(&self, name: &Name, now: Instant) -> Option<&Arc<Member>> {
+        let accuser = self.members.get(name)?;
+        let may_answer = accuser.id != self.local.id && self.answers.allows(name, now);
+        may_answer.then_some(accuser)
     }
 
     /// Rebroadcasts this node's alive message. Called when a peer reports a previous instance of this node as
@@ -96,14 +117,15 @@ impl Members {
         Ok(Decision { rate_limited, ..self.announce(self.local.clone()) })
     }
 
-    fn next_incarnation(&self, incarnation: u32, rng: &mut impl Rng) -> Member {
+    /// Returns a copy of the local record with the incarnation that follows `incarnation`. If that would
+    /// overflow, the node becomes a new instance with incarnation 1.
+    fn local_record_after(&self, incarnation: u32, rng: &mut impl Rng) -> Member {
         let mut local = Member::clone(&self.local);
-        match incarnation.checked_add(1) {
-            Some(next) => local.incarnation = next,
-            None => {
-                local.id = self.config.wire.identify(local.id.shared_name().clone(), rng);
-                local.incarnation = 1;
-            }
+        if let Some(next_incarnation) = incarnation.checked_add(1) {
+            local.incarnation = next_incarnation;
+        } else {
+            local.id = self.config.wire.identify(local.id.shared_name().clone(), rng);
+            local.incarnation = 1;
         }
         local
     }
@@ -114,8 +136,10 @@ impl Members {
         if self.leaving { Decision::default() } else { self.announce(self.local.clone()) }
     }
 
+    /// Returns a decision that stores `local` as the local record and broadcasts its alive message.
     fn announce(&self, local: Arc<Member>) -> Decision {
-        let broadcast = Some((local.id.shared_name().clone(), Message::Alive(Alive::of(&local))));
+        let message = Message::Alive(Alive::of(&local));
+        let broadcast = Some((local.id.shared_name().clone(), message));
         Decision { broadcast, put: Some(local), ..Decision::default() }
     }
 
@@ -127,11 +151,17 @@ impl Members {
         if self.leaving {
             return Err(UpdateDropReason::Leaving);
         }
+
+        // In HashiCorp's wire format, the tags are stored in the metadata, so either one determines the other.
         let (tags, meta) = self.config.wire.own_words(tags, meta);
-        let mut local = self.next_incarnation(self.local.incarnation, rng);
-        local.tags = tags.map_or(local.tags, Into::into);
-        local.meta = meta.map_or(local.meta, Into::into);
-        Ok(self.updated(local))
+        let mut local = self.local_record_after(self.local.incarnation, rng);
+        if let Some(tags) = tags {
+            local.tags = tags.into();
+        }
+        if let Some(meta) = meta {
+            local.meta = meta.into();
+        }
+        Ok(self.announce_update(local))
     }
 
     /// Returns a decision that changes the local node's IP address and keeps its port.
@@ -142,15 +172,18 @@ impl Members {
         if self.leaving {
             return Err(UpdateDropReason::Leaving);
         }
-        let mut local = self.next_incarnation(self.local.incarnation, rng);
-        local.addr = canonical(SocketAddr::new(ip, local.addr.port()));
-        Ok(self.updated(local))
+
+        let mut local = self.local_record_after(self.local.incarnation, rng);
+        let addr = SocketAddr::new(ip, local.addr.port());
+        local.addr = canonical(addr);
+        Ok(self.announce_update(local))
     }
 
-    fn updated(&self, local: Member) -> Decision {
+    /// Like [`Self::announce`], but also publishes an event about the update.
+    fn announce_update(&self, local: Member) -> Decision {
         let local = Arc::new(local);
         let change = Change::Updated { member: local.clone(), before: self.local.clone() };
-        Decision { changes: SmallVec::from_iter([change]), ..self.announce(local) }
+        Decision { changes: smallvec![change], ..self.announce(local) }
     }
 
     /// Returns a decision that makes the local node leave the cluster gracefully.
@@ -161,13 +194,14 @@ impl Members {
         if self.leaving {
             return Err(UpdateDropReason::Leaving);
         }
+
         let local = Arc::new(self.local.turned(MemberState::Left, self.local.incarnation, now));
+        let name = local.id.shared_name();
+        let leave_message = Message::Dead(Dead::farewell(&local));
+        let why = Accusation::by(name, Evidence::Announced, now);
         Ok(Decision {
-            broadcast: Some((local.id.shared_name().clone(), Message::Dead(Dead::farewell(&local)))),
-            changes: SmallVec::from_iter([Change::Left {
-                why: Accusation::by(local.id.shared_name(), Evidence::Announced, now),
-                member: local.clone(),
-            }]),
+            broadcast: Some((name.clone(), leave_message)),
+            changes: smallvec![Change::Left { member: local.clone(), why }],
             put: Some(local),
             leaving: Some(true),
             ..Decision::default()
@@ -186,16 +220,30 @@ impl Members {
         if !self.leaving {
             return Err(UpdateDropReason::Stale);
         }
-        let mut local = self.next_incarnation(self.local.incarnation, rng);
+
+        let mut local = self.local_record_after(self.local.incarnation, rng);
         local.id = self.config.wire.identify(local.id.shared_name().clone(), rng);
-        (local.state, local.since) = (MemberState::Alive, now);
+        local.state = MemberState::Alive;
+        local.since = now;
         // A rejoining node gets a new start time, which makes it the youngest member.
-        if let (begin, started @ 1..) = self.start {
-            let passed = now.saturating_duration_since(begin).as_secs();
-            local = local.with_start(started.saturating_add(u32::try_from(passed).unwrap_or(u32::MAX)));
+        if let Some(unix_time) = self.unix_time(now) {
+            local = local.with_start(unix_time);
         }
+
         let local = Arc::new(local);
-        let changes = SmallVec::from_iter([Change::Joined(local.clone())]);
+        let changes = smallvec![Change::Joined(local.clone())];
         Ok(Decision { changes, leaving: Some(false), ..self.announce(local) })
+    }
+
+    /// Converts `now` to seconds since the Unix epoch. Returns `None` if this node's start time is unknown.
+    fn unix_time(&self, now: Instant) -> Option<u32> {
+        let (start_instant, start_unix_time) = self.start;
+        if start_unix_time == 0 {
+            return None;
+        }
+
+        let uptime = now.saturating_duration_since(start_instant);
+        let uptime_seconds = u32::try_from(uptime.as_secs()).unwrap_or(u32::MAX);
+        Some(start_unix_time.saturating_add(uptime_seconds))
     }
 }

@@ -26,9 +26,12 @@ const MAX_CLAIMS: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct NameConflicts(SortedMap<Name, NameConflict>);
 
+/// A claim to a name that is in use. The node that makes the claim is the claimant.
 #[derive(Debug)]
 struct NameConflict {
+    /// The claimant's alive message.
     alive: Alive,
+    /// The time at which the claim expires.
     until: Instant,
     /// Time until which the node that claims the contested name is assumed to be running. Set when that node
     /// acknowledges a ping.
@@ -41,74 +44,98 @@ struct NameConflict {
 }
 
 impl NameConflict {
+    fn is_active(&self, now: Instant) -> bool {
+        self.until > now
+    }
+
     fn is_verified(&self, now: Instant) -> bool {
         self.verified_until.is_some_and(|until| until > now)
     }
 }
 
 impl NameConflicts {
-    /// Remembers an alive message that conflicts with an existing member's name. The message is kept for the
-    /// duration `within`. Does nothing if the maximum number of conflicts is already stored.
+    /// Remembers an alive message that conflicts with an existing member's name. The message is kept for
+    /// `lifetime`. Does nothing if the maximum number of conflicts is already stored.
     ///
     /// Returns `true` if the existing member should be probed now. This happens on the first conflict, and
-    /// then at most once per `within`.
-    pub(super) fn note(&mut self, alive: Alive, within: Duration, now: Instant) -> bool {
+    /// then at most once per `lifetime`.
+    pub(super) fn note(&mut self, alive: Alive, lifetime: Duration, now: Instant) -> bool {
+        let Self(claims) = self;
         let name = alive.id.shared_name().clone();
-        if self.0.len() >= MAX_CLAIMS && !self.0.contains_key(&name) {
-            self.0.retain(|_, claim| claim.until > now);
-            if self.0.len() >= MAX_CLAIMS {
+        if claims.len() >= MAX_CLAIMS && !claims.contains_key(&name) {
+            claims.retain(|_, claim| claim.is_active(now));
+            if claims.len() >= MAX_CLAIMS {
                 return false;
             }
         }
-        let before = self.0.remove(&name).filter(|claim| claim.until > now);
-        let probe_due = before.as_ref().map(|claim| claim.next_probe).filter(|at| *at > now);
-        let until = now + within;
-        let next_probe = probe_due.unwrap_or(until);
-        let claim = match before {
-            // The new message is older than the stored claim.
-            Some(before) if before.alive.incarnation > alive.incarnation => {
-                NameConflict { next_probe, ..before }
-            }
-            Some(before) if before.alive.id == alive.id => {
-                NameConflict { alive, until, next_probe, ..before }
-            }
-            _ => NameConflict { alive, until, verified_until: None, next_probe },
+
+        let until = now + lifetime;
+        let stored = claims.remove(&name).filter(|claim| claim.is_active(now));
+        let Some(mut claim) = stored else {
+            claims.insert(name, NameConflict { alive, until, verified_until: None, next_probe: until });
+            return true;
         };
-        self.0.insert(name, claim);
-        probe_due.is_none()
+
+        let should_probe = claim.next_probe <= now;
+        if should_probe {
+            claim.next_probe = until;
+        }
+
+        // Keep the stored message if the new message is older.
+        if alive.incarnation >= claim.alive.incarnation {
+            if alive.id != claim.alive.id {
+                claim.verified_until = None;
+            }
+            claim.alive = alive;
+            claim.until = until;
+        }
+        claims.insert(name, claim);
+        should_probe
     }
 
     /// Records an ack from the node `id`. Returns `true` if that node is waiting to take over an existing
     /// member's name.
-    pub(super) fn answered(&mut self, id: &NodeId, now: Instant) -> bool {
-        let claim = self.0.get_mut(id.name()).filter(|claim| claim.until > now && claim.alive.id == *id);
-        claim.map(|claim| claim.verified_until = Some(claim.until)).is_some()
+    pub(super) fn on_ack(&mut self, id: &NodeId, now: Instant) -> bool {
+        let Self(claims) = self;
+        let Some(claim) = claims.get_mut(id.name()) else { return false };
+
+        let is_claimant = claim.is_active(now) && claim.alive.id == *id;
+        if is_claimant {
+            claim.verified_until = Some(claim.until);
+        }
+        is_claimant
     }
 
     /// Returns `true` if another node is trying to join under the existing name `name`.
     pub(super) fn is_claimed(&self, name: &str, now: Instant) -> bool {
-        self.0.get(name).is_some_and(|claim| claim.until > now)
+        self.get(name).is_some_and(|claim| claim.is_active(now))
     }
 
     /// Returns `true` if another node is trying to join under `name` and is known to be running. The node
     /// proves this by responding to a ping.
     pub(super) fn has_live_claimant(&self, name: &str, now: Instant) -> bool {
-        self.0.get(name).is_some_and(|claim| claim.is_verified(now))
+        self.get(name).is_some_and(|claim| claim.is_verified(now))
     }
 
     /// Returns the alive message of the node that is trying to join under `name`, if that node has not
     /// responded to a ping yet.
     pub(super) fn unverified_claimant(&self, name: &str, now: Instant) -> Option<&Alive> {
-        self.0
-            .get(name)
-            .filter(|claim| claim.until > now && !claim.is_verified(now))
-            .map(|claim| &claim.alive)
+        let claim = self.get(name)?;
+        let is_unverified = claim.is_active(now) && !claim.is_verified(now);
+        is_unverified.then_some(&claim.alive)
     }
 
     /// Removes and returns the alive message of the node that was waiting to use `name`. Called when the name
     /// becomes free.
     pub(super) fn take(&mut self, name: &str, now: Instant) -> Option<Alive> {
-        self.0.remove(name).filter(|claim| claim.until > now).map(|claim| claim.alive)
+        let Self(claims) = self;
+        let claim = claims.remove(name)?;
+        claim.is_active(now).then_some(claim.alive)
+    }
+
+    fn get(&self, name: &str) -> Option<&NameConflict> {
+        let Self(claims) = self;
+        claims.get(name)
     }
 }
 
@@ -149,17 +176,17 @@ mod tests {
         };
         assert_eq!(status(&claims, now), (false, false));
         claims.note(claim("a", 1), second, now);
-        assert!(!claims.answered(&NodeId::new("a", 2), now), "a different instance");
+        assert!(!claims.on_ack(&NodeId::new("a", 2), now), "a different instance");
         assert_eq!(status(&claims, now), (false, true));
-        assert!(claims.answered(&NodeId::new("a", 1), now));
+        assert!(claims.on_ack(&NodeId::new("a", 1), now));
         claims.note(claim("a", 1), second, now);
         assert_eq!(status(&claims, now), (true, false), "the same claim is repeated");
         claims.note(claim("a", 2), second, now);
         assert_eq!(status(&claims, now), (false, true), "the claimant restarted");
         assert_eq!(status(&claims, now + second), (false, false), "the claim has expired");
-        assert!(!claims.answered(&NodeId::new("a", 2), now + second));
+        assert!(!claims.on_ack(&NodeId::new("a", 2), now + second));
         // A stale message may keep circulating for a long time.
-        assert!(claims.answered(&NodeId::new("a", 2), now));
+        assert!(claims.on_ack(&NodeId::new("a", 2), now));
         claims.note(claim("a", 2), second, now + second / 2);
         assert_eq!(status(&claims, now + second), (false, true), "the claimant is probed again");
     }

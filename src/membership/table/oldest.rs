@@ -6,7 +6,7 @@ use crate::membership::{Member, MemberMap};
 
 /// Returns a key that sorts members from oldest to youngest. Members that started in the same second are
 /// ordered by name.
-fn age(member: &Member) -> (u32, &str) {
+fn start_order(member: &Member) -> (u32, &str) {
     (member.start(), member.name())
 }
 
@@ -21,22 +21,28 @@ fn is_eligible(member: &Member) -> bool {
 pub(super) struct OldestMember(Option<Arc<Member>>);
 
 impl OldestMember {
-    pub(super) fn of(roster: &MemberMap) -> Self {
-        Self(roster.iter().filter(|member| is_eligible(member)).min_by_key(|member| age(member)).cloned())
+    /// Finds the oldest member by scanning all `members`.
+    pub(super) fn of(members: &MemberMap) -> Self {
+        let eligible = members.iter().filter(|member| is_eligible(member));
+        let oldest = eligible.min_by_key(|member| start_order(member));
+        Self(oldest.cloned())
     }
 
     pub(super) fn get(&self) -> Option<&Arc<Member>> {
-        self.0.as_ref()
+        let Self(oldest) = self;
+        oldest.as_ref()
     }
 
-    /// Updates the oldest member after the record for `name` was replaced or removed.
-    pub(super) fn changed(&mut self, name: &str, record: Option<&Arc<Member>>, roster: &MemberMap) {
-        let record = record.filter(|member| is_eligible(member));
-        match (&self.0, record) {
-            (Some(oldest), Some(record)) if age(record) <= age(oldest) => self.0 = Some(record.clone()),
-            (Some(oldest), _) if oldest.name() == name => *self = Self::of(roster),
-            (None, Some(record)) => self.0 = Some(record.clone()),
-            _ => {}
+    /// Updates the oldest member after the record for `name` was replaced by `record`, or removed.
+    pub(super) fn update(&mut self, name: &str, record: Option<&Arc<Member>>, members: &MemberMap) {
+        if let Some(record) = record
+            && is_eligible(record)
+            && self.get().is_none_or(|oldest| start_order(record) <= start_order(oldest))
+        {
+            *self = Self(Some(record.clone()));
+        } else if self.get().is_some_and(|oldest| oldest.name() == name) {
+            // The cached member is gone, or has restarted.
+            *self = Self::of(members);
         }
     }
 }

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use smallvec::SmallVec;
+use smallvec::smallvec;
 
 use super::Members;
 use super::change::{Change, Decision};
@@ -23,8 +23,8 @@ impl Members {
     ///
     /// Does nothing if the record has expired, is not acceptable to this node, or conflicts with the local node.
     pub fn restore_dead(&mut self, member: &Member, age: Duration, now: Instant) {
-        let remaining = self.config.dead_retention.saturating_sub(age);
-        let is_usable = !remaining.is_zero()
+        let remaining_retention = self.config.dead_retention.saturating_sub(age);
+        let is_usable = !remaining_retention.is_zero()
             && self.members.len() < self.config.max_members
             && self.members.get(member.name()).is_none()
             && member.addr != self.local.addr
@@ -33,36 +33,45 @@ impl Members {
         if !is_usable {
             return;
         }
+
         // Some platforms cannot represent an instant before the host started.
         let since = now.checked_sub(age).unwrap_or(now);
         let mut member = member.turned(MemberState::Dead, member.incarnation, since);
         member.versions = self.local.versions;
+
         let name = member.id.shared_name().clone();
         Arc::make_mut(&mut self.restored).insert(name.clone());
-        self.reaping.set(name, now + remaining);
+        self.reaping.set(name, now + remaining_retention);
         self.members.put(Arc::new(member));
         self.version += 1;
     }
 
     /// Returns the decision for a leave message about a restored member, or `None` for any other message.
-    pub(super) fn restored_left(&self, m: &Dead, now: Instant) -> Option<Decision> {
-        let name = m.id.shared_name();
-        let record = self.members.get(name).filter(|_| m.is_left() && self.restored.contains(name))?;
+    pub(super) fn leave_of_restored_member(&self, message: &Dead, now: Instant) -> Option<Decision> {
+        let name = message.id.shared_name();
+        if !message.is_left() || !self.restored.contains(name) {
+            return None;
+        }
+        let record = self.members.get(name)?;
+
         // The stored incarnation cannot bound this one, so apply the limit for an unknown member.
-        let mut member = record.turned(MemberState::Left, m.incarnation.min(MAX_FIRST_INCARNATION), now);
-        member.id = m.id.clone();
+        let incarnation = message.incarnation.min(MAX_FIRST_INCARNATION);
+        let mut member = record.turned(MemberState::Left, incarnation, now);
+        member.id = message.id.clone();
         let member = Arc::new(member);
-        let why = Accusation::by(&m.by, m.evidence, now);
+
+        let why = Accusation::by(&message.by, message.evidence, now);
         Some(Decision {
             put: Some(member.clone()),
-            tombstone: Some((member.id.clone(), member.incarnation)),
-            changes: SmallVec::from_iter([Change::Left { member, why }]),
-            broadcast: Some((name.clone(), Message::Dead(m.clone()))),
+            tombstone: Some((member.id.clone(), incarnation)),
+            changes: smallvec![Change::Left { member, why }],
+            broadcast: Some((name.clone(), Message::Dead(message.clone()))),
             ..Decision::default()
         })
     }
 
     pub(super) fn forget_restored(&mut self, name: &Name) {
+        // Check first, because `make_mut` copies the set while a view shares it.
         if self.restored.contains(name) {
             Arc::make_mut(&mut self.restored).remove(name);
         }

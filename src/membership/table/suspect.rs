@@ -1,17 +1,24 @@
 //! Rules for suspect messages, both from peers and from the local failure detector.
+//!
+//! A suspect message accuses a member of having failed a probe. The first message starts a suspicion, and
+//! messages from further accusers confirm it, which shortens its timeout. The member refutes the suspicion by
+//! announcing a higher incarnation. Otherwise, it is declared dead when the timeout expires.
+//!
+//! A member that is suspected too often is flapping. It is declared dead immediately, and stays listed as dead
+//! during a period of [probation](super::flap_damping).
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use rand::Rng;
-use smallvec::{SmallVec, smallvec};
+use smallvec::smallvec;
 
 use super::Members;
 use super::change::{Change, Decision, RuleResult, SuspicionChange, UpdateDropReason};
 use super::suspicions::RunningSuspicion;
 use crate::membership::suspicion::{Bounds, Confirmation, Suspicion};
-use crate::membership::table::flap_damping::{self, Overdue};
-use crate::membership::{Accusation, Evidence, Exit, Member, MemberState, NodeId};
+use crate::membership::table::flap_damping::{Overdue, ProbationChange};
+use crate::membership::{Accusation, Evidence, Exit, Member, MemberState, Name, NodeId};
 use crate::wire::message::{Alive, Dead, Message, Suspect};
 
 impl Members {
@@ -19,73 +26,113 @@ impl Members {
     ///
     /// # Errors
     /// Returns the reason if the message is dropped.
-    pub fn suspect(&self, m: &Suspect, now: Instant, rng: &mut impl Rng) -> RuleResult {
-        if self.has_refuted(&m.id, m.incarnation) {
-            return self.repeat_refutation(&m.from, now);
+    pub fn suspect(&self, message: &Suspect, now: Instant, rng: &mut impl Rng) -> RuleResult {
+        if self.has_refuted(&message.id, message.incarnation) {
+            return self.repeat_refutation(&message.from, now);
         }
-        let record = self.accused_record(&m.id, m.incarnation)?;
+        let record = self.accused_record(&message.id, message.incarnation)?;
         if record.id == self.local.id {
-            return self.refute_to(&m.from, m.incarnation, now, rng);
+            return self.refute_and_reply(&message.from, message.incarnation, now, rng);
         }
+
         // A dead or flapping member receives few packets, so its failed probes are usually its own fault.
-        if self.is_accuser_gone(&m.from) {
+        if self.is_accuser_gone(&message.from) {
             return Err(UpdateDropReason::Accuser);
         }
-        let name = record.id.shared_name();
-        let broadcast = || {
-            // On the wire, an unreachable host without helpers is a helper's report, which nobody refutes.
-            let is_alone = m.evidence == Evidence::Silent { helpers: 0 };
-            let evidence = if is_alone { m.evidence.without_dial() } else { m.evidence };
-            self.is_shared(evidence)
-                .then(|| (name.clone(), Message::Suspect(Suspect { evidence, ..m.clone() })))
-        };
-        match record.state {
-            MemberState::Alive | MemberState::Suspect => {
-                if let Some(running) = self.suspicion_of(record, m.incarnation) {
-                    if running.suspicion.weigh(&m.from, m.evidence) != Confirmation::New {
-                        return Err(UpdateDropReason::Stale);
-                    }
-                    let suspicion =
-                        SuspicionChange::Confirm(name.clone(), smallvec![(m.from.clone(), m.evidence)]);
-                    return Ok(Decision { suspicion, broadcast: broadcast(), ..Decision::default() });
-                }
-                let accusation = Accusation::by(&m.from, m.evidence, now);
-                let present = self.members.present();
-                let bounds = Bounds::new(&self.config, present);
-                if m.evidence.is_full()
-                    && bounds.needed > 0
-                    && self.flaps.is_flapping(&record.id, present, now)
-                {
-                    let verdict = self.own_dead_message(record, accusation, m.incarnation);
-                    return Ok(Decision { flapping: true, ..self.dead(&verdict, now, rng)? });
-                }
-                let suspicion = Suspicion::new(bounds, m.from.clone(), m.evidence, now)
-                    .with_frozen_limit(self.config.frozen_limit())
-                    .with_alone(present == 2);
-                let member = Arc::new(record.turned(MemberState::Suspect, m.incarnation, now));
-                // This suspicion is not broadcast, so send it directly to let the suspect refute.
-                let unshared = m.from == *self.local.id.shared_name() && !self.is_shared(m.evidence);
-                let send = unshared.then(|| (record.addr, record.id.run(), Message::Suspect(m.clone())));
-                // Report an ordinary suspicion for now. The unreachable host is reported in a separate event,
-                // once enough members have confirmed it.
-                let evidence = m.evidence.without_dial();
-                let why = Accusation { evidence, ..accusation.clone() };
-                let change = Change::Suspected { member: member.clone(), why };
-                let running = RunningSuspicion::new(suspicion, accusation);
-                Ok(Decision {
-                    put: Some(member),
-                    suspicion: SuspicionChange::Start(Box::new(running)),
-                    changes: SmallVec::from_iter([change]),
-                    broadcast: broadcast(),
-                    send,
-                    ..Decision::default()
-                })
-            }
-            MemberState::Dead => self
-                .restart_probation(m, now)
-                .unwrap_or_else(|| self.raise_incarnation(record, m.incarnation)),
-            MemberState::Left => self.raise_incarnation(record, m.incarnation),
+
+        if record.state == MemberState::Dead && self.applies_to_probation(message) {
+            return self.restart_probation(record, message, now);
         }
+        if record.state.is_gone() {
+            return self.raise_incarnation(record, message.incarnation);
+        }
+        match self.suspicion_of(record, message.incarnation) {
+            Some(running) => self.confirm_suspicion(record, running, message),
+            None => self.start_suspicion(record, message, now, rng),
+        }
+    }
+
+    /// Starts a suspicion of the member in `record`, or declares the member dead if it is flapping.
+    fn start_suspicion(
+        &self,
+        record: &Member,
+        message: &Suspect,
+        now: Instant,
+        rng: &mut impl Rng,
+    ) -> RuleResult {
+        let accusation = Accusation::by(&message.from, message.evidence, now);
+        let cluster_size = self.members.present();
+        let bounds = Bounds::new(&self.config, cluster_size);
+
+        // Flap damping requires conclusive evidence, and a cluster that is large enough for confirmations.
+        let can_damp = message.evidence.is_full() && bounds.needed > 0;
+        if can_damp && self.flaps.is_flapping(&record.id, cluster_size, now) {
+            let dead_message = self.own_dead_message(record, accusation, message.incarnation);
+            let decision = self.dead(&dead_message, now, rng)?;
+            return Ok(Decision { flapping: true, ..decision });
+        }
+
+        // Report an ordinary suspicion for now. An unreachable host is reported in a separate event, once
+        // enough members have confirmed it.
+        let member = Arc::new(record.turned(MemberState::Suspect, message.incarnation, now));
+        let why = Accusation { evidence: message.evidence.without_dial(), ..accusation.clone() };
+        let change = Change::Suspected { member: member.clone(), why };
+
+        let is_alone_with_suspect = cluster_size == 2;
+        let suspicion = Suspicion::new(bounds, message.from.clone(), message.evidence, now)
+            .with_frozen_limit(self.config.frozen_limit())
+            .with_alone(is_alone_with_suspect);
+        let running = Box::new(RunningSuspicion::new(suspicion, accusation));
+
+        // If this node does not broadcast its own suspicion, it notifies the suspect directly, so that the
+        // suspect can refute.
+        let is_own_suspicion = message.from == *self.local.id.shared_name();
+        let must_notify = is_own_suspicion && !self.should_broadcast(message.evidence);
+        let send = must_notify.then(|| (record.addr, record.id.run(), Message::Suspect(message.clone())));
+
+        Ok(Decision {
+            put: Some(member),
+            suspicion: SuspicionChange::Start(running),
+            changes: smallvec![change],
+            broadcast: self.suspicion_broadcast(record, message),
+            send,
+            ..Decision::default()
+        })
+    }
+
+    /// Adds the sender of `message` to the accusers of an active suspicion, unless that would change nothing.
+    fn confirm_suspicion(
+        &self,
+        record: &Member,
+        running: &RunningSuspicion,
+        message: &Suspect,
+    ) -> RuleResult {
+        if running.suspicion.weigh(&message.from, message.evidence) != Confirmation::New {
+            return Err(UpdateDropReason::Stale);
+        }
+
+        let confirmations = smallvec![(message.from.clone(), message.evidence)];
+        Ok(Decision {
+            suspicion: SuspicionChange::Confirm(record.id.shared_name().clone(), confirmations),
+            broadcast: self.suspicion_broadcast(record, message),
+            ..Decision::default()
+        })
+    }
+
+    /// Returns the broadcast that passes `message` on, or `None` if its evidence is too weak.
+    fn suspicion_broadcast(&self, record: &Member, message: &Suspect) -> Option<(Name, Message)> {
+        // On the wire, an unreachable host without helpers stands for a helper's report to the prober, which
+        // nobody refutes. Send it as an ordinary failed probe.
+        let evidence = match message.evidence {
+            Evidence::Silent { helpers: 0 } => message.evidence.without_dial(),
+            other => other,
+        };
+        if !self.should_broadcast(evidence) {
+            return None;
+        }
+
+        let suspect = Suspect { evidence, ..message.clone() };
+        Some((record.id.shared_name().clone(), Message::Suspect(suspect)))
     }
 
     /// Decides how to handle a failed probe by the local failure detector.
@@ -103,11 +150,15 @@ impl Members {
         if self.leaving {
             return Err(UpdateDropReason::Leaving);
         }
-        let from = self.local.id.shared_name().clone();
+
         // A member on probation is suspected at the incarnation of its deferred alive message.
-        let incarnation =
-            self.flaps.last_alive(id).map_or(incarnation, |last| last.incarnation.max(incarnation));
-        self.suspect(&Suspect { id: id.clone(), incarnation, from, evidence }, now, rng)
+        let incarnation = match self.flaps.deferred_alive(id) {
+            Some(alive) => alive.incarnation.max(incarnation),
+            None => incarnation,
+        };
+        let from = self.local.id.shared_name().clone();
+        let message = Suspect { id: id.clone(), incarnation, from, evidence };
+        self.suspect(&message, now, rng)
     }
 
     /// Records that the process of the suspected member `id` has exited. The member is then declared dead as
@@ -116,9 +167,11 @@ impl Members {
     ///
     /// Does nothing unless the member is suspected at this `incarnation`.
     pub fn exited(&mut self, id: &NodeId, incarnation: u32, exit: Exit, now: Instant) {
-        if !self.members.get(id.name()).is_some_and(|m| m.id == *id && m.incarnation == incarnation) {
+        let Some(record) = self.members.get(id.name()) else { return };
+        if record.id != *id || record.incarnation != incarnation {
             return;
         }
+
         let available = self.members.count(MemberState::Alive).saturating_sub(exit.absent);
         let quorum = available.clamp(1, 1 + Dead::MAX_CONFIRMATIONS) as u32;
         self.suspicions.change(id.shared_name(), now, |suspicion| {
@@ -143,6 +196,7 @@ impl Members {
         if record.id == self.local.id && self.leaving {
             return Err(UpdateDropReason::Leaving);
         }
+
         if incarnation < record.incarnation {
             return Err(UpdateDropReason::Stale);
         }
@@ -158,36 +212,43 @@ impl Members {
     /// If the suspicion is at a lower incarnation, the member must have refuted it in a message that this
     /// node missed. That suspicion is not returned, so the member gets a new suspicion with a full timeout.
     pub(super) fn suspicion_of(&self, record: &Member, incarnation: u32) -> Option<&RunningSuspicion> {
-        self.suspicions.get(record.name()).filter(|_| incarnation == record.incarnation)
+        if incarnation != record.incarnation {
+            return None;
+        }
+        self.suspicions.get(record.name())
+    }
+
+    /// Returns `true` if `message` accuses a member on probation, which has not refuted the accusation yet.
+    fn applies_to_probation(&self, message: &Suspect) -> bool {
+        self.flaps.deferred_alive(&message.id).is_some_and(|alive| message.incarnation >= alive.incarnation)
     }
 
     /// Restarts a flapping member's probation period when the member is suspected again with conclusive
-    /// evidence. Returns `None` if the member is not on probation. Also returns `None` if the member has
-    /// already refuted this suspicion.
-    fn restart_probation(&self, m: &Suspect, now: Instant) -> Option<RuleResult> {
-        let last = self.flaps.last_alive(&m.id).filter(|last| m.incarnation >= last.incarnation)?;
-        if !m.evidence.is_full() {
-            return Some(Err(UpdateDropReason::Stale));
+    /// evidence.
+    fn restart_probation(&self, record: &Member, message: &Suspect, now: Instant) -> RuleResult {
+        if !message.evidence.is_full() {
+            return Err(UpdateDropReason::Stale);
         }
-        let name = last.id.shared_name();
-        let gossiped = self.flaps.is_gossiped(&m.id, now);
+        let name = record.id.shared_name();
+
         let bounds = Bounds::new(&self.config, self.members.present());
-        let timeout = if m.evidence == Evidence::Refused { bounds.min } else { bounds.max };
-        Some(Ok(Decision {
-            broadcast: gossiped.then(|| (name.clone(), Message::Suspect(m.clone()))),
-            flap: Some(flap_damping::ProbationChange::Accused(name.clone(), timeout)),
-            ..Decision::default()
-        }))
+        let timeout = if message.evidence == Evidence::Refused { bounds.min } else { bounds.max };
+        let flap = Some(ProbationChange::Accused(name.clone(), timeout));
+
+        let should_broadcast = self.flaps.should_broadcast_suspicion(&message.id, now);
+        let broadcast = should_broadcast.then(|| (name.clone(), Message::Suspect(message.clone())));
+        Ok(Decision { flap, broadcast, ..Decision::default() })
     }
 
     /// Reminds a member on probation of a suspicion, or records that the member is dead again.
     pub(super) fn unrefuted_on_probation(&self, overdue: Overdue) -> Option<Decision> {
         match overdue {
+            Overdue::Remind(_) if self.leaving => Some(Decision::default()),
             Overdue::Remind(Alive { id, incarnation, addr, .. }) => {
-                let (run, from) = (id.run(), self.local.id.shared_name().clone());
-                let suspect = Suspect { id, incarnation, from, evidence: Evidence::Hearsay };
-                let send = (!self.leaving).then_some((addr, run, Message::Suspect(suspect)));
-                Some(Decision { send, ..Decision::default() })
+                let run = id.run();
+                let from = self.local.id.shared_name().clone();
+                let reminder = Suspect { id, incarnation, from, evidence: Evidence::Hearsay };
+                Some(Decision::send_to(addr, run, Message::Suspect(reminder)))
             }
             // With the higher incarnation, a late copy of the alive message cannot start another probation.
             Overdue::Dead(alive) => {
@@ -202,8 +263,9 @@ impl Members {
     /// A suspicion is normally withheld if the accuser received no nacks for its indirect pings. This check
     /// is skipped if `weigh_accusers` is disabled. It is also skipped if `early_nacks` is disabled, because
     /// nacks then arrive too late to be counted.
-    pub(super) fn is_shared(&self, evidence: Evidence) -> bool {
-        evidence.is_heard() || !(self.config.weigh_accusers && self.config.early_nacks)
+    pub(super) fn should_broadcast(&self, evidence: Evidence) -> bool {
+        let requires_nack = self.config.weigh_accusers && self.config.early_nacks;
+        !requires_nack || evidence.is_heard()
     }
 
     /// Returns `true` if suspicions from `name` are ignored because that member is dead or has left.

@@ -1,4 +1,10 @@
 //! The active suspicions, with their deadlines and the reminders that are sent to suspects.
+//!
+//! A suspect is declared dead at its deadline unless it refutes. The suspect message or the refutation may be
+//! lost, so this node also sends the suspect reminders, to which a running suspect responds. The last two, the
+//! final reminders, are sent just before the deadline.
+//!
+//! A suspicion is called silent if enough members have found the suspect's host unreachable.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,22 +69,37 @@ impl RunningSuspicion {
         self.accusation.by == *name || self.suspicion.confirmed_by().contains(name)
     }
 
-    /// Returns the time at which the suspect should next be reminded to refute. The suspicion started at
+    /// Returns the time at which the suspect should next be reminded to refute. The reminders started at
     /// `since`.
     ///
     /// The interval between reminders is short at first and then grows. It becomes short again just before
     /// the deadline, while the suspect still has time to respond. The interval is capped for two reasons: a
     /// partition may heal at any time, and a reminder or its response may be lost.
-    fn reminder_after(&self, config: &Config, since: Instant, now: Instant) -> Option<Instant> {
-        let (interval, elapsed) = (config.suspicion_base(), now.saturating_duration_since(since));
-        let left = self.deadline().saturating_duration_since(now);
-        // Timers tend to fire late, so accept slightly less than two intervals.
-        if 2 * left >= 3 * interval {
-            return Some(now + elapsed.clamp(interval, MAX_REMINDER_INTERVALS * interval).min(left / 2));
+    fn next_reminder_time(&self, config: &Config, since: Instant, now: Instant) -> Option<Instant> {
+        let interval = config.suspicion_base();
+        let time_left = self.deadline().saturating_duration_since(now);
+
+        // A regular reminder needs two intervals before the deadline. Timers tend to fire late, so accept one
+        // and a half.
+        if 2 * time_left >= 3 * interval {
+            let elapsed = now.saturating_duration_since(since);
+            let backoff = elapsed.clamp(interval, MAX_REMINDER_INTERVALS * interval);
+            return Some(now + backoff.min(time_left / 2));
         }
-        let pause = config.nack_delay() / 4;
-        let has_more = self.has_final_reminders(config) && !pause.is_zero() && left > pause;
-        has_more.then(|| now + left.saturating_sub(2 * pause).max(pause))
+
+        // The two final reminders are sent `2 * gap` and `gap` before the deadline.
+        let gap = config.nack_delay() / 4;
+        if !self.has_final_reminders(config) || gap.is_zero() || time_left <= gap {
+            return None;
+        }
+        let time_until_first = time_left.saturating_sub(2 * gap);
+        Some(now + time_until_first.max(gap))
+    }
+
+    /// Makes the reminders start over, because the suspect may not have received the earlier ones.
+    fn reset_reminders(&mut self) {
+        self.answer_due = None;
+        self.reminded = None;
     }
 
     /// Returns `true` if the suspect should be sent two final reminders just before the deadline. These give
@@ -103,8 +124,14 @@ pub(super) struct Suspicions {
 
 impl Suspicions {
     pub(super) fn new(config: Arc<Config>, local: Name) -> Self {
-        let (running, deadlines, reminders, unreachable) = Default::default();
-        Self { config, local, running, deadlines, reminders, unreachable }
+        Self {
+            config,
+            local,
+            running: SortedMap::new(),
+            deadlines: TimerQueue::default(),
+            reminders: TimerQueue::default(),
+            unreachable: Arc::default(),
+        }
     }
 
     pub(super) fn unreachable(&self) -> &Arc<BTreeSet<Name>> {
@@ -114,12 +141,14 @@ impl Suspicions {
     /// Marks the suspect `name` as unreachable if enough members have failed to reach its host. Returns the
     /// accusation against the suspect if this call marked it. Returns `None` if too few members have reported
     /// the failure, or if the suspect was already marked.
-    pub(super) fn became_unreachable(&mut self, name: &Name) -> Option<Accusation> {
-        let running = self.running.get(name).filter(|running| running.suspicion.is_silent())?;
-        (!self.unreachable.contains(name)).then(|| {
-            Arc::make_mut(&mut self.unreachable).insert(name.clone());
-            running.accusation()
-        })
+    pub(super) fn mark_if_unreachable(&mut self, name: &Name) -> Option<Accusation> {
+        let running = self.running.get(name)?;
+        if !running.suspicion.is_silent() || self.unreachable.contains(name) {
+            return None;
+        }
+
+        Arc::make_mut(&mut self.unreachable).insert(name.clone());
+        Some(running.accusation())
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&RunningSuspicion> {
@@ -128,12 +157,13 @@ impl Suspicions {
 
     /// Returns the next time at which a suspicion times out or a suspect must be sent a reminder.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.deadlines.next_due().into_iter().chain(self.reminders.next_due()).min()
+        let timers = [self.deadlines.next_due(), self.reminders.next_due()];
+        timers.into_iter().flatten().min()
     }
 
-    pub(super) fn start(&mut self, name: &Name, suspicion: RunningSuspicion, now: Instant) {
-        self.deadlines.set(name.clone(), suspicion.suspicion.deadline());
-        self.running.insert(name.clone(), suspicion);
+    pub(super) fn start(&mut self, name: &Name, running: RunningSuspicion, now: Instant) {
+        self.deadlines.set(name.clone(), running.suspicion.deadline());
+        self.running.insert(name.clone(), running);
         self.schedule_first_reminder(name, now);
     }
 
@@ -144,6 +174,7 @@ impl Suspicions {
         }
         self.deadlines.cancel(name);
         self.reminders.cancel(name);
+
         if self.running.is_empty() {
             // An emptied map keeps one allocation. Free it, because there are usually no suspects.
             self.running = SortedMap::new();
@@ -156,10 +187,13 @@ impl Suspicions {
         let Some(running) = self.running.get_mut(name) else { return };
         let was_silent = running.suspicion.is_silent();
         change(&mut running.suspicion);
-        let is_silent = running.suspicion.is_silent();
         self.deadlines.set(name.clone(), running.deadline());
-        let is_waiting = running.answer_due.is_none() && self.reminders.get(name).is_some();
-        if is_silent && !was_silent || is_waiting && !self.is_sole_accuser(name) {
+
+        // Unless this node is the only accuser, the first reminder is timed from the deadline, which may have
+        // moved.
+        let has_become_silent = !was_silent && running.suspicion.is_silent();
+        let has_early_reminder = running.answer_due.is_none() && self.reminders.get(name).is_some();
+        if has_become_silent || (has_early_reminder && !self.is_sole_accuser(name)) {
             self.schedule_first_reminder(name, now);
         }
     }
@@ -169,70 +203,70 @@ impl Suspicions {
     pub(super) fn postpone(&mut self, stall: Duration, now: Instant) {
         // Add one interval for responses that are still unread.
         let grace = self.config.suspicion_base();
-        self.restart_each(now, |running| {
+        let mut postponed = Vec::new();
+        for (name, running) in &mut self.running {
             running.suspicion.postpone(stall, grace, now);
-            true
-        });
+            running.reset_reminders();
+            self.deadlines.set(name.clone(), running.deadline());
+            postponed.push(name.clone());
+        }
+
+        for name in &postponed {
+            self.schedule_first_reminder(name, now);
+        }
     }
 
     /// Restarts the timeout of every suspicion that has not been restarted before. Called when this node
     /// learns that it was itself unreachable, which may explain why the suspects did not respond.
     pub(super) fn renew(&mut self, now: Instant) {
-        self.restart_each(now, |running| {
-            let first = !std::mem::replace(&mut running.renewed, true);
-            if first {
-                running.suspicion.renew(now);
-            }
-            first
-        });
-    }
-
-    /// Applies `changes` to every suspicion and reschedules the deadlines.
-    ///
-    /// If `changes` returns `true` for a suspicion, its reminders start over too. The suspect may not have
-    /// received the earlier reminders.
-    fn restart_each(&mut self, now: Instant, mut changes: impl FnMut(&mut RunningSuspicion) -> bool) {
-        let mut restarted = Vec::new();
+        let mut renewed = Vec::new();
         for (name, running) in &mut self.running {
-            if changes(running) {
-                (running.answer_due, running.reminded) = (None, None);
-                restarted.push(name.clone());
+            if !running.renewed {
+                running.renewed = true;
+                running.suspicion.renew(now);
+                running.reset_reminders();
+                renewed.push(name.clone());
             }
             self.deadlines.set(name.clone(), running.deadline());
         }
-        restarted.iter().for_each(|name| self.schedule_first_reminder(name, now));
+
+        for name in &renewed {
+            self.schedule_first_reminder(name, now);
+        }
     }
 
     /// Returns how long ago the earliest suspicion deadline passed, or `None` if no deadline has passed.
-    pub(super) fn overdue(&self, now: Instant) -> Option<Duration> {
-        now.checked_duration_since(self.deadlines.next_due()?)
+    pub(super) fn lateness(&self, now: Instant) -> Option<Duration> {
+        let earliest_deadline = self.deadlines.next_due()?;
+        now.checked_duration_since(earliest_deadline)
     }
 
     /// Returns the next suspect whose deadline has passed. The suspect stays queued until its suspicion ends.
-    pub(super) fn expired(&mut self, now: Instant) -> Option<Name> {
+    pub(super) fn next_expired(&mut self, now: Instant) -> Option<Name> {
         loop {
             let name = self.deadlines.first_due(now)?.clone();
             // Always send the final reminders first, even if a local stall or a late confirmation left no
             // time for them.
-            if !self.await_answer(&name, now) {
+            let is_extended = self.extend_for_final_reminders(&name, now);
+            if !is_extended {
                 return Some(name);
             }
         }
     }
 
-    /// Returns `true` if the final reminders to the suspect are about to start. In that case, this also
-    /// extends the suspicion's deadline. The extension gives the suspect time to respond even if the
-    /// reminders are sent late.
-    fn await_answer(&mut self, name: &Name, now: Instant) -> bool {
+    /// If the final reminders to the suspect are about to start, extends the suspicion's deadline and returns
+    /// `true`. The extension gives the suspect time to respond even if the reminders are sent late.
+    fn extend_for_final_reminders(&mut self, name: &Name, now: Instant) -> bool {
         let Some(running) = self.running.get_mut(name) else { return false };
-        let begin = running.answer_due.is_none()
+        let are_starting = running.answer_due.is_none()
             && running.has_final_reminders(&self.config)
             && running.deadline() <= now + self.config.nack_delay();
-        if begin {
+
+        if are_starting {
             running.answer_due = Some(now + self.config.nack_delay() / 2);
             self.deadlines.set(name.clone(), running.deadline());
         }
-        begin
+        are_starting
     }
 
     /// Cancels the deadline timer of a suspicion that expired without the member being declared dead.
@@ -245,7 +279,7 @@ impl Suspicions {
         self.reminders.pop_due(now)
     }
 
-    /// Returns the reminder to send to a suspect now, if any.
+    /// Schedules the next reminder to a suspect, and returns the reminder to send now, if any.
     ///
     /// If this node is the only accuser, it keeps repeating the suspect message. Peers may be ignoring this
     /// node, the message may have been lost, or the failed probe may have been this node's fault.
@@ -257,21 +291,25 @@ impl Suspicions {
     /// For the same reason, only the accusers repeat the suspect message if the suspect's host is
     /// unreachable. They still repeat it because the host may merely have been paused.
     pub(super) fn remind(&mut self, name: &Name, now: Instant) -> Option<Reminder> {
-        self.await_answer(name, now);
-        let (is_sole_accuser, too_many) = (self.is_sole_accuser(name), self.running.len() > MAX_REMINDED);
+        self.extend_for_final_reminders(name, now);
+        let is_sole_accuser = self.is_sole_accuser(name);
+        let has_too_many_suspects = self.running.len() > MAX_REMINDED;
         let running = self.running.get_mut(name)?;
-        if let Some(next) = running.reminder_after(&self.config, running.accusation.at, now) {
-            self.reminders.set(name.clone(), next);
+
+        if let Some(next_time) = running.next_reminder_time(&self.config, running.accusation.at, now) {
+            self.reminders.set(name.clone(), next_time);
         }
-        let accuses = if is_sole_accuser || running.suspicion.is_silent() {
+
+        let repeats_accusation = if is_sole_accuser || running.suspicion.is_silent() {
             running.is_accuser(&self.local)
-        } else if too_many {
+        } else if has_too_many_suspects {
             return None;
         } else {
             !running.suspicion.is_proven()
         };
-        running.reminded = Some(if accuses { Reminder::Accusation } else { Reminder::Question });
-        running.reminded
+        let reminder = if repeats_accusation { Reminder::Accusation } else { Reminder::Question };
+        running.reminded = Some(reminder);
+        Some(reminder)
     }
 
     /// Returns `true` if this node is the suspect's only accuser.
@@ -289,19 +327,25 @@ impl Suspicions {
     /// and repeats them in case of packet loss.
     fn schedule_first_reminder(&mut self, name: &Name, now: Instant) {
         let Some(running) = self.running.get(name) else { return };
-        let left = running.suspicion.deadline().saturating_duration_since(now);
-        let first = if running.suspicion.is_silent() {
+        let time_left = running.suspicion.deadline().saturating_duration_since(now);
+
+        let reminder_time = if running.suspicion.is_silent() {
             // The accusers send their reminders first. The suspect's response spreads by gossip, so most
             // other nodes do not need to ask.
-            let share = if running.is_accuser(&self.local) { 1 } else { 2 };
-            Some(now + left.saturating_sub(self.config.nack_delay() / share))
+            let nack_delay = self.config.nack_delay();
+            let lead_time = if running.is_accuser(&self.local) { nack_delay } else { nack_delay / 2 };
+            Some(now + time_left.saturating_sub(lead_time))
         } else if self.is_sole_accuser(name) {
-            running.reminder_after(&self.config, now, now)
+            running.next_reminder_time(&self.config, now, now)
+        } else if self.config.own_verdicts {
+            let lead_time = 2 * self.config.suspicion_base();
+            Some(now + time_left.saturating_sub(lead_time))
         } else {
-            self.config.own_verdicts.then(|| now + left.saturating_sub(2 * self.config.suspicion_base()))
+            None
         };
-        match first {
-            Some(at) => self.reminders.set(name.clone(), at),
+
+        match reminder_time {
+            Some(time) => self.reminders.set(name.clone(), time),
             None => self.reminders.cancel(name),
         }
     }

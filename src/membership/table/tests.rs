@@ -16,6 +16,7 @@ mod unreachable;
 const SELF_RUN: u64 = 11;
 const RUN: u64 = 7;
 const FULL: Evidence = Evidence::NoAnswer { direct: true, helpers: 3, nacks: 3, healthy: true };
+const NO_NACKS: Evidence = Evidence::NoAnswer { direct: true, helpers: 3, nacks: 0, healthy: true };
 
 /// Returns a configuration that applies dead messages immediately, so that a test can kill a member with one
 /// call. `own_verdicts` is tested separately.
@@ -71,24 +72,26 @@ impl Fixture {
         Ok(self.table.apply(decision, self.now))
     }
 
-    fn alive(&mut self, m: Alive) -> Outcome {
-        self.decide(|table, now, rng| table.alive(&m, now, rng))
+    fn alive(&mut self, message: Alive) -> Outcome {
+        self.decide(|table, now, rng| table.alive(&message, now, rng))
     }
 
     fn suspect(&mut self, name: &str, run: u64, incarnation: u32, from: &str) -> Outcome {
-        let (id, from) = (NodeId::new(name, run), from.into());
-        let m = Suspect { id, incarnation, from, evidence: Evidence::Hearsay };
-        self.decide(|table, now, rng| table.suspect(&m, now, rng))
+        let id = NodeId::new(name, run);
+        let message = Suspect { id, incarnation, from: from.into(), evidence: Evidence::Hearsay };
+        self.decide(|table, now, rng| table.suspect(&message, now, rng))
     }
 
     fn dead(&mut self, name: &str, run: u64, incarnation: u32, from: &str) -> Outcome {
-        self.dead_message(&Dead::by(&from.into(), &NodeId::new(name, run), incarnation, Evidence::Hearsay))
+        let message = Dead::by(&from.into(), &NodeId::new(name, run), incarnation, Evidence::Hearsay);
+        self.dead_message(&message)
     }
 
-    fn dead_message(&mut self, m: &Dead) -> Outcome {
-        self.decide(|table, now, rng| table.dead(m, now, rng))
+    fn dead_message(&mut self, message: &Dead) -> Outcome {
+        self.decide(|table, now, rng| table.dead(message, now, rng))
     }
 
+    /// Reports a failed probe of `x` by the local node.
     fn accuse(&mut self, evidence: Evidence) -> Outcome {
         self.decide(|table, now, rng| table.accuse(&NodeId::new("x", RUN), 5, evidence, now, rng))
     }
@@ -102,8 +105,8 @@ impl Fixture {
     }
 
     fn force_leave(&mut self, name: &str) -> Result<Effects, ForceLeaveError> {
-        let decision = self.table.force_leave(name, self.now);
-        decision.map(|decision| self.table.apply(decision, self.now))
+        let decision = self.table.force_leave(name, self.now)?;
+        Ok(self.table.apply(decision, self.now))
     }
 
     fn rejoin(&mut self) -> Outcome {
@@ -128,7 +131,8 @@ impl Fixture {
         loop {
             self.now = self.table.due().max(self.now).min(end);
             while let Some(decision) = self.table.on_time(self.now, &mut self.rng) {
-                changes.extend(self.table.apply(decision, self.now).changes.into_iter().map(|(_, c)| c));
+                let effects = self.table.apply(decision, self.now);
+                changes.extend(effects.changes.into_iter().map(|(_, change)| change));
             }
             if self.now == end {
                 return changes;
@@ -136,19 +140,21 @@ impl Fixture {
         }
     }
 
+    /// Returns a member's state and incarnation.
     fn state(&self, name: &str) -> Option<(MemberState, u32)> {
-        self.table.members().get(name).map(|m| (m.state, m.incarnation))
+        self.table.members().get(name).map(|member| (member.state, member.incarnation))
     }
 }
 
-fn addr(n: u8) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, n], 7946))
+fn addr(host: u8) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, host], 7946))
 }
 
 fn alive(name: &str, run: u64, incarnation: u32, host: u8) -> Alive {
     Alive::of(&Member::new(NodeId::new(name, run), addr(host), incarnation, Instant::now()))
 }
 
+/// Returns the kinds of the events in `effects`.
 fn names(effects: &Effects) -> Vec<&'static str> {
     effects
         .changes
@@ -300,36 +306,46 @@ fn dead_message_counts_at_once_and_a_leave_message_means_left() {
     assert_eq!(fixture.dead("y", RUN, 1, "a").unwrap_err(), UpdateDropReason::Stale, "left stays left");
 }
 
+/// Builds a message in which `from` declares `x` dead, with conclusive evidence.
+fn verdict(from: &str, confirmed_by: &[&str]) -> Dead {
+    Dead {
+        confirmed_by: confirmed_by.iter().map(|name| (*name).into()).collect(),
+        ..Dead::by(&from.into(), &NodeId::new("x", RUN), 5, FULL)
+    }
+}
+
 #[test]
 fn own_verdicts_treat_another_nodes_verdict_as_accusations() {
     let mut fixture = Fixture::with_x_and(Config { own_verdicts: true, ..Config::lan() });
-    let message = |from: &str, confirmed_by: &[&str]| Dead {
-        confirmed_by: confirmed_by.iter().map(|name| (*name).into()).collect(),
-        ..Dead::by(&from.into(), &NodeId::new("x", RUN), 5, FULL)
-    };
     // The dead message counts as a suspicion, and is broadcast once in the accuser's name.
-    let effects = fixture.dead_message(&message("other1", &[])).unwrap();
+    let effects = fixture.dead_message(&verdict("other1", &[])).unwrap();
     assert_eq!(names(&effects), ["suspected"]);
     assert!(matches!(&effects.broadcast, Some((_, Message::Dead(m))) if *m.by == *"other1"));
-    assert_eq!(fixture.dead_message(&message("other1", &[])).unwrap_err(), UpdateDropReason::Stale);
+    assert_eq!(fixture.dead_message(&verdict("other1", &[])).unwrap_err(), UpdateDropReason::Stale);
     // The listed confirmations count too. Two of them reduce the timeout to the minimum.
     let min = Bounds::new(&Config::lan(), 6).min;
-    assert!(fixture.dead_message(&message("other1", &["other2", "other3"])).unwrap().broadcast.is_some());
+    assert!(fixture.dead_message(&verdict("other1", &["other2", "other3"])).unwrap().broadcast.is_some());
     assert!(fixture.wait(min - Duration::from_millis(1)).is_empty());
     assert!(matches!(&fixture.wait(Duration::from_millis(2))[..], [Change::Dead { .. }]));
-    // The suspect has time to refute.
+}
+
+#[test]
+fn own_verdicts_leave_the_suspect_time_to_refute() {
     let mut fixture = Fixture::with_x_and(Config { own_verdicts: true, ..Config::lan() });
-    fixture.dead_message(&message("other1", &["other2", "other3"])).unwrap();
+    fixture.dead_message(&verdict("other1", &["other2", "other3"])).unwrap();
     assert_eq!(names(&fixture.alive(alive("x", RUN, 6, 2)).unwrap()), ["refuted"]);
     assert!(fixture.wait(Duration::from_secs(600)).is_empty());
-    // The suspect is declared dead immediately if its host has refused enough connections.
-    let config = Config { own_verdicts: true, count_refusals: true, ..Config::lan() };
-    let mut refused = Fixture::with_x_and(config);
-    let message = Dead { evidence: Evidence::Refused, ..message("other1", &["other2", "other3"]) };
-    refused.dead_message(&message).unwrap();
-    assert!(matches!(&refused.wait(Duration::from_millis(1))[..], [Change::Dead { .. }]));
     // A member's own leave message applies immediately.
     assert_eq!(names(&fixture.dead("x", RUN, 6, "x").unwrap()), ["left"]);
+}
+
+#[test]
+fn own_verdicts_declare_a_member_dead_immediately_after_enough_refusals() {
+    let config = Config { own_verdicts: true, count_refusals: true, ..Config::lan() };
+    let mut refused = Fixture::with_x_and(config);
+    let message = Dead { evidence: Evidence::Refused, ..verdict("other1", &["other2", "other3"]) };
+    refused.dead_message(&message).unwrap();
+    assert!(matches!(&refused.wait(Duration::from_millis(1))[..], [Change::Dead { .. }]));
 }
 
 #[test]
@@ -398,8 +414,10 @@ fn new_instance_at_the_same_address_supersedes_the_old_instance() {
     let effects = fixture.alive(alive("x", RUN + 1, 6, 2)).unwrap();
     assert_eq!(names(&effects), ["dead", "joined"], "the old instance dies and the new instance joins");
     assert_eq!(fixture.alive(alive("x", RUN, 5, 2)).unwrap_err(), UpdateDropReason::Tombstone);
+}
 
-    // From the other side: a restarted node receives the record of its previous instance.
+#[test]
+fn restarted_node_overrides_the_record_of_its_previous_instance() {
     let mut fixture = Fixture::new();
     assert!(fixture.alive(alive("self", SELF_RUN + 1, 5, 1)).unwrap().refuted);
     assert_eq!(fixture.table.local().incarnation, 6);
@@ -483,12 +501,19 @@ fn holder_of_a_claimed_name_is_probed_and_gets_the_minimum_timeout() {
         assert!(fixture.wait(bounds.min - Duration::from_millis(1)).is_empty());
         assert!(matches!(&fixture.wait(Duration::from_millis(1))[..], [Change::Dead { .. }]));
     }
-    // An unresponsive claimant does not shorten the timeout.
+}
+
+#[test]
+fn unresponsive_claimant_does_not_shorten_the_timeout() {
+    let bounds = Bounds::new(&Config::lan(), 6);
     let mut fixture = Fixture::with_x();
     fixture.suspect("x", RUN, 5, "a").unwrap();
     fixture.alive(alive("x", RUN + 1, 1, 99)).unwrap();
     assert!(fixture.wait(bounds.min).is_empty());
-    // A stale alive message from the old instance does not affect the new instance.
+}
+
+#[test]
+fn stale_alive_message_of_the_old_instance_does_not_affect_the_new_instance() {
     let mut fixture = Fixture::with_x();
     fixture.dead("x", RUN, 5, "a").unwrap();
     fixture.alive(alive("x", RUN + 1, 1, 99)).unwrap();
@@ -512,11 +537,15 @@ fn holder_that_refutes_is_probed_again_while_its_name_is_claimed() {
 }
 
 #[test]
-fn a_claim_is_forgotten_when_the_member_outlives_it_or_moves_itself() {
+fn claim_is_forgotten_when_the_member_outlives_it() {
     let mut fixture = Fixture::with_x();
     fixture.alive(alive("x", RUN + 1, 1, 99)).unwrap();
     fixture.now += Bounds::new(&Config::lan(), 2).max;
     assert!(fixture.dead("x", RUN, 5, "a").unwrap().claimant.is_none());
+}
+
+#[test]
+fn member_that_moves_does_not_claim_its_own_name() {
     let mut fixture = Fixture::with_x();
     fixture.alive(alive("x", RUN, 6, 99)).unwrap();
     assert!(fixture.dead("x", RUN, 6, "a").unwrap().claimant.is_none());
@@ -576,8 +605,10 @@ fn member_whose_host_changes_its_address_moves_there() {
     assert_eq!(mover.alive(alive("self", SELF_RUN, 1, 1)).unwrap_err(), UpdateDropReason::Stale);
     mover.leave().unwrap();
     assert_eq!(mover.table.relocate(addr(1).ip(), &mut mover.rng).unwrap_err(), UpdateDropReason::Leaving);
+}
 
-    // Peers accept the new address whether the member was alive, suspect or dead.
+#[test]
+fn new_address_is_accepted_whether_the_member_was_alive_suspect_or_dead() {
     for (state, sent) in [(A, "updated"), (S, "refuted"), (D, "joined")] {
         let mut fixture = Fixture::with_x();
         match state {
@@ -722,7 +753,11 @@ fn suspicions_restart_once_when_this_node_was_declared_dead() {
         matches!(fixture.wait(Duration::from_secs(2))[..], [Change::Dead { .. }]),
         "the timeout restarts only once"
     );
+}
 
+#[test]
+fn suspicions_do_not_restart_when_this_node_was_only_suspected() {
+    let almost = Bounds::new(&Config::lan(), 6).max - Duration::from_secs(1);
     let mut fixture = Fixture::with_x();
     fixture.suspect("x", RUN, 5, "self").unwrap();
     assert!(fixture.wait(almost).is_empty());
@@ -1243,8 +1278,8 @@ fn instance_that_rejoins_replaces_the_old_one_everywhere() {
 /// Makes the member `other{by}` suspect `x` with conclusive evidence.
 fn accuse_x(fixture: &mut Fixture, incarnation: u32, by: usize) -> Outcome {
     let from = format!("other{by}").into();
-    let m = Suspect { id: NodeId::new("x", RUN), incarnation, from, evidence: FULL };
-    fixture.decide(|table, now, rng| table.suspect(&m, now, rng))
+    let message = Suspect { id: NodeId::new("x", RUN), incarnation, from, evidence: FULL };
+    fixture.decide(|table, now, rng| table.suspect(&message, now, rng))
 }
 
 #[test]
@@ -1292,36 +1327,51 @@ fn member_that_dies_again_soon_is_on_probation() {
     assert_eq!(names(&fixture.alive(alive("x", RUN + 1, 1, 2)).unwrap()), ["joined"]);
 }
 
+/// Creates a table in which `x` is on probation, with a deferred alive message at incarnation 7.
+fn on_probation() -> Fixture {
+    let mut fixture = Fixture::with_x();
+    for incarnation in [5, 6] {
+        fixture.dead("x", RUN, incarnation, "a").unwrap();
+        fixture.alive(alive("x", RUN, incarnation + 1, 2)).unwrap();
+    }
+    assert!(fixture.table.view().is_on_probation("x"));
+    fixture
+}
+
 #[test]
-fn probation_ends_when_the_member_is_replaced_leaves_or_dies() {
-    let on_probation = || {
-        let mut fixture = Fixture::with_x();
-        for incarnation in [5, 6] {
-            fixture.dead("x", RUN, incarnation, "a").unwrap();
-            fixture.alive(alive("x", RUN, incarnation + 1, 2)).unwrap();
-        }
-        assert!(fixture.table.view().is_on_probation("x"));
-        fixture
-    };
-    // The probation ends when another instance takes the name, on a force-leave, or when the member leaves.
+fn probation_ends_when_another_instance_takes_the_name() {
     let mut fixture = on_probation();
     assert_eq!(names(&fixture.alive(alive("x", RUN + 1, 1, 2)).unwrap()), ["joined"]);
     assert!(fixture.wait(Duration::from_secs(100)).is_empty());
+}
+
+#[test]
+fn probation_ends_with_a_force_leave() {
     let mut fixture = on_probation();
     fixture.force_leave("x").unwrap();
     assert!(fixture.wait(Duration::from_secs(100)).is_empty());
+}
+
+#[test]
+fn probation_ends_when_the_member_leaves() {
     let mut fixture = on_probation();
     fixture.dead("x", RUN, 7, "x").unwrap();
     assert!(fixture.wait(Duration::from_secs(100)).is_empty());
     assert_eq!(fixture.state("x"), Some((L, 7)));
-    // A dead message for the deferred incarnation also ends the probation. The member must then send a new
-    // alive message.
+}
+
+#[test]
+fn probation_ends_with_a_dead_message_for_the_deferred_incarnation() {
     let mut fixture = on_probation();
     fixture.dead("x", RUN, 7, "a").unwrap();
     assert!(!fixture.table.view().is_on_probation("x") && fixture.wait(Duration::from_secs(100)).is_empty());
+    // The member must then send a new alive message.
     fixture.alive(alive("x", RUN, 8, 2)).unwrap();
     assert_eq!(fixture.wait(Duration::from_secs(31)).len(), 1);
-    // There is no probation if the cluster is too small or flap damping is disabled.
+}
+
+#[test]
+fn probation_is_off_if_disabled_or_if_the_cluster_is_too_small() {
     for (others, config) in
         [(1, trusting_config()), (4, Config { flap_probation: Duration::ZERO, ..trusting_config() })]
     {
@@ -1367,14 +1417,23 @@ fn repeatedly_suspected_member_is_dead_and_on_probation() {
     assert_eq!(names(&effects), ["dead"]);
     assert!(matches!(&effects.broadcast, Some((_, Message::Dead(m))) if *m.by == *"other1"));
     assert_eq!(fixture.alive(alive("x", RUN, 7 + limit, 2)).unwrap().watched.as_deref(), Some("x"));
-    // A member is not flapping if it is suspected only occasionally, or as often as its peers.
+}
+
+#[test]
+fn member_that_is_suspected_only_occasionally_is_not_flapping() {
     let mut fixture = Fixture::with_x();
+    let limit = fixture.table.config().flap_limit;
     for n in 0..3 * limit {
         assert_eq!(names(&accuse_x(&mut fixture, 5 + n, n as usize % 4).unwrap()), ["suspected"]);
         fixture.wait(Duration::from_secs(9));
         assert_eq!(names(&fixture.alive(alive("x", RUN, 6 + n, 2)).unwrap()), ["refuted"]);
     }
+}
+
+#[test]
+fn member_that_is_suspected_as_often_as_its_peers_is_not_flapping() {
     let mut fixture = Fixture::with_x();
+    let limit = fixture.table.config().flap_limit;
     for n in 0..2 * limit {
         for (name, first, host) in [("x", 5, 2), ("other0", 1, 50), ("other1", 1, 51), ("other2", 1, 52)] {
             let (id, incarnation) = (NodeId::new(name, RUN), first + n);
@@ -1395,6 +1454,10 @@ fn accusations_by_dead_members_are_ignored() {
     accuse_x(&mut fixture, 5, 2).unwrap();
     assert_eq!(accuse_x(&mut fixture, 5, 1).unwrap_err(), UpdateDropReason::Accuser);
     assert!(accuse_x(&mut fixture, 5, 3).unwrap().confirmed.is_some());
+}
+
+#[test]
+fn accusations_by_dead_members_count_without_weigh_accusers() {
     let mut fixture = Fixture::with_x_and(Config { weigh_accusers: false, ..trusting_config() });
     fixture.dead("other1", RUN, 1, "a").unwrap();
     assert_eq!(names(&accuse_x(&mut fixture, 5, 1).unwrap()), ["suspected"]);
@@ -1402,9 +1465,8 @@ fn accusations_by_dead_members_are_ignored() {
 
 #[test]
 fn accusation_without_any_nack_is_not_broadcast() {
-    let no_nacks = Evidence::NoAnswer { direct: true, helpers: 3, nacks: 0, healthy: true };
     let mut fixture = Fixture::with_x();
-    let effects = fixture.accuse(no_nacks).unwrap();
+    let effects = fixture.accuse(NO_NACKS).unwrap();
     assert_eq!((names(&effects), effects.broadcast.is_none()), (vec!["suspected"], true));
     // The suspect is still notified directly, because it may have recovered.
     let (to, run, sent) = effects.tell.expect("the suspect is notified");
@@ -1421,18 +1483,24 @@ fn accusation_without_any_nack_is_not_broadcast() {
     assert_eq!(sent, [1, 2, 4, 8, 16, 20, 22, 23]);
     // The dead message is not broadcast either.
     assert_eq!((names(&effects), effects.broadcast.is_none()), (vec!["dead"], true));
-    // Missing nacks are ignored if `early_nacks` or `weigh_accusers` is disabled.
+}
+
+#[test]
+fn accusation_without_any_nack_is_broadcast_without_early_nacks_or_weigh_accusers() {
     for config in [
         Config { early_nacks: false, ..trusting_config() },
         Config { weigh_accusers: false, ..trusting_config() },
     ] {
-        assert!(Fixture::with_x_and(config).accuse(no_nacks).unwrap().broadcast.is_some());
+        assert!(Fixture::with_x_and(config).accuse(NO_NACKS).unwrap().broadcast.is_some());
     }
-    // One nack or one confirmation is enough to broadcast.
+}
+
+#[test]
+fn one_nack_or_one_confirmation_is_enough_for_a_broadcast() {
     let heard = Evidence::NoAnswer { direct: true, helpers: 3, nacks: 1, healthy: true };
     assert!(Fixture::with_x().accuse(heard).unwrap().broadcast.is_some());
     let mut fixture = Fixture::with_x();
-    fixture.accuse(no_nacks).unwrap();
+    fixture.accuse(NO_NACKS).unwrap();
     accuse_x(&mut fixture, 5, 1).unwrap();
     assert!(fixture.next_due().broadcast.is_some());
 }
@@ -1454,13 +1522,15 @@ fn sent(fixture: &mut Fixture) -> Vec<u64> {
     sent
 }
 
+/// Creates a table in which the local node is the only accuser of `x`.
+fn suspected() -> Fixture {
+    let mut fixture = Fixture::with_x();
+    fixture.suspect("x", RUN, 5, "self").unwrap();
+    fixture
+}
+
 #[test]
-fn suspect_is_reminded_by_its_accuser_until_others_accuse_it() {
-    let suspected = || {
-        let mut fixture = Fixture::with_x();
-        fixture.suspect("x", RUN, 5, "self").unwrap();
-        fixture
-    };
+fn suspect_is_reminded_by_its_only_accuser() {
     assert_eq!(sent(&mut suspected()), [1, 2, 4, 8]);
     let mut fixture = suspected();
     fixture.accuse(Evidence::Refused).unwrap();
@@ -1468,12 +1538,24 @@ fn suspect_is_reminded_by_its_accuser_until_others_accuse_it() {
     // The reminders restart after this node learns that it was declared dead.
     fixture.dead("self", SELF_RUN, 1, "other1").unwrap();
     assert_eq!(sent(&mut fixture)[0], 1);
+}
+
+#[test]
+fn reminders_stop_when_another_node_accuses_the_suspect() {
     let mut fixture = suspected();
     accuse_x(&mut fixture, 5, 1).unwrap();
     assert!(sent(&mut fixture).is_empty());
+}
+
+#[test]
+fn reminders_stop_when_this_node_leaves() {
     let mut fixture = suspected();
     fixture.leave().unwrap();
     assert!(sent(&mut fixture).is_empty());
+}
+
+#[test]
+fn suspect_of_another_node_gets_no_early_reminders() {
     let mut fixture = Fixture::with_x();
     accuse_x(&mut fixture, 5, 1).unwrap();
     assert!(sent(&mut fixture).is_empty(), "another node raised the suspicion");
@@ -1482,66 +1564,94 @@ fn suspect_is_reminded_by_its_accuser_until_others_accuse_it() {
 /// Runs the table until a member is declared dead. Returns each reminder and the final dead event, with their
 /// times in seconds. Timers fire slightly late, as in a real node.
 fn until_a_death(fixture: &mut Fixture) -> Vec<(u64, String)> {
-    let (start, mut seen) = (fixture.now, Vec::new());
+    let start = fixture.now;
+    let mut events = Vec::new();
     loop {
         fixture.now = fixture.table.due() + Duration::from_millis(1);
         while let Some(decision) = fixture.table.on_time(fixture.now, &mut fixture.rng) {
             let effects = fixture.table.apply(decision, fixture.now);
-            let what = match &effects.tell {
-                Some((_, _, Message::Suspect(m))) if m.incarnation == 4 => "question".to_owned(),
-                Some((_, _, Message::Suspect(m))) => m.id.name().to_owned(),
+            let label = match &effects.tell {
+                Some((_, _, Message::Suspect(reminder))) if reminder.incarnation == 4 => {
+                    "question".to_owned()
+                }
+                Some((_, _, Message::Suspect(reminder))) => reminder.id.name().to_owned(),
                 _ => names(&effects).concat(),
             };
-            let over = effects.tell.is_none();
-            seen.push(((fixture.now - start).as_secs(), what));
-            if over {
-                return seen;
+            events.push(((fixture.now - start).as_secs(), label));
+            if effects.tell.is_none() {
+                return events;
             }
         }
     }
 }
 
+/// Converts the expected events to the type that [`until_a_death`] returns.
+fn timeline(events: &[(u64, &str)]) -> Vec<(u64, String)> {
+    events.iter().map(|(second, label)| (*second, label.to_string())).collect()
+}
+
+fn without_early_verdicts() -> Fixture {
+    Fixture::with_x_and(Config { early_verdicts: false, ..Config::lan() })
+}
+
 #[test]
 fn member_suspected_by_peers_is_reminded_before_its_deadline() {
-    let what =
-        |seen: &[(u64, &str)]| seen.iter().map(|(at, what)| (*at, what.to_string())).collect::<Vec<_>>();
-    let config = Config { early_verdicts: false, ..Config::lan() };
-    let mut fixture = Fixture::with_x_and(config.clone());
+    let mut fixture = without_early_verdicts();
     accuse_x(&mut fixture, 5, 1).unwrap();
     assert_eq!(
         until_a_death(&mut fixture),
-        what(&[(22, "x"), (23, "x"), (23, "x"), (23, "x"), (24, "dead")])
+        timeline(&[(22, "x"), (23, "x"), (23, "x"), (23, "x"), (24, "dead")])
     );
-    // Reminders depend on the deadline, which confirmations bring forward.
-    let mut fixture = Fixture::with_x_and(config.clone());
+}
+
+#[test]
+fn confirmations_bring_the_reminders_forward() {
+    let mut fixture = without_early_verdicts();
     for by in ["other0", "other1", "other2"] {
         fixture.suspect("x", RUN, 5, by).unwrap();
     }
-    assert_eq!(until_a_death(&mut fixture), what(&[(2, "x"), (3, "x"), (3, "x"), (3, "x"), (4, "dead")]));
-    // The same applies to late confirmations of this node's own suspicion.
-    let mut fixture = Fixture::with_x_and(config.clone());
+    assert_eq!(until_a_death(&mut fixture), timeline(&[(2, "x"), (3, "x"), (3, "x"), (3, "x"), (4, "dead")]));
+}
+
+#[test]
+fn late_confirmations_of_an_own_suspicion_bring_the_reminders_forward() {
+    let mut fixture = without_early_verdicts();
     fixture.suspect("x", RUN, 5, "self").unwrap();
     fixture.wait(Duration::from_millis(3500));
     for by in 0..2 {
         accuse_x(&mut fixture, 5, by).unwrap();
     }
-    assert_eq!(until_a_death(&mut fixture), what(&[(0, "x"), (0, "x"), (0, "x"), (0, "dead")]));
-    // A peer's dead message contributes all its accusers together.
-    let mut fixture = Fixture::with_x_and(config.clone());
-    let (id, from) = (NodeId::new("x", RUN), "other0".into());
-    let (by, confirmed_by) = ("other1".into(), vec!["other2".into(), "other3".into()]);
-    let m = Dead { id, incarnation: 5, from, by, confirmed_by, evidence: Evidence::Hearsay };
-    fixture.dead_message(&m).unwrap();
-    assert_eq!(until_a_death(&mut fixture), what(&[(2, "x"), (3, "x"), (3, "x"), (3, "x"), (4, "dead")]));
-    // With enough conclusive confirmations, the suspect is only asked whether it has already refuted.
-    let mut fixture = Fixture::with_x_and(config.clone());
+    assert_eq!(until_a_death(&mut fixture), timeline(&[(0, "x"), (0, "x"), (0, "x"), (0, "dead")]));
+}
+
+#[test]
+fn dead_message_of_a_peer_contributes_all_its_accusers_together() {
+    let mut fixture = without_early_verdicts();
+    let message = Dead {
+        id: NodeId::new("x", RUN),
+        incarnation: 5,
+        from: "other0".into(),
+        by: "other1".into(),
+        confirmed_by: vec!["other2".into(), "other3".into()],
+        evidence: Evidence::Hearsay,
+    };
+    fixture.dead_message(&message).unwrap();
+    assert_eq!(until_a_death(&mut fixture), timeline(&[(2, "x"), (3, "x"), (3, "x"), (3, "x"), (4, "dead")]));
+}
+
+#[test]
+fn suspect_with_enough_conclusive_confirmations_is_only_asked_whether_it_has_refuted() {
+    let mut fixture = without_early_verdicts();
     for by in 0..3 {
         accuse_x(&mut fixture, 5, by).unwrap();
     }
-    let asked = [(2, "question"), (3, "question"), (3, "question"), (3, "question"), (4, "dead")];
-    assert_eq!(until_a_death(&mut fixture), what(&asked));
-    // Too many suspects indicate a network outage, so no reminders are sent.
-    let mut fixture = Fixture::with_x_and(config);
+    let expected = [(2, "question"), (3, "question"), (3, "question"), (3, "question"), (4, "dead")];
+    assert_eq!(until_a_death(&mut fixture), timeline(&expected));
+}
+
+#[test]
+fn reminders_are_not_sent_if_too_many_suspects_indicate_an_outage() {
+    let mut fixture = without_early_verdicts();
     for i in 0..=suspicions::MAX_REMINDED {
         let name = format!("y{i}");
         fixture.alive(alive(&name, RUN, 1, 100)).unwrap();
@@ -1559,13 +1669,21 @@ fn accusation_of_a_higher_incarnation_starts_a_new_suspicion() {
     assert_eq!(names(&accuse_x(&mut fixture, 6, 2).unwrap()), ["suspected"]);
     assert!(fixture.wait(secs(23)).is_empty(), "a single accuser gives the full timeout");
     assert!(matches!(&fixture.wait(secs(1))[..], [Change::Dead { why, .. }] if *why.by == *"other2"));
-    // A peer's dead message for the higher incarnation also restarts the timeout.
+}
+
+#[test]
+fn dead_message_for_a_higher_incarnation_starts_a_new_suspicion() {
+    let secs = Duration::from_secs;
     let mut fixture = Fixture::with_x_and(Config { own_verdicts: true, ..trusting_config() });
     accuse_x(&mut fixture, 5, 1).unwrap();
     assert!(fixture.wait(secs(23)).is_empty());
     assert_eq!(names(&fixture.dead("x", RUN, 6, "other2").unwrap()), ["suspected"]);
     assert!(fixture.wait(secs(3)).is_empty());
-    // Accusers that are dead or have left are ignored, but the remaining accusers count.
+}
+
+#[test]
+fn dead_message_counts_only_the_accusers_that_are_still_members() {
+    let secs = Duration::from_secs;
     let mut fixture = Fixture::with_x_and(Config { own_verdicts: true, ..trusting_config() });
     assert_eq!(names(&fixture.dead("other0", RUN, 1, "other0").unwrap()), ["left"]);
     let (id, from, by) = (NodeId::new("x", RUN), "other3".into(), "other0".into());

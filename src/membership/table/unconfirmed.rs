@@ -1,4 +1,5 @@
-//! The queue of [unconfirmed deaths](super::full_state).
+//! The queue of unconfirmed deaths: members that a peer's [full state](super::full_state) lists as dead or
+//! suspect, although they are alive in the local table.
 
 use std::time::Instant;
 
@@ -19,6 +20,7 @@ pub(super) struct UnconfirmedDeath {
 /// has time to refute it. At most one report is kept per member.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedDeaths {
+    /// The pending reports, by member name.
     open: SortedMap<Name, UnconfirmedDeath>,
     timers: TimerQueue<Name>,
 }
@@ -34,12 +36,14 @@ impl UnconfirmedDeaths {
     }
 
     /// Removes and returns the next unconfirmed report of a death that is due to be acted on.
-    pub(super) fn next(&mut self, now: Instant) -> Option<(Name, UnconfirmedDeath)> {
-        self.open.remove_entry(&self.timers.pop_due(now)?)
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<(Name, UnconfirmedDeath)> {
+        let name = self.timers.pop_due(now)?;
+        self.open.remove_entry(&name)
     }
 
-    pub(super) fn holds(&self, id: &NodeId, incarnation: u32) -> bool {
-        let open = self.open.get(id.name());
-        open.is_some_and(|death| death.id == *id && death.incarnation >= incarnation)
+    /// Returns `true` if a report about `id` is pending, at `incarnation` or higher.
+    pub(super) fn covers(&self, id: &NodeId, incarnation: u32) -> bool {
+        let pending = self.open.get(id.name());
+        pending.is_some_and(|death| death.id == *id && death.incarnation >= incarnation)
     }
 }

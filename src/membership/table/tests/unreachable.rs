@@ -18,8 +18,9 @@ fn effects(outcome: Outcome) -> Vec<String> {
 }
 
 fn found_silent_by_another(fixture: &mut Fixture) -> Outcome {
-    let m = Suspect { id: NodeId::new("x", RUN), incarnation: 5, from: "other1".into(), evidence: SILENT };
-    fixture.decide(|table, now, rng| table.suspect(&m, now, rng))
+    let message =
+        Suspect { id: NodeId::new("x", RUN), incarnation: 5, from: "other1".into(), evidence: SILENT };
+    fixture.decide(|table, now, rng| table.suspect(&message, now, rng))
 }
 
 /// Returns the times at which `x` is reminded and declared dead, in milliseconds from now.
@@ -29,7 +30,8 @@ fn reminders_and_verdict(fixture: &mut Fixture) -> (Vec<u128>, u128) {
     while fixture.state("x") == Some((S, 5)) {
         fixture.now = fixture.table.due().max(fixture.now);
         let decision = fixture.table.on_time(fixture.now, &mut fixture.rng).unwrap();
-        if let Some((_, RUN, Message::Suspect(_))) = fixture.table.apply(decision, fixture.now).tell {
+        let effects = fixture.table.apply(decision, fixture.now);
+        if let Some((_, RUN, Message::Suspect(_))) = effects.tell {
             reminders.push((fixture.now - start).as_millis());
         }
     }
@@ -72,7 +74,10 @@ fn suspect_becomes_unreachable_once_an_accuser_finds_it_silent() {
     assert!(!is_unreachable(&fixture));
     assert_eq!(effects(found_silent_by_another(&mut fixture)), ["suspected silent"]);
     assert!(is_unreachable(&fixture));
-    // Without `early_verdicts`, an unreachable host is an ordinary suspect.
+}
+
+#[test]
+fn unreachable_host_is_an_ordinary_suspect_without_early_verdicts() {
     let mut fixture = Fixture::with_x_and(Config { early_verdicts: false, ..trusting_config() });
     assert_eq!(effects(fixture.accuse(SILENT)), ["suspected no_answer"]);
     assert!(!is_unreachable(&fixture));
