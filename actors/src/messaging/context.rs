@@ -13,15 +13,19 @@ use crate::messaging::transfers::Transfers;
 use crate::public_types::SendError;
 use crate::runtime::Core;
 
-/// What a sender needs. Each `Peer` and each shared map holds this context.
+/// The state that is needed to send messages. Each `Peer` and each shared map holds this context.
 pub(crate) struct MessagingNode {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,
     /// The links to peers, which carry user messages over streams.
     pub(crate) links: Links,
+    /// The tasks that forward the messages of `Recipient`s to their remote destinations.
     pub(crate) relays: Arc<Relays>,
+    /// The local actors that have an address.
     pub(crate) exposed: Arc<ExposedActors>,
+    /// The addresses whose end the application waits for.
     pub(crate) watched: WatchedAddresses,
+    /// The uploads and other outgoing transfers for which a leave waits.
     pub(crate) transfers: Arc<Transfers>,
     /// Counts this node's own broadcasts that are queued for gossip. Each of them holds a clone of this `Arc`.
     pub(crate) broadcasts: Arc<()>,
@@ -47,7 +51,7 @@ impl MessagingNode {
     /// Returns [`SendError`] if the peer is gone, or if this node is leaving or has stopped.
     #[inline]
     pub(crate) fn link_to(&self, peer: &NodeId) -> Result<Arc<Link>, SendError> {
-        let (link, is_new) = self.links.to(&self.core, peer)?;
+        let (link, is_new) = self.links.get_or_create(&self.core, peer)?;
         if is_new {
             let start = ToTransport::Link { peer: peer.clone() };
             self.shared.mailboxes.transport.push_unbounded(start).map_err(|_| SendError::Stopped)?;

@@ -1,4 +1,6 @@
 //! Queues messages and requests on the link to a peer, and waits for their results.
+//!
+//! A link is the reliable channel to one peer, and its lanes are the priority classes of the messages.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -35,9 +37,10 @@ impl MessagingNode {
         &self,
         peer: &NodeId,
         request: &M,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<M::Result, AskError> {
-        self.ask_encoded::<M>(peer, peer_message::encode(request).map_err(AskError::Send)?, within).await
+        let request = peer_message::encode(request).map_err(AskError::Send)?;
+        self.ask_encoded::<M>(peer, request, timeout).await
     }
 
     /// Sends an already encoded request to a peer's default handler, and waits for the response. This lets
@@ -46,83 +49,90 @@ impl MessagingNode {
         &self,
         peer: &NodeId,
         request: Bytes,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<M::Result, AskError> {
-        let (handler, until) = (HandlerName { kind: M::KIND, number: 0 }, after(within).into());
+        let handler = HandlerName::of(M::KIND);
+        let deadline = after(timeout).into();
         let response = self
-            .queue_request::<M>(peer, handler, request.into(), (until, WhenFull::Fail), None)
+            .queue_request::<M>(peer, handler, request.into(), deadline, WhenFull::Fail, None)
             .map_err(AskError::Send)?;
-        self.response::<M>(response, until).await
+        self.response::<M>(response, deadline).await
     }
 
+    /// Queues an encoded request. Pass the result to [`response`](Self::response).
     pub(crate) fn queue_request<M: PeerMessage>(
         &self,
         peer: &NodeId,
         handler: HandlerName<'static>,
         bytes: MessageBytes,
-        (until, when_full): (Instant, WhenFull),
+        deadline: Instant,
+        when_full: WhenFull,
         trace: Option<TraceContext>,
     ) -> Result<Response, SendError> {
         let lane = self.lane_for(peer, handler, M::LANE, bytes.len())?;
         let link = self.link_to(peer)?;
+
         let (reply, response) = oneshot::channel();
         let request = OutboundMessage {
             trace: trace.map(Box::new),
-            what: MessageKind::Ask(handler, until.into_std()),
-            of: Some(MessageType::find::<M>),
+            what: MessageKind::Ask(handler, deadline.into_std()),
+            find_type: Some(MessageType::find::<M>),
             bytes,
             report: DeliveryReport::Ask(Some(reply)),
-            paused: None,
+            paused_since: None,
             when_full,
         };
-        link.send(&self.core, lane, request).map_err(|(error, _)| error)?;
+        link.send(&self.core, lane, request).map_err(|(error, _report)| error)?;
         Ok(response)
     }
 
+    /// Waits for the response to a queued request, and decodes it.
     pub(crate) async fn response<M: PeerMessage>(
         &self,
         response: Response,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<M::Result, AskError> {
-        let response = self.core.timers.response_until(until, response).await.ok_or(AskError::Timeout)?;
-        let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.core.stopped))))?;
-        peer_message::decode_result::<M>(&bytes)
+        match self.core.timers.response_until(deadline, response).await {
+            Some(Ok(Ok(bytes))) => peer_message::decode_result::<M>(&bytes),
+            Some(Ok(Err(error))) => Err(error),
+            Some(Err(_channel_closed)) => Err(AskError::NotSent(lost(&self.core.stopped))),
+            None => Err(AskError::Timeout),
+        }
     }
 
-    /// Calls `queue` until it no longer returns [`SendError::Full`], in turn with the other senders that wait.
+    /// Calls `try_queue` until it no longer returns [`SendError::Full`], in turn with the other senders that wait.
     pub(crate) async fn queue_in_turn<T>(
         &self,
         peer: &NodeId,
         handler: HandlerName<'static>,
-        mut queue: impl FnMut() -> Result<T, SendError>,
+        mut try_queue: impl FnMut() -> Result<T, SendError>,
     ) -> Result<T, SendError> {
         let link = self.link_to(peer)?;
         if !link.waiters.has_line(&self.core, handler) {
-            match queue() {
+            match try_queue() {
                 Err(SendError::Full) => {}
-                queued => return queued,
+                result => return result,
             }
         }
 
         // Boxing keeps the future small for the senders that need not wait.
-        let wait = Box::pin(async {
-            let turn = link.waiters.turn(&self.core, handler).await;
+        let wait_in_line = Box::pin(async {
+            let turn = link.waiters.wait_for_turn(&self.core, handler).await;
             loop {
-                // These futures see all notifications from their creation onwards.
-                let room = pin!(link.room.notified());
-                let room_in_budget = pin!(self.links.budget.room.notified());
-                match queue() {
+                // These futures see all notifications from their creation onwards, so they precede the attempt.
+                let freed_in_link = pin!(link.capacity_freed.notified());
+                let freed_in_budget = pin!(self.links.budget.capacity_freed.notified());
+                match try_queue() {
                     Err(SendError::Full) => turn.found_queue_full(),
-                    queued => return queued,
+                    result => return result,
                 }
-                let _ = self
-                    .core
-                    .timers
-                    .timeout_at(after(RETRY_INTERVAL).into(), select(room, room_in_budget))
-                    .await;
+
+                let retry_at = after(RETRY_INTERVAL).into();
+                let capacity_freed = select(freed_in_link, freed_in_budget);
+                let _ = self.core.timers.timeout_at(retry_at, capacity_freed).await;
             }
         });
-        wait.await
+        wait_in_line.await
     }
 
     /// Checks that a message of `len` bytes can be sent to `handler`, and returns the lane for it.
@@ -141,15 +151,16 @@ impl MessagingNode {
             return Err(error);
         }
         if handler.number > 0 && handler.kind.len() > MAX_NUMBERED_KIND {
-            let why = format!("KIND too long for a numbered handler (max {MAX_NUMBERED_KIND} bytes)");
-            return Err(SendError::Encode(why));
+            let reason = format!("KIND too long for a numbered handler (max {MAX_NUMBERED_KIND} bytes)");
+            return Err(SendError::Encode(reason));
         }
         let max = self.shared.max_message();
         if len > max {
             return Err(SendError::TooLarge { len, max });
         }
 
-        Ok(if len > Limits::of(&self.core.config).over(Carrier::Main) { Lane::Bulk } else { lane })
+        let max_on_main_connection = Limits::of(&self.core.config).over(Carrier::Main);
+        Ok(if len > max_on_main_connection { Lane::Bulk } else { lane })
     }
 }
 

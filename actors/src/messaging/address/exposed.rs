@@ -17,7 +17,9 @@ use crate::public_types::address::Address;
 #[must_use = "the address ends when this guard is dropped; keep the guard in a variable or a field"]
 pub struct Exposed<M> {
     node: Arc<MessagingNode>,
+    /// The random number of the actor's handler.
     number: u64,
+    /// Keeps that handler registered.
     _serving: Subscription,
     message: PhantomData<fn(M)>,
 }

@@ -31,16 +31,19 @@ impl<M: PeerMessage<Result = ()>> Remote<M> {
     /// Returns [`Stopped`] if the node has stopped.
     pub fn recipient(&self) -> Result<Recipient<M>, Stopped> {
         let node = &self.peer.node;
-        node.relays.recipient(&node.shared, ToAddress(self.clone()))
+        node.relays.recipient(&node.shared, ToAddress { remote: self.clone() })
     }
 }
 
-struct ToAddress<M>(Remote<M>);
+/// Sends the messages of a `Recipient` to an address.
+struct ToAddress<M> {
+    remote: Remote<M>,
+}
 
 impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToAddress<M> {
     /// Each address has its own relay, because a relay scans all of its mailboxes.
     fn destination(&self) -> String {
-        let peer = &self.0.peer;
+        let peer = &self.remote.peer;
         format!("address {} {} {}", peer.number, peer.id().run(), peer.name())
     }
 
@@ -49,13 +52,16 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToAddress<M> {
     }
 
     fn forward(&mut self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
-        let remote = self.0.clone();
+        let remote = self.remote.clone();
         Some(Box::pin(async move {
+            let queuing = pin!(queue_within_link_window(&remote, &msg, sent_at));
+            let queued = CatchPanic(queuing).await;
+
             // A panic in the application's `Serialize` is reported as the loss of this message.
-            let queued = CatchPanic(pin!(queue(&remote, &msg, sent_at))).await;
-            if let Err(why) = queued.unwrap_or_else(|panic| Err(SendError::Encode(panic))) {
-                remote.peer.node.core.counters.drop(DropReason::Undelivered);
-                losses::message(&remote.peer.node.core, remote.peer.id(), M::KIND, &why);
+            if let Err(error) = queued.unwrap_or_else(|panic| Err(SendError::Encode(panic))) {
+                let core = &remote.peer.node.core;
+                core.counters.drop(DropReason::Undelivered);
+                losses::log_lost_via_recipient(core, remote.peer.id(), M::KIND, &error);
             } else if let Some(reply) = reply {
                 let _ = reply.send(());
             }
@@ -64,9 +70,14 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToAddress<M> {
 }
 
 /// Waits for capacity only for a limited time, because a stuck actor must not make the mailbox grow forever.
-async fn queue<M: PeerMessage>(remote: &Remote<M>, msg: &M, sent_at: Instant) -> Result<Sent, SendError> {
-    let time_left = remote.peer.node.core.config.link_window.saturating_sub(now() - sent_at);
-    let queuing = remote.send_wait(msg);
+async fn queue_within_link_window<M: PeerMessage>(
+    remote: &Remote<M>,
+    message: &M,
+    sent_at: Instant,
+) -> Result<Sent, SendError> {
+    let link_window = remote.peer.node.core.config.link_window;
+    let time_left = link_window.saturating_sub(now() - sent_at);
+    let queuing = remote.send_wait(message);
 
     // Even an expired timer can take a millisecond, which would limit the rate of the drops.
     let queued =

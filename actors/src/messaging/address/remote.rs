@@ -18,7 +18,8 @@ use crate::runtime::{after, now};
 /// The time for which calls wait for an unknown node. An address can arrive before the gossip about its node.
 const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Another instance with the same name proves nothing about a peer, because either instance may be the newer one.
+/// Returns whether `id` has this node's name, or is in the member list. If the list only has another instance with the
+/// same name, `id` is still unknown, because either instance may be the newer one.
 fn is_known(view: &View, id: &NodeId) -> bool {
     id.name() == view.local().name() || view.get(id.name()).is_some_and(|member| member.id == *id)
 }
@@ -33,14 +34,14 @@ fn is_known(view: &View, id: &NodeId) -> bool {
 /// 3 s after `resolve`.
 pub struct Remote<M> {
     pub(super) peer: Peer,
-    /// Set if the actor's node was unknown when the address was resolved.
+    /// The time until which calls wait for the actor's node. Set if that node was unknown when the address was resolved.
     waits_until: Option<Instant>,
     message: PhantomData<fn(M)>,
 }
 
 impl<M: PeerMessage> Remote<M> {
     pub(crate) fn new(node: Arc<MessagingNode>, address: &Address<M>) -> Self {
-        // The wildcard is never a member.
+        // An invalid address gets the wildcard ID, which is never a member, so all calls fail.
         let (id, number) = address.parse().unwrap_or_else(|| (NodeId::anybody(), 0));
         let may_appear = !id.is_anybody() && !is_known(&node.core.view.borrow(), &id);
 
@@ -51,30 +52,30 @@ impl<M: PeerMessage> Remote<M> {
         }
     }
 
-    /// Sends a request, and waits for the response until the timeout `within` expires.
+    /// Sends a request, and waits for the response until `timeout` expires.
     ///
     /// # Errors
     /// Returns the same errors as [`Peer::ask`].
-    pub async fn ask(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
-        let waited = self.wait_for_node(within).await;
-        self.peer.ask(msg, within.saturating_sub(waited)).await
+    pub async fn ask(&self, message: &M, timeout: Duration) -> Result<M::Result, AskError> {
+        let time_waited = self.wait_for_node(timeout).await;
+        self.peer.ask(message, timeout.saturating_sub(time_waited)).await
     }
 
     /// Queues a one-way message. This method never waits.
     ///
     /// # Errors
     /// Returns the same errors as [`Peer::send`].
-    pub fn send(&self, msg: &M) -> Result<Sent, SendError> {
-        self.peer.send(msg)
+    pub fn send(&self, message: &M) -> Result<Sent, SendError> {
+        self.peer.send(message)
     }
 
     /// Queues a one-way message, and waits for capacity if the queue is full.
     ///
     /// # Errors
     /// Returns the same errors as [`Peer::send_wait`].
-    pub async fn send_wait(&self, msg: &M) -> Result<Sent, SendError> {
+    pub async fn send_wait(&self, message: &M) -> Result<Sent, SendError> {
         self.wait_for_node(UNKNOWN_NODE_TIMEOUT).await;
-        self.peer.send_wait(msg).await
+        self.peer.send_wait(message).await
     }
 
     /// Waits until the address has ended, or until this node cannot reach it because this node has left or stopped.
@@ -96,14 +97,18 @@ impl<M: PeerMessage> Remote<M> {
 
     /// Waits for at most `timeout` until the actor's node is known. Returns the time that has passed.
     async fn wait_for_node(&self, timeout: Duration) -> Duration {
-        let Some(until) = self.waits_until.filter(|until| now() < *until) else { return Duration::ZERO };
-        let node = &self.peer.node;
-        let start = now();
+        let Some(waits_until) = self.waits_until else { return Duration::ZERO };
+        if now() >= waits_until {
+            return Duration::ZERO;
+        }
 
-        let mut views = node.core.view.follow();
-        let known = views.until(|view| is_known(view, self.peer.id()));
+        let core = &self.peer.node.core;
+        let start = now();
+        let mut views = core.view.follow();
+        let node_is_known = views.until(|view| is_known(view, self.peer.id()));
+        let deadline = waits_until.min(after(timeout));
         // Boxing keeps the future small for the calls that need not wait.
-        let _ = Box::pin(node.core.timers.timeout_at(until.min(after(timeout)).into(), known)).await;
+        let _ = Box::pin(core.timers.timeout_at(deadline.into(), node_is_known)).await;
         now() - start
     }
 }

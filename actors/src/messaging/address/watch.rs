@@ -1,4 +1,5 @@
-//! Detects the end of an address by polling its node, with one task for each node.
+//! Detects the end of an address by polling its node, with one task for each node. An address is a node and a handler
+//! number, and it ends when its actor stops or is no longer exposed.
 //!
 //! The polled node keeps no state for its watchers. Notifications would not be quicker, because actix reveals
 //! that an actor has stopped only through `Recipient::connected`, which also needs polling.
@@ -26,7 +27,10 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of addresses in one poll. This limits the traffic to one peer to about 150 kB/s.
 const MAX_POLLED: usize = 4096;
 
-/// Requests those of the handler numbers whose addresses have ended.
+/// The bytes that a poll may need for each address. An encoded number has nine bytes.
+const BYTES_PER_ADDRESS: usize = 10;
+
+/// A poll with a list of handler numbers. The response lists the numbers whose addresses have ended.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Vec<u64>")]
 pub(crate) struct FindEnded(Vec<u64>);
@@ -39,7 +43,8 @@ impl PeerMessage for FindEnded {
 
 impl FindEnded {
     pub(crate) fn answer(self, exposed: &ExposedActors) -> Vec<u64> {
-        self.0.into_iter().take(MAX_POLLED).filter(|number| exposed.has_ended(*number)).collect()
+        let Self(numbers) = self;
+        numbers.into_iter().take(MAX_POLLED).filter(|number| exposed.has_ended(*number)).collect()
     }
 }
 
@@ -50,7 +55,7 @@ pub(super) async fn ended(target: &Peer) {
     }
 
     // The guard comes first, so that it is dropped after the channel.
-    let _cleanup = RemoveIfUnwatched(target);
+    let _cleanup = RemoveIfUnwatched { target };
     let mut channel = subscribe(target);
     let mut closing = target.node.core.closing.follow();
     tokio::select! {
@@ -64,17 +69,22 @@ pub(super) async fn ended(target: &Peer) {
 fn subscribe(target: &Peer) -> watch::Receiver<()> {
     let mut watched = lock(&target.node.watched);
     let addresses = watched.entry(target.id().clone()).or_insert_with(|| {
-        start_polling(Peer::new(target.id().clone(), target.node.clone()));
+        // This is the first watched address of that node. The polls go to the node's default handler.
+        let peer = Peer::new(target.id().clone(), target.node.clone());
+        start_polling(peer);
         SortedMap::new()
     });
     addresses.entry(target.number).or_default().subscribe()
 }
 
-struct RemoveIfUnwatched<'a>(&'a Peer);
+/// A guard that removes an address from the polls once its last watcher is gone.
+struct RemoveIfUnwatched<'a> {
+    target: &'a Peer,
+}
 
 impl Drop for RemoveIfUnwatched<'_> {
     fn drop(&mut self) {
-        let Self(target) = self;
+        let target = self.target;
         if let Some(addresses) = lock(&target.node.watched).get_mut(target.id())
             && addresses.get(&target.number).is_some_and(watch::Sender::is_closed)
         {
@@ -83,10 +93,13 @@ impl Drop for RemoveIfUnwatched<'_> {
     }
 }
 
+/// Starts the polling task on this node's thread.
 fn start_polling(peer: Peer) {
     let node = peer.node.clone();
-    let task = Restarts::new(&node.core, "ended").run_send_task(move || Box::pin(poll(peer.clone())));
-    // Each watcher notices by itself that the node has stopped.
+    let restarts = Restarts::new(&node.core, "ended");
+    let task = restarts.run_send_task(move || Box::pin(poll(peer.clone())));
+
+    // This fails only if the node has stopped, which each watcher notices by itself.
     let _ = node.shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task)));
 }
 
@@ -119,12 +132,15 @@ async fn poll(peer: Peer) {
 /// Returns the watched numbers that follow `last_polled`, and wraps around. If there are none, removes the peer's
 /// entry, so that the next watcher starts a new task.
 fn next_batch(peer: &Peer, last_polled: &mut u64) -> Option<Vec<u64>> {
-    // A poll must also fit a low `max_message_size`. An encoded number has nine bytes.
-    let max = MAX_POLLED.min(peer.max_message() / 10).max(1);
+    // A poll must also fit a low `max_message_size`.
+    let max_count = (peer.max_message() / BYTES_PER_ADDRESS).clamp(1, MAX_POLLED);
+
     let mut watched = lock(&peer.node.watched);
     let addresses = watched.get(peer.id())?;
-    let in_turn = addresses.iter_from(&(*last_polled + 1)).chain(addresses.iter());
-    let numbers: Vec<_> = in_turn.map(|(number, _)| *number).take(max.min(addresses.len())).collect();
+    let count = max_count.min(addresses.len());
+    let first_number = *last_polled + 1;
+    let wrapping = addresses.iter_from(&first_number).chain(addresses.iter());
+    let numbers: Vec<_> = wrapping.map(|(number, _)| *number).take(count).collect();
 
     let Some(last) = numbers.last() else {
         watched.remove(peer.id());
@@ -134,9 +150,9 @@ fn next_batch(peer: &Peer, last_polled: &mut u64) -> Option<Vec<u64>> {
     Some(numbers)
 }
 
-/// Unlike `Peer::ask`, this does not report a full queue as a loss, because the poll is repeated.
+/// Sends one poll. Unlike `Peer::ask`, this does not report a full queue as a loss, because the poll is repeated.
 async fn find_ended(peer: &Peer, numbers: Vec<u64>) -> Result<Vec<u64>, AskError> {
-    let until = after(POLL_TIMEOUT).into();
-    let response = peer.begin_ask(&FindEnded(numbers), until)?;
-    peer.node.response::<FindEnded>(response, until).await
+    let deadline = after(POLL_TIMEOUT).into();
+    let response = peer.begin_ask(&FindEnded(numbers), deadline)?;
+    peer.node.response::<FindEnded>(response, deadline).await
 }

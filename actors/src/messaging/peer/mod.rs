@@ -1,4 +1,6 @@
 //! The handle for sending messages, requests, uploads and datagrams to another member.
+//!
+//! Reliable messages and requests are queued on the peer's [`Link`], the ordered channel that outlives TCP connections.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -42,18 +44,20 @@ pub struct Peer {
     /// The ID of the remote handler that receives the messages. A peer can register several handlers for one
     /// message type under different IDs. ID 0 selects the default handler.
     pub(super) number: u64,
-    datagrams: bool,
+    /// False for a numbered handler, whose casts travel over the link.
+    uses_datagrams: bool,
     /// False for the library's one-way messages, whose losses it repairs or reports elsewhere.
     logs_losses: bool,
     pub(super) trace: TraceSource,
     pub(crate) node: Arc<MessagingNode>,
     /// The link of the first one-way message. Finding it again would cost a lock that all peers share.
-    link: OnceLock<Arc<Link>>,
+    cached_link: OnceLock<Arc<Link>>,
 }
 
 /// The source of the trace context that is attached to messages sent to a peer.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum TraceSource {
+    /// The node's trace hook provides the context of the current span.
     Hook,
     Fixed(Option<TraceContext>),
 }
@@ -66,14 +70,23 @@ impl std::fmt::Debug for Peer {
 
 impl Peer {
     pub(crate) fn new(id: NodeId, node: Arc<MessagingNode>) -> Self {
-        let link = OnceLock::new();
-        Self { id, number: 0, datagrams: true, logs_losses: true, trace: TraceSource::Hook, node, link }
+        Self {
+            id,
+            number: 0,
+            uses_datagrams: true,
+            logs_losses: true,
+            trace: TraceSource::Hook,
+            node,
+            cached_link: OnceLock::new(),
+        }
     }
 
+    /// Returns a handle that sends to the peer's handlers with the ID `number`.
     pub(crate) fn into_numbered(self, number: u64) -> Self {
-        Self { number, datagrams: false, ..self }
+        Self { number, uses_datagrams: false, ..self }
     }
 
+    /// Returns a handle that does not log the losses of its one-way messages.
     pub(crate) fn into_unlogged(self) -> Self {
         Self { logs_losses: false, ..self }
     }
@@ -98,7 +111,8 @@ impl Peer {
     /// Returns the name that identifies the peer's handler for messages of the given `kind`.
     pub(crate) fn handler(&self, kind: &'static str) -> HandlerName<'static> {
         // Handlers of untyped bytes are not numbered.
-        HandlerName { kind, number: if kind.is_empty() { 0 } else { self.number } }
+        let number = if kind.is_empty() { 0 } else { self.number };
+        HandlerName { kind, number }
     }
 
     /// Returns the member's name and instance. A restarted node is a new instance, and needs a new `Peer`.
@@ -132,12 +146,14 @@ impl Peer {
     pub fn cast_bytes(&self, bytes: Bytes) -> Result<(), SendError> {
         match self.send_datagram(None, &bytes) {
             Err(SendError::TooLarge { .. }) => {
+                // The bytes may exceed the path MTU. Use the link, unless they do not fit into any packet.
                 let shared = &self.node.shared;
-                let (target, _) = self.target()?;
+                let (target, _) = self.datagram_target()?;
                 shared.datagrams.check(&target, "", bytes.len(), shared.longest_datagram())?;
-                self.send_bytes(bytes).map(drop)
+                self.send_bytes(bytes)?;
+                Ok(())
             }
-            sent => sent,
+            result => result,
         }
     }
 
@@ -158,36 +174,55 @@ impl Peer {
     /// - [`SendError::Full`] if the send queue is full.
     /// - [`SendError::Stopped`] if the node has stopped.
     #[doc(alias = "datagram", alias = "udp")]
-    pub fn cast<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
-        peer_message::encode_in(msg, |bytes| {
-            match self.send_datagram(Some(&MessageType::of::<M>()), bytes) {
-                Err(SendError::TooLarge { .. }) => self.queue::<M>(Bytes::copy_from_slice(bytes)).map(drop),
-                sent => sent,
-            }
-        })?
+    pub fn cast<M: PeerMessage>(&self, message: &M) -> Result<(), SendError> {
+        peer_message::encode_in(message, |bytes| self.cast_encoded::<M>(bytes))?
     }
 
-    fn send_datagram(&self, of: Option<&MessageType>, bytes: &[u8]) -> Result<(), SendError> {
-        if !self.datagrams {
+    /// Sends an encoded message in a datagram, or over the link if it is too large for a datagram.
+    #[inline]
+    fn cast_encoded<M: PeerMessage>(&self, bytes: &[u8]) -> Result<(), SendError> {
+        let message_type = MessageType::of::<M>();
+        match self.send_datagram(Some(&message_type), bytes) {
+            Err(SendError::TooLarge { .. }) => {
+                self.queue::<M>(Bytes::copy_from_slice(bytes))?;
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Queues a datagram. `message_type` is `None` for untyped bytes. The error `TooLarge` means that the caller must
+    /// use the link instead.
+    fn send_datagram(&self, message_type: Option<&MessageType>, bytes: &[u8]) -> Result<(), SendError> {
+        if !self.uses_datagrams {
             return Err(SendError::TooLarge { len: bytes.len(), max: 0 });
         }
 
         let shared = &self.node.shared;
-        let kind = of.map_or("", MessageType::kind);
+        let kind = message_type.map_or("", MessageType::kind);
         shared.check_kind(kind)?;
-        let (target, member) = self.target()?;
-        let tagged = of.and_then(MessageType::tagged_kind).filter(|_| shared.both_have_version_4(&member));
-        shared.datagrams.push(&target, tagged.unwrap_or(kind), bytes, shared.max_broadcast.load(Relaxed))
+        let (target, member) = self.datagram_target()?;
+
+        // From version 4 of the wire protocol, the KIND is tagged with a fingerprint of the type.
+        let wire_kind = match message_type.and_then(MessageType::tagged_kind) {
+            Some(tagged_kind) if shared.both_have_version_4(&member) => tagged_kind,
+            _ => kind,
+        };
+        let max_size = shared.max_broadcast.load(Relaxed);
+        shared.datagrams.push(&target, wire_kind, bytes, max_size)
     }
 
-    fn target(&self) -> Result<(Target, Arc<Member>), SendError> {
-        let node = &self.node;
-        let member = self.member().ok_or_else(|| gone(&node.core))?;
+    /// Returns the destination for the peer's datagrams, and the peer's current record.
+    fn datagram_target(&self) -> Result<(Target, Arc<Member>), SendError> {
+        let core = &self.node.core;
+        let member = self.member().ok_or_else(|| missing_member_error(core))?;
         let addr = member.addr;
-        if !node.core.config.allows(addr.ip()) {
+        if !core.config.allows(addr.ip()) {
             return Err(SendError::NotAllowed(addr));
         }
-        Ok((Target { addr, id: Some(self.id.clone()), run: self.id.run() }, member))
+
+        let target = Target { addr, id: Some(self.id.clone()), run: self.id.run() };
+        Ok((target, member))
     }
 
     /// Queues a one-way message for the peer's [handler](crate::Cluster::serve). This method never blocks.
@@ -216,8 +251,9 @@ impl Peer {
     /// - [`SendError::Full`] if the queue for this peer is full. [`send_wait`](Self::send_wait) waits for
     ///   capacity instead.
     /// - [`SendError::Stopped`] if the node has stopped.
-    pub fn send<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
-        self.queue_typed::<M>(peer_message::encode_message(msg)?, WhenFull::Fail)
+    pub fn send<M: PeerMessage>(&self, message: &M) -> Result<Sent, SendError> {
+        let bytes = peer_message::encode_message(message)?;
+        self.queue_typed::<M>(bytes, WhenFull::Fail)
     }
 
     /// Queues a one-way message like [`send`](Self::send), but waits for capacity if the queue is full.
@@ -227,13 +263,13 @@ impl Peer {
     ///
     /// # Errors
     /// Returns the same errors as [`send`](Self::send), except [`SendError::Full`].
-    pub async fn send_wait<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
-        let bytes = peer_message::encode_message(msg)?;
-        let queue = || self.queue_typed::<M>(bytes.clone(), WhenFull::Wait);
-        self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue).await
+    pub async fn send_wait<M: PeerMessage>(&self, message: &M) -> Result<Sent, SendError> {
+        let bytes = peer_message::encode_message(message)?;
+        let try_queue = || self.queue_typed::<M>(bytes.clone(), WhenFull::Wait);
+        self.node.queue_in_turn(&self.id, self.handler(M::KIND), try_queue).await
     }
 
-    /// Sends a request to the peer's handler, and waits for the response until the timeout `within` expires.
+    /// Sends a request to the peer's handler, and waits for the response until `timeout` expires.
     ///
     /// The request is handled at most once, and is never retried automatically. If the call fails,
     /// [`AskError::is_outcome_unknown`] reports whether the handler may have run.
@@ -262,33 +298,48 @@ impl Peer {
     /// - [`AskError::HandlerGone`] if the handler stopped or panicked.
     /// - [`AskError::Reply`] if the response could not be encoded or decoded.
     #[doc(alias = "request", alias = "rpc")]
-    pub async fn ask<M: PeerMessage>(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
-        let until = Instant::from_std(after(within));
-        let report = |error: &AskError| self.report_failed(M::KIND, within, error);
-        let response = self.begin_ask(msg, until).inspect_err(report)?;
-        self.node.response::<M>(response, until).await.inspect_err(report)
+    pub async fn ask<M: PeerMessage>(&self, message: &M, timeout: Duration) -> Result<M::Result, AskError> {
+        let deadline = Instant::from_std(after(timeout));
+        let report_failure = |error: &AskError| self.report_failed_request(M::KIND, timeout, error);
+        let response = self.begin_ask(message, deadline).inspect_err(report_failure)?;
+        self.node.response::<M>(response, deadline).await.inspect_err(report_failure)
     }
 
+    /// Logs a request that could not be queued, or records a timeout for the link's overload detection.
     #[cold]
-    fn report_failed(&self, kind: &'static str, timeout: Duration, error: &AskError) {
-        match (error, self.node.links.get(&self.id)) {
-            (AskError::Send(error), _) => losses::report_refused(&self.node.core, &self.id, kind, error),
-            (AskError::Timeout, Some(link)) => link.note_timeout(self.handler(kind), timeout),
+    fn report_failed_request(&self, kind: &'static str, timeout: Duration, error: &AskError) {
+        match error {
+            AskError::Send(error) => self.report_refused(kind, error),
+            AskError::Timeout => {
+                if let Some(link) = self.node.links.get(&self.id) {
+                    link.note_timeout(self.handler(kind), timeout);
+                }
+            }
             _ => {}
         }
     }
 
+    /// Counts and logs a message that could not be queued, if a limit is the cause.
+    #[cold]
+    fn report_refused(&self, kind: &'static str, error: &SendError) {
+        losses::report_refused(&self.node.core, &self.id, kind, error);
+    }
+
     /// Encodes and queues a request.
     #[inline]
-    pub(crate) fn begin_ask<M: PeerMessage>(&self, msg: &M, until: Instant) -> Result<Response, AskError> {
-        let bytes = peer_message::encode_message(msg).map_err(AskError::Send)?;
-        self.queue_request::<M>(bytes, until, WhenFull::Fail).map_err(AskError::Send)
+    pub(crate) fn begin_ask<M: PeerMessage>(
+        &self,
+        message: &M,
+        deadline: Instant,
+    ) -> Result<Response, AskError> {
+        let bytes = peer_message::encode_message(message).map_err(AskError::Send)?;
+        self.queue_request::<M>(bytes, deadline, WhenFull::Fail).map_err(AskError::Send)
     }
 
     /// Queues a request like [`ask`](Self::ask), but waits for capacity if the queue is full.
     ///
     /// The outer future completes when the request is queued, and returns a second future for the response.
-    /// Time spent waiting for capacity counts towards the timeout `within`. If the timeout expires during
+    /// Time spent waiting for capacity counts towards `timeout`. If the timeout expires during
     /// that wait, the outer future completes, and the response future fails with `NotSent::Never(Expired)`.
     ///
     /// Use this for bulk work, and `ask` otherwise. Like [`send_wait`](Self::send_wait), it fills only half
@@ -299,33 +350,37 @@ impl Peer {
     /// as [`ask`](Self::ask).
     pub async fn ask_wait<M: PeerMessage>(
         &self,
-        msg: &M,
-        within: Duration,
+        message: &M,
+        timeout: Duration,
     ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
-        let bytes = peer_message::encode_message(msg)?;
-        let until = Instant::from_std(after(within));
+        let bytes = peer_message::encode_message(message)?;
+        let deadline = Instant::from_std(after(timeout));
 
-        let queue = || {
+        let try_queue = || {
             // Once queued, even an expired request would have an unknown outcome.
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Err(SendError::Full);
             }
-            self.queue_request::<M>(bytes.clone(), until, WhenFull::Wait)
+            self.queue_request::<M>(bytes.clone(), deadline, WhenFull::Wait)
         };
-        let queued = self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue);
-        let response = self.node.core.timers.timeout_at(until, queued).await.ok().transpose();
-        let report_refused =
-            |error: &SendError| losses::report_refused(&self.node.core, &self.id, M::KIND, error);
-        let response = response.inspect_err(report_refused)?;
-        if response.is_none() {
-            report_refused(&SendError::Full);
-        }
+        let queuing = self.node.queue_in_turn(&self.id, self.handler(M::KIND), try_queue);
+        let response = match self.node.core.timers.timeout_at(deadline, queuing).await {
+            Ok(Ok(response)) => Some(response),
+            Ok(Err(error)) => {
+                self.report_refused(M::KIND, &error);
+                return Err(error);
+            }
+            Err(_elapsed) => {
+                self.report_refused(M::KIND, &SendError::Full);
+                None
+            }
+        };
 
         let peer = self.clone();
         Ok(async move {
             let response = response.ok_or(AskError::NotSent(NotSent::Never(Cause::Expired)))?;
-            let result = peer.node.response::<M>(response, until).await;
-            result.inspect_err(|error| peer.report_failed(M::KIND, within, error))
+            let result = peer.node.response::<M>(response, deadline).await;
+            result.inspect_err(|error| peer.report_failed_request(M::KIND, timeout, error))
         })
     }
 
@@ -333,31 +388,28 @@ impl Peer {
     pub(crate) fn request<M: PeerMessage>(
         &self,
         bytes: Result<Bytes, SendError>,
-        within: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
-        let until = Instant::from_std(after(within));
-        let asked = bytes.and_then(|bytes| self.queue_request::<M>(bytes.into(), until, WhenFull::Fail));
+        let deadline = Instant::from_std(after(timeout));
+        let queued = bytes.and_then(|bytes| self.queue_request::<M>(bytes.into(), deadline, WhenFull::Fail));
+
         let peer = self.clone();
         async move {
-            let report = |error: &AskError| peer.report_failed(M::KIND, within, error);
-            let response = asked.map_err(AskError::Send).inspect_err(report)?;
-            peer.node.response::<M>(response, until).await.inspect_err(report)
+            let report_failure = |error: &AskError| peer.report_failed_request(M::KIND, timeout, error);
+            let response = queued.map_err(AskError::Send).inspect_err(report_failure)?;
+            peer.node.response::<M>(response, deadline).await.inspect_err(report_failure)
         }
     }
 
     fn queue_request<M: PeerMessage>(
         &self,
         bytes: MessageBytes,
-        until: Instant,
+        deadline: Instant,
         when_full: WhenFull,
     ) -> Result<Response, SendError> {
-        self.node.queue_request::<M>(
-            &self.id,
-            self.handler(M::KIND),
-            bytes,
-            (until, when_full),
-            self.trace_context(),
-        )
+        let handler = self.handler(M::KIND);
+        let trace = self.trace_context();
+        self.node.queue_request::<M>(&self.id, handler, bytes, deadline, when_full, trace)
     }
 
     /// Sends untyped bytes over the link, like `SendReliable` in HashiCorp memberlist. Prefer
@@ -369,7 +421,7 @@ impl Peer {
     /// Returns the same errors as [`send`](Self::send).
     #[doc(alias = "SendReliable")]
     pub fn send_bytes(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        self.queue_reported("", Lane::Ordered, None, bytes.into(), WhenFull::Fail)
+        self.queue_with_outcome("", Lane::Ordered, None, bytes.into(), WhenFull::Fail)
     }
 
     /// Returns the size of the largest message or response that this node sends or accepts, in bytes; see
@@ -393,69 +445,85 @@ impl Peer {
         bytes: MessageBytes,
         when_full: WhenFull,
     ) -> Result<Sent, SendError> {
-        self.queue_reported(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes, when_full)
+        self.queue_with_outcome(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes, when_full)
     }
 
-    fn queue_reported(
+    /// Queues a one-way message, and returns a future for its delivery outcome. Untyped bytes have an empty `kind` and
+    /// no `find_type`.
+    fn queue_with_outcome(
         &self,
         kind: &'static str,
         lane: Lane,
-        of: Option<FindType>,
+        find_type: Option<FindType>,
         bytes: MessageBytes,
         when_full: WhenFull,
     ) -> Result<Sent, SendError> {
-        let (reply, report) = outcome::channel(&self.node.core.stopped);
-        let reply =
-            if self.logs_losses { DeliveryReport::One(reply) } else { DeliveryReport::Unlogged(reply) };
-        self.queue_one_way(kind, lane, of, bytes, reply, when_full).inspect_err(|error| {
-            if self.logs_losses && (when_full == WhenFull::Fail || *error != SendError::Full) {
-                losses::report_refused(&self.node.core, &self.id, kind, error);
+        let (sender, receiver) = outcome::channel(&self.node.core.stopped);
+        let report =
+            if self.logs_losses { DeliveryReport::One(sender) } else { DeliveryReport::Unlogged(sender) };
+
+        if let Err(error) = self.queue_one_way(kind, lane, find_type, bytes, report, when_full) {
+            let will_retry = when_full == WhenFull::Wait && error == SendError::Full;
+            if self.logs_losses && !will_retry {
+                self.report_refused(kind, &error);
             }
-        })?;
-        Ok(Sent(report))
+            return Err(error);
+        }
+        Ok(Sent(receiver))
     }
 
+    /// Queues a one-way message, whose delivery outcome goes to `report`.
     #[inline(always)]
     fn queue_one_way(
         &self,
         kind: &'static str,
         lane: Lane,
-        of: Option<FindType>,
+        find_type: Option<FindType>,
         bytes: MessageBytes,
         report: DeliveryReport,
         when_full: WhenFull,
     ) -> Result<(), SendError> {
         let handler = self.handler(kind);
         // Handlers of untyped bytes get no span.
-        let trace = of.and_then(|_| self.trace_context()).map(Box::new);
+        let trace = if find_type.is_some() { self.trace_context().map(Box::new) } else { None };
         let lane = self.node.lane_for(&self.id, handler, lane, bytes.len())?;
-        let found;
-        let link = match self.link.get() {
+
+        // Borrowing the cached link avoids changing its reference count.
+        let found_link;
+        let link = match self.cached_link.get() {
             Some(link) if self.node.links.is_current(link) => link,
             _ => {
-                found = self.find_link()?;
-                &found
+                found_link = self.find_link()?;
+                &found_link
             }
         };
 
-        let what = MessageKind::Tell(handler);
-        let outbound = OutboundMessage { what, of, bytes, report, trace, paused: None, when_full };
-        link.send(&self.node.core, lane, outbound).map_err(|(error, _)| error)
+        let outbound = OutboundMessage {
+            what: MessageKind::Tell(handler),
+            find_type,
+            bytes,
+            report,
+            trace,
+            paused_since: None,
+            when_full,
+        };
+        link.send(&self.node.core, lane, outbound).map_err(|(error, _report)| error)
     }
 
+    /// Looks up the peer's link, and caches it if it is the first.
     #[inline(never)]
     fn find_link(&self) -> Result<Arc<Link>, SendError> {
         let link = self.node.link_to(&self.id)?;
-        self.link.get_or_init(|| link.clone());
+        self.cached_link.get_or_init(|| link.clone());
         Ok(link)
     }
 
     /// Queues a one-way message for the peer without returning a future for the delivery result. A failed
     /// delivery is logged instead.
-    pub(super) fn forward<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
-        let bytes = peer_message::encode_message(msg)?;
-        let of: FindType = MessageType::find::<M>;
-        self.queue_one_way(M::KIND, M::LANE, Some(of), bytes, DeliveryReport::Log, WhenFull::Fail)
+    pub(super) fn forward<M: PeerMessage>(&self, message: &M) -> Result<(), SendError> {
+        let bytes = peer_message::encode_message(message)?;
+        let find_type: FindType = MessageType::find::<M>;
+        self.queue_one_way(M::KIND, M::LANE, Some(find_type), bytes, DeliveryReport::Log, WhenFull::Fail)
     }
 
     /// Pings the member and returns the round-trip time; see [`Cluster::ping`](crate::Cluster::ping).
@@ -464,12 +532,13 @@ impl Peer {
     /// Returns the same errors as [`Cluster::ping`](crate::Cluster::ping), or [`AskError::Send`] with
     /// [`SendError::Gone`] if the peer is no longer a member.
     pub async fn ping(&self) -> Result<Duration, AskError> {
-        let member = self.member().ok_or_else(|| AskError::Send(gone(&self.node.core)))?;
+        let member = self.member().ok_or_else(|| AskError::Send(missing_member_error(&self.node.core)))?;
         self.node.shared.ping(member.name(), member.addr).await
     }
 }
 
-fn gone(core: &Core) -> SendError {
+/// Returns the error for a call to a peer that is not a member.
+fn missing_member_error(core: &Core) -> SendError {
     if *core.closing.borrow() { SendError::Stopped } else { SendError::Gone }
 }
 

@@ -10,25 +10,30 @@ use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{SendError, Stopped};
 use crate::supervisor::catch;
 
-struct ToPeer(Peer);
+/// Sends the messages of a `Recipient` to a peer.
+struct ToPeer {
+    peer: Peer,
+}
 
 impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToPeer {
     fn destination(&self) -> String {
-        format!("peer {} {}", self.0.id().run(), self.0.name())
+        format!("peer {} {}", self.peer.id().run(), self.peer.name())
     }
 
     fn settings(&self) -> String {
-        format!("{} {:?}", self.0.number, self.0.trace)
+        format!("{} {:?}", self.peer.number, self.peer.trace)
     }
 
     fn forward(&mut self, message: Relayed<M>) -> Option<Waiting> {
-        let peer = &self.0;
+        let peer = &self.peer;
         // A panic in the application's `Serialize` is reported as the loss of this message.
-        let queued =
-            catch(|| peer.forward(&message.msg)).unwrap_or_else(|panic| Err(SendError::Encode(panic)));
-        if let Err(why) = queued {
+        let queued = match catch(|| peer.forward(&message.msg)) {
+            Ok(queued) => queued,
+            Err(panic) => Err(SendError::Encode(panic)),
+        };
+        if let Err(error) = queued {
             peer.node.core.counters.drop(DropReason::Undelivered);
-            losses::message(&peer.node.core, peer.id(), M::KIND, &why);
+            losses::log_lost_via_recipient(&peer.node.core, peer.id(), M::KIND, &error);
         }
 
         if let Some(reply) = message.reply {
@@ -52,6 +57,6 @@ impl Peer {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub fn recipient<M: PeerMessage<Result = ()> + Unpin>(&self) -> Result<Recipient<M>, Stopped> {
-        self.node.relays.recipient(&self.node.shared, ToPeer(self.clone()))
+        self.node.relays.recipient(&self.node.shared, ToPeer { peer: self.clone() })
     }
 }

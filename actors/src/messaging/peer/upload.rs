@@ -1,20 +1,32 @@
-//! Passes the body of an upload from the caller to the node.
+//! The caller's side of an upload, which is a message (the *head*) followed by a stream of bytes (the *body*).
+//!
+//! The caller's task reads the body, and passes it in pieces to the node's thread, which runs the connection.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::{Pin, pin};
 
 use bytes::Bytes;
 use futures_core::Stream;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Peer, gone};
+use super::{Peer, missing_member_error};
 use crate::context::actor_messages::{OutboundUpload, ToTransport};
 use crate::context::outcome::lost;
-use crate::messaging::send_queues::losses;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};
 use crate::public_types::{AskError, SendError, peer_message};
+
+/// The handler's encoded response, or the reason why the upload has failed.
+type UploadResult = Result<Bytes, AskError>;
+
+/// The caller's ends of the channels to the task that sends an upload.
+struct UploadChannels {
+    pieces: mpsc::Sender<BodyPiece>,
+    response: oneshot::Receiver<UploadResult>,
+}
 
 impl Peer {
     /// Streams a body of any length to the peer's [upload handler](crate::Cluster::serve_upload), and waits
@@ -46,64 +58,88 @@ impl Peer {
         self.upload_to(0, head, body).await
     }
 
+    /// Sends an upload to the peer's handler with the ID `number`.
     pub(crate) async fn upload_to<M: PeerMessage>(
         &self,
         number: u64,
         head: &M,
         body: impl Stream<Item = io::Result<Bytes>> + 'static,
     ) -> Result<M::Result, AskError> {
-        self.node.shared.check_kind(M::KIND).map_err(AskError::Send)?;
-        let head = peer_message::encode(head).map_err(AskError::Send)?;
-        let len = head.len();
-        let max = self.node.core.config.max_ordered_size;
-        if len > max {
-            let error = SendError::TooLarge { len, max };
-            losses::report_refused(&self.node.core, &self.id, M::KIND, &error);
-            return Err(AskError::Send(error));
-        }
-        self.member().ok_or_else(|| AskError::Send(gone(&self.node.core)))?;
+        let UploadChannels { pieces, mut response } =
+            self.start_upload(number, head).map_err(AskError::Send)?;
 
-        let (sender, pieces) = mpsc::channel(MAX_BUFFERED_CHUNKS);
-        let (reply, answer) = oneshot::channel();
-        let handler = HandlerName { kind: M::KIND, number };
-        let upload =
-            OutboundUpload { to: self.id.clone(), handler, of: MessageType::of::<M>(), head, pieces, reply };
-        let command = self.node.shared.mailboxes.transport.command(ToTransport::Upload(upload));
-        command.map_err(|refused| AskError::Send(refused.into()))?;
-
-        let mut answer = std::pin::pin!(answer);
-        let mut body = std::pin::pin!(body);
-        let mut rest = Bytes::new();
-        let mut open = Some(sender);
-        let response = loop {
-            let Some(sender) = &open else { break answer.await };
-            if rest.is_empty() {
-                let piece = tokio::select! {
-                    biased;
-                    response = &mut answer => break response,
-                    piece = std::future::poll_fn(|cx| body.as_mut().poll_next(cx)) => piece,
-                };
-                match piece {
-                    Some(Ok(bytes)) => rest = bytes,
-                    Some(Err(error)) => return Err(AskError::Body(error.to_string())),
-                    None => {
-                        let _ = sender.send(BodyPiece::End).await;
-                        open = None;
-                    }
-                }
-                continue;
-            }
-            let piece = rest.split_to(rest.len().min(MAX_CHUNK_BYTES));
-            tokio::select! {
-                biased;
-                response = &mut answer => break response,
-                sent = sender.send(BodyPiece::Bytes(piece)) => if sent.is_err() {
-                    open = None;
-                },
-            }
+        let body = pin!(body);
+        let Some(result) = forward_body(body, pieces, &mut response).await else {
+            return Err(AskError::NotSent(lost(&self.node.core.stopped)));
         };
-
-        let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.node.core.stopped))))?;
-        peer_message::decode_result::<M>(&bytes)
+        peer_message::decode_result::<M>(&result?)
     }
+
+    /// Encodes and checks the head, and asks the Transport actor to send the upload.
+    fn start_upload<M: PeerMessage>(&self, number: u64, head: &M) -> Result<UploadChannels, SendError> {
+        self.node.shared.check_kind(M::KIND)?;
+        let head = peer_message::encode(head)?;
+        let max_size = self.node.core.config.max_ordered_size;
+        if head.len() > max_size {
+            let error = SendError::TooLarge { len: head.len(), max: max_size };
+            self.report_refused(M::KIND, &error);
+            return Err(error);
+        }
+        if self.member().is_none() {
+            return Err(missing_member_error(&self.node.core));
+        }
+
+        let (piece_sender, piece_receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
+        let (reply, response) = oneshot::channel();
+        let upload = OutboundUpload {
+            to: self.id.clone(),
+            handler: HandlerName { kind: M::KIND, number },
+            of: MessageType::of::<M>(),
+            head,
+            pieces: piece_receiver,
+            reply,
+        };
+        self.node.shared.mailboxes.transport.command(ToTransport::Upload(upload))?;
+        Ok(UploadChannels { pieces: piece_sender, response })
+    }
+}
+
+/// Passes the body to `pieces` until the response arrives, which may be before the body ends. Returns `None` if the
+/// node has dropped the upload without a result.
+async fn forward_body(
+    mut body: Pin<&mut impl Stream<Item = io::Result<Bytes>>>,
+    pieces: mpsc::Sender<BodyPiece>,
+    response: &mut oneshot::Receiver<UploadResult>,
+) -> Option<UploadResult> {
+    let mut unsent = Bytes::new();
+    loop {
+        if unsent.is_empty() {
+            let next = tokio::select! {
+                biased;
+                result = &mut *response => return result.ok(),
+                next = poll_fn(|cx| body.as_mut().poll_next(cx)) => next,
+            };
+            match next {
+                Some(Ok(bytes)) => unsent = bytes,
+                Some(Err(error)) => return Some(Err(AskError::Body(error.to_string()))),
+                None => {
+                    let _ = pieces.send(BodyPiece::End).await;
+                    break;
+                }
+            }
+        } else {
+            let piece = unsent.split_to(unsent.len().min(MAX_CHUNK_BYTES));
+            let sent = tokio::select! {
+                biased;
+                result = &mut *response => return result.ok(),
+                sent = pieces.send(BodyPiece::Bytes(piece)) => sent,
+            };
+            if sent.is_err() {
+                break;
+            }
+        }
+    }
+
+    drop(pieces);
+    response.await.ok()
 }

@@ -1,4 +1,5 @@
-//! Messages for the PeerLink actor.
+//! Messages for the PeerLink actor, which establishes the connections to one peer. A [`Carrier`] identifies one of
+//! those connections: the main connection, or the bulk connection for large messages.
 
 use memberlist_protocol::link::Carrier;
 

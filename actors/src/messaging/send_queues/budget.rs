@@ -16,46 +16,58 @@ pub(crate) struct QueueBudget {
     /// Whether a reservation has failed since capacity was last released.
     has_waiters: AtomicBool,
     /// Notified when capacity may be available again.
-    pub(crate) room: Notify,
+    pub(crate) capacity_freed: Notify,
 }
 
 impl QueueBudget {
     pub(crate) fn new(max: usize) -> Self {
-        Self { used: 0.into(), max, has_waiters: false.into(), room: Notify::new() }
+        Self { used: 0.into(), max, has_waiters: false.into(), capacity_freed: Notify::new() }
     }
 
     pub(crate) fn used(&self) -> usize {
         self.used.load(Relaxed)
     }
 
-    /// Reserves `bytes`, and returns whether that succeeded. `of_link` is the usage of the message's link.
-    pub(super) fn take(&self, bytes: usize, of_link: Usage, when_full: WhenFull) -> bool {
-        let more = |total: usize| {
-            let fits = bytes == 0 || when_full.fits(self.max, Usage { total, ..of_link }, bytes);
+    /// Reserves `bytes`, and returns whether that succeeded. Near the limit, that depends on `link_usage`: the bytes
+    /// that the message's handler and KIND already have in their link's queue.
+    pub(super) fn try_reserve(&self, bytes: usize, link_usage: Usage, when_full: WhenFull) -> bool {
+        let add_if_it_fits = |total: usize| {
+            let usage = Usage { total, ..link_usage };
+            let fits = bytes == 0 || when_full.fits(self.max, usage, bytes);
             fits.then_some(total + bytes)
         };
-        if self.used.fetch_update(SeqCst, SeqCst, more).is_ok() {
+        if self.used.fetch_update(SeqCst, SeqCst, add_if_it_fits).is_ok() {
             return true;
         }
+
         // Set the flag and try again. If capacity is released after the flag is set, the waiters are
         // notified. If it was released earlier, the retry sees it.
         self.has_waiters.store(true, SeqCst);
-        self.used.fetch_update(SeqCst, SeqCst, more).is_ok()
+        self.used.fetch_update(SeqCst, SeqCst, add_if_it_fits).is_ok()
     }
 
     /// Reserves `bytes` if so little is used that any sender would get them. Returns whether it has done so.
     #[inline]
-    pub(super) fn take_if_ample(&self, bytes: usize) -> bool {
-        let more =
-            |total: usize| Some(total + bytes).filter(|total| *total <= WhenFull::Wait.common_part(self.max));
-        self.used.fetch_update(SeqCst, SeqCst, more).is_ok()
+    pub(super) fn try_reserve_if_ample(&self, bytes: usize) -> bool {
+        let add_if_ample = |total: usize| {
+            let new_total = total + bytes;
+            let is_ample = new_total <= WhenFull::Wait.common_part(self.max);
+            is_ample.then_some(new_total)
+        };
+        self.used.fetch_update(SeqCst, SeqCst, add_if_ample).is_ok()
     }
 
     /// Releases `bytes`, and wakes the senders that are waiting for capacity.
     pub(crate) fn release(&self, bytes: usize) {
         self.used.fetch_sub(bytes, SeqCst);
-        if bytes > 0 && self.has_waiters.load(SeqCst) && self.has_waiters.swap(false, SeqCst) {
-            self.room.notify_waiters();
+        if bytes == 0 || !self.has_waiters.load(SeqCst) {
+            return;
+        }
+
+        // Another thread may have cleared the flag since the load.
+        let had_waiters = self.has_waiters.swap(false, SeqCst);
+        if had_waiters {
+            self.capacity_freed.notify_waiters();
         }
     }
 }
@@ -65,29 +77,29 @@ mod tests {
     use super::*;
 
     /// Reserves bytes for the only handler that has any.
-    fn take(budget: &QueueBudget, bytes: usize) -> bool {
+    fn reserve(budget: &QueueBudget, bytes: usize) -> bool {
         let total = budget.used();
-        budget.take(bytes, Usage { total, of_kind: total, of_handler: total }, WhenFull::Fail)
+        budget.try_reserve(bytes, Usage { total, of_kind: total, of_handler: total }, WhenFull::Fail)
     }
 
     #[test]
     fn queue_budget_is_bounded_and_lets_a_single_large_message_in() {
         let budget = QueueBudget::new(100);
-        assert!(take(&budget, 60) && !take(&budget, 41) && take(&budget, 40));
+        assert!(reserve(&budget, 60) && !reserve(&budget, 41) && reserve(&budget, 40));
         budget.release(60);
         budget.release(40);
         assert_eq!(budget.used(), 0);
-        assert!(take(&budget, 1000) && !take(&budget, 1));
+        assert!(reserve(&budget, 1000) && !reserve(&budget, 1));
     }
 
     #[tokio::test]
     async fn releasing_capacity_wakes_a_waiting_sender() {
         let budget = QueueBudget::new(100);
-        let mut room = std::pin::pin!(budget.room.notified());
-        assert!(take(&budget, 100));
-        room.as_mut().enable();
-        assert!(!take(&budget, 1));
+        let mut capacity_freed = std::pin::pin!(budget.capacity_freed.notified());
+        assert!(reserve(&budget, 100));
+        capacity_freed.as_mut().enable();
+        assert!(!reserve(&budget, 1));
         budget.release(100);
-        room.await;
+        capacity_freed.await;
     }
 }

@@ -1,5 +1,9 @@
 //! The registry of a node's links, with one link for each peer that the node sends messages to.
+//!
+//! A peer is one instance of a node, which its name and a random number (its *run*) identify. A restarted node
+//! therefore gets a new link.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Instant;
@@ -14,13 +18,13 @@ use crate::messaging::send_queues::ToLink;
 use crate::public_types::{Cause, SendError};
 use crate::runtime::Core;
 
-/// Enough for most of the links in a cluster of twenty replicas.
+/// The size of the cache of recently used links. It holds most of the links in a cluster of twenty replicas.
 const RECENT_LINKS: usize = 32;
 
 /// All links of a node, by peer.
 pub(crate) struct Links {
-    all: Mutex<Registry>,
-    /// Whether the node is leaving. Changes only while `all` is locked.
+    registry: Mutex<Registry>,
+    /// Whether the node is leaving. Changes only while `registry` is locked.
     is_leaving: AtomicBool,
     /// The memory budget that all links share.
     pub(crate) budget: Arc<QueueBudget>,
@@ -29,12 +33,13 @@ pub(crate) struct Links {
 #[derive(Default)]
 struct Registry {
     links: SortedMap<NodeId, Arc<Link>>,
-    /// Recently used entries of `links`, by the random instance number of their peer. A search compares names,
-    /// which costs as much as queueing the message.
+    /// A cache of recently used entries of `links`, indexed by [`recent_index`]. It avoids the search in `links`, which
+    /// compares names and costs as much as queueing the message.
     recent: [Option<Arc<Link>>; RECENT_LINKS],
     /// The links that a leave has removed. The node may stop before their actors have ended them.
     drained: Vec<Weak<Link>>,
-    closed: bool,
+    /// Whether the node has stopped.
+    is_closed: bool,
 }
 
 impl Registry {
@@ -55,49 +60,51 @@ impl Links {
     /// Creates an empty registry whose links may queue `max_bytes` in total.
     pub(crate) fn new(max_bytes: usize) -> Self {
         let budget = Arc::new(QueueBudget::new(max_bytes));
-        Self { all: Mutex::default(), is_leaving: AtomicBool::new(false), budget }
+        Self { registry: Mutex::default(), is_leaving: AtomicBool::new(false), budget }
     }
 
     /// Returns the link to a peer, creating it if necessary. The returned flag is true if the link is new. In
     /// that case, the caller must start the link's actor.
     #[inline]
-    pub(crate) fn to(&self, core: &Core, peer: &NodeId) -> Result<(Arc<Link>, bool), SendError> {
-        let mut all = self.lock();
-        match &all.recent[recent_index(peer)] {
+    pub(crate) fn get_or_create(&self, core: &Core, peer: &NodeId) -> Result<(Arc<Link>, bool), SendError> {
+        let mut registry = self.lock();
+        match &registry.recent[recent_index(peer)] {
             Some(link) if link.peer == *peer && !self.is_leaving() => Ok((link.clone(), false)),
-            _ => self.find_or_create(&mut all, core, peer),
+            _ => self.get_or_create_uncached(&mut registry, core, peer),
         }
     }
 
     #[cold]
-    fn find_or_create(
+    fn get_or_create_uncached(
         &self,
-        all: &mut Registry,
+        registry: &mut Registry,
         core: &Core,
         peer: &NodeId,
     ) -> Result<(Arc<Link>, bool), SendError> {
-        if all.closed {
+        if registry.is_closed {
             return Err(SendError::Stopped);
         }
         // A node can send messages to itself even after it has left.
-        let is_own = || core.view.borrow().local().id == *peer;
-        if self.is_leaving() && !is_own() {
+        let is_this_node = || core.view.borrow().local().id == *peer;
+        if self.is_leaving() && !is_this_node() {
             return Err(SendError::Leaving);
         }
-        if let Some(link) = all.links.get(peer) {
-            all.recent[recent_index(peer)] = Some(link.clone());
+
+        if let Some(link) = registry.links.get(peer) {
+            registry.recent[recent_index(peer)] = Some(link.clone());
             return Ok((link.clone(), false));
         }
+
         // Do not create a link to a peer that is gone. The caller's own check did not hold this lock.
-        if core.present(peer).is_none() && !is_own() {
+        if core.present(peer).is_none() && !is_this_node() {
             return Err(SendError::Gone);
         }
         let link = Arc::new(Link::new(peer.clone(), core.number(), self.budget.clone()));
-        all.links.insert(peer.clone(), link.clone());
+        registry.links.insert(peer.clone(), link.clone());
         Ok((link, true))
     }
 
-    /// Returns whether [`to`](Self::to) would return this link for a peer. This takes no lock.
+    /// Returns whether [`get_or_create`](Self::get_or_create) would return this link for its peer. This takes no lock.
     #[inline]
     pub(crate) fn is_current(&self, link: &Link) -> bool {
         link.is_registered.load(SeqCst) && !self.is_leaving()
@@ -110,11 +117,12 @@ impl Links {
 
     /// Removes a link that has ended.
     pub(crate) fn remove(&self, link: &Arc<Link>) {
-        let mut all = self.lock();
-        if all.links.get(&link.peer).is_some_and(|known| Arc::ptr_eq(known, link)) {
+        let mut registry = self.lock();
+        let is_registered = registry.links.get(&link.peer).is_some_and(|known| Arc::ptr_eq(known, link));
+        if is_registered {
             link.is_registered.store(false, SeqCst);
-            all.links.remove(&link.peer);
-            all.recent[recent_index(&link.peer)] = None;
+            registry.links.remove(&link.peer);
+            registry.recent[recent_index(&link.peer)] = None;
         }
     }
 
@@ -125,21 +133,29 @@ impl Links {
     /// Updates the links after a membership change. If a peer has died, left or been replaced, its link is
     /// ended. If a peer is alive again, its link reconnects immediately.
     pub(crate) fn apply(&self, change: &Change) {
-        let (name, member, gone) = match change {
+        match change {
             Change::Joined(member) | Change::Updated { member, .. } | Change::Refuted(member) => {
-                (member.name(), Some(&member.id), Cause::Replaced)
+                self.update_instances(member.name(), Some(&member.id), Cause::Replaced);
             }
-            Change::Left { member, .. } => (member.name(), None, Cause::PeerLeft),
-            Change::Dead { member, .. } => (member.name(), None, Cause::PeerDead),
-            Change::Reaped(id) => (id.name(), None, Cause::PeerDead),
-            Change::Suspected { .. } | Change::Conflict { .. } => return,
-        };
-        let first_run = NodeId::new(name, 0);
-        for (id, link) in self.lock().links.iter_from(&first_run).take_while(|(id, _)| id.name() == name) {
-            if Some(id) == member {
+            Change::Left { member, .. } => self.update_instances(member.name(), None, Cause::PeerLeft),
+            Change::Dead { member, .. } => self.update_instances(member.name(), None, Cause::PeerDead),
+            Change::Reaped(id) => self.update_instances(id.name(), None, Cause::PeerDead),
+            Change::Suspected { .. } | Change::Conflict { .. } => {}
+        }
+    }
+
+    /// Updates the links to all instances of the node `name`. The link to the instance `alive` reconnects, and the
+    /// other links end with `cause`.
+    fn update_instances(&self, name: &str, alive: Option<&NodeId>, cause: Cause) {
+        let lowest_id = NodeId::new(name, 0);
+        let registry = self.lock();
+        let instances = registry.links.iter_from(&lowest_id).take_while(|(id, _)| id.name() == name);
+
+        for (id, link) in instances {
+            if Some(id) == alive {
                 let _ = link.inbox.push_unbounded(ToLink::Alive);
             } else {
-                link.leave(gone);
+                link.leave(cause);
             }
         }
     }
@@ -150,40 +166,42 @@ impl Links {
     /// Returns the number of acknowledged messages and the number of abandoned messages.
     pub(crate) async fn drain(&self, core: &Core, deadline: Instant) -> (u64, u64) {
         self.set_leaving(true);
-        let leaving = Leaving(self);
+        let undo_if_cancelled = UndoLeaving { links: self };
+
         let links = self.all();
-        let queued = || links.iter().map(|link| link.status().queued as u64).sum::<u64>();
-        let dropped = || links.iter().map(|link| link.status().dropped).sum::<u64>();
-        let (before, dropped_before) = (queued(), dropped());
+        let queued_before = total_queued(&links);
+        let dropped_before = total_dropped(&links);
         for link in &links {
-            let acknowledged = async {
-                loop {
-                    let mut room = std::pin::pin!(link.room.notified());
-                    room.as_mut().enable();
-                    if link.status().queued == 0 {
-                        return;
-                    }
-                    room.await;
-                }
-            };
-            let _ = tokio::time::timeout_at(deadline.into(), acknowledged).await;
+            let _ = tokio::time::timeout_at(deadline.into(), wait_until_empty(link)).await;
         }
-        std::mem::forget(leaving);
+        std::mem::forget(undo_if_cancelled);
+
         // A queue also empties when its messages fail, for example because the peer is declared dead.
-        let left = queued() + (dropped() - dropped_before);
+        let still_queued = total_queued(&links);
+        let newly_dropped = total_dropped(&links) - dropped_before;
+        let abandoned = still_queued + newly_dropped;
+        let acknowledged = queued_before.saturating_sub(abandoned);
+
         if let Some(observer) = core.link_observer.get() {
-            let unfinished = links.iter().filter(|link| link.status().queued > 0);
-            observer.after_drain(&unfinished.map(|link| link.peer.clone()).collect::<Vec<_>>());
+            let unfinished_peers: Vec<_> =
+                links.iter().filter(|link| link.status().queued > 0).map(|link| link.peer.clone()).collect();
+            observer.after_drain(&unfinished_peers);
         }
-        let mut all = self.lock();
-        let links = all.take_all();
-        all.drained.retain(|link| link.strong_count() > 0);
-        all.drained.extend(links.values().map(Arc::downgrade));
-        drop(all);
+        self.remove_drained();
+        (acknowledged, abandoned)
+    }
+
+    /// Removes all links from the registry, and makes their actors end them.
+    fn remove_drained(&self) {
+        let mut registry = self.lock();
+        let links = registry.take_all();
+        registry.drained.retain(|link| link.strong_count() > 0);
+        registry.drained.extend(links.values().map(Arc::downgrade));
+        drop(registry);
+
         for link in links.into_values() {
             link.leave(Cause::Stopped);
         }
-        (before.saturating_sub(left), left)
     }
 
     /// Returns whether the node is leaving or has left.
@@ -192,35 +210,60 @@ impl Links {
     }
 
     pub(crate) fn set_leaving(&self, is_leaving: bool) {
-        let _all = self.lock();
+        let _registry = self.lock();
         self.is_leaving.store(is_leaving, SeqCst);
     }
 
     /// Ends all links and prevents new links.
     pub(crate) fn close(&self, core: &Core) {
-        let mut all = self.lock();
-        all.closed = true;
-        let links = all.take_all();
-        let drained = std::mem::take(&mut all.drained);
-        drop(all);
-        for link in links.into_values().chain(drained.iter().filter_map(Weak::upgrade)) {
+        let mut registry = self.lock();
+        registry.is_closed = true;
+        let links = registry.take_all();
+        let drained = std::mem::take(&mut registry.drained);
+        drop(registry);
+
+        let drained_links = drained.iter().filter_map(Weak::upgrade);
+        for link in links.into_values().chain(drained_links) {
             link.end(core, Cause::Stopped);
             link.inbox.close();
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        lock(&self.all)
+        lock(&self.registry)
+    }
+}
+
+fn total_queued(links: &[Arc<Link>]) -> u64 {
+    links.iter().map(|link| link.status().queued as u64).sum()
+}
+
+fn total_dropped(links: &[Arc<Link>]) -> u64 {
+    links.iter().map(|link| link.status().dropped).sum()
+}
+
+/// Waits until the link has no queued or unacknowledged messages.
+async fn wait_until_empty(link: &Link) {
+    loop {
+        // Subscribe before the check, so that no notification is missed.
+        let mut capacity_freed = pin!(link.capacity_freed.notified());
+        capacity_freed.as_mut().enable();
+        if link.status().queued == 0 {
+            return;
+        }
+        capacity_freed.await;
     }
 }
 
 /// A guard that handles a cancelled leave. If the leave is cancelled before the links have been drained, the
 /// guard allows sends to peers again.
-struct Leaving<'a>(&'a Links);
+struct UndoLeaving<'a> {
+    links: &'a Links,
+}
 
-impl Drop for Leaving<'_> {
+impl Drop for UndoLeaving<'_> {
     fn drop(&mut self) {
-        self.0.set_leaving(false);
+        self.links.set_leaving(false);
     }
 }
 
@@ -235,7 +278,7 @@ mod tests {
             let node = node().await;
             let own = node.core.view.borrow().local().id.clone();
             let links = Links::new(1000);
-            let is_new = |peer| links.to(&node.core, peer).map(|(_, is_new)| is_new);
+            let is_new = |peer| links.get_or_create(&node.core, peer).map(|(_, is_new)| is_new);
             assert_eq!([is_new(&own), is_new(&own)], [Ok(true), Ok(false)]);
 
             let stranger = NodeId::new("stranger", own.run());
@@ -255,7 +298,7 @@ mod tests {
             let node = node().await;
             let own = node.core.view.borrow().local().id.clone();
             let links = Links::new(1000);
-            let link = links.to(&node.core, &own).unwrap().0;
+            let link = links.get_or_create(&node.core, &own).unwrap().0;
             assert!(links.is_current(&link));
 
             links.set_leaving(true);
@@ -274,7 +317,7 @@ mod tests {
             let node = node().await;
             let own = node.core.view.borrow().local().id.clone();
             let links = Links::new(1000);
-            let link = links.to(&node.core, &own).unwrap().0;
+            let link = links.get_or_create(&node.core, &own).unwrap().0;
 
             for _ in 0..2 {
                 links.drain(&node.core, crate::runtime::now()).await;

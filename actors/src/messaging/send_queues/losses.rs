@@ -14,39 +14,51 @@ use crate::public_types::{Cause, NotSent, SendError};
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 
 /// Logs an undelivered message of `len` bytes.
-pub(super) fn log_lost(
-    core: &Core,
-    link: &Link,
-    (lost, len): (&LostMessage, usize),
-    report: &DeliveryReport,
-) {
-    let to = &link.peer;
-    let why = lost.why;
+pub(super) fn log_lost(core: &Core, link: &Link, lost: &LostMessage, len: usize, report: &DeliveryReport) {
     match (lost.what, report) {
-        (MessageKind::Tell(name), DeliveryReport::Log) => message(core, to, name.kind, &why),
-        (MessageKind::Broadcast, _) if is_refusal(why) => match link.limits() {
-            Some(limits) if why == NotSent::Never(Cause::TooLarge) => {
-                let max = limits.over(Carrier::Bulk).max(limits.over(Carrier::Main));
-                broadcast(core, to, &SendError::TooLarge { len, max });
-            }
-            _ => broadcast(core, to, &why),
-        },
-        (MessageKind::Broadcast, _) | (_, DeliveryReport::Unlogged(_)) => {}
-        // A type mismatch has its own warning.
-        _ if why == NotSent::Never(Cause::Undecodable) => {}
-        (what, _) => match (limit(link, lost), report) {
-            (Some(limit), _) => undelivered(core, to, what.handler().kind, &limit),
-            (None, DeliveryReport::One(sent)) if sent.is_closed() => {
-                undelivered(core, to, what.handler().kind, &why)
-            }
-            (None, _) => {}
-        },
+        (MessageKind::Broadcast, _) => log_lost_broadcast(core, link, lost.reason, len),
+        (MessageKind::Tell(handler), DeliveryReport::Log) => {
+            log_lost_via_recipient(core, &link.peer, handler.kind, &lost.reason);
+        }
+        (_, DeliveryReport::Unlogged(_)) => {}
+        _ => log_lost_message(core, link, lost, report),
     }
 }
 
-/// Describes the limit that a message has met on a working link.
-fn limit(link: &Link, lost: &LostMessage) -> Option<&'static str> {
-    let NotSent::Never(cause) = lost.why else { return None };
+/// Logs an undelivered broadcast of `len` bytes, if the peer has refused it.
+fn log_lost_broadcast(core: &Core, link: &Link, reason: NotSent, len: usize) {
+    if !is_refusal(reason) {
+        return;
+    }
+    match link.limits() {
+        Some(limits) if reason == NotSent::Never(Cause::TooLarge) => {
+            let max = limits.over(Carrier::Bulk).max(limits.over(Carrier::Main));
+            log_refused_broadcast(core, &link.peer, &SendError::TooLarge { len, max });
+        }
+        _ => log_refused_broadcast(core, &link.peer, &reason),
+    }
+}
+
+/// Logs an undelivered message or request, if a limit is the cause or if the sender no longer waits for the outcome.
+fn log_lost_message(core: &Core, link: &Link, lost: &LostMessage, report: &DeliveryReport) {
+    // A type mismatch has its own warning.
+    if lost.reason == NotSent::Never(Cause::Undecodable) {
+        return;
+    }
+
+    let kind = lost.what.handler().kind;
+    if let Some(limit) = describe_limit(link, lost) {
+        log_undelivered(core, &link.peer, kind, &limit);
+    } else if let DeliveryReport::One(outcome_sender) = report
+        && outcome_sender.is_closed()
+    {
+        log_undelivered(core, &link.peer, kind, &lost.reason);
+    }
+}
+
+/// Describes the limit that has made a message fail on a working link, if any.
+fn describe_limit(link: &Link, lost: &LostMessage) -> Option<&'static str> {
+    let NotSent::Never(cause) = lost.reason else { return None };
     match cause {
         Cause::Busy if lost.was_paused => {
             Some("the handler has finished nothing for link_window, or its node is overloaded or leaving")
@@ -59,50 +71,56 @@ fn limit(link: &Link, lost: &LostMessage) -> Option<&'static str> {
     }
 }
 
-fn undelivered(core: &Core, to: &NodeId, kind: &'static str, why: &dyn Display) {
-    let line = LogLine::MessageLost.of(Subject::Messages(kind, to.shared_name().clone()));
-    log!(core, line, warn, kind, peer = %logs::node(to), why = %logs::text(why), "message was not delivered");
+fn log_undelivered(core: &Core, peer: &NodeId, kind: &'static str, reason: &dyn Display) {
+    let subject = Subject::Messages(kind, peer.shared_name().clone());
+    let line = LogLine::MessageLost.of(subject);
+    log!(core, line, warn, kind, peer = %logs::node(peer), why = %logs::text(reason), "message was not delivered");
 }
 
 /// Counts and logs a call that has failed with `error`, if a limit is the cause.
 #[cold]
-pub(crate) fn report_refused(core: &Core, to: &NodeId, kind: &'static str, error: &SendError) {
+pub(crate) fn report_refused(core: &Core, peer: &NodeId, kind: &'static str, error: &SendError) {
     let limit = match error {
         SendError::Full => "peer_queue_depth, peer_queue_bytes or total_queue_bytes",
         SendError::TooLarge { .. } => "max_message_size, or max_ordered_size for the head of an upload",
         _ => return,
     };
     core.counters.drop(DropReason::NotQueued);
-    let line = LogLine::NotQueued.of(Subject::Messages(kind, to.shared_name().clone()));
-    log!(core, line, warn, kind, peer = %logs::node(to), limit, %error, "message was not queued");
+
+    let subject = Subject::Messages(kind, peer.shared_name().clone());
+    let line = LogLine::NotQueued.of(subject);
+    log!(core, line, warn, kind, peer = %logs::node(peer), limit, %error, "message was not queued");
 }
 
-/// Handles a broadcast that could not be queued for the member `to`. Counts the failure in the metrics, and
+/// Handles a broadcast that could not be queued for `member`. Counts the failure in the metrics, and
 /// returns the delivery outcome that corresponds to `error`.
-pub(crate) fn not_queued(core: &Core, to: &NodeId, error: &SendError) -> NotSent {
+pub(crate) fn not_queued(core: &Core, member: &NodeId, error: &SendError) -> NotSent {
     core.counters.drop(DropReason::Undelivered);
-    let why = NotSent::Never(match error {
+
+    let cause = match error {
         SendError::TooLarge { .. } => Cause::TooLarge,
         SendError::Gone => Cause::PeerDead,
         SendError::Leaving | SendError::Stopped => Cause::Stopped,
         _ => Cause::Busy,
-    });
-    if is_refusal(why) {
-        broadcast(core, to, error);
+    };
+    let outcome = NotSent::Never(cause);
+    if is_refusal(outcome) {
+        log_refused_broadcast(core, member, error);
     }
-    why
+    outcome
 }
 
-/// Logs that a member has refused a broadcast.
-fn broadcast(core: &Core, to: &NodeId, why: &dyn Display) {
-    let who = Subject::Messages("broadcasts", to.shared_name().clone());
-    let (member, why) = (logs::node(to), logs::text(why));
-    log!(core, LogLine::BroadcastRefused.of(who), warn, %member, "broadcast not delivered to a member: {why}");
+fn log_refused_broadcast(core: &Core, member: &NodeId, reason: &dyn Display) {
+    let subject = Subject::Messages("broadcasts", member.shared_name().clone());
+    let line = LogLine::BroadcastRefused.of(subject);
+    let reason = logs::text(reason);
+    log!(core, line, warn, member = %logs::node(member), "broadcast not delivered to a member: {reason}");
 }
 
-/// Logs the loss of a message that was sent through a peer's `Recipient`.
-pub(crate) fn message(core: &Core, to: &NodeId, kind: &'static str, why: &dyn Display) {
-    let who = Subject::Messages(kind, to.shared_name().clone());
-    let (peer, why) = (logs::node(to), logs::text(why));
-    log!(core, LogLine::RecipientLost.of(who), warn, kind, %peer, "message to a remote Recipient was lost: {why}");
+/// Logs the loss of a message that was sent through a peer's `Recipient`, which cannot return an error.
+pub(crate) fn log_lost_via_recipient(core: &Core, peer: &NodeId, kind: &'static str, reason: &dyn Display) {
+    let subject = Subject::Messages(kind, peer.shared_name().clone());
+    let line = LogLine::RecipientLost.of(subject);
+    let reason = logs::text(reason);
+    log!(core, line, warn, kind, peer = %logs::node(peer), "message to a remote Recipient was lost: {reason}");
 }

@@ -38,8 +38,8 @@ impl MessageKind {
         }
     }
 
-    /// Appends the frame header for a message. `len` is the payload size in bytes, `at` is the send time, and
-    /// `room` is scratch space for the handler's name.
+    /// Appends the frame header for a message to `out`. `len` is the payload size in bytes, and `name_buffer` is
+    /// scratch space for the handler's name.
     ///
     /// The header of a request includes the request's deadline. If the peer's clock is known, the deadline is
     /// a time on that clock. Otherwise, it is a relative timeout.
@@ -48,58 +48,74 @@ impl MessageKind {
         self,
         (lane, number): (Lane, u64),
         len: usize,
-        at: Instant,
+        now: Instant,
         clock: Option<&PeerClock>,
-        room: &mut NameRoom,
+        name_buffer: &mut NameRoom,
         out: &mut Vec<u8>,
     ) {
         let mode = match (self, clock) {
             (Self::Tell(_), _) => DeliveryMode::OneWay,
-            (Self::Ask(_, until), Some(clock)) => DeliveryMode::RequestUntil(clock.at(until)),
-            (Self::Ask(_, until), None) => {
-                let within = until.saturating_duration_since(at).as_millis();
-                DeliveryMode::RequestWithin(u32::try_from(within).unwrap_or(u32::MAX))
+            (Self::Ask(_, deadline), Some(clock)) => DeliveryMode::RequestUntil(clock.reading_at(deadline)),
+            (Self::Ask(_, deadline), None) => {
+                let millis_left = deadline.saturating_duration_since(now).as_millis();
+                DeliveryMode::RequestWithin(u32::try_from(millis_left).unwrap_or(u32::MAX))
             }
             (Self::Broadcast, _) => DeliveryMode::Broadcast,
         };
         let name = match self {
-            Self::Tell(name) | Self::Ask(name, _) => name.write_bytes(room),
+            Self::Tell(name) | Self::Ask(name, _) => name.write_bytes(name_buffer),
             Self::Broadcast => &[],
         };
-        MessageFrame { lane, number, mode, name, payload: &[] }.begin(len, out);
+
+        let frame = MessageFrame { lane, number, mode, name, payload: &[] };
+        frame.begin(len, out);
     }
 }
 
 /// An outgoing message that is queued in a link, together with the destination for its delivery outcome.
 pub(crate) struct OutboundMessage {
     pub(crate) what: MessageKind,
-    /// The message's type. `None` for untyped messages.
-    pub(crate) of: Option<FindType>,
+    /// The function that looks up the message's type. `None` for untyped messages.
+    pub(crate) find_type: Option<FindType>,
     pub(crate) bytes: MessageBytes,
     pub(crate) report: DeliveryReport,
     /// The message's trace context. It is boxed so that queue entries stay small when tracing is off.
     pub(crate) trace: Option<Box<TraceContext>>,
     /// The time at which flow control started holding back this message, as a timestamp of its link.
-    pub(crate) paused: Option<u32>,
+    pub(crate) paused_since: Option<u32>,
     pub(crate) when_full: WhenFull,
 }
 
 impl OutboundMessage {
     #[inline]
     pub(crate) fn new(what: MessageKind, bytes: MessageBytes, report: DeliveryReport) -> Self {
-        Self { what, of: None, bytes, report, trace: None, paused: None, when_full: WhenFull::Fail }
+        Self {
+            what,
+            find_type: None,
+            bytes,
+            report,
+            trace: None,
+            paused_since: None,
+            when_full: WhenFull::Fail,
+        }
     }
 
     pub(crate) fn trace(&self) -> Option<TraceContext> {
         self.trace.as_deref().copied()
     }
 
+    /// Drops the payload, and keeps what is needed to report the outcome.
     #[inline(always)]
-    pub(super) fn ended(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
-        let Self { what, of, bytes, report, when_full, paused, .. } = self;
-        let outcome =
-            outcome.map_err(|why| Box::new(LostMessage { what, of, why, was_paused: paused.is_some() }));
-        EndedMessage { lane, handler: what.handler(), bytes: bytes.len(), when_full, report, outcome }
+    pub(super) fn end(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
+        let Self { what, find_type, bytes, report, when_full, paused_since, .. } = self;
+        let was_paused = paused_since.is_some();
+        let outcome = outcome.map_err(|reason| Box::new(LostMessage { reason, was_paused, what, find_type }));
+        EndedMessage { lane, handler: what.handler(), len: bytes.len(), when_full, report, outcome }
+    }
+
+    /// Ends a message that has not been sent, and never will be.
+    pub(super) fn never_sent(self, lane: Lane, cause: Cause) -> EndedMessage {
+        self.end(lane, Err(NotSent::Never(cause)))
     }
 }
 
@@ -107,7 +123,8 @@ impl OutboundMessage {
 pub(super) struct EndedMessage {
     pub(super) lane: Lane,
     pub(super) handler: HandlerName<'static>,
-    pub(super) bytes: usize,
+    /// The size of the payload, in bytes.
+    pub(super) len: usize,
     pub(super) when_full: WhenFull,
     pub(super) report: DeliveryReport,
     pub(super) outcome: Result<(), Box<LostMessage>>,
@@ -115,10 +132,18 @@ pub(super) struct EndedMessage {
 
 /// The reason why a message was not delivered, together with the details needed to log the loss.
 pub(super) struct LostMessage {
-    pub(super) why: NotSent,
+    pub(super) reason: NotSent,
     pub(super) was_paused: bool,
     pub(super) what: MessageKind,
-    pub(super) of: Option<FindType>,
+    pub(super) find_type: Option<FindType>,
+}
+
+impl LostMessage {
+    pub(super) fn cause(&self) -> Cause {
+        match self.reason {
+            NotSent::Never(cause) | NotSent::Unknown(cause) => cause,
+        }
+    }
 }
 
 /// Completed messages, collected so that their outcomes can be reported after the link's lock is released.
@@ -126,9 +151,9 @@ pub(super) type EndedMessages = Vec<EndedMessage>;
 
 /// Converts a delivery outcome into the result that the sender receives.
 #[inline]
-pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
+pub(super) fn result_for_sender(outcome: DeliveryOutcome) -> Result<(), NotSent> {
     let never = |cause| Err(NotSent::Never(cause));
-    match settled {
+    match outcome {
         DeliveryOutcome::Receipt(Receipt::Taken) => Ok(()),
         DeliveryOutcome::Receipt(Receipt::NoHandler) => never(Cause::NoHandler),
         DeliveryOutcome::Receipt(Receipt::Busy) => never(Cause::Busy),
@@ -143,7 +168,10 @@ pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
 /// acknowledgements. If any message was still in flight, this reply causes its outcome to be reported as
 /// unknown.
 pub(crate) fn assumed_welcome(hello: &Hello, config: &Config) -> Welcome {
-    let heard = |next| ReceivedRange { next, refused: Vec::new() };
-    let lanes = hello.lanes.iter().map(|sent| heard((sent.first == sent.next).then_some(sent.next)));
+    let lanes = hello.lanes.iter().map(|sent| {
+        let has_messages_in_flight = sent.first != sent.next;
+        let next = if has_messages_in_flight { None } else { Some(sent.next) };
+        ReceivedRange { next, refused: Vec::new() }
+    });
     Welcome { lanes: lanes.collect(), limits: Limits::of(config) }
 }

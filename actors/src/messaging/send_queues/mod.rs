@@ -6,6 +6,8 @@
 //! ```
 //!
 //! Each connection runs as a separate task. The queue belongs to the link and outlives the connections.
+//!
+//! [`Links`] holds one [`Link`] for each peer. The other modules contain the parts of a link's state.
 
 mod actor_messages;
 pub(crate) mod budget;

@@ -8,12 +8,18 @@
 //! Any handler may fill a queue up to its limit, so that a burst fits. The reserve is only for handlers that have
 //! little in the queue. Their share shrinks as the reserve fills, so some capacity remains however many
 //! handlers are slow.
+//!
+//! The part before the reserve is called the common part. For a sender that waits for capacity, the common part is only
+//! half of the limit.
 
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
 /// A handler gets capacity from the reserve until it holds this fraction of the free capacity.
 const SHARE_DIVISOR: usize = 8;
+
+/// A handler with nothing in the queue may use this fraction of the free capacity for one message.
+const FIRST_MESSAGE_DIVISOR: usize = 2;
 
 /// The behaviour of a sender if the queue is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,109 +39,152 @@ pub(super) struct Usage {
     pub(super) of_handler: usize,
 }
 
+/// The use of both limits of a queue.
+pub(super) struct QueueUsage {
+    pub(super) messages: Usage,
+    pub(super) bytes: Usage,
+}
+
 impl WhenFull {
     /// Returns the part of `limit` that any message may use.
     pub(super) fn common_part(self, limit: usize) -> usize {
-        if self == Self::Wait { limit / 2 } else { limit }
+        match self {
+            Self::Fail => limit,
+            Self::Wait => limit / 2,
+        }
     }
 
-    /// Returns whether a queue may grow by `more`. An empty queue accepts a message of any size.
-    pub(super) fn fits(self, limit: usize, usage: Usage, more: usize) -> bool {
-        let common = self.common_part(limit);
-        if usage.total == 0 || usage.total.saturating_add(more) <= common {
+    /// Returns whether a queue may grow by `growth`. An empty queue accepts a message of any size.
+    pub(super) fn fits(self, limit: usize, usage: Usage, growth: usize) -> bool {
+        let common_part = self.common_part(limit);
+        if usage.total == 0 || usage.total.saturating_add(growth) <= common_part {
             return true;
         }
-        let free = common.saturating_add(limit).saturating_sub(usage.total);
-        let divisor = if usage.of_handler == 0 { 2 } else { SHARE_DIVISOR };
-        usage.of_handler + more <= free / divisor && usage.of_kind + more <= common + free
+
+        // The reserve is as large as the limit.
+        let capacity = common_part.saturating_add(limit);
+        let free = capacity.saturating_sub(usage.total);
+
+        let divisor = if usage.of_handler == 0 { FIRST_MESSAGE_DIVISOR } else { SHARE_DIVISOR };
+        let handler_share = free / divisor;
+        // A KIND with many handlers must leave a part of the reserve to other KINDs.
+        usage.of_handler + growth <= handler_share && usage.of_kind + growth <= common_part + free
     }
 }
 
-/// The messages in one queue, by handler and by KIND.
+/// Counts the messages in one queue, by handler and by KIND.
 #[derive(Default)]
 pub(super) struct Shares {
-    by_handler: HeldByKey<(u64, &'static str)>,
-    by_kind: HeldByKey<&'static str>,
+    /// The key is the handler's number and KIND.
+    by_handler: Tallies<(u64, &'static str)>,
+    by_kind: Tallies<&'static str>,
 }
 
 impl Shares {
+    /// Counts a message that has entered the queue.
     #[inline]
     pub(super) fn add(&mut self, handler: HandlerName<'static>, bytes: usize, when_full: WhenFull) {
-        for held in self.of(handler) {
-            (held.count, held.bytes) = (held.count + 1, held.bytes + bytes);
-            held.waiting += usize::from(when_full == WhenFull::Wait);
-        }
+        self.select(handler);
+        self.by_handler.selected.add(bytes, when_full);
+        self.by_kind.selected.add(bytes, when_full);
     }
 
+    /// Stops counting a message that has left the queue.
     #[inline]
     pub(super) fn subtract(&mut self, handler: HandlerName<'static>, bytes: usize, when_full: WhenFull) {
-        for held in self.of(handler) {
-            (held.count, held.bytes) = (held.count - 1, held.bytes - bytes);
-            held.waiting -= usize::from(when_full == WhenFull::Wait);
-        }
+        self.select(handler);
+        self.by_handler.selected.subtract(bytes, when_full);
+        self.by_kind.selected.subtract(bytes, when_full);
     }
 
     /// Returns whether the queue has a message for `handler` from a sender that waits.
     pub(super) fn has_waiting_sender(&mut self, handler: HandlerName<'static>) -> bool {
-        self.of(handler)[0].waiting > 0
+        self.select(handler);
+        self.by_handler.selected.from_waiting_senders > 0
     }
 
-    /// Returns the usage in messages and in bytes, for a queue with the given totals.
+    /// Returns the usage that applies to a new message for `handler`, in a queue with the given totals.
     pub(super) fn usage(
         &mut self,
         handler: HandlerName<'static>,
-        (count, bytes): (usize, usize),
-    ) -> [Usage; 2] {
-        let [own, of_kind] = self.of(handler);
-        [
-            Usage { total: count, of_kind: of_kind.count, of_handler: own.count },
-            Usage { total: bytes, of_kind: of_kind.bytes, of_handler: own.bytes },
-        ]
+        (total_count, total_bytes): (usize, usize),
+    ) -> QueueUsage {
+        self.select(handler);
+        let of_handler = &self.by_handler.selected;
+        let of_kind = &self.by_kind.selected;
+        QueueUsage {
+            messages: Usage { total: total_count, of_kind: of_kind.count, of_handler: of_handler.count },
+            bytes: Usage { total: total_bytes, of_kind: of_kind.bytes, of_handler: of_handler.bytes },
+        }
     }
 
+    /// Selects the tallies of `handler` and of its KIND.
     #[inline]
-    fn of(&mut self, handler: HandlerName<'static>) -> [&mut Held; 2] {
-        // Comparing addresses is faster than comparing texts, and nearly always gives the answer.
-        let (number, kind) = self.by_handler.key;
-        if number != handler.number || !std::ptr::eq(kind, handler.kind) {
-            self.select(handler);
+    fn select(&mut self, handler: HandlerName<'static>) {
+        // Comparing addresses is faster than comparing strings, and nearly always gives the answer.
+        let (number, kind) = self.by_handler.selected_key;
+        let is_selected = number == handler.number && std::ptr::eq(kind, handler.kind);
+        if !is_selected {
+            self.select_by_value(handler);
         }
-        [&mut self.by_handler.held, &mut self.by_kind.held]
     }
 
     #[inline(never)]
-    fn select(&mut self, HandlerName { kind, number }: HandlerName<'static>) {
-        if self.by_handler.key != (number, kind) {
+    fn select_by_value(&mut self, HandlerName { kind, number }: HandlerName<'static>) {
+        if self.by_handler.selected_key != (number, kind) {
             self.by_handler.select((number, kind));
         }
-        if self.by_kind.key != kind {
+        if self.by_kind.selected_key != kind {
             self.by_kind.select(kind);
         }
     }
 }
 
+/// The sums over the queued messages of one handler or one KIND.
 #[derive(Default)]
-struct Held {
+struct Tally {
     count: usize,
     bytes: usize,
     /// The number of messages from senders that wait.
-    waiting: usize,
+    from_waiting_senders: usize,
 }
 
-/// A map that keeps its latest entry apart, because consecutive messages usually go to the same handler.
+impl Tally {
+    #[inline(always)]
+    fn add(&mut self, bytes: usize, when_full: WhenFull) {
+        self.count += 1;
+        self.bytes += bytes;
+        if when_full == WhenFull::Wait {
+            self.from_waiting_senders += 1;
+        }
+    }
+
+    #[inline(always)]
+    fn subtract(&mut self, bytes: usize, when_full: WhenFull) {
+        self.count -= 1;
+        self.bytes -= bytes;
+        if when_full == WhenFull::Wait {
+            self.from_waiting_senders -= 1;
+        }
+    }
+}
+
+/// A map that keeps one selected entry apart, because consecutive messages usually go to the same handler.
 #[derive(Default)]
-struct HeldByKey<K> {
-    key: K,
-    held: Held,
-    others: SortedMap<K, Held>,
+struct Tallies<K> {
+    selected_key: K,
+    selected: Tally,
+    /// The other entries that have any messages.
+    others: SortedMap<K, Tally>,
 }
 
-impl<K: Ord> HeldByKey<K> {
+impl<K: Ord> Tallies<K> {
     fn select(&mut self, key: K) {
-        let held = std::mem::replace(&mut self.held, self.others.remove(&key).unwrap_or_default());
-        let previous = std::mem::replace(&mut self.key, key);
-        if held.count > 0 {
-            self.others.insert(previous, held);
+        let tally = self.others.remove(&key).unwrap_or_default();
+        let previous = std::mem::replace(&mut self.selected, tally);
+        let previous_key = std::mem::replace(&mut self.selected_key, key);
+        if previous.count > 0 {
+            self.others.insert(previous_key, previous);
         }
     }
 }
@@ -155,7 +204,7 @@ mod tests {
     impl Queue {
         fn push(&mut self, kind: &'static str, number: u64, when_full: WhenFull) -> bool {
             let handler = HandlerName { kind, number };
-            let [usage, _] = self.shares.usage(handler, (self.len, 0));
+            let usage = self.shares.usage(handler, (self.len, 0)).messages;
             let fits = when_full.fits(LIMIT, usage, 1);
             if fits {
                 self.shares.add(handler, 0, when_full);
@@ -165,7 +214,9 @@ mod tests {
         }
 
         fn fill(&mut self, kind: &'static str, number: u64, when_full: WhenFull) -> usize {
-            (0..).take_while(|_| self.push(kind, number, when_full)).count()
+            let len_before = self.len;
+            while self.push(kind, number, when_full) {}
+            self.len - len_before
         }
     }
 
@@ -204,10 +255,16 @@ mod tests {
     fn handlers_without_messages_are_forgotten() {
         let mut shares = Shares::default();
         let handlers = (0..100).map(|number| HandlerName { kind: ["a", "b"][number as usize % 2], number });
-        handlers.clone().for_each(|handler| shares.add(handler, 10, WhenFull::Fail));
-        let [count, bytes] = shares.usage(HandlerName::of("a"), (100, 1000));
-        assert_eq!((count.of_handler, count.of_kind, bytes.of_handler, bytes.of_kind), (1, 50, 10, 500));
-        handlers.for_each(|handler| shares.subtract(handler, 10, WhenFull::Fail));
+        for handler in handlers.clone() {
+            shares.add(handler, 10, WhenFull::Fail);
+        }
+        let QueueUsage { messages, bytes } = shares.usage(HandlerName::of("a"), (100, 1000));
+        assert_eq!((messages.of_handler, messages.of_kind), (1, 50));
+        assert_eq!((bytes.of_handler, bytes.of_kind), (10, 500));
+
+        for handler in handlers {
+            shares.subtract(handler, 10, WhenFull::Fail);
+        }
         assert!(shares.by_handler.others.is_empty() && shares.by_kind.others.is_empty());
     }
 }

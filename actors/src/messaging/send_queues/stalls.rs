@@ -1,7 +1,9 @@
-//! Counts the connections that a link has replaced because the peer was silent.
+//! Counts the connections that a link has replaced because they stalled, that is, because the peer was unresponsive.
 //!
-//! A slow path can look like a dead connection. The link therefore becomes more patient whenever a replacement has
+//! A slow path can look like a dead connection. The link therefore doubles its timeout whenever a replacement has
 //! not helped, so that every message eventually gets enough time.
+//!
+//! If a link's main connection stalls, its bulk connection, which carries large messages, is replaced along with it.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -37,12 +39,16 @@ impl Stalls {
     /// Waits until the bulk connection must be replaced, because whatever stalled the main connection has probably
     /// stalled both.
     pub(crate) async fn bulk_stalled(&self) {
-        self.main_stalled.notified().await;
-        while self.during_bulk_transfer.fetch_add(1, Relaxed) >= MAX_BULK_REPLACEMENTS {
+        loop {
             self.main_stalled.notified().await;
+            let earlier_stalls = self.during_bulk_transfer.fetch_add(1, Relaxed);
+            if earlier_stalls < MAX_BULK_REPLACEMENTS {
+                return;
+            }
         }
     }
 
+    /// Records that the peer has acknowledged a message on the bulk connection.
     pub(crate) fn bulk_acknowledged(&self) {
         self.during_bulk_transfer.store(0, Relaxed);
     }

@@ -1,6 +1,8 @@
 //! Adds messages to a link's queue, within the limits of that queue and of all queues together.
-
-use std::task::Waker;
+//!
+//! Four limits apply: the messages in the queue, the bytes in the queue, the requests without a response, and the
+//! node's budget for the bytes in all queues. Near a limit, a message is admitted only if its handler is within its
+//! fair [share](crate::messaging::send_queues::shares).
 
 use actix_rt::Arbiter;
 use memberlist_protocol::link::{Lane, SendBufferFull};
@@ -9,7 +11,6 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use super::handshake::select_lane;
 use super::{Link, LinkState};
 use crate::context::delivery::DeliveryReport;
-use crate::messaging::send_queues::ToLink;
 use crate::messaging::send_queues::message::{MessageKind, OutboundMessage};
 use crate::messaging::send_queues::shares::{Usage, WhenFull};
 use crate::public_types::{Cause, SendError};
@@ -24,30 +25,30 @@ impl Link {
         lane: Lane,
         mut outbound: OutboundMessage,
     ) -> Result<(), (SendError, DeliveryReport)> {
-        let (handler, len, when_full) = (outbound.what.handler(), outbound.bytes.len(), outbound.when_full);
+        let handler = outbound.what.handler();
+        let len = outbound.bytes.len();
+        let when_full = outbound.when_full;
+
         let mut state = self.lock();
         let lane = match self.admit(core, &mut state, lane, &outbound) {
             Ok(lane) => lane,
             Err(error) => return Err((error, outbound.report)),
         };
-        state.unsent_requests += usize::from(outbound.report.is_unsent_request());
+
+        if outbound.report.is_unsent_request() {
+            state.unsent_requests += 1;
+        }
         let pushed = if state.is_paused(outbound.what) {
-            outbound.paused = Some(self.timestamp(now()));
-            state.out.push_paused(lane, outbound, len)
+            outbound.paused_since = Some(self.timestamp(now()));
+            state.queue.push_paused(lane, outbound, len)
         } else {
-            state.out.push(lane, outbound, len)
+            state.queue.push(lane, outbound, len)
         };
         pushed.map_err(|(SendBufferFull, outbound)| (SendError::Full, outbound.report))?;
         state.shares.add(handler, len, when_full);
-        state.user.note(Some(thread::id()), len, Arbiter::try_current);
-        let connection = &mut state.connections[lane.carrier() as usize];
-        let waker = connection.waker.take();
-        let ask = connection.ask();
-        drop(state);
-        waker.into_iter().for_each(Waker::wake);
-        if ask {
-            let _ = self.inbox.push_unbounded(ToLink::Wanted(lane.carrier()));
-        }
+        state.main_user.note(Some(thread::id()), len, Arbiter::try_current);
+
+        self.wake_connection(state, lane.carrier());
         core.counters.lanes[lane as usize].queued(len);
         Ok(())
     }
@@ -78,41 +79,60 @@ impl Link {
         }
 
         let len = outbound.bytes.len();
-        let lane = state.limits.map_or(Ok(lane), |limits| select_lane(lane, len, limits));
-        let lane = lane.map_err(|max| SendError::TooLarge { len, max })?;
+        let lane = match state.limits {
+            Some(limits) => select_lane(lane, len, limits).map_err(|max| SendError::TooLarge { len, max })?,
+            None => lane,
+        };
 
-        // The handlers' shares matter only when a limit is near.
-        let (count, bytes) = state.out.held();
-        let is_far_from_limits = count < WhenFull::Wait.common_part(core.config.peer_queue_depth)
-            && bytes + len <= WhenFull::Wait.common_part(core.config.peer_queue_bytes)
+        // The handlers' shares matter only when a limit is near. Waiting senders have the lowest limits.
+        let (queued_count, queued_bytes) = state.queue.held();
+        let is_far_from_limits = queued_count < WhenFull::Wait.common_part(core.config.peer_queue_depth)
+            && queued_bytes + len <= WhenFull::Wait.common_part(core.config.peer_queue_bytes)
             && !state.is_at_request_limit(core);
-        let fits = is_far_from_limits && self.budget.take_if_ample(outbound.report.queue_bytes(len))
-            || self.admit_by_share(core, state, outbound);
-        if fits { Ok(lane) } else { Err(SendError::Full) }
+        if is_far_from_limits && self.budget.try_reserve_if_ample(outbound.report.queue_bytes(len)) {
+            return Ok(lane);
+        }
+
+        let is_admitted = self.admit_by_share(core, state, outbound);
+        if is_admitted { Ok(lane) } else { Err(SendError::Full) }
     }
 
+    /// Returns whether the message fits into its handler's share of each limit. If so, reserves its bytes in the budget.
     #[cold]
     fn admit_by_share(&self, core: &Core, state: &mut LinkState, outbound: &OutboundMessage) -> bool {
-        let config = &core.config;
+        let max_count = core.config.peer_queue_depth;
+        let max_bytes = core.config.peer_queue_bytes;
         let handler = outbound.what.handler();
         let len = outbound.bytes.len();
-        let is_request = outbound.report.is_unsent_request();
 
-        // Senders that do not wait could otherwise keep the queue half full, and starve a sender that waits.
+        // A sender that waits gets the lower limit only once such a message is queued for its handler. Senders that
+        // do not wait could otherwise keep the queue half full, and starve it.
         let when_full =
             if state.shares.has_waiting_sender(handler) { outbound.when_full } else { WhenFull::Fail };
-        let [count, bytes] = state.shares.usage(handler, state.out.held());
-        when_full.fits(config.peer_queue_depth, count, 1)
-            && when_full.fits(config.peer_queue_bytes, bytes, len)
-            && (!is_request || state.fits_request(config.peer_queue_depth, handler, count, when_full))
-            && self.budget.take(outbound.report.queue_bytes(len), bytes, when_full)
+
+        let usage = state.shares.usage(handler, state.queue.held());
+        if !when_full.fits(max_count, usage.messages, 1) || !when_full.fits(max_bytes, usage.bytes, len) {
+            return false;
+        }
+        let is_request = outbound.report.is_unsent_request();
+        if is_request && !state.fits_request(max_count, handler, usage.messages, when_full) {
+            return false;
+        }
+
+        self.budget.try_reserve(outbound.report.queue_bytes(len), usage.bytes, when_full)
     }
 }
 
 impl LinkState {
+    /// Returns the number of requests without a response, whether or not they have been sent.
+    #[inline]
+    fn open_requests(&self) -> usize {
+        self.requests.len() + self.unsent_requests
+    }
+
     /// Returns whether the number of requests is high enough to make a sender wait.
     pub(super) fn is_at_request_limit(&self, core: &Core) -> bool {
-        self.requests.len() + self.unsent_requests >= WhenFull::Wait.common_part(core.config.peer_queue_depth)
+        self.open_requests() >= WhenFull::Wait.common_part(core.config.peer_queue_depth)
     }
 
     /// Returns whether another request may wait for its response. `queued` counts the messages in the queue.
@@ -123,14 +143,19 @@ impl LinkState {
         queued: Usage,
         when_full: WhenFull,
     ) -> bool {
-        if self.requests.len() + self.unsent_requests < when_full.common_part(limit) {
+        if self.open_requests() < when_full.common_part(limit) {
             return true;
         }
+
+        // Requests whose callers have stopped waiting do not count.
         self.requests.retain(|request| !request.reply.is_closed());
-        let mut usage = Usage { total: self.requests.len() + self.unsent_requests, ..queued };
+
+        let mut usage = Usage { total: self.open_requests(), ..queued };
         for request in self.requests.values().filter(|request| request.handler.kind == handler.kind) {
             usage.of_kind += 1;
-            usage.of_handler += usize::from(request.handler.number == handler.number);
+            if request.handler.number == handler.number {
+                usage.of_handler += 1;
+            }
         }
         when_full.fits(limit, usage, 1)
     }

@@ -1,6 +1,9 @@
-//! The end of a link.
+//! The end of a link, which takes up to three steps:
+//!
+//! 1. [`Link::leave`] records that the peer is gone, and notifies the link's PeerLink actor.
+//! 2. If the peer has left the cluster, [`Link::close_after_leave`] makes the actor wait for the last acknowledgements.
+//! 3. [`Link::end`] fails the remaining messages.
 
-use std::task::Waker;
 use std::time::Instant;
 
 use memberlist_protocol::link::{Carrier, DeliveryOutcome};
@@ -30,35 +33,43 @@ impl Link {
     /// The peer still acknowledges or refuses the messages that crossed its leave message. Their outcomes would be
     /// unknown without this wait.
     pub(crate) fn close_after_leave(&self, core: &Core) -> Option<Instant> {
-        if self.gone() != Some(Cause::PeerLeft)
-            || !core.config.wire.has_links()
-            || core.present(&self.peer).is_some()
-        {
+        let may_still_acknowledge = self.gone() == Some(Cause::PeerLeft) && core.config.wire.has_links();
+        if !may_still_acknowledge || core.present(&self.peer).is_some() {
             return None;
         }
 
         let mut state = self.lock();
-        let until = *state.closing_until.get_or_insert_with(|| now() + core.config.probe_timeout);
-        let is_awaited =
-            |carrier: Carrier| state.connections[carrier as usize].up && !state.out.is_settled(carrier);
-        (now() < until && Carrier::ALL.into_iter().any(is_awaited)).then_some(until)
+        let deadline = *state.closing_until.get_or_insert_with(|| now() + core.config.probe_timeout);
+        if now() >= deadline {
+            return None;
+        }
+
+        let expects_acknowledgement = Carrier::ALL
+            .into_iter()
+            .any(|carrier| state.connections[carrier as usize].is_up && !state.queue.is_settled(carrier));
+        expects_acknowledgement.then_some(deadline)
     }
 
     /// Ends the link and fails all its messages, because the peer is gone or the node is stopping.
     pub(crate) fn end(&self, core: &Core, cause: Cause) {
         let (requests, wakers) = self.update(core, |state, ended| {
             state.ended.get_or_insert(cause);
-            state.out.end(|lane, outbound, settled| {
-                let outcome = match settled {
+            state.queue.end(|lane, outbound, outcome| {
+                let reason = match outcome {
                     DeliveryOutcome::Unsent => NotSent::Never(cause),
                     _ => NotSent::Unknown(cause),
                 };
-                ended.push(outbound.ended(lane, Err(outcome)));
+                ended.push(outbound.end(lane, Err(reason)));
             });
+
             let wakers = state.connections.each_mut().map(|connection| connection.waker.take());
-            (std::mem::take(&mut state.requests), wakers)
+            let requests = std::mem::take(&mut state.requests);
+            (requests, wakers)
         });
+
         fail_requests(requests, cause);
-        wakers.into_iter().flatten().for_each(Waker::wake);
+        for waker in wakers.into_iter().flatten() {
+            waker.wake();
+        }
     }
 }

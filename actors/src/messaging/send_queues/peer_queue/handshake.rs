@@ -8,8 +8,8 @@ use memberlist_protocol::link::{Carrier, Hello, InvalidAck, Lane, Limits, SendBu
 
 use super::{Link, LinkState, end_message};
 use crate::messaging::send_queues::ToLink;
-use crate::messaging::send_queues::message::{EndedMessages, OutboundMessage};
-use crate::public_types::{Cause, LinkEvent, NotSent};
+use crate::messaging::send_queues::message::EndedMessages;
+use crate::public_types::{Cause, LinkEvent};
 use crate::runtime::Core;
 
 impl Link {
@@ -18,16 +18,17 @@ impl Link {
     pub(crate) fn hello(&self, carrier: Carrier, core: &Core) -> Hello {
         let from = core.view.borrow().local().id.clone();
         let mut state = self.lock();
-        state.connection += 1;
+        state.last_connection += 1;
+
         Hello {
             from,
             to: self.peer.clone(),
             link: self.number,
             carrier,
-            connection: state.connection,
-            welcomed: state.connections[carrier as usize].welcomed,
-            lanes: state.out.sent(carrier),
-            answers: state.answers,
+            connection: state.last_connection,
+            welcomed: state.connections[carrier as usize].last_accepted,
+            lanes: state.queue.sent(carrier),
+            answers: state.next_response,
             longest_answer: Limits::of(&core.config).message,
         }
     }
@@ -40,30 +41,33 @@ impl Link {
         hello: &Hello,
         welcome: &Welcome,
         remote: SocketAddr,
-        at: Instant,
+        now: Instant,
     ) -> Result<(), InvalidAck> {
         let carrier = hello.carrier;
-        let bulk = self.update(core, |state, ended| {
-            let LinkState { out, requests, .. } = state;
-            out.welcomed(carrier, &welcome.lanes, |outbound, at, settled| {
-                end_message(ended, requests, outbound, at, settled);
+        let needs_bulk_connection = self.update(core, |state, ended| {
+            let LinkState { queue, requests, .. } = state;
+            queue.welcomed(carrier, &welcome.lanes, |outbound, id, outcome| {
+                end_message(ended, requests, outbound, id, outcome);
             })?;
+
             if carrier == Carrier::Main {
                 state.resume_all();
-                state.status.active_since = Some(at);
+                state.status.active_since = Some(now);
                 state.status.remote = Some(remote);
             }
-            let bulk = state.apply_limits(welcome.limits, ended);
-            let connection = &mut state.connections[carrier as usize];
-            connection.welcomed = hello.connection;
-            connection.up = true;
+            let has_moved_to_bulk = state.apply_limits(welcome.limits, ended);
+
             // A connection that has no messages left to retransmit is treated as making progress.
-            connection.progress |=
-                !ended.is_empty() || state.out.sent(carrier).iter().all(|sent| sent.first == sent.next);
-            Ok::<_, InvalidAck>(bulk)
+            let has_progressed = !ended.is_empty() || !state.must_retransmit(carrier);
+            let connection = &mut state.connections[carrier as usize];
+            connection.last_accepted = hello.connection;
+            connection.is_up = true;
+            connection.has_progressed |= has_progressed;
+            Ok::<_, InvalidAck>(has_moved_to_bulk)
         })?;
+
         let _ = self.inbox.push_unbounded(ToLink::Up(carrier));
-        if bulk {
+        if needs_bulk_connection {
             let _ = self.inbox.push_unbounded(ToLink::Wanted(Carrier::Bulk));
         }
         if carrier == Carrier::Main {
@@ -74,34 +78,39 @@ impl Link {
 }
 
 impl LinkState {
+    /// Returns whether any message that was sent over the connection is unacknowledged.
+    fn must_retransmit(&self, carrier: Carrier) -> bool {
+        self.queue.sent(carrier).iter().any(|unacknowledged| unacknowledged.first != unacknowledged.next)
+    }
+
     /// Applies the peer's size limits to unsent messages. A message that is too large for the main connection
     /// moves to the bulk connection. A message that is too large for the bulk connection fails. Returns
     /// whether any message was moved.
     fn apply_limits(&mut self, limits: Limits, ended: &mut EndedMessages) -> bool {
-        if self.limits.replace(limits) == Some(limits) {
+        let previous_limits = self.limits.replace(limits);
+        if previous_limits == Some(limits) {
             return false;
         }
-        let mut others = Vec::new();
-        let goes =
-            |lane, outbound: &OutboundMessage| select_lane(lane, outbound.bytes.len(), limits) == Ok(lane);
-        self.out.take_back(
-            |lane, outbound| !goes(lane, outbound),
-            |lane, outbound| others.push((lane, outbound)),
+
+        let mut oversized = Vec::new();
+        self.queue.take_back(
+            |lane, outbound| select_lane(lane, outbound.bytes.len(), limits) != Ok(lane),
+            |lane, outbound| oversized.push((lane, outbound)),
         );
-        let mut bulk = false;
-        for (lane, outbound) in others {
+
+        let mut has_moved = false;
+        for (old_lane, outbound) in oversized {
             let len = outbound.bytes.len();
-            let refused = match select_lane(lane, len, limits) {
-                Ok(lane) => {
-                    self.out.push(lane, outbound, len).err().map(|(SendBufferFull, outbound)| outbound)
-                }
-                Err(_) => Some(outbound),
+            let Ok(new_lane) = select_lane(old_lane, len, limits) else {
+                ended.push(outbound.never_sent(old_lane, Cause::TooLarge));
+                continue;
             };
-            bulk |= refused.is_none();
-            let failed = refused.map(|outbound| outbound.ended(lane, Err(NotSent::Never(Cause::TooLarge))));
-            ended.extend(failed);
+            match self.queue.push(new_lane, outbound, len) {
+                Ok(()) => has_moved = true,
+                Err((SendBufferFull, outbound)) => ended.push(outbound.never_sent(old_lane, Cause::TooLarge)),
+            }
         }
-        bulk
+        has_moved
     }
 }
 
@@ -115,6 +124,6 @@ pub(super) fn select_lane(lane: Lane, len: usize, limits: Limits) -> Result<Lane
     if len <= max_in_lane {
         return Ok(lane);
     }
-    let max = limits.over(Carrier::Bulk).max(max_in_lane);
-    if len <= max { Ok(Lane::Bulk) } else { Err(max) }
+    let max_size = limits.over(Carrier::Bulk).max(max_in_lane);
+    if len <= max_size { Ok(Lane::Bulk) } else { Err(max_size) }
 }

@@ -13,51 +13,53 @@ use crate::runtime::type_mismatches::{Direction, report_undecodable};
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 
 impl Link {
-    /// Records how this node's messages differ from the type of the peer's handler. Incompatible types are
-    /// logged once per KIND.
-    pub(crate) fn differs(&self, core: &Core, types: &SentTypes, name: &str, served: &[u8]) {
-        let Some(kind) = types.kind(name) else { return };
+    /// Records how this node's messages differ from the type of the peer's handler `name`. `served` is the encoded
+    /// schema of that type. Incompatible types are logged once per KIND.
+    pub(crate) fn differs(&self, core: &Core, sent_types: &SentTypes, name: &str, served: &[u8]) {
+        let Some(kind) = sent_types.kind(name) else { return };
         let Ok(served) = Schema::read(served) else { return };
-        if let Some(why) = types.why_messages_may_fail(name, &served) {
-            core.mismatches.note_difference(&self.peer, kind, Direction::Outgoing, &why);
+        if let Some(reason) = sent_types.why_messages_may_fail(name, &served) {
+            core.mismatches.note_difference(&self.peer, kind, Direction::Outgoing, &reason);
         }
 
-        if let Some((sent, found)) = types.differing(name, &served)
-            && self.lock().differing.insert(kind)
-        {
-            refused_by(core, &self.peer, sent, &served, &found);
+        let Some((sent, mismatch)) = sent_types.first_incompatible(name, &served) else { return };
+        let is_new = self.lock().incompatible_kinds.insert(kind);
+        if is_new {
+            log_mismatch(core, &self.peer, sent, &served, &mismatch);
         }
     }
 
     /// Records that the peer cannot decode a message. Logs it unless the type mismatch has already been logged.
     pub(super) fn log_undecodable(&self, core: &Core, message: &LostMessage) {
-        let (MessageKind::Tell(name) | MessageKind::Ask(name, _)) = message.what else { return };
-        if self.lock().differing.contains(name.kind) {
-            core.mismatches.note_refusal(&self.peer, name.kind, Direction::Outgoing);
+        let (MessageKind::Tell(handler) | MessageKind::Ask(handler, _)) = message.what else { return };
+        let is_logged = self.lock().incompatible_kinds.contains(handler.kind);
+        if is_logged {
+            core.mismatches.note_refusal(&self.peer, handler.kind, Direction::Outgoing);
             return;
         }
 
-        let sent = message.of.and_then(|find| find()).map_or("bytes", |of| of.name());
-        report_undecodable(core, &self.peer, name.kind, sent);
+        let message_type = message.find_type.and_then(|find_type| find_type());
+        let type_name = message_type.map_or("bytes", |message_type| message_type.name());
+        report_undecodable(core, &self.peer, handler.kind, type_name);
     }
 }
 
 /// Logs a type mismatch between this node's messages and a peer's handler.
-fn refused_by(core: &Core, peer: &NodeId, sent: &MessageType, served: &Schema, found: &Mismatch) {
+fn log_mismatch(core: &Core, peer: &NodeId, sent: &MessageType, served: &Schema, mismatch: &Mismatch) {
+    let Some(reason) = refusal_reason(mismatch) else { return };
     let kind = sent.kind();
-    let (about, peer) = (Subject::Messages(kind, peer.shared_name().clone()), logs::node(peer));
-    let what = if found.message.is_some() { "messages" } else { "requests" };
-    let Some(why) = refusal_reason(found) else { return };
-    let (sent, served, why) = (sent.name(), logs::text(&served.name), logs::text(why));
+    let subject = Subject::Messages(kind, peer.shared_name().clone());
+    let refused = if mismatch.message.is_some() { "messages" } else { "requests" };
+
     log!(
         core,
-        LogLine::TypesDiffer.of(about),
+        LogLine::TypesDiffer.of(subject),
         warn[MessageTypes],
         kind,
-        sent,
-        %served,
-        %peer,
-        %why,
-        "peer refuses {what}; it serves an incompatible type under this KIND"
+        sent = sent.name(),
+        served = %logs::text(&served.name),
+        peer = %logs::node(peer),
+        why = %logs::text(reason),
+        "peer refuses {refused}; it serves an incompatible type under this KIND"
     );
 }

@@ -1,5 +1,11 @@
 //! The message queue for one peer. Application threads fill the queue and the node's thread drains it. The
 //! queue outlives connections.
+//!
+//! A [`Link`] has two connections, which a [`Carrier`] identifies. The main connection carries urgent and ordered
+//! messages, and the bulk connection carries large messages. A [`Lane`] is one of these three priority classes, and
+//! numbers its messages separately. The link's PeerLink actor establishes a connection when it is needed.
+//!
+//! A message *ends* when it leaves the queue, because the peer has acknowledged it or because it has failed.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -16,7 +22,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::budget::QueueBudget;
 use super::losses;
-use super::message::{EndedMessage, EndedMessages, MessageKind, OutboundMessage};
+use super::message::{EndedMessage, EndedMessages, LostMessage, MessageKind, OutboundMessage};
 use super::peer_clock::PeerClock;
 use super::shares::Shares;
 use super::stalls::Stalls;
@@ -48,28 +54,35 @@ const INBOX_CAPACITY: usize = 64;
 /// against that peer's `max_streams_per_source`.
 const MAX_UPLOAD_HANDSHAKES: usize = 8;
 
+/// The capacity of a link's [`LinkSender`], which is never reached because [`admission`] enforces the limits.
+const UNLIMITED: usize = usize::MAX / 2;
+
 /// The state of one of the two connections of a link.
 #[derive(Default)]
-struct LinkConnection {
+struct ConnectionState {
     /// Wakes the connection's task.
     waker: Option<Waker>,
     /// Whether the connection's task is running. The connection may not be established yet.
-    running: bool,
+    is_running: bool,
     /// Whether the connection is established.
-    up: bool,
+    is_up: bool,
     /// Whether the PeerLink actor has already been asked to establish this connection.
-    asked: bool,
+    is_requested: bool,
     /// The sequence number of the most recent connection whose handshake the peer accepted. A link has a main
     /// and a bulk connection, and each of them tracks this number separately.
-    welcomed: u64,
+    last_accepted: u64,
     /// Whether a message was acknowledged since PeerLink last checked.
-    progress: bool,
+    has_progressed: bool,
 }
 
-impl LinkConnection {
+impl ConnectionState {
     /// Marks the connection as needed. Returns true if the PeerLink actor must be asked to establish it.
-    fn ask(&mut self) -> bool {
-        !self.up && !std::mem::replace(&mut self.asked, true)
+    fn request(&mut self) -> bool {
+        if self.is_up {
+            return false;
+        }
+        let was_requested = std::mem::replace(&mut self.is_requested, true);
+        !was_requested
     }
 }
 
@@ -93,49 +106,98 @@ pub struct LinkStatus {
     pub dropped: u64,
 }
 
+/// The part of a link that its lock protects.
 struct LinkState {
-    out: LinkSender<OutboundMessage>,
+    /// The messages that are unsent or unacknowledged.
+    queue: LinkSender<OutboundMessage>,
+    /// How much of `queue` each of the peer's handlers uses.
     shares: Shares,
+    /// The requests that have been sent, and wait for their responses.
     requests: PendingRequests,
     /// The number of queued requests that are not in `requests` yet.
     unsent_requests: usize,
     /// The sequence number of the next response that this node expects from the peer.
-    answers: u64,
-    connections: [LinkConnection; 2],
+    next_response: u64,
+    /// Indexed by [`Carrier`].
+    connections: [ConnectionState; 2],
     /// The sequence number of the link's most recent connection. It increases with each handshake.
-    connection: u64,
+    last_connection: u64,
     /// The peer's message size limits, once known.
     limits: Option<Limits>,
     /// The estimate of the peer's clock. `None` if the peer has not sent any clock readings.
     clock: Option<PeerClock>,
     /// The message kinds that the peer has asked this node to stop sending for now.
-    paused: Vec<Pause>,
+    pauses: Vec<Pause>,
     /// The paused handlers whose requests time out.
     overloads: SortedMap<HandlerName<'static>, Overload>,
-    resumed: RecentResumes,
+    recent_resumes: RecentResumes,
     /// Whether the main connection must watch the peer while bulk messages are unacknowledged.
     is_bulk_watched: bool,
     /// The message KINDs for which the peer's handler expects an incompatible type.
-    differing: SortedSet<&'static str>,
+    incompatible_kinds: SortedSet<&'static str>,
     /// Whether the PeerLink actor for this link has been started.
-    started: bool,
+    is_started: bool,
     /// The reason why the peer is gone, if it is. Once this is set, the PeerLink actor ends the link.
     gone: Option<Cause>,
     /// Set while the link to a peer that has left only waits for acknowledgements, to the end of that wait.
     closing_until: Option<Instant>,
+    /// The reason why the link has ended, if it has.
     ended: Option<Cause>,
     status: LinkStatus,
     /// The thread that queues most of the messages.
-    user: MainUser,
+    main_user: MainUser,
 }
 
 impl LinkState {
     fn is_idle(&self, carrier: Carrier) -> bool {
-        // Answers and resume frames arrive over the main connection.
-        let is_answered = self.requests.is_empty() && self.paused.is_empty();
-        let watches_bulk = self.is_bulk_watched && !self.out.is_settled(Carrier::Bulk);
-        self.out.is_empty(carrier) && (carrier == Carrier::Bulk || is_answered && !watches_bulk)
+        if !self.queue.is_empty(carrier) {
+            return false;
+        }
+        if carrier == Carrier::Bulk {
+            return true;
+        }
+
+        // Responses and resume frames arrive over the main connection.
+        let expects_frames = !self.requests.is_empty() || !self.pauses.is_empty();
+        let watches_bulk = self.is_bulk_watched && !self.queue.is_settled(Carrier::Bulk);
+        !expects_frames && !watches_bulk
     }
+
+    /// Removes ended messages from the link's accounting, and adds their outcomes to its status.
+    #[inline(always)]
+    fn count_ended(&mut self, ended: &EndedMessages) -> EndedTotals {
+        let mut totals = EndedTotals::default();
+        for message in ended {
+            self.shares.subtract(message.handler, message.len, message.when_full);
+            if message.report.is_unsent_request() {
+                self.unsent_requests -= 1;
+            }
+            if message.outcome.is_ok() {
+                totals.delivered_by_lane[message.lane as usize] += 1;
+            }
+            totals.budget_bytes += message.report.queue_bytes(message.len);
+        }
+
+        let delivered: u64 = totals.delivered_by_lane.iter().sum();
+        self.status.sent += delivered;
+        self.status.dropped += ended.len() as u64 - delivered;
+        totals
+    }
+}
+
+/// The sums over a batch of ended messages.
+#[derive(Default)]
+struct EndedTotals {
+    delivered_by_lane: [u64; Lane::ALL.len()],
+    /// The bytes that the messages had reserved in the [`QueueBudget`].
+    budget_bytes: usize,
+}
+
+/// The sums over the messages that were lost in one lane for one cause.
+#[derive(Default)]
+struct LossTotals {
+    count: u64,
+    bytes: u64,
 }
 
 /// The link to one peer.
@@ -147,10 +209,9 @@ pub(crate) struct Link {
     /// Whether this is the peer's link in [`Links`](super::Links).
     pub(super) is_registered: AtomicBool,
     state: Mutex<LinkState>,
-    /// The time at which the link was created.
-    since: Instant,
+    created_at: Instant,
     /// Notified when queue capacity may be available again.
-    pub(crate) room: Notify,
+    pub(crate) capacity_freed: Notify,
     pub(crate) waiters: Waiters,
     pub(crate) stalls: Stalls,
     pub(crate) upload_handshakes: Semaphore,
@@ -161,37 +222,36 @@ pub(crate) struct Link {
 impl Link {
     pub(super) fn new(peer: NodeId, number: u64, budget: Arc<QueueBudget>) -> Self {
         let state = LinkState {
-            // `admission` enforces the limits.
-            out: LinkSender::new(usize::MAX / 2, usize::MAX / 2),
+            queue: LinkSender::new(UNLIMITED, UNLIMITED),
             shares: Shares::default(),
             requests: PendingRequests::default(),
             unsent_requests: 0,
-            answers: 0,
+            next_response: 0,
             connections: Default::default(),
-            connection: 0,
+            last_connection: 0,
             limits: None,
             clock: None,
-            paused: Vec::new(),
+            pauses: Vec::new(),
             overloads: SortedMap::new(),
-            resumed: RecentResumes::All,
+            recent_resumes: RecentResumes::All,
             is_bulk_watched: false,
-            differing: SortedSet::new(),
-            started: false,
+            incompatible_kinds: SortedSet::new(),
+            is_started: false,
             gone: None,
             closing_until: None,
             ended: None,
             status: LinkStatus::default(),
-            user: MainUser::default(),
+            main_user: MainUser::default(),
         };
-        let inbox = Inbox::new(INBOX_CAPACITY, INBOX_CAPACITY);
+
         Self {
             peer,
             number,
-            inbox,
+            inbox: Inbox::new(INBOX_CAPACITY, INBOX_CAPACITY),
             is_registered: AtomicBool::new(true),
             state: Mutex::new(state),
-            since: now(),
-            room: Notify::new(),
+            created_at: now(),
+            capacity_freed: Notify::new(),
             waiters: Waiters::default(),
             stalls: Stalls::default(),
             upload_handshakes: Semaphore::new(MAX_UPLOAD_HANDSHAKES),
@@ -211,25 +271,27 @@ impl Link {
 
     /// Returns whether every message sent over the connection has been acknowledged.
     pub(crate) fn is_acknowledged(&self, carrier: Carrier) -> bool {
-        self.lock().out.is_settled(carrier)
+        self.lock().queue.is_settled(carrier)
     }
 
     pub(crate) fn is_up(&self, carrier: Carrier) -> bool {
-        self.lock().connections[carrier as usize].up
+        self.lock().connections[carrier as usize].is_up
     }
 
     /// Returns whether the connection is needed. It is needed if messages are queued or responses are
     /// expected. If this returns false, the next queued message notifies the PeerLink actor again.
     pub(crate) fn is_wanted(&self, carrier: Carrier) -> bool {
         let mut state = self.lock();
-        let wanted = state.ended.is_none() && !state.is_idle(carrier);
-        state.connections[carrier as usize].asked &= wanted;
-        wanted
+        let is_wanted = state.ended.is_none() && !state.is_idle(carrier);
+        if !is_wanted {
+            state.connections[carrier as usize].is_requested = false;
+        }
+        is_wanted
     }
 
-    /// Calls `look` with the record of which thread queues most of the messages.
-    pub(crate) fn main_user<R>(&self, look: impl FnOnce(&mut MainUser) -> R) -> R {
-        look(&mut self.lock().user)
+    /// Calls `visit` with the record of which thread queues most of the messages.
+    pub(crate) fn main_user<R>(&self, visit: impl FnOnce(&mut MainUser) -> R) -> R {
+        visit(&mut self.lock().main_user)
     }
 
     pub(crate) fn is_ended(&self) -> bool {
@@ -238,21 +300,24 @@ impl Link {
 
     /// Marks the link's PeerLink as started. Returns false if it was already started.
     pub(crate) fn start(&self) -> bool {
-        !std::mem::replace(&mut self.lock().started, true)
+        let was_started = std::mem::replace(&mut self.lock().is_started, true);
+        !was_started
     }
 
     /// Marks the connection's task as running. Returns false if it was already running.
     pub(crate) fn begin(&self, carrier: Carrier) -> bool {
-        !std::mem::replace(&mut self.lock().connections[carrier as usize].running, true)
+        let mut state = self.lock();
+        let was_running = std::mem::replace(&mut state.connections[carrier as usize].is_running, true);
+        !was_running
     }
 
     pub(crate) fn is_running(&self, carrier: Carrier) -> bool {
-        self.lock().connections[carrier as usize].running
+        self.lock().connections[carrier as usize].is_running
     }
 
     /// Returns whether a message was acknowledged over the connection since the last call.
     pub(crate) fn has_progressed(&self, carrier: Carrier) -> bool {
-        std::mem::take(&mut self.lock().connections[carrier as usize].progress)
+        std::mem::take(&mut self.lock().connections[carrier as usize].has_progressed)
     }
 
     /// Returns the peer's message size limits, once known.
@@ -262,7 +327,7 @@ impl Link {
 
     pub(crate) fn status(&self) -> LinkStatus {
         let state = self.lock();
-        let (queued, queued_bytes) = state.out.held();
+        let (queued, queued_bytes) = state.queue.held();
         LinkStatus { queued, queued_bytes, ..state.status.clone() }
     }
 
@@ -270,10 +335,15 @@ impl Link {
     pub(crate) fn down(&self, carrier: Carrier) {
         let mut state = self.lock();
         let connection = &mut state.connections[carrier as usize];
-        let LinkConnection { welcomed, progress, .. } = std::mem::take(connection);
-        *connection = LinkConnection { welcomed, progress, ..LinkConnection::default() };
+        *connection = ConnectionState {
+            last_accepted: connection.last_accepted,
+            has_progressed: connection.has_progressed,
+            ..ConnectionState::default()
+        };
+
         if carrier == Carrier::Main {
-            (state.status.active_since, state.status.rtt) = (None, None);
+            state.status.active_since = None;
+            state.status.rtt = None;
             state.resume_all();
         }
     }
@@ -287,61 +357,71 @@ impl Link {
         mut write: impl FnMut(Lane, u64, &OutboundMessage) -> bool,
     ) -> bool {
         let mut state = self.lock();
-        let LinkState { out, requests, unsent_requests, connections, closing_until, ended, .. } = &mut *state;
-        if ended.is_some() || closing_until.is_some() {
-            keep_waker(&mut connections[carrier as usize].waker, waker);
+        if state.ended.is_some() || state.closing_until.is_some() {
+            keep_waker(&mut state.connections[carrier as usize].waker, waker);
             return true;
         }
-        let (mut asked, mut any) = (false, false);
-        while let Some((lane, number, outbound)) = out.next(carrier) {
-            any = true;
+
+        let LinkState { queue, requests, unsent_requests, .. } = &mut *state;
+        let mut has_written = false;
+        let mut has_written_request = false;
+        while let Some((lane, number, outbound)) = queue.next(carrier) {
+            has_written = true;
+            // A request that is sent again has already given up its reply channel.
             if let DeliveryReport::Ask(reply) = &mut outbound.report
                 && let Some(reply) = reply.take()
             {
                 requests.push((lane, number), PendingRequest { handler: outbound.what.handler(), reply });
                 *unsent_requests -= 1;
-                asked = true;
+                has_written_request = true;
             }
-            if !write(lane, number, outbound) {
+
+            let wants_more = write(lane, number, outbound);
+            if !wants_more {
                 break;
             }
         }
-        if !any {
+
+        if !has_written {
             // Store the waker only when the queue is empty. A busy task polls again anyway, and each wakeup
             // costs the sender a system call.
-            keep_waker(&mut connections[carrier as usize].waker, waker);
+            keep_waker(&mut state.connections[carrier as usize].waker, waker);
+            return state.is_idle(carrier);
         }
-
-        let is_idle = !any && state.is_idle(carrier);
-        if asked && carrier == Carrier::Bulk {
-            self.await_peer(state);
+        if has_written_request && carrier == Carrier::Bulk {
+            // The response will arrive over the main connection.
+            self.wake_connection(state, Carrier::Main);
         }
-        is_idle
+        false
     }
 
     /// Must be called before the bulk connection writes a batch of messages that begins with `first`.
     pub(crate) fn begin_bulk_batch(&self, first: MessageKind) {
         let mut state = self.lock();
-        state.resumed = RecentResumes::Kinds(Vec::new());
+        state.recent_resumes = RecentResumes::Kinds(Vec::new());
 
         // Only the pings of the main connection can tell a dead path from a long transfer. A broadcast goes
         // without them, because it would need a second connection to every member.
         state.is_bulk_watched = first != MessageKind::Broadcast;
         if state.is_bulk_watched {
-            self.await_peer(state);
+            self.wake_connection(state, Carrier::Main);
         }
     }
 
-    /// Establishes or wakes the main connection, over which all answers and resume frames arrive.
-    fn await_peer(&self, mut state: MutexGuard<'_, LinkState>) {
-        let main = &mut state.connections[Carrier::Main as usize];
-        let waker = main.waker.take();
-        let ask = main.ask();
+    /// Releases the lock, and wakes the connection's task. If the connection is down, asks the PeerLink actor to
+    /// establish it.
+    #[inline(always)]
+    fn wake_connection(&self, mut state: MutexGuard<'_, LinkState>, carrier: Carrier) {
+        let connection = &mut state.connections[carrier as usize];
+        let waker = connection.waker.take();
+        let must_connect = connection.request();
         drop(state);
 
-        waker.into_iter().for_each(Waker::wake);
-        if ask {
-            let _ = self.inbox.push_unbounded(ToLink::Wanted(Carrier::Main));
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        if must_connect {
+            let _ = self.inbox.push_unbounded(ToLink::Wanted(carrier));
         }
     }
 
@@ -349,7 +429,7 @@ impl Link {
     pub(crate) async fn waits(&self, carrier: Carrier) {
         std::future::poll_fn(|cx| {
             let mut state = self.lock();
-            if state.ended.is_some() || state.out.has_next(carrier) {
+            if state.ended.is_some() || state.queue.has_next(carrier) {
                 return Poll::Ready(());
             }
             state.connections[carrier as usize].waker = Some(cx.waker().clone());
@@ -358,8 +438,8 @@ impl Link {
         .await;
     }
 
-    /// Applies an acknowledgement from the peer. Returns whether it covers any messages that had not been
-    /// acknowledged before.
+    /// Applies the peer's acknowledgement of the messages with sequence numbers below `next`. Returns whether it
+    /// covers any messages that had not been acknowledged before.
     pub(crate) fn acknowledged(
         &self,
         core: &Core,
@@ -368,19 +448,23 @@ impl Link {
         refused: &[(u64, Receipt)],
     ) -> Result<bool, InvalidAck> {
         self.update(core, |state, ended| {
-            let LinkState { out, requests, .. } = state;
-            ended.reserve(out.in_flight(lane, next));
-            out.acked(lane, next, refused, |outbound, at, settled| {
-                end_message(ended, requests, outbound, at, settled);
+            let LinkState { queue, requests, .. } = state;
+            ended.reserve(queue.in_flight(lane, next));
+            queue.acked(lane, next, refused, |outbound, id, outcome| {
+                end_message(ended, requests, outbound, id, outcome);
             })?;
-            state.connections[lane.carrier() as usize].progress |= !ended.is_empty();
-            if state.closing_until.is_some() && state.out.is_settled(lane.carrier()) {
+
+            let has_progressed = !ended.is_empty();
+            state.connections[lane.carrier() as usize].has_progressed |= has_progressed;
+            // A closing link waits only for its acknowledgements, so the actor may be able to end it now.
+            if state.closing_until.is_some() && state.queue.is_settled(lane.carrier()) {
                 let _ = self.inbox.push_unbounded(ToLink::Gone);
             }
-            Ok(!ended.is_empty())
+            Ok(has_progressed)
         })
     }
 
+    /// Records the round-trip time of the main connection.
     pub(crate) fn measured(&self, rtt: Duration) {
         self.lock().status.rtt = Some(rtt);
     }
@@ -392,10 +476,11 @@ impl Link {
 
     /// Updates the estimate of the peer's clock with a new reading. `round_trip` is `None` for the reading
     /// that arrives during the handshake.
-    pub(crate) fn update_clock(&self, reading: u64, at: Instant, round_trip: Option<Duration>) {
-        match (&mut self.lock().clock, round_trip) {
-            (Some(clock), Some(round_trip)) => clock.update(reading, at, round_trip),
-            (clock, _) => *clock = Some(PeerClock::new(reading, at)),
+    pub(crate) fn update_clock(&self, reading: u64, received_at: Instant, round_trip: Option<Duration>) {
+        let mut state = self.lock();
+        match (&mut state.clock, round_trip) {
+            (Some(clock), Some(round_trip)) => clock.update(reading, received_at, round_trip),
+            _ => state.clock = Some(PeerClock::new(reading, received_at)),
         }
     }
 
@@ -404,13 +489,14 @@ impl Link {
     pub(crate) fn purge(&self, core: &Core, now: Instant) {
         self.update(core, |state, ended| {
             state.requests.retain(|request| !request.reply.is_closed());
-            let is_over = |_, outbound: &OutboundMessage| match (&outbound.what, &outbound.report) {
-                (MessageKind::Ask(_, until), _) => *until <= now,
-                (_, report) => report.is_cancelled(),
+
+            let is_obsolete = |_lane, outbound: &OutboundMessage| match outbound.what {
+                MessageKind::Ask(_, deadline) => deadline <= now,
+                MessageKind::Tell(_) | MessageKind::Broadcast => outbound.report.is_cancelled(),
             };
-            state.out.take_back(is_over, |lane, outbound| {
+            state.queue.take_back(is_obsolete, |lane, outbound| {
                 let cause = if outbound.report.is_cancelled() { Cause::Invalidated } else { Cause::Expired };
-                ended.push(outbound.ended(lane, Err(NotSent::Never(cause))));
+                ended.push(outbound.never_sent(lane, cause));
             });
         });
     }
@@ -420,17 +506,23 @@ impl Link {
     pub(crate) fn give_up(&self, core: &Core, carrier: Carrier) -> bool {
         self.update(core, |state, ended| {
             let connection = &mut state.connections[carrier as usize];
-            if connection.up {
+            if connection.is_up {
                 return false;
             }
-            connection.asked = false;
+            connection.is_requested = false;
             state.resume_all();
-            let LinkState { out, requests, .. } = state;
-            out.give_up(carrier, |outbound, at, settled| end_message(ended, requests, outbound, at, settled));
-            out.take_back(
+
+            // The messages that were sent have an unknown outcome, unlike those that are still unsent.
+            let LinkState { queue, requests, .. } = state;
+            queue.give_up(carrier, |outbound, id, outcome| {
+                end_message(ended, requests, outbound, id, outcome);
+            });
+            queue.take_back(
                 |lane, _| lane.carrier() == carrier,
-                |lane, outbound| ended.push(outbound.ended(lane, Err(NotSent::Never(Cause::LinkLost)))),
+                |lane, outbound| ended.push(outbound.never_sent(lane, Cause::LinkLost)),
             );
+
+            // All responses arrive over the main connection.
             if carrier == Carrier::Main {
                 fail_requests(std::mem::take(requests), Cause::LinkLost);
             }
@@ -438,73 +530,73 @@ impl Link {
         })
     }
 
-    /// Locks the link's state and calls the closure `change` on it. If the closure completes any messages,
-    /// this method counts their outcomes. After releasing the lock, it reports the outcomes to the senders.
+    /// Locks the link's state and calls the closure `change` on it. If the closure ends any messages, this method
+    /// counts their outcomes. After releasing the lock, it reports the outcomes to the senders.
     fn update<R>(&self, core: &Core, change: impl FnOnce(&mut LinkState, &mut EndedMessages) -> R) -> R {
         let mut ended = EndedMessages::new();
         let mut state = self.lock();
-        let requests = state.requests.len();
+        let requests_before = state.requests.len();
         let result = change(&mut state, &mut ended);
-        let has_room = !ended.is_empty() || state.requests.len() < requests || state.ended.is_some();
 
-        let mut delivered = [0; Lane::ALL.len()];
-        let mut released = 0;
-        for message in &ended {
-            state.shares.subtract(message.handler, message.bytes, message.when_full);
-            state.unsent_requests -= usize::from(message.report.is_unsent_request());
-            delivered[message.lane as usize] += u64::from(message.outcome.is_ok());
-            released += message.report.queue_bytes(message.bytes);
-        }
-        let sent: u64 = delivered.iter().sum();
-        state.status.sent += sent;
-        state.status.dropped += ended.len() as u64 - sent;
+        let has_freed_capacity = !ended.is_empty() || state.requests.len() < requests_before;
+        let must_wake_senders = has_freed_capacity || state.ended.is_some();
+        let totals = state.count_ended(&ended);
         drop(state);
 
-        if has_room {
-            self.room.notify_waiters();
+        if must_wake_senders {
+            self.capacity_freed.notify_waiters();
         }
         if !ended.is_empty() {
-            self.budget.release(released);
-            core.counters.delivered(delivered);
-            self.report(core, ended);
+            self.budget.release(totals.budget_bytes);
+            core.counters.delivered(totals.delivered_by_lane);
+            self.report_outcomes(core, ended);
         }
         result
     }
 
     /// Reports the messages' outcomes to their senders, and counts the losses.
-    fn report(&self, core: &Core, ended: EndedMessages) {
-        let mut lost: SortedMap<(Lane, Cause), (u64, u64)> = SortedMap::new();
+    fn report_outcomes(&self, core: &Core, ended: EndedMessages) {
+        let mut losses: SortedMap<(Lane, Cause), LossTotals> = SortedMap::new();
+
         // Report in reverse order. Most senders wait for the result of their first message. If that result
         // comes last, the other results are already available when the sender wakes.
-        for message in ended.into_iter().rev() {
-            let EndedMessage { lane, handler, bytes, report, outcome, .. } = message;
+        for EndedMessage { lane, len, report, outcome, .. } in ended.into_iter().rev() {
             match outcome {
                 Ok(()) => report.end(Ok(())),
-                Err(message) => {
-                    let why @ (NotSent::Never(cause) | NotSent::Unknown(cause)) = message.why;
-                    losses::log_lost(core, self, (&message, bytes), &report);
-                    if why == NotSent::Never(Cause::Undecodable) {
-                        self.log_undecodable(core, &message);
-                    }
-                    if let (MessageKind::Tell(_), 1.., Some(observer)) =
-                        (message.what, handler.number, core.link_observer.get())
-                        && cause != Cause::NoHandler
-                    {
-                        observer.on_lost(&self.peer, handler.kind, handler.number);
-                    }
-                    core.counters.drop(DropReason::Undelivered);
-                    up(&core.counters.lanes[lane as usize].undelivered);
-                    let (count, sum) = lost.entry((lane, cause)).or_default();
-                    *count += 1;
-                    *sum += bytes as u64;
-                    report.end(Err(why));
+                Err(lost) => {
+                    self.record_loss(core, lane, &lost, len, &report);
+                    let totals = losses.entry((lane, lost.cause())).or_default();
+                    totals.count += 1;
+                    totals.bytes += len as u64;
+                    report.end(Err(lost.reason));
                 }
             }
         }
-        for ((lane, cause), (count, bytes)) in lost {
+
+        for ((lane, cause), LossTotals { count, bytes }) in losses {
             let peer = self.peer.clone();
             core.link_event(&LinkEvent::Dropped { peer, lane, count, bytes, cause });
         }
+    }
+
+    /// Logs and counts the loss of a message of `len` bytes. Notifies the link observer if a one-way message to a
+    /// numbered handler was lost, unless that handler does not exist.
+    fn record_loss(&self, core: &Core, lane: Lane, lost: &LostMessage, len: usize, report: &DeliveryReport) {
+        losses::log_lost(core, self, lost, len, report);
+        if lost.reason == NotSent::Never(Cause::Undecodable) {
+            self.log_undecodable(core, lost);
+        }
+
+        if let MessageKind::Tell(handler) = lost.what
+            && handler.number > 0
+            && lost.cause() != Cause::NoHandler
+            && let Some(observer) = core.link_observer.get()
+        {
+            observer.on_lost(&self.peer, handler.kind, handler.number);
+        }
+
+        core.counters.drop(DropReason::Undelivered);
+        up(&core.counters.lanes[lane as usize].undelivered);
     }
 }
 

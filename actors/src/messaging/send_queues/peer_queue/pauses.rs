@@ -1,16 +1,18 @@
 //! Per-kind flow control. A peer pauses a message kind when its handler's queue is full. Messages of that
 //! kind stay queued, while other kinds are still sent.
+//!
+//! In this module, a `kind` is a [`HandlerName`] in its wire form, so each numbered handler is paused separately.
 
 use std::sync::MutexGuard;
-use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::SortedSet;
+use memberlist_protocol::link::Carrier;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::{Link, LinkState};
 use crate::messaging::send_queues::message::{MessageKind, OutboundMessage};
-use crate::public_types::{Cause, NotSent};
+use crate::public_types::Cause;
 use crate::runtime::overload::{Overload, RequestTimes};
 use crate::runtime::{Core, now};
 
@@ -19,19 +21,20 @@ use crate::runtime::{Core, now};
 /// queues.
 const MAX_PAUSED: usize = 1024;
 
-/// Under overload, a request may wait here for a third of its time. It may wait for half of the rest at the peer, which
-/// leaves its handler a third.
+/// Under overload, a request may wait in this queue for a third of its timeout. It may wait for another third at the
+/// peer, which leaves the last third to its handler.
 const WAIT_DIVISOR: u32 = 3;
 
 pub(super) struct Pause {
     kind: Box<str>,
     /// The time of the latest pause frame. The peer repeats that frame while its handler makes progress.
-    renewed: Instant,
+    renewed_at: Instant,
 }
 
-/// The resumes since the bulk connection began to write its latest batch of messages.
+/// The kinds that have been resumed since the bulk connection began to write its latest batch of messages.
 pub(super) enum RecentResumes {
     Kinds(Vec<Box<str>>),
+    /// All kinds have been resumed, or too many to list.
     All,
 }
 
@@ -54,91 +57,101 @@ impl RecentResumes {
     }
 }
 
-fn is_of(what: MessageKind, name: HandlerName<'_>) -> bool {
-    matches!(what, MessageKind::Tell(own) | MessageKind::Ask(own, _) if own == name)
+/// Returns whether a message is addressed to `handler`. A broadcast never is.
+fn is_for_handler(message: MessageKind, handler: HandlerName<'_>) -> bool {
+    matches!(message, MessageKind::Tell(target) | MessageKind::Ask(target, _) if target == handler)
 }
 
 impl LinkState {
     #[inline]
-    pub(super) fn is_paused(&self, what: MessageKind) -> bool {
-        self.paused.iter().any(|pause| is_of(what, HandlerName::read(&pause.kind)))
+    pub(super) fn is_paused(&self, message: MessageKind) -> bool {
+        self.pauses.iter().any(|pause| is_for_handler(message, HandlerName::read(&pause.kind)))
     }
 
     /// Resumes sending all paused message kinds. A pause lasts only as long as its connection, because the
     /// peer can send the resume frame only over that connection.
     pub(super) fn resume_all(&mut self) {
-        self.resumed = RecentResumes::All;
-        if !self.paused.is_empty() {
-            self.paused.clear();
-            self.out.resume(|_| true);
-            self.wake_connections();
+        self.recent_resumes = RecentResumes::All;
+        if !self.pauses.is_empty() {
+            self.pauses.clear();
+            self.queue.resume(|_| true);
+            self.wake_all_tasks();
         }
     }
 
-    fn wake_connections(&mut self) {
-        self.connections.iter_mut().filter_map(|connection| connection.waker.take()).for_each(Waker::wake);
+    fn wake_all_tasks(&mut self) {
+        for connection in &mut self.connections {
+            if let Some(waker) = connection.waker.take() {
+                waker.wake();
+            }
+        }
     }
 }
 
 impl Link {
-    /// Returns the milliseconds from the link's creation until `at`, modulo 49 days. This compact timestamp is small
+    /// Returns the milliseconds from the link's creation until `time`, modulo 49 days. This compact timestamp is small
     /// enough to store with each message.
-    pub(super) fn timestamp(&self, at: Instant) -> u32 {
-        at.saturating_duration_since(self.since).as_millis() as u32
+    pub(super) fn timestamp(&self, time: Instant) -> u32 {
+        time.saturating_duration_since(self.created_at).as_millis() as u32
     }
 
     /// Returns how long flow control has held back a message, if it has.
-    fn time_paused(&self, outbound: &OutboundMessage, at: Instant) -> Option<Duration> {
-        // Another thread may have queued the message after `at` was read.
-        let millis = self.timestamp(at).wrapping_sub(outbound.paused?).cast_signed();
-        Some(Duration::from_millis(millis.try_into().unwrap_or(0)))
+    fn time_paused(&self, outbound: &OutboundMessage, now: Instant) -> Option<Duration> {
+        let paused_since = outbound.paused_since?;
+        // The difference is negative if another thread has queued the message after `now` was read.
+        let signed_millis = self.timestamp(now).wrapping_sub(paused_since).cast_signed();
+        let millis = u64::try_from(signed_millis).unwrap_or(0);
+        Some(Duration::from_millis(millis))
     }
 
     /// Stops sending messages of `kind` at the peer's request. The messages stay queued until the peer
     /// resumes that kind. They fail if the peer does not repeat the pause for `link_window`.
-    pub(crate) fn pause(&self, kind: &str, at: Instant) {
-        self.pause_locked(self.lock(), kind, at);
+    pub(crate) fn pause(&self, kind: &str, now: Instant) {
+        self.pause_locked(self.lock(), kind, now);
     }
 
     /// Applies a pause that has arrived over the bulk connection. Its resume travels over the main connection, and
     /// may have arrived first. If the pause still holds, the peer sends it over the main connection too.
-    pub(crate) fn pause_unless_resumed(&self, kind: &str, at: Instant) {
+    pub(crate) fn pause_unless_resumed(&self, kind: &str, now: Instant) {
         let state = self.lock();
-        if !state.resumed.contains(kind) {
-            self.pause_locked(state, kind, at);
+        if !state.recent_resumes.contains(kind) {
+            self.pause_locked(state, kind, now);
         }
     }
 
-    fn pause_locked(&self, mut state: MutexGuard<'_, LinkState>, kind: &str, at: Instant) {
-        if let Some(pause) = state.paused.iter_mut().find(|pause| *pause.kind == *kind) {
-            pause.renewed = at;
+    fn pause_locked(&self, mut state: MutexGuard<'_, LinkState>, kind: &str, now: Instant) {
+        if let Some(pause) = state.pauses.iter_mut().find(|pause| *pause.kind == *kind) {
+            pause.renewed_at = now;
             return;
         }
-        if state.paused.len() >= MAX_PAUSED {
+        if state.pauses.len() >= MAX_PAUSED {
             return;
         }
 
-        state.paused.push(Pause { kind: kind.into(), renewed: at });
-        let timestamp = self.timestamp(at);
-        let name = HandlerName::read(kind);
-        state.out.pause(|outbound| {
-            let has_to_wait = is_of(outbound.what, name);
-            if has_to_wait {
-                outbound.paused.get_or_insert(timestamp);
+        state.pauses.push(Pause { kind: kind.into(), renewed_at: now });
+        let timestamp = self.timestamp(now);
+        let handler = HandlerName::read(kind);
+        state.queue.pause(|outbound| {
+            let must_wait = is_for_handler(outbound.what, handler);
+            if must_wait {
+                outbound.paused_since.get_or_insert(timestamp);
             }
-            has_to_wait
+            must_wait
         });
-        self.await_peer(state);
+
+        // The resume frame will arrive over the main connection.
+        self.wake_connection(state, Carrier::Main);
     }
 
     /// Resumes sending messages of `kind` after the peer had paused them.
     pub(crate) fn resume(&self, kind: &str) {
         let mut state = self.lock();
-        state.resumed.add(kind);
-        state.paused.retain(|pause| *pause.kind != *kind);
-        let name = HandlerName::read(kind);
-        state.out.resume(|outbound| is_of(outbound.what, name));
-        state.wake_connections();
+        state.recent_resumes.add(kind);
+        state.pauses.retain(|pause| *pause.kind != *kind);
+
+        let handler = HandlerName::read(kind);
+        state.queue.resume(|outbound| is_for_handler(outbound.what, handler));
+        state.wake_all_tasks();
     }
 
     /// Records that a request to `handler` has timed out.
@@ -152,51 +165,67 @@ impl Link {
     /// Fails the paused requests that an overloaded handler would get too late. Call this before a resume. The peer
     /// cannot drop these requests itself, because it does not know how long they have waited here.
     pub(crate) fn shed_paused(&self, core: &Core, kind: &str) {
-        let name = HandlerName::read(kind);
+        let handler = HandlerName::read(kind);
         let now = now();
         self.update(core, |state, ended| {
-            let Some((_, overload)) = state.overloads.iter_mut().find(|(handler, _)| **handler == name)
-            else {
-                return;
-            };
+            let entry = state.overloads.iter_mut().find(|(overloaded, _)| **overloaded == handler);
+            let Some((_, overload)) = entry else { return };
 
             let mut has_backlog = false;
-            let is_late = |_, outbound: &OutboundMessage| {
-                let MessageKind::Ask(handler, until) = outbound.what else { return false };
-                let Some(waited) = self.time_paused(outbound, now).filter(|_| handler == name) else {
-                    return false;
-                };
-                let times = RequestTimes { since: now - waited, until };
+            let should_shed = |_lane, outbound: &OutboundMessage| {
+                let Some(times) = self.paused_request_times(outbound, handler, now) else { return false };
                 let is_late = overload.start_by(times, WAIT_DIVISOR, now) <= now;
                 if is_late {
                     overload.note_expiry(times.timeout(), now);
+                } else {
+                    has_backlog = true;
                 }
-                has_backlog |= !is_late;
                 is_late
             };
-            state.out.take_back(is_late, |lane, outbound| {
-                ended.push(outbound.ended(lane, Err(NotSent::Never(Cause::Expired))));
+            state.queue.take_back(should_shed, |lane, outbound| {
+                ended.push(outbound.never_sent(lane, Cause::Expired));
             });
 
+            // The overload is over once no paused request remains.
             if !has_backlog {
                 *overload = Overload::default();
             }
         });
     }
 
+    /// If the message is a paused request to `handler`, returns the start of its pause and its deadline.
+    fn paused_request_times(
+        &self,
+        outbound: &OutboundMessage,
+        handler: HandlerName<'_>,
+        now: Instant,
+    ) -> Option<RequestTimes> {
+        let MessageKind::Ask(target, deadline) = outbound.what else { return None };
+        if target != handler {
+            return None;
+        }
+        let time_paused = self.time_paused(outbound, now)?;
+        Some(RequestTimes { since: now - time_paused, until: deadline })
+    }
+
     /// Fails the messages that have waited for `link_window` while their handler made no progress.
-    pub(crate) fn end_pauses(&self, core: &Core, at: Instant) {
+    pub(crate) fn end_pauses(&self, core: &Core, now: Instant) {
         let window = core.config.link_window;
         self.update(core, |state, ended| {
-            state.overloads.retain(|_, overload| overload.is_active(at));
+            state.overloads.retain(|_, overload| overload.is_active(now));
 
-            let stuck = state.paused.iter().filter(|pause| pause.renewed + window <= at);
-            let stuck: SortedSet<_> = stuck.map(|pause| HandlerName::read(&pause.kind)).collect();
-            let is_over = |_, outbound: &OutboundMessage| {
-                stuck.contains(&outbound.what.handler()) && self.time_paused(outbound, at) >= Some(window)
+            let stuck_handlers: SortedSet<_> = state
+                .pauses
+                .iter()
+                .filter(|pause| pause.renewed_at + window <= now)
+                .map(|pause| HandlerName::read(&pause.kind))
+                .collect();
+            let has_waited_too_long = |_lane, outbound: &OutboundMessage| {
+                stuck_handlers.contains(&outbound.what.handler())
+                    && self.time_paused(outbound, now).is_some_and(|time_paused| time_paused >= window)
             };
-            state.out.take_back(is_over, |lane, outbound| {
-                ended.push(outbound.ended(lane, Err(NotSent::Never(Cause::Busy))));
+            state.queue.take_back(has_waited_too_long, |lane, outbound| {
+                ended.push(outbound.never_sent(lane, Cause::Busy));
             });
         });
     }
@@ -206,7 +235,6 @@ impl Link {
 mod tests {
     use std::sync::Arc;
 
-    use memberlist_protocol::link::Carrier;
     use memberlist_protocol::membership::NodeId;
 
     use super::*;

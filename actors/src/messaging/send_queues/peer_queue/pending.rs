@@ -5,10 +5,20 @@ use std::collections::VecDeque;
 
 use memberlist_protocol::link::Lane;
 
+/// Identifies a message of a link by its lane (priority class) and its sequence number in that lane.
+pub(super) type MessageId = (Lane, u64);
+
 pub(super) struct PendingTable<T> {
-    /// A removal from the middle leaves a gap, so that it moves no other entry.
-    lanes: [VecDeque<(u64, Option<T>)>; Lane::ALL.len()],
+    /// The entries of each lane, in ascending order of their numbers.
+    lanes: [VecDeque<Entry<T>>; Lane::ALL.len()],
+    /// The number of requests, which excludes the gaps.
     len: usize,
+}
+
+struct Entry<T> {
+    number: u64,
+    /// `None` for a gap. A removal from the middle leaves a gap, so that it moves no other entry.
+    request: Option<T>,
 }
 
 impl<T> Default for PendingTable<T> {
@@ -28,55 +38,57 @@ impl<T> PendingTable<T> {
 
     /// Adds a request whose number is higher than all earlier numbers in its lane.
     #[inline]
-    pub(super) fn push(&mut self, (lane, number): (Lane, u64), request: T) {
+    pub(super) fn push(&mut self, (lane, number): MessageId, request: T) {
         let entries = &mut self.lanes[lane as usize];
-        debug_assert!(entries.back().is_none_or(|(last, _)| *last < number));
-        entries.push_back((number, Some(request)));
+        debug_assert!(entries.back().is_none_or(|last| last.number < number));
+        entries.push_back(Entry { number, request: Some(request) });
         self.len += 1;
     }
 
-    pub(super) fn contains(&self, (lane, number): (Lane, u64)) -> bool {
+    pub(super) fn contains(&self, (lane, number): MessageId) -> bool {
         let entries = &self.lanes[lane as usize];
-        position(entries, number).is_some_and(|index| entries[index].1.is_some())
+        position(entries, number).is_some_and(|index| entries[index].request.is_some())
     }
 
     #[inline]
-    pub(super) fn remove(&mut self, (lane, number): (Lane, u64)) -> Option<T> {
+    pub(super) fn remove(&mut self, (lane, number): MessageId) -> Option<T> {
         let entries = &mut self.lanes[lane as usize];
-        let request = if entries.front()?.0 == number {
-            entries.pop_front()?.1?
+        let is_oldest = entries.front()?.number == number;
+        let request = if is_oldest {
+            entries.pop_front()?.request?
         } else {
             let index = position(entries, number)?;
-            entries[index].1.take()?
+            entries[index].request.take()?
         };
         self.len -= 1;
 
         // The gaps behind one slow request would otherwise grow without limit.
         if entries.len() > 2 * self.len {
-            entries.retain(|(_, request)| request.is_some());
+            entries.retain(|entry| entry.request.is_some());
         }
         Some(request)
     }
 
+    /// Removes the requests for which `keep` returns false, and all gaps.
     pub(super) fn retain(&mut self, keep: impl Fn(&T) -> bool) {
         for entries in &mut self.lanes {
-            entries.retain(|(_, request)| request.as_ref().is_some_and(&keep));
+            entries.retain(|entry| entry.request.as_ref().is_some_and(&keep));
             entries.shrink_to(2 * entries.len());
         }
         self.len = self.lanes.iter().map(VecDeque::len).sum();
     }
 
     pub(super) fn values(&self) -> impl Iterator<Item = &T> {
-        self.lanes.iter().flatten().filter_map(|(_, request)| request.as_ref())
+        self.lanes.iter().flatten().filter_map(|entry| entry.request.as_ref())
     }
 
     pub(super) fn into_values(self) -> impl Iterator<Item = T> {
-        self.lanes.into_iter().flatten().filter_map(|(_, request)| request)
+        self.lanes.into_iter().flatten().filter_map(|entry| entry.request)
     }
 }
 
-fn position<T>(entries: &VecDeque<(u64, T)>, number: u64) -> Option<usize> {
-    entries.binary_search_by_key(&number, |(number, _)| *number).ok()
+fn position<T>(entries: &VecDeque<Entry<T>>, number: u64) -> Option<usize> {
+    entries.binary_search_by_key(&number, |entry| entry.number).ok()
 }
 
 #[cfg(test)]

@@ -1,22 +1,24 @@
-//! Requests that have been sent over a link and are waiting for answers.
+//! Requests that have been sent over a link and are waiting for responses.
+//!
+//! A response identifies its request by the request's lane (priority class) and sequence number. Responses also have
+//! sequence numbers of their own, which reveal duplicates after a reconnection.
 
 use std::sync::MutexGuard;
 
-use memberlist_protocol::link::{DeliveryOutcome, InvalidAck, Lane};
+use memberlist_protocol::link::{DeliveryOutcome, InvalidAck};
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::AnswerKind;
 
-use super::pending::PendingTable;
+use super::pending::{MessageId, PendingTable};
 use super::{Link, LinkState};
 use crate::context::delivery::DeliveryReport;
 use crate::messaging::answers;
-use crate::messaging::send_queues::message::{EndedMessages, OutboundMessage, outcome};
+use crate::messaging::send_queues::message::{EndedMessages, OutboundMessage, result_for_sender};
 use crate::metrics::DropReason;
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::{AskError, Cause, NotSent};
 use crate::runtime::{Core, Reply};
 
-/// The pending requests, keyed by priority class (`Lane`) and sequence number.
 pub(super) type PendingRequests = PendingTable<PendingRequest>;
 
 pub(super) struct PendingRequest {
@@ -25,59 +27,67 @@ pub(super) struct PendingRequest {
 }
 
 impl Link {
-    /// Checks an answer's sequence number and passes the answer to the requester. Returns the next expected
-    /// sequence number.
+    /// Checks the sequence number of a response from a connection, and passes the response to the requester. Returns
+    /// the next expected sequence number.
     pub(crate) fn answered(
         &self,
         core: &Core,
-        number: u64,
-        request: (Lane, u64),
-        how: AnswerKind,
+        response_number: u64,
+        request_id: MessageId,
+        kind: AnswerKind,
         payload: &[u8],
     ) -> Result<u64, InvalidAck> {
+        let (lane, request_number) = request_id;
         let mut state = self.lock();
-        if number > state.answers || !state.out.was_sent(request.0, request.1) {
+        if response_number > state.next_response || !state.queue.was_sent(lane, request_number) {
             return Err(InvalidAck);
         }
-        if number < state.answers {
+
+        let is_duplicate = response_number < state.next_response;
+        if is_duplicate {
             core.counters.drop(DropReason::AnswerUnheard);
-            return Ok(state.answers);
+            return Ok(state.next_response);
         }
-        state.answers += 1;
-        self.complete(core, state, request, how, || payload.into());
-        Ok(number + 1)
+
+        state.next_response += 1;
+        self.complete_request(core, state, request_id, kind, || payload.into());
+        Ok(response_number + 1)
     }
 
-    /// Passes an answer to the requester, if the requester is still waiting.
-    pub(crate) fn answer(&self, core: &Core, request: (Lane, u64), how: AnswerKind, payload: MessageBytes) {
-        self.complete(core, self.lock(), request, how, || payload);
+    /// Passes a response from this node's own handler to the requester. Such a response has no sequence number.
+    pub(crate) fn answer(&self, core: &Core, request_id: MessageId, kind: AnswerKind, payload: MessageBytes) {
+        self.complete_request(core, self.lock(), request_id, kind, || payload);
     }
 
+    /// Removes a pending request, releases the lock, and passes the response to the requester.
     #[inline]
-    fn complete(
+    fn complete_request(
         &self,
         core: &Core,
         mut state: MutexGuard<'_, LinkState>,
-        request: (Lane, u64),
-        how: AnswerKind,
+        request_id: MessageId,
+        kind: AnswerKind,
         payload: impl FnOnce() -> MessageBytes,
     ) {
         let may_have_waiters = state.is_at_request_limit(core);
-        let request = state.requests.remove(request);
+        let request = state.requests.remove(request_id);
         drop(state);
 
         let Some(PendingRequest { reply, .. }) = request else {
-            return core.counters.drop(DropReason::AnswerUnheard);
+            core.counters.drop(DropReason::AnswerUnheard);
+            return;
         };
-        let _ = reply.send(answers::decode(how, payload()));
+        let response = answers::decode(kind, payload());
+        let _ = reply.send(response);
+
         if may_have_waiters {
-            self.room.notify_waiters();
+            self.capacity_freed.notify_waiters();
         }
     }
 
     /// Returns whether the request is still pending.
-    pub(crate) fn awaits(&self, request: (Lane, u64)) -> bool {
-        self.lock().requests.contains(request)
+    pub(crate) fn awaits(&self, request_id: MessageId) -> bool {
+        self.lock().requests.contains(request_id)
     }
 }
 
@@ -88,21 +98,25 @@ pub(super) fn end_message(
     ended: &mut EndedMessages,
     requests: &mut PendingRequests,
     outbound: OutboundMessage,
-    at: (Lane, u64),
-    settled: DeliveryOutcome,
+    id: MessageId,
+    outcome: DeliveryOutcome,
 ) {
-    let outcome = outcome(settled);
-    if let (DeliveryReport::Ask(_), Err(not_sent)) = (&outbound.report, outcome)
-        && let Some(PendingRequest { reply, .. }) = requests.remove(at)
+    let result = result_for_sender(outcome);
+    if let DeliveryReport::Ask(_) = outbound.report
+        && let Err(not_sent) = result
+        && let Some(PendingRequest { reply, .. }) = requests.remove(id)
     {
         let _ = reply.send(Err(AskError::NotSent(not_sent)));
     }
-    ended.push(outbound.ended(at.0, outcome));
+
+    let (lane, _) = id;
+    ended.push(outbound.end(lane, result));
 }
 
 /// Fails all pending requests with an unknown outcome, because the peer may have handled them.
 pub(super) fn fail_requests(requests: PendingRequests, cause: Cause) {
     for PendingRequest { reply, .. } in requests.into_values() {
-        let _ = reply.send(Err(AskError::NotSent(NotSent::Unknown(cause))));
+        let error = AskError::NotSent(NotSent::Unknown(cause));
+        let _ = reply.send(Err(error));
     }
 }

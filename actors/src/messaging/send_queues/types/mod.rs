@@ -13,12 +13,16 @@ pub(crate) use self::received::{LoggedMismatches, ReceivedTypes};
 pub(crate) use self::sent::SentTypes;
 
 /// Maximum number of schemas that may be sent on one connection. A message type is counted once for each
-/// handler that it is sent to. `MAX_BYTES` separately limits the total size of the distinct schemas. Once
-/// either limit is reached, messages of new types are sent without a schema and are not type-checked.
-const MAX_DESCRIBED: usize = 4096;
-const MAX_BYTES: usize = 256 << 10;
+/// handler that it is sent to. Once this limit or [`MAX_SCHEMA_BYTES`] is reached, messages of new types are sent
+/// without a schema and are not type-checked.
+const MAX_SCHEMAS: usize = 4096;
+
+/// Maximum total size of the distinct schemas on one connection.
+const MAX_SCHEMA_BYTES: usize = 256 << 10;
 
 /// After this many schemas, all further numbered handlers of a KIND share the entry of the handler [`OTHER_HANDLERS`].
-/// Addresses always use that entry, because they are often short-lived. Versions up to 0.1.5 ignore it.
-const MAX_SEPARATE: usize = MAX_DESCRIBED * 3 / 4;
+const MAX_SEPARATE_HANDLERS: usize = MAX_SCHEMAS * 3 / 4;
+
+/// The handler number that stands for all numbered handlers without a schema of their own. Addresses always use this
+/// number, because they are often short-lived. Versions up to 0.1.5 ignore it.
 const OTHER_HANDLERS: u64 = u64::MAX;

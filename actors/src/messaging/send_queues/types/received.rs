@@ -1,4 +1,7 @@
-//! The receiver's end of the type check, which compares the described types with those of the handlers.
+//! The receiver's end of the type check.
+//!
+//! A peer sends the schema of a message type before the first message of that type. This module compares that *sent*
+//! type with the *served* type, which the local handler expects.
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
@@ -13,7 +16,7 @@ use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::schema::compare::Mismatch;
 
-use super::{MAX_BYTES, MAX_DESCRIBED, OTHER_HANDLERS};
+use super::{MAX_SCHEMA_BYTES, MAX_SCHEMAS, OTHER_HANDLERS};
 use crate::public_types::Sender;
 use crate::public_types::message_type::{MessageType, list_changes, refusal_reason};
 use crate::runtime::logs::Subject;
@@ -27,37 +30,45 @@ const MAX_LOGGED: usize = 4096;
 /// The message types whose schemas a peer has sent on one connection, grouped by local handler.
 #[derive(Default)]
 pub(crate) struct ReceivedTypes {
-    handlers: RefCell<SortedMap<Box<str>, Described>>,
+    /// The key is the handler's name in its wire form.
+    handlers: RefCell<SortedMap<Box<str>, HandlerTypes>>,
     /// The distinct schemas that the peer has sent on this connection.
     schemas: RefCell<SortedSet<Arc<[u8]>>>,
-    /// The total size of `schemas`, in bytes.
-    bytes: Cell<usize>,
+    /// The total size of `schemas`.
+    schema_bytes: Cell<usize>,
     /// The number of schemas that are stored for this connection. A schema is counted once for each handler
     /// that it applies to.
-    count: Cell<usize>,
-    /// A cache of successful compatibility checks. Each entry identifies a local handler by its message type
-    /// and handler number. A listed handler accepts the type that the peer currently sends to it.
-    compatible: RefCell<SortedSet<(TypeId, u64)>>,
+    schema_count: Cell<usize>,
+    /// A cache of successful compatibility checks. A listed handler accepts the type that the peer currently sends
+    /// to it.
+    compatible: RefCell<SortedSet<HandlerKey>>,
     /// The most recently used entry of `compatible`. Consecutive messages are usually for the same handler.
-    last: Cell<Option<(TypeId, u64)>>,
+    last_compatible: Cell<Option<HandlerKey>>,
     /// The total number of handler registrations on this node, as of the last compatibility check. When that
     /// number changes, the `compatible` cache is cleared.
     registrations: Cell<u64>,
-    /// The local handlers that have a type mismatch with the peer's messages. An entry is removed once the
-    /// peer has been notified of the mismatch.
-    differing: RefCell<Vec<(Box<str>, MessageType)>>,
+    /// The names and types of the local handlers that have a type mismatch with the peer's messages. An entry is
+    /// removed once the peer has been notified of the mismatch.
+    unreported_mismatches: RefCell<Vec<(Box<str>, MessageType)>>,
+}
+
+/// Identifies a local handler without its name.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct HandlerKey {
+    served_type: TypeId,
+    number: u64,
 }
 
 /// A message type whose schema the peer has sent.
 struct ReceivedType {
     schema: Arc<[u8]>,
     /// The local type with which this schema was last compared, and the result of that comparison.
-    compared: Option<(TypeId, Compatibility)>,
+    last_comparison: Option<(TypeId, Compatibility)>,
 }
 
 /// The message types whose schemas the peer has sent for one local handler.
 #[derive(Default)]
-struct Described {
+struct HandlerTypes {
     types: Vec<ReceivedType>,
     /// The index of the type that the peer is currently using for its messages to this handler.
     current: usize,
@@ -65,7 +76,7 @@ struct Described {
 
 /// The extent to which a handler can accept a peer's message type: not at all, for one-way messages only, or
 /// for requests too.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Compatibility {
     Nothing,
     /// The handler can accept one-way messages but not requests, because the peer expects an incompatible
@@ -86,77 +97,98 @@ impl ReceivedTypes {
             None => handlers.entry(name.into()).or_default(),
         };
         self.clear_cache();
-        if let Some(known) = handler.types.iter().position(|known| *known.schema == *schema) {
-            handler.current = known;
+
+        if let Some(index) = handler.types.iter().position(|known| *known.schema == *schema) {
+            handler.current = index;
             return Ok(());
         }
+
+        let schema = self.store_schema(schema)?;
+        handler.current = handler.types.len();
+        handler.types.push(ReceivedType { schema, last_comparison: None });
+        Ok(())
+    }
+
+    /// Counts a schema towards the connection's limits, and returns the copy that all handlers share.
+    fn store_schema(&self, schema: &[u8]) -> Result<Arc<[u8]>, WireError> {
         let mut schemas = self.schemas.borrow_mut();
-        let known = schemas.get(schema).cloned();
-        let bytes = self.bytes.get() + if known.is_some() { 0 } else { schema.len() };
-        if self.count.get() >= MAX_DESCRIBED || bytes > MAX_BYTES {
+        let stored = schemas.get(schema).cloned();
+        let added_bytes = if stored.is_some() { 0 } else { schema.len() };
+        let total_bytes = self.schema_bytes.get() + added_bytes;
+        if self.schema_count.get() >= MAX_SCHEMAS || total_bytes > MAX_SCHEMA_BYTES {
             return Err(WireError::TooLong);
         }
-        self.count.set(self.count.get() + 1);
-        self.bytes.set(bytes);
-        let schema = known.unwrap_or_else(|| schema.into());
+
+        self.schema_count.set(self.schema_count.get() + 1);
+        self.schema_bytes.set(total_bytes);
+        let schema = stored.unwrap_or_else(|| schema.into());
         schemas.insert(schema.clone());
-        handler.current = handler.types.len();
-        handler.types.push(ReceivedType { schema, compared: None });
-        Ok(())
+        Ok(schema)
     }
 
     fn clear_cache(&self) {
         self.compatible.borrow_mut().clear();
-        self.last.set(None);
+        self.last_compatible.set(None);
     }
 
-    /// Returns whether a handler for the type `served` can accept the peer's message. `registrations` is the
-    /// node's handler registration count, which is used to invalidate cached results.
+    /// Returns whether the handler `name`, which expects the type `served`, can accept a message from `sender`.
+    /// `registrations` is the node's handler registration count, which is used to invalidate cached results.
     #[inline]
     pub(crate) fn fit(
         &self,
         core: &Core,
         logged: &LoggedMismatches,
         registrations: u64,
-        (from, name): (&Sender, HandlerName<'_>),
+        (sender, name): (&Sender, HandlerName<'_>),
         served: &MessageType,
         is_request: bool,
     ) -> bool {
-        if self.registrations.replace(registrations) != registrations {
+        let previous_registrations = self.registrations.replace(registrations);
+        if previous_registrations != registrations {
             // The served types may have changed.
             self.clear_cache();
         }
-        self.last.get() == Some((served.id(), name.number))
-            || self.fit_another_handler(core, logged, (from, name), served, is_request)
+
+        let handler = HandlerKey { served_type: served.id(), number: name.number };
+        if self.last_compatible.get() == Some(handler) {
+            return true;
+        }
+        self.fit_another_handler(core, logged, (sender, name), served, is_request)
     }
 
+    /// The slow path of [`fit`](Self::fit), for a handler that is not `last_compatible`.
     fn fit_another_handler(
         &self,
         core: &Core,
         logged: &LoggedMismatches,
-        (from, name): (&Sender, HandlerName<'_>),
+        (sender, name): (&Sender, HandlerName<'_>),
         served: &MessageType,
         is_request: bool,
     ) -> bool {
-        let handler = (served.id(), name.number);
+        let handler = HandlerKey { served_type: served.id(), number: name.number };
         let mut compatible = self.compatible.borrow_mut();
         let compatibility = if compatible.contains(&handler) {
             Compatibility::All
         } else {
-            self.compatibility(core, logged, (from, name), served)
+            self.compatibility(core, logged, sender, name, served)
         };
+
         if compatibility == Compatibility::All {
-            self.last.set(Some(handler));
-            if compatible.len() < MAX_DESCRIBED {
+            self.last_compatible.set(Some(handler));
+            if compatible.len() < MAX_SCHEMAS {
                 compatible.insert(handler);
             }
         }
 
-        let fits = compatibility > if is_request { Compatibility::Messages } else { Compatibility::Nothing };
-        if !fits && let Some(peer) = from.id() {
+        let is_accepted = match compatibility {
+            Compatibility::All => true,
+            Compatibility::Messages => !is_request,
+            Compatibility::Nothing => false,
+        };
+        if !is_accepted && let Some(peer) = sender.id() {
             core.mismatches.note_refusal(peer, served.kind(), Direction::Incoming);
         }
-        fits
+        is_accepted
     }
 
     /// Compares the handler's message type with the schema that the peer most recently sent for that handler.
@@ -166,30 +198,37 @@ impl ReceivedTypes {
         &self,
         core: &Core,
         logged: &LoggedMismatches,
-        (from, name): (&Sender, HandlerName<'_>),
+        sender: &Sender,
+        name: HandlerName<'_>,
         served: &MessageType,
     ) -> Compatibility {
-        let mut room: NameRoom = [0; MAX_KIND];
+        let mut name_buffer: NameRoom = [0; MAX_KIND];
         let mut handlers = self.handlers.borrow_mut();
-        let is_separate = name.number == 0 || handlers.contains_key(name.write(&mut room));
-        let name = if is_separate { name } else { HandlerName { number: OTHER_HANDLERS, ..name } };
-        let name = name.write(&mut room);
+        let has_own_entry = name.number == 0 || handlers.contains_key(name.write(&mut name_buffer));
+        let entry_name = if has_own_entry { name } else { HandlerName { number: OTHER_HANDLERS, ..name } };
+        let wire_name = entry_name.write(&mut name_buffer);
 
-        let current = handlers.get_mut(name).and_then(|handler| handler.types.get_mut(handler.current));
-        let Some(current) = current else { return Compatibility::All };
-        if let Some((_, compatibility)) = current.compared.filter(|(id, _)| *id == served.id()) {
+        // A message without a schema is not checked.
+        let Some(handler) = handlers.get_mut(wire_name) else { return Compatibility::All };
+        let Some(sent) = handler.types.get_mut(handler.current) else { return Compatibility::All };
+        if let Some((compared_type, compatibility)) = sent.last_comparison
+            && compared_type == served.id()
+        {
             return compatibility;
         }
-        let compatibility = self.compare(core, logged, (from, name), &current.schema, served);
-        current.compared = Some((served.id(), compatibility));
+
+        let compatibility = self.compare(core, logged, sender, wire_name, &sent.schema, served);
+        sent.last_comparison = Some((served.id(), compatibility));
         compatibility
     }
 
+    /// Compares the peer's encoded `schema` with the type of the handler `name`. Records and logs the differences.
     fn compare(
         &self,
         core: &Core,
         logged: &LoggedMismatches,
-        (from, name): (&Sender, &str),
+        sender: &Sender,
+        name: &str,
         schema: &[u8],
         served: &MessageType,
     ) -> Compatibility {
@@ -200,26 +239,15 @@ impl ReceivedTypes {
         let Ok(sent) = Schema::read(schema) else { return Compatibility::All };
 
         // The sender also needs the schema if only some values fail, so that it can name the field.
-        if let Some(why) = served.why_messages_may_fail(&sent, served.schema()) {
-            self.differing.borrow_mut().push((name.into(), served.clone()));
-            if let Some(peer) = from.id() {
-                core.mismatches.note_difference(peer, served.kind(), Direction::Incoming, &why);
+        if let Some(reason) = served.why_messages_may_fail(&sent, served.schema()) {
+            self.unreported_mismatches.borrow_mut().push((name.into(), served.clone()));
+            if let Some(peer) = sender.id() {
+                core.mismatches.note_difference(peer, served.kind(), Direction::Incoming, &reason);
             }
         }
 
         let mismatch = served.compare(&sent, served.schema());
-        if let Sender::Member(peer) | Sender::Stranger(peer) = from
-            && mismatch != Mismatch::default()
-            && logged.note(peer, served.kind())
-        {
-            log_mismatch(core, peer, &sent, served, &mismatch);
-        }
-        if mismatch == Mismatch::default()
-            && served.is_json_with_other_path(&sent)
-            && lock(&logged.other_paths).insert(served.id())
-        {
-            log_other_path(core, &sent, served);
-        }
+        logged.log_once(core, sender, &sent, served, &mismatch);
 
         match (mismatch.message, mismatch.result) {
             (Some(_), _) => Compatibility::Nothing,
@@ -231,15 +259,17 @@ impl ReceivedTypes {
     /// Reports new type mismatches to the peer. For each mismatch, calls `send` with a frame that contains
     /// the local handler's schema.
     pub(crate) fn send_differing(&self, mut send: impl FnMut(TypeFrame<'_>)) {
-        if !self.differing.borrow().is_empty() {
-            for (name, served) in self.differing.take() {
-                send(TypeFrame::Served(&name, served.description()));
-            }
+        if self.unreported_mismatches.borrow().is_empty() {
+            return;
+        }
+        for (name, served) in self.unreported_mismatches.take() {
+            send(TypeFrame::Served(&name, served.description()));
         }
     }
 }
 
-/// Such a message is not refused, because a type may have moved between two releases.
+/// Logs that the sent type has another Rust path than the served type. Such a message is not refused, because a type
+/// may have moved between two releases.
 fn log_other_path(core: &Core, sent: &Schema, served: &MessageType) {
     tracing::warn!(
         node = %core.logs.node(),
@@ -253,26 +283,26 @@ fn log_other_path(core: &Core, sent: &Schema, served: &MessageType) {
 
 fn log_mismatch(core: &Core, peer: &NodeId, sent: &Schema, served: &MessageType, mismatch: &Mismatch) {
     let kind = served.kind();
-    let about = Subject::Messages(kind, peer.shared_name().clone());
+    let subject = Subject::Messages(kind, peer.shared_name().clone());
     let from = logs::node(peer).to_string();
     let sent = logs::text(&sent.name);
 
     match refusal_reason(mismatch) {
-        Some(why) => log!(
+        Some(reason) => log!(
             core,
-            LogLine::TypesDiffer.of(about),
+            LogLine::TypesDiffer.of(subject),
             warn[MessageTypes],
             kind,
             served = served.name(),
             %sent,
             from,
-            why = %logs::text(why),
+            why = %logs::text(reason),
             "refusing {} from a peer that uses an incompatible type under this KIND",
             if mismatch.message.is_some() { "messages" } else { "requests" },
         ),
         None => log!(
             core,
-            LogLine::TypesChanged.of(about),
+            LogLine::TypesChanged.of(subject),
             warn,
             kind,
             served = served.name(),
@@ -293,6 +323,30 @@ pub(crate) struct LoggedMismatches {
 }
 
 impl LoggedMismatches {
+    /// Logs the result of comparing two types, unless they are the same or the result has been logged before.
+    fn log_once(
+        &self,
+        core: &Core,
+        sender: &Sender,
+        sent: &Schema,
+        served: &MessageType,
+        mismatch: &Mismatch,
+    ) {
+        let has_differences = *mismatch != Mismatch::default();
+        if has_differences {
+            let (Sender::Member(peer) | Sender::Stranger(peer)) = sender else { return };
+            let is_new = self.note(peer, served.kind());
+            if is_new {
+                log_mismatch(core, peer, sent, served, mismatch);
+            }
+        } else if served.is_json_with_other_path(sent) {
+            let is_new = lock(&self.other_paths).insert(served.id());
+            if is_new {
+                log_other_path(core, sent, served);
+            }
+        }
+    }
+
     /// Records a type mismatch with `peer` for the message KIND `kind`. Returns true if that mismatch has not
     /// been logged before.
     fn note(&self, peer: &NodeId, kind: &'static str) -> bool {
@@ -311,16 +365,16 @@ mod tests {
     #[test]
     fn described_types_are_limited_and_a_peer_may_switch_between_them() {
         let types = ReceivedTypes::default();
-        for number in 0..MAX_DESCRIBED {
+        for number in 0..MAX_SCHEMAS {
             types.describe(&number.to_string(), b"one").unwrap();
         }
         assert_eq!(types.describe("7", b"another"), Err(WireError::TooLong));
         assert_eq!(types.describe("new", b"one"), Err(WireError::TooLong));
-        for _ in 0..MAX_DESCRIBED {
+        for _ in 0..MAX_SCHEMAS {
             types.describe("7", b"one").unwrap();
         }
         assert_eq!(
-            (types.bytes.get(), types.schemas.borrow().len()),
+            (types.schema_bytes.get(), types.schemas.borrow().len()),
             (3, 1),
             "identical schemas should be stored once"
         );

@@ -1,4 +1,7 @@
-//! The sender's end of the type check, which describes each type before its first message.
+//! The sender's end of the type check, which sends the schema of each type before its first message.
+//!
+//! The peer applies the latest schema for a handler to all later messages for that handler. So if two types alternate
+//! for one handler, each switch sends a schema again.
 
 use std::any::TypeId;
 
@@ -9,7 +12,7 @@ use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::schema::compare::Mismatch;
 
-use super::{MAX_BYTES, MAX_DESCRIBED, MAX_SEPARATE, OTHER_HANDLERS};
+use super::{MAX_SCHEMA_BYTES, MAX_SCHEMAS, MAX_SEPARATE_HANDLERS, OTHER_HANDLERS};
 use crate::messaging::send_queues::message::{MessageKind, OutboundMessage};
 use crate::public_types::message_type::{FindType, MessageType};
 
@@ -20,79 +23,112 @@ pub(crate) struct SentTypes {
     is_enabled: bool,
     /// The type of the most recently sent message. It is cached because the next message usually has the same
     /// type.
-    last: Option<Sent>,
-    /// Maps a message type and handler number to the index of the corresponding entry in `current`, and to the
-    /// type's ID.
-    index_by_type: SortedMap<Sent, (usize, TypeId)>,
-    /// Maps a handler name to the index of the corresponding entry in `current`.
-    names: SortedMap<HandlerName<'static>, usize>,
+    last: Option<TypeKey>,
+    /// Each combination of a type and a handler for which a schema has been sent.
+    described: SortedMap<TypeKey, DescribedType>,
+    /// The index of each handler's entry in `current_types`.
+    handler_indices: SortedMap<HandlerName<'static>, usize>,
     /// The message type whose schema was most recently sent for each of the peer's handlers.
-    current: Vec<Sent>,
+    current_types: Vec<TypeKey>,
+    /// The distinct types that count towards `schema_bytes`.
     types: Vec<MessageType>,
-    bytes: usize,
+    /// The total size of the schemas of `types`.
+    schema_bytes: usize,
 }
 
-/// Identifies a message type that is sent to a particular handler. The first element is the address of the
-/// type's lookup function, and the second is the handler number.
-type Sent = (usize, u64);
+/// Identifies a message type that is sent to a particular handler.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TypeKey {
+    /// The address of the type's lookup function, which identifies the type without a lookup.
+    function_address: usize,
+    handler_number: u64,
+}
+
+struct DescribedType {
+    /// The index of the handler's entry in `current_types`.
+    handler_index: usize,
+    type_id: TypeId,
+}
 
 impl SentTypes {
     pub(crate) fn new(is_enabled: bool) -> Self {
         Self { is_enabled, ..Self::default() }
     }
 
-    /// Calls `describe` with the schema of the message's type, if that schema must be sent to the peer before
+    /// Calls `send` with the schema of the message's type, if that schema must be sent to the peer before
     /// the message.
     #[inline]
-    pub(crate) fn before(&mut self, message: &OutboundMessage, describe: impl FnOnce(TypeFrame<'_>)) {
-        let (MessageKind::Tell(name) | MessageKind::Ask(name, _)) = message.what else { return };
-        let Some(find) = message.of.filter(|_| self.is_enabled) else { return };
-        let sent = (find as *const () as usize, name.number);
-        if self.last != Some(sent) {
-            self.switch_to(sent, name, find, describe);
+    pub(crate) fn before(&mut self, message: &OutboundMessage, send: impl FnOnce(TypeFrame<'_>)) {
+        let (MessageKind::Tell(handler) | MessageKind::Ask(handler, _)) = message.what else { return };
+        let Some(find_type) = message.find_type else { return };
+        if !self.is_enabled {
+            return;
+        }
+
+        let key =
+            TypeKey { function_address: find_type as *const () as usize, handler_number: handler.number };
+        if self.last != Some(key) {
+            self.switch_to(key, handler, find_type, send);
         }
     }
 
+    /// Makes a type the current type of `handler`, and sends its schema unless it already is the current type.
     #[inline(never)]
     fn switch_to(
         &mut self,
-        mut sent: Sent,
-        mut name: HandlerName<'static>,
-        find: FindType,
-        describe: impl FnOnce(TypeFrame<'_>),
+        mut key: TypeKey,
+        mut handler: HandlerName<'static>,
+        find_type: FindType,
+        send: impl FnOnce(TypeFrame<'_>),
     ) {
-        self.last = Some(sent);
-        let is_beyond_limit =
-            self.index_by_type.len() >= MAX_SEPARATE && name.number > 0 && !self.names.contains_key(&name);
-        if is_beyond_limit || ADDRESS_NUMBERS.contains(&name.number) {
-            name.number = OTHER_HANDLERS;
-            sent = (sent.0, OTHER_HANDLERS);
+        self.last = Some(key);
+
+        let is_beyond_limit = self.described.len() >= MAX_SEPARATE_HANDLERS
+            && handler.number > 0
+            && !self.handler_indices.contains_key(&handler);
+        if is_beyond_limit || ADDRESS_NUMBERS.contains(&handler.number) {
+            handler.number = OTHER_HANDLERS;
+            key.handler_number = OTHER_HANDLERS;
         }
 
-        if self.index_by_type.get(&sent).is_some_and(|(at, _)| self.current[*at] == sent) {
+        if let Some(described) = self.described.get(&key)
+            && self.current_types[described.handler_index] == key
+        {
             return;
         }
-        let Some(of) = find().filter(|of| self.try_reserve(sent, of)) else { return };
-        let at = *self.names.entry(name).or_insert(self.current.len());
-        if at == self.current.len() {
-            self.current.push(sent);
+        let Some(message_type) = find_type() else { return };
+        if !self.try_reserve(key, &message_type) {
+            return;
         }
-        self.current[at] = sent;
-        self.index_by_type.insert(sent, (at, of.id()));
-        describe(TypeFrame::Sent(name.write(&mut [0; MAX_KIND]), of.description()));
+
+        let new_index = self.current_types.len();
+        let handler_index = *self.handler_indices.entry(handler).or_insert(new_index);
+        if handler_index == new_index {
+            self.current_types.push(key);
+        } else {
+            self.current_types[handler_index] = key;
+        }
+        self.described.insert(key, DescribedType { handler_index, type_id: message_type.id() });
+
+        let mut name_buffer = [0; MAX_KIND];
+        let name = handler.write(&mut name_buffer);
+        send(TypeFrame::Sent(name, message_type.description()));
     }
 
     /// Reserves capacity for sending a type's schema on this connection. Returns false if the connection has
     /// reached either of two limits: the number of schemas, or their total size.
-    fn try_reserve(&mut self, sent: Sent, of: &MessageType) -> bool {
-        if self.types.iter().all(|known| known.id() != of.id()) {
-            if self.bytes + of.description().len() > MAX_BYTES {
+    fn try_reserve(&mut self, key: TypeKey, message_type: &MessageType) -> bool {
+        let is_new_type = self.types.iter().all(|known| known.id() != message_type.id());
+        if is_new_type {
+            let schema_bytes = self.schema_bytes + message_type.description().len();
+            if schema_bytes > MAX_SCHEMA_BYTES {
                 return false;
             }
-            self.bytes += of.description().len();
-            self.types.push(of.clone());
+            self.schema_bytes = schema_bytes;
+            self.types.push(message_type.clone());
         }
-        self.index_by_type.len() < MAX_DESCRIBED || self.index_by_type.contains_key(&sent)
+
+        self.described.len() < MAX_SCHEMAS || self.described.contains_key(&key)
     }
 
     /// Extracts the KIND from the handler name `name`. Returns `None` if no schema for that KIND has been
@@ -106,21 +142,28 @@ impl SentTypes {
     /// envelope has the KIND of its payload.
     fn sent_to(&self, name: &str) -> impl Iterator<Item = &MessageType> {
         let HandlerName { kind, number } = HandlerName::read(name);
-        let was_sent = move |of: &MessageType| {
-            self.index_by_type.iter().any(|((_, to), (_, id))| *to == number && *id == of.id())
-        };
-        self.types.iter().filter(move |of| of.kind() == kind && was_sent(of))
+        self.types.iter().filter(move |sent| sent.kind() == kind && self.is_described(sent, number))
+    }
+
+    /// Returns whether the type's schema has been sent for the handler with this number.
+    fn is_described(&self, message_type: &MessageType, handler_number: u64) -> bool {
+        self.described.iter().any(|(key, described)| {
+            key.handler_number == handler_number && described.type_id == message_type.id()
+        })
     }
 
     /// Compares the message types sent to `name` with `served`, the schema that the peer's handler
     /// expects. Returns the first incompatible type and a description of the mismatch.
-    pub(crate) fn differing(&self, name: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
-        let compared = self.sent_to(name).map(|of| (of, of.compare(of.schema(), served)));
-        compared.into_iter().find(|(_, found)| found.message.is_some() || found.result.is_some())
+    pub(crate) fn first_incompatible(&self, name: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
+        self.sent_to(name).find_map(|sent| {
+            let mismatch = sent.compare(sent.schema(), served);
+            let is_incompatible = mismatch.message.is_some() || mismatch.result.is_some();
+            is_incompatible.then_some((sent, mismatch))
+        })
     }
 
     /// Describes why the handler `name`, which expects `served`, may refuse the messages that are sent to it.
     pub(crate) fn why_messages_may_fail(&self, name: &str, served: &Schema) -> Option<String> {
-        self.sent_to(name).find_map(|of| of.why_messages_may_fail(of.schema(), served))
+        self.sent_to(name).find_map(|sent| sent.why_messages_may_fail(sent.schema(), served))
     }
 }
