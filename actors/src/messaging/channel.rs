@@ -1,4 +1,8 @@
 //! A channel whose sending end is a [`Recipient`], so that an application can receive messages without an actor.
+//!
+//! actix offers a `Recipient` only for the mailbox of an actor, and wraps each message in an opaque envelope. So the
+//! channel is the mailbox of a placeholder actor, [`MessageSlot`]. Delivering an envelope to that actor only moves the
+//! message into the slot, from which the receiver takes it.
 
 use std::any::Any;
 use std::fmt;
@@ -46,15 +50,15 @@ pub(super) const CAPACITY: usize = 16;
 /// you no longer read, because a [leave](crate::Cluster::leave) waits for its messages. Those messages are then
 /// lost. To lose none, keep reading until the channel ends, or until the node has left.
 pub fn channel<M: Message<Result: Send> + Send + 'static>() -> (Recipient<M>, Receiver<M>) {
-    let (sender, receiver) = actix::dev::channel::channel(CAPACITY);
-    (Addr::new(sender).recipient(), Receiver(receiver))
+    let (sender, mailbox) = actix::dev::channel::channel(CAPACITY);
+    (Addr::new(sender).recipient(), Receiver { mailbox })
 }
 
 /// The receiving end of a [`channel`], which is also a `Stream` of messages. Dropping the receiver has the
 /// same effect as stopping an actor.
-pub struct Receiver<M: Message<Result: Send> + Send + 'static>(
-    pub(super) AddressReceiver<MessageSlot<PendingMessage<M>>>,
-);
+pub struct Receiver<M: Message<Result: Send> + Send + 'static> {
+    pub(super) mailbox: AddressReceiver<MessageSlot<PendingMessage<M>>>,
+}
 
 impl<M: Message<Result: Send> + Send + 'static> Receiver<M> {
     /// Receives the next message and its [`Responder`].
@@ -71,11 +75,11 @@ pub(super) fn poll_message<E: 'static>(
     mailbox: &mut AddressReceiver<MessageSlot<E>>,
     cx: &mut Context<'_>,
 ) -> Poll<Option<E>> {
-    let mut slot = MessageSlot(None);
+    let mut slot = MessageSlot { entry: None };
     if let Some(mut envelope) = ready!(poll_envelope(mailbox, cx)) {
         envelope.handle(&mut slot, &mut NoContext);
     }
-    Poll::Ready(slot.0)
+    Poll::Ready(slot.entry)
 }
 
 /// Returns the next envelope of a mailbox, or `None` once the mailbox is empty and has no senders.
@@ -86,8 +90,8 @@ pub(super) fn poll_envelope<A: Actor>(
     match Pin::new(&mut *mailbox).poll_next(cx) {
         Poll::Ready(envelope) => Poll::Ready(envelope),
         Poll::Pending if mailbox.connected() => Poll::Pending,
-        // The last sender may have sent a message before it was dropped.
         Poll::Pending if mailbox.is_empty() => Poll::Ready(None),
+        // The last sender has sent a message after the poll, and was then dropped.
         Poll::Pending => poll_envelope(mailbox, cx),
     }
 }
@@ -97,14 +101,16 @@ impl<M: Message<Result: Send> + Send + 'static> Stream for Receiver<M> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            match ready!(without_arbiter(|| poll_message(&mut self.0, cx))) {
-                Some(pending) if pending.is_abandoned() => without_arbiter(|| drop(pending)),
-                pending => {
-                    return Poll::Ready(
-                        pending.map(|pending| (pending.msg, Responder(pending.answer, pending.span))),
-                    );
-                }
+            // `without_arbiter` keeps the task that feeds this channel from moving to the caller's thread.
+            let polled = without_arbiter(|| poll_message(&mut self.mailbox, cx));
+            let Some(pending) = ready!(polled) else { return Poll::Ready(None) };
+            if pending.is_abandoned() {
+                without_arbiter(|| drop(pending));
+                continue;
             }
+
+            let responder = Responder { reply: pending.reply, span: pending.span };
+            return Poll::Ready(Some((pending.message, responder)));
         }
     }
 }
@@ -123,29 +129,43 @@ impl<M: Message<Result: Send> + Send + 'static> fmt::Debug for Receiver<M> {
 /// If the responder is dropped, the requesting peer receives
 /// [`AskError::HandlerGone`](crate::AskError::HandlerGone). If the result type is `()`, dropping the
 /// responder sends a successful response instead.
-pub struct Responder<R: 'static>(Option<oneshot::Sender<R>>, HandlerSpan);
+pub struct Responder<R: 'static> {
+    /// `None` if no caller waits for the response, or if it has been sent.
+    reply: Option<oneshot::Sender<R>>,
+    span: HandlerSpan,
+}
 
 impl<R> Responder<R> {
     /// Returns the tracing span that the [`TraceHook`](crate::TraceHook) created for the message, or a
     /// disabled span if there is none. A channel cannot enter the span for you, so pass the span to
     /// `tracing::Instrument::instrument`.
     pub fn span(&self) -> Span {
-        self.1.to_span()
+        self.span.to_span()
     }
 
     /// Sends the response. Does nothing if no caller is waiting for it.
     pub fn send(mut self, result: R) {
-        without_arbiter(|| drop(self.0.take().map(|answer| answer.send(result))));
+        without_arbiter(|| match self.reply.take() {
+            Some(reply) => {
+                let _ = reply.send(result);
+            }
+            None => drop(result),
+        });
     }
 }
 
 impl<R> Drop for Responder<R> {
     fn drop(&mut self) {
         without_arbiter(|| {
-            let mut answer = self.0.take();
-            let unit = (&mut answer as &mut dyn Any).downcast_mut::<Option<oneshot::Sender<()>>>();
-            if let Some(unit) = unit.and_then(Option::take).filter(|_| !std::thread::panicking()) {
-                let _ = unit.send(());
+            let mut reply = self.reply.take();
+
+            // The downcast succeeds only if the result type is `()`.
+            let any_reply: &mut dyn Any = &mut reply;
+            let Some(unit_reply) = any_reply.downcast_mut::<Option<oneshot::Sender<()>>>() else { return };
+            if let Some(unit_reply) = unit_reply.take()
+                && !std::thread::panicking()
+            {
+                let _ = unit_reply.send(());
             }
         });
     }
@@ -159,8 +179,8 @@ impl<R> fmt::Debug for Responder<R> {
 
 /// A message, with a response channel if the sender waits for the result.
 pub(super) struct PendingMessage<M: Message, S = ()> {
-    pub(super) msg: M,
-    pub(super) answer: Option<oneshot::Sender<M::Result>>,
+    pub(super) message: M,
+    pub(super) reply: Option<oneshot::Sender<M::Result>>,
     deadline: Option<Deadline>,
     pub(super) span: HandlerSpan,
     /// A value that is created on the sender's thread when the message is sent.
@@ -171,7 +191,7 @@ impl<M: Message, S> PendingMessage<M, S> {
     /// Returns whether the sender has stopped waiting for the response, or the request's deadline has passed.
     /// actix itself does not check the deadline.
     pub(super) fn is_abandoned(&self) -> bool {
-        self.answer.as_ref().is_some_and(oneshot::Sender::is_closed)
+        self.reply.as_ref().is_some_and(oneshot::Sender::is_closed)
             || self.deadline.is_some_and(Deadline::has_passed)
     }
 }
@@ -179,18 +199,21 @@ impl<M: Message, S> PendingMessage<M, S> {
 /// The form in which a mailbox without an actor stores a message of type `M`.
 pub(super) trait MailboxEntry<M: Message> {
     /// Runs on the sender's thread.
-    fn new(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Self;
+    fn new(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Self;
 }
 
 impl<M: Message, S: Default> MailboxEntry<M> for PendingMessage<M, S> {
-    fn new(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Self {
-        Self { msg, answer, deadline: Deadline::take(), span: HandlerSpan::offered(), stamp: S::default() }
+    fn new(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Self {
+        // The sending code passes the deadline and the span in thread-local variables.
+        Self { message, reply, deadline: Deadline::take(), span: HandlerSpan::offered(), stamp: S::default() }
     }
 }
 
 /// A placeholder actor that is used only to extract a [`MailboxEntry`] from an actix envelope. The type implements
 /// `Actor` because a `Recipient` can be created only from an actor's address. The actor is never started.
-pub(super) struct MessageSlot<E>(Option<E>);
+pub(super) struct MessageSlot<E> {
+    entry: Option<E>,
+}
 
 impl<E> Unpin for MessageSlot<E> {}
 
@@ -200,7 +223,7 @@ impl<E: 'static> Actor for MessageSlot<E> {
 
 impl<E: 'static> EnvelopeProxy<Self> for MessageSlot<E> {
     fn handle(&mut self, slot: &mut Self, _: &mut NoContext) {
-        slot.0 = self.0.take();
+        slot.entry = self.entry.take();
     }
 }
 
@@ -217,8 +240,9 @@ impl<M: Message, E: 'static> Handler<M> for MessageSlot<E> {
 pub(super) struct NoContext;
 
 impl<M: Message, E: MailboxEntry<M> + Send + 'static> ToEnvelope<MessageSlot<E>, M> for NoContext {
-    fn pack(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Envelope<MessageSlot<E>> {
-        Envelope::with_proxy(Box::new(MessageSlot(Some(E::new(msg, answer)))))
+    fn pack(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Envelope<MessageSlot<E>> {
+        let slot = MessageSlot { entry: Some(E::new(message, reply)) };
+        Envelope::with_proxy(Box::new(slot))
     }
 }
 

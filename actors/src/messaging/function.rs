@@ -72,6 +72,7 @@ where
 {
     let (sender, mut mailbox) = actix::dev::channel::channel::<MessageSlot<Work<M>>>(CAPACITY);
     let address = Addr::new(sender);
+    // While this entry exists, the node sends the messages of peers to this mailbox in batches.
     let entry = FunctionEntry::new(&address.clone().recipient::<Batch<M>>());
 
     spawn_handler(Box::pin(async move {
@@ -80,14 +81,14 @@ where
         while let Some(work) = poll_fn(|cx| poll_message(&mut mailbox, cx)).await {
             match work {
                 Work::Message(message) => {
-                    let handled = AssertUnwindSafe(handle_message(message, handler.clone()));
-                    let _ = handled.catch_unwind().await;
+                    let handling = handle_message(message, handler.clone());
+                    let _ = AssertUnwindSafe(handling).catch_unwind().await;
                     slice.end_call().await;
                 }
                 Work::Batch(mut batch) => {
                     while let Some((call, reply)) = batch.next_call() {
-                        let handled = AssertUnwindSafe(handle_call(call, reply, handler.clone()));
-                        let _ = handled.catch_unwind().await;
+                        let handling = handle_call(call, reply, handler.clone());
+                        let _ = AssertUnwindSafe(handling).catch_unwind().await;
                         slice.end_call().await;
                     }
                 }
@@ -114,7 +115,7 @@ where
     let (recipient, mut receiver) = channel();
     spawn_handler(Box::pin(async move {
         let mut calls = JoinSet::new();
-        while let Some(pending) = poll_fn(|cx| poll_message(&mut receiver.0, cx)).await {
+        while let Some(pending) = poll_fn(|cx| poll_message(&mut receiver.mailbox, cx)).await {
             let handler = handler.clone();
             let call = async move { handle_message(pending, handler).await };
             if replica_scope::is_entered() {
@@ -123,16 +124,19 @@ where
                 calls.spawn(call);
             }
 
+            // Remove the finished calls, so that only running calls count towards the limit.
             while calls.try_join_next().is_some() {}
             while calls.len() >= limit.max(1) {
                 calls.join_next().await;
             }
         }
+        // Dropping the set would abort the calls that are still running.
         calls.detach_all();
     }));
     recipient
 }
 
+/// Spawns a task on the caller's runtime. The task of a simulated replica is local, so that it ends with that replica.
 #[expect(clippy::disallowed_methods, reason = "the task survives the panic of a call, and the node logs it")]
 fn spawn_handler(task: SendTask) {
     if replica_scope::is_entered() {
@@ -151,8 +155,8 @@ enum Work<M: Message> {
 }
 
 impl<M: Message> MailboxEntry<M> for Work<M> {
-    fn new(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Self {
-        Self::Message(PendingMessage::new(msg, answer))
+    fn new(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Self {
+        Self::Message(PendingMessage::new(message, reply))
     }
 }
 
@@ -187,16 +191,17 @@ impl TimeSlice {
 ///
 /// The handler is an `FnOnce`, because the compiler cannot prove that an `AsyncFn` call is `Send`.
 async fn handle_message<M: Message, Fut: Future<Output = M::Result>>(
-    message: PendingMessage<M>,
+    pending: PendingMessage<M>,
     handler: impl FnOnce(M) -> Fut,
 ) {
-    if message.is_abandoned() {
+    if pending.is_abandoned() {
         return;
     }
-    let PendingMessage { msg, answer, span, .. } = message;
-    let result = call_in_span(handler, msg, &span).await;
-    if let Some(answer) = answer {
-        let _ = answer.send(result);
+
+    let PendingMessage { message, reply, span, .. } = pending;
+    let result = call_in_span(handler, message, &span).await;
+    if let Some(reply) = reply {
+        let _ = reply.send(result);
     }
 }
 
@@ -206,19 +211,25 @@ async fn handle_call<M: Message, Fut: Future<Output = M::Result>>(
     reply: CallReply<'_, M::Result>,
     handler: impl FnOnce(M) -> Fut,
 ) {
-    if !call.is_late(now) {
-        reply.send(call_in_span(handler, call.msg, &call.span).await);
+    if call.is_late(now) {
+        return;
     }
+    let result = call_in_span(handler, call.msg, &call.span).await;
+    reply.send(result);
 }
 
+/// Calls the handler. If the message has a span, both the call and the returned future run inside that span.
 #[inline]
 fn call_in_span<M, Fut>(
     handler: impl FnOnce(M) -> Fut,
-    msg: M,
+    message: M,
     span: &HandlerSpan,
 ) -> Either<Fut, Instrumented<Fut>> {
     match span.get() {
-        None => Either::Left(handler(msg)),
-        Some(span) => Either::Right(span.in_scope(|| handler(msg)).instrument(span.clone())),
+        None => Either::Left(handler(message)),
+        Some(span) => {
+            let future = span.in_scope(|| handler(message));
+            Either::Right(future.instrument(span.clone()))
+        }
     }
 }

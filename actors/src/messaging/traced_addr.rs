@@ -49,7 +49,9 @@ const MAX_MESSAGES_PER_POLL: usize = 256;
 /// # Ok(())
 /// # }
 /// ```
-pub struct TracedAddr<A: Actor<Context = Context<A>>>(Addr<Proxy<A>>);
+pub struct TracedAddr<A: Actor<Context = Context<A>>> {
+    addr: Addr<Proxy<A>>,
+}
 
 impl<A: Actor<Context = Context<A>>> TracedAddr<A> {
     /// Starts an actor on the current arbiter, as `Actor::start` does.
@@ -59,13 +61,13 @@ impl<A: Actor<Context = Context<A>>> TracedAddr<A> {
     pub fn start(actor: A) -> Self {
         let (addr, mailbox) = Self::with_mailbox(CAPACITY);
         if !can_run_actors() {
-            let actor = std::any::type_name::<A>();
             tracing::error!(
-                actor,
+                actor = std::any::type_name::<A>(),
                 "cannot start an actor outside an actix system; use #[actix::main] or `handler_fn`"
             );
             return addr;
         }
+
         A::create(|ctx| {
             mailbox.attach(ctx);
             actor
@@ -79,7 +81,8 @@ impl<A: Actor<Context = Context<A>>> TracedAddr<A> {
     /// actix's default is 16.
     pub fn with_mailbox(capacity: usize) -> (Self, TracedMailbox<A>) {
         let (sender, receiver) = channel(capacity);
-        (Self(Addr::new(sender)), TracedMailbox(Arc::new(Mutex::new(receiver))))
+        let mailbox = TracedMailbox { receiver: Arc::new(Mutex::new(receiver)) };
+        (Self { addr: Addr::new(sender) }, mailbox)
     }
 
     /// Returns a `Recipient` for one type of message.
@@ -88,7 +91,7 @@ impl<A: Actor<Context = Context<A>>> TracedAddr<A> {
         A: Handler<M>,
         M: Message<Result: Send> + Send + 'static,
     {
-        self.0.clone().recipient()
+        self.addr.clone().recipient()
     }
 }
 
@@ -97,14 +100,14 @@ where
     A: Actor<Context = Context<A>> + Handler<M>,
     M: Message<Result: Send> + Send + 'static,
 {
-    fn from(addr: TracedAddr<A>) -> Self {
-        addr.0.recipient()
+    fn from(traced: TracedAddr<A>) -> Self {
+        traced.addr.recipient()
     }
 }
 
 impl<A: Actor<Context = Context<A>>> Clone for TracedAddr<A> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self { addr: self.addr.clone() }
     }
 }
 
@@ -115,13 +118,16 @@ impl<A: Actor<Context = Context<A>>> fmt::Debug for TracedAddr<A> {
 }
 
 /// The receiving end of a [`TracedAddr`].
-pub struct TracedMailbox<A: Actor<Context = Context<A>>>(Arc<Mutex<AddressReceiver<Proxy<A>>>>);
+pub struct TracedMailbox<A: Actor<Context = Context<A>>> {
+    receiver: Arc<Mutex<AddressReceiver<Proxy<A>>>>,
+}
 
 impl<A: Actor<Context = Context<A>>> TracedMailbox<A> {
     /// Attaches this mailbox to the actor's context, so that the actor handles its messages. Call this in
     /// `Actor::started`, because restarting the actor removes the mailbox from the context.
     pub fn attach(&self, ctx: &mut Context<A>) {
-        ctx.spawn(Attached { mailbox: Self(self.0.clone()), _addr: ctx.address() });
+        let mailbox = Self { receiver: self.receiver.clone() };
+        ctx.spawn(Attached { mailbox, _addr: ctx.address() });
     }
 }
 
@@ -150,15 +156,18 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Attached<A> {
             if ctx.waiting() {
                 return Poll::Pending;
             }
-            let Some(mut envelope) = ready!(poll_envelope(&mut lock(&self.mailbox.0), task)) else {
-                return Poll::Ready(());
-            };
-            let mut proxy = Proxy(None);
+
+            let polled = poll_envelope(&mut lock(&self.mailbox.receiver), task);
+            let Some(mut envelope) = ready!(polled) else { return Poll::Ready(()) };
+
+            // Handling the envelope only moves its closure into the proxy.
+            let mut proxy = Proxy { call: None };
             envelope.handle(&mut proxy, &mut NoContext);
-            if let Some(call) = proxy.0 {
+            if let Some(call) = proxy.call {
                 call(actor, ctx);
             }
         }
+
         task.waker().wake_by_ref();
         Poll::Pending
     }
@@ -169,7 +178,9 @@ type Call<A> = Box<dyn FnOnce(&mut A, &mut Context<A>) + Send>;
 
 /// A placeholder actor type for the `Addr` inside a `TracedAddr`. Using a separate type lets this module
 /// control how messages are packed into actix envelopes. This actor is never started.
-struct Proxy<A: Actor<Context = Context<A>>>(Option<Call<A>>);
+struct Proxy<A: Actor<Context = Context<A>>> {
+    call: Option<Call<A>>,
+}
 
 impl<A: Actor<Context = Context<A>>> Actor for Proxy<A> {
     type Context = NoContext;
@@ -177,7 +188,7 @@ impl<A: Actor<Context = Context<A>>> Actor for Proxy<A> {
 
 impl<A: Actor<Context = Context<A>>> EnvelopeProxy<Self> for Proxy<A> {
     fn handle(&mut self, proxy: &mut Self, _: &mut NoContext) {
-        proxy.0 = self.0.take();
+        proxy.call = self.call.take();
     }
 }
 
@@ -198,20 +209,22 @@ where
     A: Actor<Context = Context<A>> + Handler<M>,
     M: Message<Result: Send> + Send + 'static,
 {
-    fn pack(msg: M, reply: Option<oneshot::Sender<M::Result>>) -> Envelope<Proxy<A>> {
+    fn pack(message: M, reply: Option<oneshot::Sender<M::Result>>) -> Envelope<Proxy<A>> {
+        // This runs on the sender's thread, where the node offers the span and the deadline of a peer's message.
         let span = HandlerSpan::offered().get().cloned().unwrap_or_else(Span::current);
         let deadline = Deadline::take();
+
         let call: Call<A> = Box::new(move |actor, ctx| {
-            if reply.as_ref().is_some_and(oneshot::Sender::is_closed)
-                || deadline.is_some_and(Deadline::has_passed)
-            {
+            let is_cancelled = reply.as_ref().is_some_and(oneshot::Sender::is_closed);
+            if is_cancelled || deadline.is_some_and(Deadline::has_passed) {
                 return;
             }
+
             let _entered = span.enter();
-            let mut response = actor.handle(msg, ctx);
+            let mut response = actor.handle(message, ctx);
             instrument_response::<A, M>(&mut response, &span);
             response.handle(ctx, reply);
         });
-        Envelope::with_proxy(Box::new(Proxy(Some(call))))
+        Envelope::with_proxy(Box::new(Proxy { call: Some(call) }))
     }
 }

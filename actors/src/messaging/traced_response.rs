@@ -20,16 +20,20 @@ where
     if span.is_disabled() {
         return;
     }
+
+    // To move the future out of `response`, a placeholder that never completes takes its place for a moment.
     let response: &mut dyn Any = response;
     if let Some(response) = response.downcast_mut::<ResponseFuture<M::Result>>() {
         let future = std::mem::replace(response, Box::pin(pending()));
         *response = Box::pin(future.instrument(span.clone()));
     } else if let Some(response) = response.downcast_mut::<ResponseActFuture<A, M::Result>>() {
-        let future = std::mem::replace(response, Box::pin(wrap_future(pending())));
+        let placeholder = Box::pin(wrap_future(pending()));
+        let future = std::mem::replace(response, placeholder);
         *response = Box::pin(InSpan { future, span: span.clone() });
     }
 }
 
+/// An actor's future that is polled inside a span.
 struct InSpan<A: Actor, T> {
     future: ResponseActFuture<A, T>,
     span: Span,

@@ -1,4 +1,7 @@
 //! The mailbox behind the `Recipient`s of one message type and destination.
+//!
+//! One task, the relay, reads all mailboxes of a destination. Each message gets a number when it is sent, so that the
+//! relay can restore the order of sending. A message is *queued* once its [`Forwarder`] has put it into the send queue.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -19,14 +22,14 @@ use crate::runtime::now;
 
 /// Maximum number of one-way messages that are taken out of a blocked mailbox, in order to reach the expired requests
 /// behind them.
-const MAX_TAKEN: usize = 64 * 1024;
+const MAX_BUFFERED: usize = 64 * 1024;
 
 /// The number of the latest message to any relay. actix creates an envelope without access to its mailbox, so this
 /// counter belongs to the process.
-static SENT: AtomicU64 = AtomicU64::new(0);
+static LATEST_SENT: AtomicU64 = AtomicU64::new(0);
 
 pub(super) fn latest_sent() -> u64 {
-    SENT.load(SeqCst)
+    LATEST_SENT.load(SeqCst)
 }
 
 /// Sends the messages of a `Recipient` to their destination.
@@ -68,6 +71,7 @@ pub struct Relayed<M: Message> {
     pub sent_at: Instant,
 }
 
+/// The circumstances in which a message was sent. `Default` captures them on the sender's thread.
 pub(super) struct SendStamp {
     number: u64,
     sent_at: Instant,
@@ -77,7 +81,8 @@ pub(super) struct SendStamp {
 impl Default for SendStamp {
     fn default() -> Self {
         let span = HandlerSpan::offered().get().cloned().unwrap_or_else(Span::current);
-        Self { number: SENT.fetch_add(1, SeqCst) + 1, sent_at: now(), span }
+        let number = LATEST_SENT.fetch_add(1, SeqCst) + 1;
+        Self { number, sent_at: now(), span }
     }
 }
 
@@ -90,6 +95,7 @@ pub(super) trait AnyMailbox {
     /// Returns whether the oldest message waits for capacity in the send queue.
     fn is_waiting(&self) -> bool;
 
+    /// Passes the oldest message to the forwarder, unless its sender has abandoned it. Call `next_number` first.
     fn forward_next(&mut self);
 
     /// Drops the requests that expire while an earlier message waits. Reads only up to the first message that is
@@ -110,9 +116,16 @@ pub(super) struct Mailbox<M: Message + 'static, F> {
     receiver: AddressReceiver<MessageSlot<PendingMessage<M, SendStamp>>>,
     forwarder: F,
     /// The messages that have been read from `receiver`, but not forwarded.
-    taken: VecDeque<PendingMessage<M, SendStamp>>,
-    waiting: Option<(Waiting, SendStamp)>,
-    expiry: Option<Pin<Box<Sleep>>>,
+    buffered: VecDeque<PendingMessage<M, SendStamp>>,
+    waiting: Option<WaitingMessage>,
+    /// Wakes the task when the newest buffered message reaches the forwarder's timeout.
+    expiry_timer: Option<Pin<Box<Sleep>>>,
+}
+
+/// A message that has been passed to the forwarder, but is not queued yet.
+struct WaitingMessage {
+    future: Waiting,
+    stamp: SendStamp,
 }
 
 impl<M: Message + 'static, F: Forwarder<M>> Mailbox<M, F> {
@@ -120,32 +133,46 @@ impl<M: Message + 'static, F: Forwarder<M>> Mailbox<M, F> {
         receiver: AddressReceiver<MessageSlot<PendingMessage<M, SendStamp>>>,
         forwarder: F,
     ) -> Self {
-        Self { receiver, forwarder, taken: VecDeque::new(), waiting: None, expiry: None }
+        Self { receiver, forwarder, buffered: VecDeque::new(), waiting: None, expiry_timer: None }
     }
 
-    /// Reads one message, and returns whether there was one.
-    fn take(&mut self, cx: &mut Context<'_>) -> bool {
+    /// Moves one message from the receiver into the buffer, and returns whether there was one.
+    fn read_one(&mut self, cx: &mut Context<'_>) -> bool {
         let Poll::Ready(Some(message)) = poll_message(&mut self.receiver, cx) else { return false };
-        self.taken.push_back(message);
+        self.buffered.push_back(message);
         true
+    }
+
+    /// Returns whether a message from the time `sent_at` has expired. If not, wakes the task when it expires.
+    fn poll_expired(&mut self, sent_at: Instant, timeout: Duration, cx: &mut Context<'_>) -> bool {
+        let Some(deadline) = sent_at.checked_add(timeout) else { return false };
+        if now() >= deadline {
+            return true;
+        }
+
+        let timer = self.expiry_timer.get_or_insert_with(|| Box::pin(sleep_until(deadline.into())));
+        timer.as_mut().reset(deadline.into());
+        timer.as_mut().poll(cx).is_ready()
     }
 }
 
 impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
     fn next_number(&mut self, cx: &mut Context<'_>) -> Option<u64> {
         // Take the future out, so that it is not polled again after a panic.
-        if let Some((mut waiting, stamp)) = self.waiting.take()
-            && stamp.span.in_scope(|| waiting.as_mut().poll(cx)).is_pending()
-        {
-            let number = stamp.number;
-            self.waiting = Some((waiting, stamp));
-            return (!self.forwarder.is_at_limit()).then_some(number);
+        if let Some(mut waiting) = self.waiting.take() {
+            let polled = waiting.stamp.span.in_scope(|| waiting.future.as_mut().poll(cx));
+            if polled.is_pending() {
+                let number = waiting.stamp.number;
+                self.waiting = Some(waiting);
+                let may_be_overtaken = self.forwarder.is_at_limit();
+                return if may_be_overtaken { None } else { Some(number) };
+            }
         }
 
-        if self.taken.is_empty() {
-            self.take(cx);
+        if self.buffered.is_empty() {
+            self.read_one(cx);
         }
-        self.taken.front().map(|message| message.stamp.number)
+        self.buffered.front().map(|message| message.stamp.number)
     }
 
     fn is_waiting(&self) -> bool {
@@ -153,54 +180,68 @@ impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
     }
 
     fn forward_next(&mut self) {
-        let Some(message) = self.taken.pop_front().filter(|message| !message.is_abandoned()) else { return };
-        let PendingMessage { msg, answer, stamp, .. } = message;
-        let relayed = Relayed { msg, reply: answer, sent_at: stamp.sent_at };
+        let Some(pending) = self.buffered.pop_front() else { return };
+        if pending.is_abandoned() {
+            return;
+        }
 
-        let waiting = stamp.span.in_scope(|| self.forwarder.forward(relayed));
-        self.waiting = waiting.map(|waiting| (waiting, stamp));
+        let PendingMessage { message, reply, stamp, .. } = pending;
+        let relayed = Relayed { msg: message, reply, sent_at: stamp.sent_at };
+        let future = stamp.span.in_scope(|| self.forwarder.forward(relayed));
+        self.waiting = future.map(|future| WaitingMessage { future, stamp });
     }
 
     fn drop_expired(&mut self, cx: &mut Context<'_>) {
         let Some(timeout) = self.forwarder.timeout() else { return };
         loop {
-            if let Some(last) = self.taken.back() {
-                let Some(deadline) = last.stamp.sent_at.checked_add(timeout) else { return };
-                if now() < deadline {
-                    let expiry = self.expiry.get_or_insert_with(|| Box::pin(sleep_until(deadline.into())));
-                    expiry.as_mut().reset(deadline.into());
-                    if expiry.as_mut().poll(cx).is_pending() {
-                        return;
-                    }
+            // Only the newest buffered message needs a check, because the next one is read only after it has expired.
+            if let Some(newest) = self.buffered.back() {
+                let is_request = newest.reply.is_some();
+                if !self.poll_expired(newest.stamp.sent_at, timeout, cx) {
+                    return;
                 }
-                if last.answer.is_some() {
+                if is_request {
                     self.forwarder.expired();
-                    self.taken.pop_back();
+                    self.buffered.pop_back();
                 }
             }
-            if self.taken.len() >= MAX_TAKEN || !self.take(cx) {
+
+            if self.buffered.len() >= MAX_BUFFERED {
+                return;
+            }
+            let has_read = self.read_one(cx);
+            if !has_read {
                 return;
             }
         }
     }
 
     fn has_message_up_to(&self, number: u64) -> bool {
-        let waiting = self.waiting.as_ref().map(|(_, stamp)| stamp);
-        let oldest = waiting.or(self.taken.front().map(|message| &message.stamp));
-        oldest.is_some_and(|stamp| stamp.number <= number)
+        match &self.waiting {
+            Some(waiting) => waiting.stamp.number <= number,
+            None => self.buffered.front().is_some_and(|oldest| oldest.stamp.number <= number),
+        }
     }
 
     fn discard(&mut self, cx: &mut Context<'_>) -> usize {
-        // A steady sender must not keep the node's thread in this loop.
+        // Read only up to the latest message, because a steady sender must not keep the node's thread in this loop.
         let latest = latest_sent();
-        while self.taken.back().is_none_or(|message| message.stamp.number < latest) && self.take(cx) {}
-        std::mem::take(&mut self.taken).len() + usize::from(self.waiting.take().is_some())
+        while self.buffered.back().is_none_or(|newest| newest.stamp.number < latest) {
+            let has_read = self.read_one(cx);
+            if !has_read {
+                break;
+            }
+        }
+
+        let buffered = std::mem::take(&mut self.buffered);
+        let waiting = self.waiting.take();
+        if waiting.is_some() { buffered.len() + 1 } else { buffered.len() }
     }
 
     fn is_finished(&self) -> bool {
         !self.receiver.connected()
             && self.receiver.is_empty()
-            && self.taken.is_empty()
+            && self.buffered.is_empty()
             && self.waiting.is_none()
     }
 }

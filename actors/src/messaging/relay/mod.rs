@@ -1,8 +1,10 @@
 //! Implements the `Recipient`s of peers, addresses and registered names.
 //!
 //! One task, called the relay, reads the mailboxes of all `Recipient`s for one destination. It forwards their messages
-//! in the order of sending. Only a message whose type is at its limit can be overtaken, and only by the messages of
+//! in the order of sending. Only a message that waits for a slow handler can be overtaken, and only by the messages of
 //! other mailboxes.
+//!
+//! Each message gets an increasing number when it is sent. The relay merges the mailboxes by those numbers.
 
 use std::any::{Any, TypeId};
 use std::cmp::Reverse;
@@ -40,7 +42,7 @@ const MAX_MESSAGES_PER_POLL: usize = 256;
 type MailboxKey = (TypeId, String);
 
 enum Command {
-    /// The function completes the mailbox on the node's thread.
+    /// Adds a mailbox. A mailbox is not `Send`, so the function creates it on the node's thread.
     Add(MailboxKey, Box<dyn FnOnce() -> Box<dyn AnyMailbox> + Send>),
     /// The relay drops the sender once it has forwarded the messages that precede this command.
     Flush(oneshot::Sender<()>),
@@ -50,9 +52,12 @@ enum Command {
 
 /// The relays of a node, by [`Forwarder::destination`].
 #[derive(Default)]
-pub(crate) struct Relays(Mutex<SortedMap<String, RelayAddress>>);
+pub(crate) struct Relays {
+    by_destination: Mutex<SortedMap<String, RelayHandle>>,
+}
 
-struct RelayAddress {
+/// The part of a running [`Relay`] that other threads use.
+struct RelayHandle {
     /// A `WeakRecipient` for each mailbox. Equal `Recipient`s share a mailbox, so that the relay has few to read.
     recipients: SortedMap<MailboxKey, Box<dyn Any + Send>>,
     commands: mpsc::UnboundedSender<Command>,
@@ -68,22 +73,27 @@ impl Relays {
         if *shared.core.closing.borrow() {
             return Err(Stopped);
         }
+
+        // Only the types of the ordered lane share a relay. Each urgent or bulk type has its own.
         let destination = match M::LANE {
             Lane::Ordered => forwarder.destination(),
             Lane::Urgent | Lane::Bulk => format!("type {} for {}", M::KIND, forwarder.destination()),
         };
         let key = (TypeId::of::<M>(), forwarder.settings());
 
-        let mut relays = lock(&self.0);
+        let mut relays = lock(&self.by_destination);
         let relay = relays.entry(destination.clone()).or_insert_with(|| self.start(shared, destination));
-        let known = relay.recipients.get(&key).and_then(|known| known.downcast_ref());
-        if let Some(recipient) = known.and_then(WeakRecipient::<M>::upgrade) {
+        if let Some(existing) = relay.recipients.get(&key)
+            && let Some(existing) = existing.downcast_ref::<WeakRecipient<M>>()
+            && let Some(recipient) = existing.upgrade()
+        {
             return Ok(recipient);
         }
 
         let (sender, receiver) = actix::dev::channel::channel(MAILBOX_CAPACITY);
-        let create = move || Box::new(Mailbox::new(receiver, forwarder)) as Box<dyn AnyMailbox>;
-        relay.commands.send(Command::Add(key.clone(), Box::new(create))).map_err(|_| Stopped)?;
+        let create_mailbox = move || -> Box<dyn AnyMailbox> { Box::new(Mailbox::new(receiver, forwarder)) };
+        let command = Command::Add(key.clone(), Box::new(create_mailbox));
+        relay.commands.send(command).map_err(|_| Stopped)?;
 
         let recipient = Addr::new(sender).recipient();
         relay.recipients.insert(key, Box::new(recipient.downgrade()));
@@ -93,15 +103,18 @@ impl Relays {
     /// Waits until the messages that were sent before this call are in the send queues. At the deadline, drops all
     /// waiting messages. Returns the number of dropped messages.
     pub(crate) async fn flush(&self, deadline: Instant) -> usize {
-        match timeout_at(deadline.into(), self.command_all(Command::Flush)).await {
-            Ok(_) => 0,
-            Err(_) => self.command_all(Command::Discard).await.into_iter().sum(),
+        let flushed = timeout_at(deadline.into(), self.command_all(Command::Flush)).await;
+        if flushed.is_ok() {
+            return 0;
         }
+        let dropped_by_relay = self.command_all(Command::Discard).await;
+        dropped_by_relay.into_iter().sum()
     }
 
+    /// Sends a command to every relay, and waits until each of them has responded or dropped the reply channel.
     async fn command_all<T>(&self, command: fn(oneshot::Sender<T>) -> Command) -> Vec<T> {
         let mut pending = Vec::new();
-        for relay in lock(&self.0).values() {
+        for relay in lock(&self.by_destination).values() {
             let (reply, response) = oneshot::channel();
             let _ = relay.commands.send(command(reply));
             pending.push(response);
@@ -109,17 +122,18 @@ impl Relays {
         join_all(pending).await.into_iter().flatten().collect()
     }
 
-    fn start(self: &Arc<Self>, shared: &NodeShared, destination: String) -> RelayAddress {
+    /// Starts the relay for `destination` on the node's thread.
+    fn start(self: &Arc<Self>, shared: &NodeShared, destination: String) -> RelayHandle {
         let (sender, commands) = mpsc::unbounded_channel();
         let relays = self.clone();
         let restarts = Restarts::new(&shared.core, "recipient");
-        let spawn = async move {
+        let spawn_relay = async move {
             let mut relay = Relay {
                 relays,
                 destination,
                 commands,
                 mailboxes: Vec::new(),
-                by_number: BinaryHeap::new(),
+                oldest_messages: BinaryHeap::new(),
                 flushes: Vec::new(),
             };
             // tokio's cooperative budget would hide new mailboxes, whose messages would then be overtaken.
@@ -127,20 +141,33 @@ impl Relays {
         };
 
         // If the node has stopped, this closes the channel, which the caller reports.
-        let _ = shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(spawn)));
-        RelayAddress { recipients: SortedMap::new(), commands: sender }
+        let _ = shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(spawn_relay)));
+        RelayHandle { recipients: SortedMap::new(), commands: sender }
     }
 }
 
+/// The state of the task that forwards the messages for one destination.
 struct Relay {
     relays: Arc<Relays>,
     destination: String,
     commands: mpsc::UnboundedReceiver<Command>,
     mailboxes: Vec<(MailboxKey, Box<dyn AnyMailbox>)>,
-    /// The indices of the mailboxes that can forward a message, by the number of that message.
-    by_number: BinaryHeap<Reverse<(u64, usize)>>,
-    /// Each pending flush, with the number of the last message that it waits for.
-    flushes: Vec<(u64, oneshot::Sender<()>)>,
+    /// The oldest message of each mailbox, with the lowest number on top. Omits the messages that may be overtaken.
+    oldest_messages: BinaryHeap<Reverse<OldestMessage>>,
+    flushes: Vec<PendingFlush>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct OldestMessage {
+    number: u64,
+    mailbox_index: usize,
+}
+
+struct PendingFlush {
+    /// The number of the last message that the flush waits for.
+    last_number: u64,
+    /// Dropping this sender completes the flush.
+    _done: oneshot::Sender<()>,
 }
 
 impl Relay {
@@ -153,46 +180,69 @@ impl Relay {
             self.execute(command, cx);
         }
 
-        self.by_number.clear();
-        for (index, (_, mailbox)) in self.mailboxes.iter_mut().enumerate() {
-            self.by_number.extend(mailbox.next_number(cx).map(|number| Reverse((number, index))));
-        }
-
-        let mut forwarded = 0;
-        let mut is_blocked = false;
-        while let Some(Reverse((number, index))) = self.by_number.pop() {
-            if number > latest || forwarded == MAX_MESSAGES_PER_POLL {
-                cx.waker().wake_by_ref();
-                break;
-            }
-            let (_, mailbox) = &mut self.mailboxes[index];
-            if mailbox.is_waiting() {
-                is_blocked = true;
-                break;
-            }
-            mailbox.forward_next();
-            forwarded += 1;
-            self.by_number.extend(mailbox.next_number(cx).map(|number| Reverse((number, index))));
-        }
-
+        let is_blocked = self.forward_up_to(latest, cx);
         for (_, mailbox) in &mut self.mailboxes {
             if is_blocked || mailbox.is_waiting() {
                 mailbox.drop_expired(cx);
             }
         }
 
-        let mailboxes = &self.mailboxes;
-        self.flushes
-            .retain(|(last, _)| mailboxes.iter().any(|(_, mailbox)| mailbox.has_message_up_to(*last)));
+        self.complete_flushes();
         self.remove_finished()
+    }
+
+    /// Forwards messages in order, up to the number `latest`. Returns whether all mailboxes are blocked, because the
+    /// oldest message waits for capacity in the send queue.
+    fn forward_up_to(&mut self, latest: u64, cx: &mut Context<'_>) -> bool {
+        self.oldest_messages.clear();
+        for mailbox_index in 0..self.mailboxes.len() {
+            self.note_oldest_message(mailbox_index, cx);
+        }
+
+        let mut forwarded = 0;
+        while let Some(Reverse(OldestMessage { number, mailbox_index })) = self.oldest_messages.pop() {
+            if number > latest || forwarded == MAX_MESSAGES_PER_POLL {
+                cx.waker().wake_by_ref();
+                break;
+            }
+            let (_, mailbox) = &mut self.mailboxes[mailbox_index];
+            if mailbox.is_waiting() {
+                return true;
+            }
+
+            mailbox.forward_next();
+            forwarded += 1;
+            self.note_oldest_message(mailbox_index, cx);
+        }
+        false
+    }
+
+    /// Polls a mailbox, and adds its oldest message to `oldest_messages`.
+    fn note_oldest_message(&mut self, mailbox_index: usize, cx: &mut Context<'_>) {
+        let (_, mailbox) = &mut self.mailboxes[mailbox_index];
+        if let Some(number) = mailbox.next_number(cx) {
+            self.oldest_messages.push(Reverse(OldestMessage { number, mailbox_index }));
+        }
+    }
+
+    /// Completes the flushes whose messages are all in the send queue.
+    fn complete_flushes(&mut self) {
+        self.flushes.retain(|flush| {
+            self.mailboxes.iter().any(|(_, mailbox)| mailbox.has_message_up_to(flush.last_number))
+        });
     }
 
     fn execute(&mut self, command: Command, cx: &mut Context<'_>) {
         match command {
-            Command::Add(key, create) => self.mailboxes.push((key, create())),
-            Command::Flush(done) => self.flushes.push((latest_sent(), done)),
+            Command::Add(key, create_mailbox) => self.mailboxes.push((key, create_mailbox())),
+            Command::Flush(done) => {
+                self.flushes.push(PendingFlush { last_number: latest_sent(), _done: done });
+            }
             Command::Discard(reply) => {
-                let discarded = self.mailboxes.iter_mut().map(|(_, mailbox)| mailbox.discard(cx)).sum();
+                let mut discarded = 0;
+                for (_, mailbox) in &mut self.mailboxes {
+                    discarded += mailbox.discard(cx);
+                }
                 let _ = reply.send(discarded);
             }
         }
@@ -205,14 +255,15 @@ impl Relay {
         }
 
         // No mailbox gets a new `Recipient` while this lock is held.
-        let mut relays = lock(&self.relays.0);
-        let Some(address) = relays.get_mut(&self.destination) else { return Poll::Ready(()) };
+        let mut relays = lock(&self.relays.by_destination);
+        let Some(handle) = relays.get_mut(&self.destination) else { return Poll::Ready(()) };
         for (key, _) in self.mailboxes.extract_if(.., |(_, mailbox)| mailbox.is_finished()) {
-            address.recipients.remove(&key);
+            handle.recipients.remove(&key);
         }
-        if !address.recipients.is_empty() {
+        if !handle.recipients.is_empty() {
             return Poll::Pending;
         }
+
         relays.remove(&self.destination);
         Poll::Ready(())
     }
