@@ -1,4 +1,5 @@
-//! Asks a member whether it was ever ready. Version 0.1.4 uses this request in place of the join check.
+//! A built-in request that asks a member whether it has ever been ready. Version 0.1.4 has no join check, so this
+//! request replaces that check if either node has that version.
 //!
 //! Every node answers without a registered handler.
 
@@ -23,7 +24,8 @@ impl PeerMessage for IsEstablished {
 
 pub(super) fn respond(core: &Core, request: &mut IncomingMessage<'_>) -> Receipt {
     if let Some(answer) = request.answer.take() {
-        answer.send(HandlerResult::encode(core.is_established.load(Relaxed), core.config.max_message_size));
+        let is_established = core.is_established.load(Relaxed);
+        answer.send(HandlerResult::encode(is_established, core.config.max_message_size));
     }
     Receipt::Taken
 }

@@ -37,147 +37,202 @@ pub(crate) const DESCRIBE: &str = "memberlist.describe/1";
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The two problems for which a message is refused, as they appear in the log.
+const SCHEMA_UNKNOWN: &str = "cannot compare its type, because the sender did not provide the schema";
+const FIELDS_DIFFER: &str = "its type has different fields";
+
 impl MessagingLocal {
     /// Delivers a datagram or a broadcast to its handler, unless the handler expects an incompatible type.
     ///
-    /// `tagged` is the message KIND as received, including its type fingerprint. An untyped message has no
+    /// `wire_kind` is the message KIND as received, including its type fingerprint. An untyped message has no
     /// fingerprint. The fingerprint is also absent if the sender does not support version 4 of the wire
     /// protocol.
-    pub(crate) fn deliver_unlinked(self: &Rc<Self>, from: &Sender, tagged: &str, message: UnlinkedMessage) {
-        let kind = tagged_kind::untag(tagged);
-        let route = (kind.len() < tagged.len()).then(|| self.route(HandlerName::of(kind))).flatten();
-        if let Some(served) = route.as_ref().map(|route| &route.of) {
-            match self.handlers.remote_types.compare(tagged, served) {
-                Some(Ok(())) => {}
-                Some(Err(why)) => {
-                    report_mismatch(&self.core, from, served, &why);
-                    return refuse(&self.core, message);
-                }
-                None => return self.look_up(from, tagged, served, message),
+    pub(crate) fn deliver_unlinked(
+        self: &Rc<Self>,
+        from: &Sender,
+        wire_kind: &str,
+        message: UnlinkedMessage,
+    ) {
+        let kind = tagged_kind::untag(wire_kind);
+        let has_fingerprint = kind.len() < wire_kind.len();
+        let route = if has_fingerprint { self.route(HandlerName::of(kind)) } else { None };
+
+        if let Some(route) = &route {
+            let served = &route.of;
+            let Some(comparison) = self.handlers.remote_types.compare(wire_kind, served) else {
+                self.hold_until_described(from, wire_kind, served, message);
+                return;
+            };
+            if let Err(reason) = comparison {
+                report_mismatch(&self.core, from, served, &reason);
+                refuse(&self.core, message);
+                return;
             }
         }
+
         let UnlinkedMessage { bytes, reliable, reply } = message;
-        let mut arrived =
-            IncomingMessage { reliable, ..IncomingMessage::new(from, kind, Payload::Own(bytes)) };
+        let mut incoming = IncomingMessage::new(from, kind, Payload::Own(bytes));
+        incoming.reliable = reliable;
         let receipt = match route {
-            Some(route) => (route.deliver)(&route, &self.core, &mut arrived),
-            None => self.deliver(arrived),
+            Some(route) => (route.deliver)(&route, &self.core, &mut incoming),
+            None => self.deliver(incoming),
         };
-        report(reply, receipt);
+        send_receipt(reply, receipt);
     }
 
     /// Buffers a message whose schema is unknown, and requests the schema from the message's sender. No new
     /// request is sent if one is already in flight.
-    fn look_up(self: &Rc<Self>, from: &Sender, tagged: &str, served: &MessageType, message: UnlinkedMessage) {
-        const UNKNOWN: &str = "cannot compare its type, because the sender did not provide the schema";
+    fn hold_until_described(
+        self: &Rc<Self>,
+        from: &Sender,
+        wire_kind: &str,
+        served: &MessageType,
+        message: UnlinkedMessage,
+    ) {
         let Some(peer) = from.id() else {
-            log_refusal(&self.core, from, served, UNKNOWN, "the sender is not known to be a member");
-            return refuse(&self.core, message);
+            log_refusal(&self.core, from, served, SCHEMA_UNKNOWN, "the sender is not known to be a member");
+            refuse(&self.core, message);
+            return;
         };
-        let key = (peer.clone(), tagged.into());
+
+        let key = (peer.clone(), wire_kind.into());
         match self.handlers.remote_types.hold(&key, message) {
-            Ok(true) => {}
-            Ok(false) => return,
-            Err(message) => {
-                self.core.counters.drop(DropReason::HandlerBusy);
-                log!(
-                    self.core,
-                    LogLine::HandlerBusy,
-                    warn,
-                    "message dropped: too many messages wait for the description of their type"
-                );
-                return report(message.reply, Receipt::Busy);
+            Ok(is_first_message) => {
+                if is_first_message {
+                    let lookup = self.clone().look_up_schema(key, from.clone(), served.clone());
+                    self.local.spawn("schema", lookup);
+                }
+            }
+            Err(message) => refuse_as_busy(&self.core, message),
+        }
+    }
+
+    /// Requests a schema, and then delivers or refuses the messages that are buffered under `key`.
+    async fn look_up_schema(self: Rc<Self>, key: (NodeId, Box<str>), from: Sender, served: MessageType) {
+        let (peer, wire_kind) = &key;
+        let response = timeout(LOOKUP_TIMEOUT, request_schema(&self.messaging, peer, wire_kind)).await;
+        let schema = response.unwrap_or_else(|_| Err("timed out".to_owned()));
+
+        let messages = self.handlers.remote_types.release(&key);
+        match schema {
+            Ok(schema) => {
+                self.handlers.remote_types.insert(wire_kind, &schema);
+                for message in messages {
+                    self.deliver_unlinked(&from, wire_kind, message);
+                }
+            }
+            // The failure is not cached, so the next message starts another lookup.
+            Err(reason) => {
+                log_refusal(&self.core, &from, &served, SCHEMA_UNKNOWN, &reason);
+                for message in messages {
+                    refuse(&self.core, message);
+                }
             }
         }
-        let node = self.clone();
-        let from = from.clone();
-        let served = served.clone();
-        self.local.spawn("schema", async move {
-            let (peer, tagged) = &key;
-            let schema = timeout(LOOKUP_TIMEOUT, request_schema(&node.messaging, peer, tagged)).await;
-            let messages = node.handlers.remote_types.release(&key).into_iter();
-            match schema.unwrap_or_else(|_| Err("timed out".to_owned())) {
-                Ok(schema) => {
-                    node.handlers.remote_types.insert(tagged, &schema);
-                    messages.for_each(|message| node.deliver_unlinked(&from, tagged, message));
-                }
-                // The failure is not cached, so the next message starts another lookup.
-                Err(why) => {
-                    log_refusal(&node.core, &from, &served, UNKNOWN, &why);
-                    messages.for_each(|message| refuse(&node.core, message));
-                }
-            }
-        });
     }
 }
 
-async fn request_schema(node: &MessagingNode, peer: &NodeId, tagged: &str) -> Result<MessageBytes, String> {
-    let what = MessageKind::Ask(HandlerName::of(DESCRIBE), after(LOOKUP_TIMEOUT));
-    // A broadcast can arrive before the update that announces its origin.
+/// Requests the encoded schema of the type `wire_kind` from `peer`.
+async fn request_schema(
+    node: &MessagingNode,
+    peer: &NodeId,
+    wire_kind: &str,
+) -> Result<MessageBytes, String> {
+    let deadline = after(LOOKUP_TIMEOUT);
+
+    // A broadcast can arrive before the update that announces its origin, so wait until the peer is a member.
     let mut views = node.core.view.follow();
-    while node.core.present(peer).is_none() && views.changed().await.is_ok() {}
-    let (reply, answer) = oneshot::channel();
-    let payload = tagged.as_bytes().into();
-    let request = OutboundMessage::new(what, payload, DeliveryReport::Ask(Some(reply)));
+    while node.core.present(peer).is_none() {
+        if views.changed().await.is_err() {
+            break;
+        }
+    }
+
+    let (reply, response) = oneshot::channel();
+    let kind = MessageKind::Ask(HandlerName::of(DESCRIBE), deadline);
+    let request = OutboundMessage::new(kind, wire_kind.as_bytes().into(), DeliveryReport::Ask(Some(reply)));
     let link = node.link_to(peer).map_err(|error| error.to_string())?;
-    link.send(&node.core, Lane::Urgent, request).map_err(|(error, _)| error.to_string())?;
-    answer.await.map_err(|_| "the request was lost".to_owned())?.map_err(|error| error.to_string())
+    link.send(&node.core, Lane::Urgent, request).map_err(|(error, _report)| error.to_string())?;
+
+    match response.await {
+        Ok(Ok(schema)) => Ok(schema),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_channel_closed) => Err("the request was lost".to_owned()),
+    }
 }
 
 /// Answers a peer's request for the schema of a local message type. The request identifies the type by its
 /// fingerprint.
 pub(super) fn describe(request: &mut IncomingMessage<'_>) -> Receipt {
-    let Some(of) = MessageType::with_tagged_kind(&request.bytes) else {
+    let Some(message_type) = MessageType::with_tagged_kind(&request.bytes) else {
         return refused(request.answer.take(), Receipt::NoHandler);
     };
     if let Some(answer) = request.answer.take() {
-        answer.send(HandlerResult::Reply(of.description().into()));
+        answer.send(HandlerResult::Reply(message_type.description().into()));
     }
     Receipt::Taken
 }
 
 fn refuse(core: &Core, message: UnlinkedMessage) {
     core.counters.drop(DropReason::Undecodable);
-    report(message.reply, Receipt::Undecodable);
+    send_receipt(message.reply, Receipt::Undecodable);
 }
 
-fn report(reply: Option<Reply<Receipt>>, receipt: Receipt) {
+fn refuse_as_busy(core: &Core, message: UnlinkedMessage) {
+    core.counters.drop(DropReason::HandlerBusy);
+    log!(
+        core,
+        LogLine::HandlerBusy,
+        warn,
+        "message dropped: too many messages wait for the description of their type"
+    );
+    send_receipt(message.reply, Receipt::Busy);
+}
+
+/// Passes the receipt to the connection over which the message has arrived, if any.
+fn send_receipt(reply: Option<Reply<Receipt>>, receipt: Receipt) {
     if let Some(reply) = reply {
         // The connection may have closed.
         let _ = reply.send(receipt);
     }
 }
 
-fn report_mismatch(core: &Core, from: &Sender, served: &MessageType, why: &str) {
-    const PROBLEM: &str = "its type has different fields";
-    let Some(peer) = from.id() else { return log_refusal(core, from, served, PROBLEM, why) };
+/// Records and logs that the sender's type is incompatible with `served`, the type of the local handler.
+fn report_mismatch(core: &Core, from: &Sender, served: &MessageType, reason: &str) {
+    let Some(peer) = from.id() else {
+        log_refusal(core, from, served, FIELDS_DIFFER, reason);
+        return;
+    };
 
-    core.mismatches.note_difference(peer, served.kind(), Direction::Incoming, why);
+    core.mismatches.note_difference(peer, served.kind(), Direction::Incoming, reason);
     core.mismatches.note_refusal(peer, served.kind(), Direction::Incoming);
 
+    // Unlike the line of `log_refusal`, this line is tagged with its cause.
     let (name, from) = name_of(from);
+    let subject = Subject::Messages(served.kind(), name);
     log!(
         core,
-        LogLine::TypesDiffer.of(Subject::Messages(served.kind(), name)),
+        LogLine::TypesDiffer.of(subject),
         warn[MessageTypes],
         kind = served.kind(),
         served = served.name(),
         from,
-        why = %logs::text(why),
-        "datagram or broadcast refused: {PROBLEM}"
+        why = %logs::text(reason),
+        "datagram or broadcast refused: {FIELDS_DIFFER}"
     );
 }
 
-fn log_refusal(core: &Core, from: &Sender, served: &MessageType, problem: &str, why: &str) {
+fn log_refusal(core: &Core, from: &Sender, served: &MessageType, problem: &str, reason: &str) {
     let (name, from) = name_of(from);
+    let subject = Subject::Messages(served.kind(), name);
     log!(
         core,
-        LogLine::TypesDiffer.of(Subject::Messages(served.kind(), name)),
+        LogLine::TypesDiffer.of(subject),
         warn,
         kind = served.kind(),
         served = served.name(),
         from,
-        why = %logs::text(why),
+        why = %logs::text(reason),
         "datagram or broadcast refused: {problem}"
     );
 }

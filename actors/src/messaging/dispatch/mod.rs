@@ -28,11 +28,12 @@ const MAX_REGISTERED_EARLY: usize = 1024;
 
 /// Handles a message for which the application has no handler. Call this only after the pending
 /// registrations have been applied.
-pub(crate) fn without_handler(core: &Core, arrived: &mut IncomingMessage<'_>) -> Receipt {
-    match arrived.name.kind {
-        DESCRIBE => describe(arrived),
-        IsEstablished::KIND => established::respond(core, arrived),
-        _ => unserved(core, arrived),
+pub(crate) fn without_handler(core: &Core, message: &mut IncomingMessage<'_>) -> Receipt {
+    // The node itself answers two kinds of requests.
+    match message.name.kind {
+        DESCRIBE => describe(message),
+        IsEstablished::KIND => established::respond(core, message),
+        _ => unserved(core, message),
     }
 }
 
@@ -48,57 +49,64 @@ impl MessagingLocal {
     ///
     /// An accepted request is answered later, never before this method returns. The sender of a refused
     /// request receives only the receipt.
-    pub(crate) fn deliver(&self, mut arrived: IncomingMessage<'_>) -> Receipt {
-        let name = arrived.name;
-        let mut deliver =
-            || self.handlers.table.with_handler(name, |handler| handler.deliver(&self.core, &mut arrived));
-        let delivered = deliver().or_else(|| {
-            self.register_pending(name.number);
-            deliver()
-        });
+    pub(crate) fn deliver(&self, mut message: IncomingMessage<'_>) -> Receipt {
+        let name = message.name;
+        let mut try_deliver =
+            || self.handlers.table.with_handler(name, |handler| handler.deliver(&self.core, &mut message));
+        if let Some(receipt) = try_deliver() {
+            return receipt;
+        }
 
-        delivered.unwrap_or_else(|| {
-            self.handlers.table.remove_if_stopped(name);
-            without_handler(&self.core, &mut arrived)
-        })
+        self.register_pending(name.number);
+        if let Some(receipt) = try_deliver() {
+            return receipt;
+        }
+
+        self.handlers.table.remove_if_stopped(name);
+        without_handler(&self.core, &mut message)
     }
 
-    /// Passes a new upload to its handler. `head` holds the encoded message and its schema, if the sender
-    /// included a schema.
+    /// Passes a new upload to its handler. `head` is the encoded message, and `schema` is its schema, if the sender
+    /// included one.
     pub(crate) fn upload(
         &self,
         name: HandlerName<'_>,
         from: NodeId,
-        head: (&[u8], Option<&[u8]>),
+        head: &[u8],
+        schema: Option<&[u8]>,
         body: Body,
     ) -> StartedUpload {
         if !self.handlers.has_upload_handler(name) {
             self.register_pending(name.number);
         }
-        self.handlers.begin_upload(&self.core, name, from, head, body)
+        self.handlers.begin_upload(&self.core, name, from, (head, schema), body)
     }
 
     /// Returns the route to a running handler, including a handler whose registration is pending.
     pub(super) fn route(&self, name: HandlerName<'_>) -> Option<Arc<Route>> {
-        let find = || self.handlers.table.open_route(name);
-        find().or_else(|| self.register_pending(name.number).then(find).flatten())
+        if let Some(route) = self.handlers.table.open_route(name) {
+            return Some(route);
+        }
+        let has_new_handlers = self.register_pending(name.number);
+        if has_new_handlers { self.handlers.table.open_route(name) } else { None }
     }
 
-    /// Applies the registrations for the handler number `at` that are queued in the inbox of Delegates. Also applies
+    /// Applies the registrations for `handler_number` that are queued in the inbox of Delegates. Also applies
     /// some others, whose messages probably follow. Returns whether there were any.
-    pub(crate) fn register_pending(&self, at: u64) -> bool {
-        let mut count = 0;
+    pub(crate) fn register_pending(&self, handler_number: u64) -> bool {
+        let mut registrations_seen = 0;
         let pending = self.shared.mailboxes.delegates.take_early(|item| {
             let ToDelegates::Serve(registration) = item else { return false };
-            count += 1;
-            count <= MAX_REGISTERED_EARLY || registration.at == at
+            registrations_seen += 1;
+            registrations_seen <= MAX_REGISTERED_EARLY || registration.at == handler_number
         });
-        let any = !pending.is_empty();
+
+        let has_registrations = !pending.is_empty();
         for item in pending {
             if let ToDelegates::Serve(registration) = item {
                 self.register(registration);
             }
         }
-        any
+        has_registrations
     }
 }

@@ -1,4 +1,4 @@
-//! Uploads, which are messages followed by a streamed body of any length.
+//! Uploads, which consist of a message (the *head*) and a streamed body of any length.
 //!
 //! Each upload has a dedicated connection, and the TCP window provides backpressure. A handler that reads
 //! slowly slows down only its own sender.
@@ -32,6 +32,7 @@ const HAS_SCHEMA: u8 = 0x80;
 /// The time after which the sender gives up a connection that neither accepts nor delivers any data.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Counts and logs an upload that is refused because the node has too many uploads.
 pub(crate) fn report_too_many(core: &Core) {
     core.counters.drop(DropReason::TooManyStreams);
     let max = core.config.max_streams;

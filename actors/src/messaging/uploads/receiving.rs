@@ -1,4 +1,5 @@
-//! The receiving end of an upload.
+//! The receiving end of an upload. It reads the first message (the *head*), and sends a receipt that accepts or refuses
+//! the upload. Then it passes the body to the handler in pieces, until the handler responds.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -35,7 +36,31 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// An upload that has been passed to its handler.
 struct AcceptedUpload {
     sender: NodeId,
-    answered: oneshot::Receiver<HandlerResult>,
+    response: oneshot::Receiver<HandlerResult>,
+}
+
+/// The part of an upload's first frame that follows the IDs of the sender and the recipient.
+struct Head<'a> {
+    handler: HandlerName<'a>,
+    /// Whether a frame with a schema follows.
+    has_schema: bool,
+    message: &'a [u8],
+}
+
+impl<'a> Head<'a> {
+    /// Decodes a length byte, a handler name of that length, and the encoded message.
+    fn decode(bytes: &'a [u8]) -> Result<Self, WireError> {
+        let (length_byte, rest) = bytes.split_first().ok_or(WireError::Truncated)?;
+        let has_schema = length_byte & HAS_SCHEMA != 0;
+        let name_len = usize::from(length_byte & !HAS_SCHEMA);
+        if name_len > MAX_KIND {
+            return Err(WireError::Truncated);
+        }
+
+        let (name, message) = rest.split_at_checked(name_len).ok_or(WireError::Truncated)?;
+        let name = std::str::from_utf8(name).map_err(|_| WireError::Name)?;
+        Ok(Self { handler: HandlerName::read(name), has_schema, message })
+    }
 }
 
 /// Receives an upload from a peer.
@@ -45,50 +70,53 @@ pub(crate) async fn serve(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
-    let (pieces, body) = mpsc::channel(MAX_BUFFERED_CHUNKS);
-    let begun = begin(node, permit, stream, from, Body { pieces: body, over: false }).await?;
-    let receipt = begun.as_ref().err().copied().unwrap_or(Receipt::Taken);
+    let (piece_sender, piece_receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
+    let body = Body { pieces: piece_receiver, over: false };
+    let accepted = accept(node, permit, stream, from, body).await?;
+
+    let receipt = match accepted {
+        Ok(_) => Receipt::Taken,
+        Err(refusal) => refusal,
+    };
     stream.write(&[&[codec::encode_receipt(receipt)]]).await?;
-    let Ok(mut upload) = begun else { return Ok(()) };
+    let Ok(mut upload) = accepted else { return Ok(()) };
 
     stream.limit = IDLE_TIMEOUT;
-    let answer = receive_until_answered(&node.core, stream, pieces, &mut upload).await?;
+    let response = receive_until_answered(&node.core, stream, piece_sender, &mut upload).await?;
 
-    answer.report_if_unfit(&node.core, &upload.sender);
-    let (how, bytes) = answer.split();
-    stream.write(&[&[how as u8], &bytes]).await
+    response.report_if_unfit(&node.core, &upload.sender);
+    let (kind, payload) = response.split();
+    stream.write(&[&[kind as u8], &payload]).await
 }
 
 /// Reads the head message of an upload and starts its handler. If the upload is rejected,
 /// returns a receipt that states the reason.
-async fn begin(
+async fn accept(
     node: &Rc<MessagingLocal>,
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
     body: Body,
 ) -> Result<Result<AcceptedUpload, Receipt>, StreamError> {
-    let first = stream.frame(MAX_PREFIX_LEN + node.core.config.max_ordered_size).await?;
-    let (address, used) = codec::decode_address(&first)?;
-    let PayloadAddress::Direct { from: claimed, to } = address else { return Err(WireError::Kind.into()) };
-    stream.await_member_faults(from, &claimed).await?;
+    let frame = stream.frame(MAX_PREFIX_LEN + node.core.config.max_ordered_size).await?;
+    let (address, address_len) = codec::decode_address(&frame)?;
+    let PayloadAddress::Direct { from: sender, to: recipient } = address else {
+        return Err(WireError::Kind.into());
+    };
+    stream.await_member_faults(from, &sender).await?;
 
-    let rest = &first[used..];
-    let len = *rest.first().ok_or(WireError::Truncated)?;
-    let has_schema = len & HAS_SCHEMA != 0;
-    let len = usize::from(len & !HAS_SCHEMA);
-    let kind = rest.get(1..1 + len).filter(|_| len <= MAX_KIND).ok_or(WireError::Truncated)?;
-    let handler = HandlerName::read(std::str::from_utf8(kind).map_err(|_| WireError::Name)?);
-    let schema = if has_schema { Some(stream.frame(MAX_SCHEMA).await?) } else { None };
+    let head = Head::decode(&frame[address_len..])?;
+    let schema = if head.has_schema { Some(stream.frame(MAX_SCHEMA).await?) } else { None };
 
-    let proven = match node.core.present(&claimed) {
-        Some(member) => stream.key().is_some() || node.senders.proves(&node.shared, &member, from.ip()).await,
+    let is_encrypted = stream.key().is_some();
+    let is_verified = match node.core.present(&sender) {
+        Some(member) => is_encrypted || node.senders.proves(&node.shared, &member, from.ip()).await,
         None => false,
     };
-    if node.core.view.borrow().local().id != to {
+    if node.core.view.borrow().local().id != recipient {
         return Ok(Err(Receipt::NotMe));
     }
-    if !proven {
+    if !is_verified {
         return Ok(Err(Receipt::NoHandler));
     }
     // An upload can last for hours, so it must not use up the limits for joins and new links.
@@ -97,11 +125,13 @@ async fn begin(
         return Ok(Err(Receipt::Busy));
     }
 
-    let begun = node.upload(handler, claimed.clone(), (&rest[1 + len..], schema.as_deref()), body);
-    Ok(begun.map(|(answered, task)| {
-        node.local.spawn("upload", task);
-        AcceptedUpload { sender: claimed, answered }
-    }))
+    match node.upload(head.handler, sender.clone(), head.message, schema.as_deref(), body) {
+        Ok((response, task)) => {
+            node.local.spawn("upload", task);
+            Ok(Ok(AcceptedUpload { sender, response }))
+        }
+        Err(refusal) => Ok(Err(refusal)),
+    }
 }
 
 /// Passes the body to the handler piece by piece, and returns the response, which may come before the body ends.
@@ -114,41 +144,47 @@ async fn receive_until_answered(
     let mut pace = UploadPace::default();
     let mut keepalive = std::pin::pin!(sleep_until(Instant::now() + KEEPALIVE_INTERVAL));
     let mut has_ended = false;
+
     loop {
         // The wait can be long, and other streams need the memory.
         stream.release_memory();
         tokio::select! {
             biased;
-            answer = &mut upload.answered => return Ok(answer.unwrap_or(HandlerResult::HandlerGone)),
+            response = &mut upload.response => return Ok(response.unwrap_or(HandlerResult::HandlerGone)),
             () = &mut keepalive => {
-                // A quiet source and a lost host look the same on this connection.
-                core.present(&upload.sender).ok_or(StreamError::Timeout)?;
+                // A quiet source and a lost host look the same on this connection, so check the membership.
+                if core.present(&upload.sender).is_none() {
+                    return Err(StreamError::Timeout);
+                }
                 stream.write(&[]).await?;
                 keepalive.as_mut().reset(Instant::now() + KEEPALIVE_INTERVAL);
             }
-            begun = await_piece(stream, &pieces, has_ended) => {
-                let (room, first) = begun?;
-                let piece = stream.rest_of_frame(first, MAX_PIECE_SIZE, Instant::now() + IDLE_TIMEOUT).await?;
+            next_piece = await_piece(stream, &pieces, has_ended) => {
+                let (slot, first_byte) = next_piece?;
+                let deadline = Instant::now() + IDLE_TIMEOUT;
+                let piece = stream.rest_of_frame(first_byte, MAX_PIECE_SIZE, deadline).await?;
+
                 let len = piece.len();
                 has_ended = len == 0;
-                room.send(if has_ended { BodyPiece::End } else { BodyPiece::Bytes(piece) });
+                slot.send(if has_ended { BodyPiece::End } else { BodyPiece::Bytes(piece) });
                 pace.step(core, len).await;
             }
         }
     }
 }
 
-/// Waits until the handler wants another piece, and returns the first byte of its frame. This function is cancel safe.
+/// Waits until the handler wants another piece. Returns a slot in the handler's channel, and the first byte of the
+/// piece's frame. Once the body has ended, only waits for the stream to be revoked. This function is cancel safe.
 async fn await_piece<'a>(
     stream: &mut FramedStream<'_>,
     pieces: &'a mpsc::Sender<BodyPiece>,
     has_ended: bool,
 ) -> Result<(mpsc::Permit<'a, BodyPiece>, u8), StreamError> {
-    let room = tokio::select! {
+    let slot = tokio::select! {
         biased;
-        Ok(room) = pieces.reserve(), if !has_ended => room,
+        Ok(slot) = pieces.reserve(), if !has_ended => slot,
         failure = stream.revoked() => return Err(failure),
     };
-    let first = stream.channel().read_u8().await.map_err(|error| stream.map_read_error(error))?;
-    Ok((room, first))
+    let first_byte = stream.channel().read_u8().await.map_err(|error| stream.map_read_error(error))?;
+    Ok((slot, first_byte))
 }

@@ -1,10 +1,11 @@
-//! The sending end of an upload.
+//! The sending end of an upload. It opens a connection, sends the first message (the *head*), and waits for the receipt
+//! that accepts the upload. Then it sends the body in pieces, until the handler responds.
 
 use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::AnswerKind;
 use memberlist_protocol::wire::message::{MAX_KIND, PayloadAddress, Receipt};
@@ -27,27 +28,49 @@ use crate::public_types::upload::BodyPiece;
 use crate::public_types::{AskError, Cause, NotSent};
 use crate::runtime::Core;
 
+/// The size of the frame with the receipt.
+const RECEIPT_LEN: usize = 1;
+
+/// The size of the [`AnswerKind`] that precedes the payload of the response.
+const ANSWER_KIND_LEN: usize = 1;
+
+/// Everything that is sent before an upload's body.
+struct Head<'a> {
+    recipient: &'a NodeId,
+    handler: HandlerName<'static>,
+    message_type: &'a MessageType,
+    message: &'a [u8],
+}
+
 /// Sends an upload to its destination peer. The upload's reply channel then receives either the handler's
 /// response or an error.
 pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upload: OutboundUpload) {
-    // Set once the head is being written, after which the peer may have received it.
-    let mut may_have_arrived = false;
-    let peer = upload.to.clone();
-    let gone = async {
-        let mut views = node.core.view.follow();
-        while node.core.present(&peer).is_some() && views.changed().await.is_ok() {}
+    let head = Head {
+        recipient: &upload.to,
+        handler: upload.handler,
+        message_type: &upload.of,
+        message: &upload.head,
     };
-    let sent = tokio::select! {
+    let mut may_have_arrived = false;
+    let outcome = tokio::select! {
         biased;
         // The caller has stopped waiting.
         () = upload.reply.closed() => return,
-        () = gone => Err(Cause::PeerDead),
-        sent = transfer(&node, &upload.to, (upload.handler, &upload.of), &upload.head, &mut upload.pieces, &mut may_have_arrived) => {
-            sent.inspect_err(|failure| count(&node.local.core, failure)).map_err(|_| Cause::LinkLost)
-        }
+        () = wait_until_gone(&node.core, &upload.to) => Err(Cause::PeerDead),
+        transferred = transfer(&node, &head, &mut upload.pieces, &mut may_have_arrived) => match transferred {
+            Ok(result) => Ok(result),
+            Err(failure) => {
+                count(&node.core, &failure);
+                Err(Cause::LinkLost)
+            }
+        },
     };
-    let not_sent = if may_have_arrived { NotSent::Unknown } else { NotSent::Never };
-    let result = sent.unwrap_or_else(|cause| Err(AskError::NotSent(not_sent(cause))));
+
+    let result = match outcome {
+        Ok(result) => result,
+        Err(cause) if may_have_arrived => Err(AskError::NotSent(NotSent::Unknown(cause))),
+        Err(cause) => Err(never_sent(cause)),
+    };
     if matches!(result, Err(AskError::NotSent(_))) {
         node.core.counters.drop(DropReason::Undelivered);
     }
@@ -55,54 +78,92 @@ pub(crate) async fn send(node: Rc<MessagingLocal>, permit: StreamPermit, mut upl
     drop(permit);
 }
 
-/// Sends an upload's head message and then its body, and returns the handler's response.
+/// Waits until `peer` is no longer a member, or this node has stopped.
+async fn wait_until_gone(core: &Core, peer: &NodeId) {
+    let mut views = core.view.follow();
+    while core.present(peer).is_some() {
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Sends an upload's head message and then its body, and returns the handler's response. The outer error is a failure
+/// of the connection.
 ///
 /// This function sets `may_have_arrived` to true as soon as it starts writing the head. From then on, the
 /// peer may receive the upload.
 async fn transfer(
     node: &Rc<MessagingLocal>,
-    to: &NodeId,
-    (handler, of): (HandlerName<'_>, &MessageType),
-    head: &Bytes,
+    head: &Head<'_>,
     pieces: &mut mpsc::Receiver<BodyPiece>,
     may_have_arrived: &mut bool,
 ) -> Result<Result<Bytes, AskError>, StreamError> {
-    let never = |cause| Ok(Err(AskError::NotSent(NotSent::Never(cause))));
-    let Some(member) = node.core.present(to) else { return never(Cause::PeerDead) };
-    let link = match node.messaging.link_to(to) {
+    let Some(member) = node.core.present(head.recipient) else { return Ok(Err(never_sent(Cause::PeerDead))) };
+    let link = match node.messaging.link_to(head.recipient) {
         Ok(link) => link,
         Err(error) => return Ok(Err(AskError::Send(error))),
     };
 
-    let handshake = link.upload_handshakes.acquire().await;
-    let mut stream =
-        FramedStream::new(&node.local, dial(&node.local, member.addr, node.core.config.tcp_timeout).await?);
+    let handshake_permit = link.upload_handshakes.acquire().await;
+    let connection = dial(&node.local, member.addr, node.core.config.tcp_timeout).await?;
+    let mut stream = FramedStream::new(&node.local, connection);
     stream.open(StreamKind::Upload).await?;
 
-    let from = node.core.view.borrow().local().id.clone();
-    let address = codec::encode_address(&PayloadAddress::Direct { from, to: to.clone() });
-    let mut room = [0; MAX_KIND];
-    let kind = handler.write(&mut room);
     *may_have_arrived = true;
-    let flag = if node.shared.both_have_version_4(&member) { HAS_SCHEMA } else { 0 };
-    stream.write(&[&address, &[kind.len() as u8 | flag], kind.as_bytes(), head]).await?;
-    if flag == HAS_SCHEMA {
-        stream.write(&[of.description()]).await?;
-    }
-    let receipt = stream.answer(1).await?;
-    drop(handshake);
+    send_head(node, &mut stream, &member, head).await?;
+    let receipt_frame = stream.answer(RECEIPT_LEN).await?;
+    drop(handshake_permit);
 
-    match codec::decode_receipt(*receipt.first().ok_or(WireError::Truncated)?)? {
-        Receipt::Taken => {}
-        Receipt::NoHandler => return never(Cause::NoHandler),
-        Receipt::Busy => return never(Cause::Busy),
-        Receipt::NotMe => return never(Cause::Replaced),
-        Receipt::Undecodable => return never(Cause::Undecodable),
+    let receipt_byte = *receipt_frame.first().ok_or(WireError::Truncated)?;
+    let receipt = codec::decode_receipt(receipt_byte)?;
+    if let Some(cause) = refusal_cause(receipt) {
+        return Ok(Err(never_sent(cause)));
     }
 
-    let answer = send_body(&node.core, &mut stream, pieces).await?;
-    let how = AnswerKind::of(answer[0]).ok_or(WireError::Kind)?;
-    Ok(answers::decode(how, answer.slice(1..).into()).map(|bytes| bytes.to_bytes()))
+    let response = send_body(&node.core, &mut stream, pieces).await?;
+    let kind = AnswerKind::of(response[0]).ok_or(WireError::Kind)?;
+    let payload = response.slice(ANSWER_KIND_LEN..);
+    let result = answers::decode(kind, payload.into());
+    Ok(result.map(|bytes| bytes.to_bytes()))
+}
+
+/// Writes the head, followed by its schema if `member` supports schemas.
+async fn send_head(
+    node: &MessagingLocal,
+    stream: &mut FramedStream<'_>,
+    member: &Member,
+    head: &Head<'_>,
+) -> Result<(), StreamError> {
+    let from = node.core.view.borrow().local().id.clone();
+    let address = codec::encode_address(&PayloadAddress::Direct { from, to: head.recipient.clone() });
+
+    let mut name_buffer = [0; MAX_KIND];
+    let name = head.handler.write(&mut name_buffer);
+    let has_schema = node.shared.both_have_version_4(member);
+    let flag = if has_schema { HAS_SCHEMA } else { 0 };
+    let length_byte = name.len() as u8 | flag;
+
+    stream.write(&[&address, &[length_byte], name.as_bytes(), head.message]).await?;
+    if has_schema {
+        stream.write(&[head.message_type.description()]).await?;
+    }
+    Ok(())
+}
+
+/// Returns why the peer has refused an upload, or `None` if the receipt accepts it.
+fn refusal_cause(receipt: Receipt) -> Option<Cause> {
+    match receipt {
+        Receipt::Taken => None,
+        Receipt::NoHandler => Some(Cause::NoHandler),
+        Receipt::Busy => Some(Cause::Busy),
+        Receipt::NotMe => Some(Cause::Replaced),
+        Receipt::Undecodable => Some(Cause::Undecodable),
+    }
+}
+
+fn never_sent(cause: Cause) -> AskError {
+    AskError::NotSent(NotSent::Never(cause))
 }
 
 /// Sends an upload's body piece by piece until the handler's response arrives. The response may arrive before
@@ -113,39 +174,43 @@ async fn send_body(
     pieces: &mut mpsc::Receiver<BodyPiece>,
 ) -> Result<Bytes, StreamError> {
     stream.limit = IDLE_TIMEOUT;
-    let max = core.config.max_message_size + 1;
+    let max_response_len = ANSWER_KIND_LEN + core.config.max_message_size;
     let mut pace = UploadPace::default();
-    let mut is_open = true;
+    let mut wants_pieces = true;
     // The rest of the current frame. Keepalives must be read while that frame waits for the handler.
     let mut unsent = None;
+
     loop {
-        let mut first = [0];
+        let mut first_byte = [0];
         let (mut reader, mut writer) = split(stream.channel());
         let is_writing = unsent.is_some();
         tokio::select! {
             biased;
-            read = reader.read(&mut first) => {
-                if read? == 0 {
+            bytes_read = reader.read(&mut first_byte) => {
+                if bytes_read? == 0 {
                     return Err(WireError::Truncated.into());
                 }
-                let answer = stream.rest_of_answer(first[0], max).await?;
-                if !answer.is_empty() {
-                    return Ok(answer);
+                let frame = stream.rest_of_answer(first_byte[0], max_response_len).await?;
+                let is_keepalive = frame.is_empty();
+                if !is_keepalive {
+                    return Ok(frame);
                 }
             }
             written = write_rest(&mut writer, &mut unsent), if is_writing => {
-                // A write may fail because the peer stops reading once it has answered.
-                is_open &= written.is_ok();
+                // A write may fail because the peer stops reading once it has answered, so keep reading.
+                if written.is_err() {
+                    wants_pieces = false;
+                }
                 unsent = None;
             }
-            piece = pieces.recv(), if is_open && !is_writing => match piece {
+            piece = pieces.recv(), if wants_pieces && !is_writing => match piece {
                 Some(BodyPiece::Bytes(bytes)) => {
                     pace.step(core, bytes.len()).await;
                     unsent = Some(stream.encode(&bytes));
                 }
                 Some(BodyPiece::End) => unsent = Some(stream.encode(&[])),
                 // Without an end marker, the peer knows that the body is incomplete.
-                None => is_open = false,
+                None => wants_pieces = false,
             },
             () = sleep(IDLE_TIMEOUT) => return Err(StreamError::Timeout),
         }
