@@ -1,4 +1,7 @@
 //! The addresses that a node has exposed, and those whose end it waits for.
+//!
+//! An address identifies an actor by its node and a random handler number. The address ends when its actor stops or is
+//! no longer exposed. Other nodes watch for that end by polling.
 
 use std::sync::{Mutex, OnceLock};
 
@@ -21,7 +24,7 @@ pub(crate) struct ExposedActors {
 }
 
 impl ExposedActors {
-    /// Adds an actor under the first unused number that `draw` returns.
+    /// Adds an actor under the first unused number that `draw` returns, and returns that number.
     pub(crate) fn insert(&self, is_running: IsRunning, draw: impl Fn() -> u64) -> u64 {
         loop {
             let number = draw();
@@ -34,7 +37,8 @@ impl ExposedActors {
     }
 
     pub(crate) fn remove(&self, number: u64) {
-        // The entry is dropped after the lock, because its mailbox may hold messages with other guards.
+        // The entry is dropped after the lock is released. Its mailbox may hold messages that contain the guards of
+        // other addresses, and dropping such a guard calls this method.
         let _entry = lock(&self.actors).remove(&number);
     }
 

@@ -1,4 +1,7 @@
-//! Carries the answer to a peer's request from the handler back to the peer.
+//! Carries the response (or *answer*) to a peer's request from the handler back to the peer.
+//!
+//! The handler's result is encoded as a [`HandlerResult`], and an [`Answer`] passes it to the [`AnswerSink`] of the
+//! request's link. On the requesting node, [`decode`] turns it into the caller's result.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,9 +35,10 @@ pub(crate) fn poll_first<A>(
     pending: &mut Vec<PendingAnswer<'_, A>>,
     cx: &mut Context<'_>,
 ) -> Poll<(NodeId, A)> {
-    for i in 0..pending.len() {
-        if let Poll::Ready(answer) = pending[i].1.as_mut().poll(cx) {
-            return Poll::Ready((pending.swap_remove(i).0, answer));
+    for (index, (_, future)) in pending.iter_mut().enumerate() {
+        if let Poll::Ready(answer) = future.as_mut().poll(cx) {
+            let (node, _) = pending.swap_remove(index);
+            return Poll::Ready((node, answer));
         }
     }
     Poll::Pending
@@ -92,19 +96,15 @@ impl HandlerResult {
     pub(crate) fn encode<R: Serialize + DeserializeOwned + 'static>(result: R, max: usize) -> Self {
         // serde and `Drop` run application code, which may panic.
         let encoded = catch(|| {
-            // `R` may also be a message type, and a message type is described to peers only after its first
-            // check. So check the tuple `(R,)` instead of `R` itself.
-            let write = |out: &mut Vec<u8>| {
-                codec::encode_payload(&result, out).and_then(|()| readable::check::<(R,)>(out).map(drop))
-            };
-            let encoded = collect_bytes(write, |bytes| MessageBytes::from(bytes));
+            let encoded = collect_bytes(|out| write_checked(&result, out), |bytes| MessageBytes::from(bytes));
             drop(result);
             encoded
         });
+
         match encoded {
-            Ok(Ok(out)) if out.len() <= max => Self::Reply(out),
-            Ok(Ok(out)) => Self::Unfit(format!("reply too large: {} bytes (max {max})", out.len())),
-            Ok(Err(why)) | Err(why) => Self::Unfit(why),
+            Ok(Ok(bytes)) if bytes.len() <= max => Self::Reply(bytes),
+            Ok(Ok(bytes)) => Self::Unfit(format!("reply too large: {} bytes (max {max})", bytes.len())),
+            Ok(Err(reason)) | Err(reason) => Self::Unfit(reason),
         }
     }
 
@@ -122,29 +122,45 @@ impl HandlerResult {
         match self {
             Self::Reply(bytes) => (AnswerKind::Reply, bytes),
             Self::HandlerGone => (AnswerKind::HandlerGone, Bytes::new().into()),
-            Self::Unfit(why) => (AnswerKind::Unfit, why.into_bytes().into()),
+            Self::Unfit(reason) => (AnswerKind::Unfit, reason.into_bytes().into()),
         }
     }
 }
 
+/// Encodes a handler's result into `out`, and checks that the encoded form can be decoded again.
+#[inline]
+fn write_checked<R: Serialize + DeserializeOwned + 'static>(
+    result: &R,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    codec::encode_payload(result, out)?;
+    // `R` may also be a message type, and a message type is described to peers only after its first
+    // check. So check the tuple `(R,)` instead of `R` itself.
+    readable::check::<(R,)>(out)?;
+    Ok(())
+}
+
 /// Converts a received answer into the result that the requester gets.
 #[inline]
-pub(crate) fn decode(how: AnswerKind, payload: MessageBytes) -> Result<MessageBytes, AskError> {
-    match how {
+pub(crate) fn decode(kind: AnswerKind, payload: MessageBytes) -> Result<MessageBytes, AskError> {
+    match kind {
         AnswerKind::Reply => Ok(payload),
         AnswerKind::HandlerGone => Err(AskError::HandlerGone),
         AnswerKind::Unfit => {
-            let why = String::from_utf8_lossy(&payload[..payload.len().min(MAX_REASON_BYTES)]);
-            Err(AskError::Reply(why.chars().filter(|c| !c.is_control()).collect()))
+            let len = payload.len().min(MAX_REASON_BYTES);
+            let reason = String::from_utf8_lossy(&payload[..len]);
+            let printable_reason = reason.chars().filter(|character| !character.is_control()).collect();
+            Err(AskError::Reply(printable_reason))
         }
     }
 }
 
 /// Sends handlers' answers back to the peer. May be called from any thread, and must not block.
 pub(crate) trait AnswerSink: Send + Sync {
-    /// Queues a response that is useless after `until`. Returns a ticket if the response must wait for capacity.
-    fn answer(&self, question: u64, answered: HandlerResult, until: Option<Instant>) -> Option<u64>;
+    /// Queues a response that is useless after `deadline`. Returns a ticket if the response must wait for capacity.
+    fn answer(&self, request_id: u64, result: HandlerResult, deadline: Option<Instant>) -> Option<u64>;
 
+    /// Returns the state of the response for which [`answer`](Self::answer) has returned this ticket.
     fn state(&self, _ticket: u64) -> ResponseState {
         ResponseState::Ended
     }
@@ -152,6 +168,7 @@ pub(crate) trait AnswerSink: Send + Sync {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseState {
+    /// The response waits for capacity in the send queue.
     Waiting,
     /// The response waits for a caller that has stopped reading.
     Stalled,
@@ -161,64 +178,67 @@ pub(crate) enum ResponseState {
 
 /// A response that did not fit into the send queue.
 pub(crate) struct WaitingResponse {
-    to: Arc<dyn AnswerSink>,
+    sink: Arc<dyn AnswerSink>,
     ticket: u64,
 }
 
 impl WaitingResponse {
     pub(crate) fn state(&self) -> ResponseState {
-        self.to.state(self.ticket)
+        self.sink.state(self.ticket)
     }
 }
 
 /// Counts and logs a handler's result that its caller does not get.
 #[cold]
-pub(crate) fn report_lost(core: &Core, caller: &NodeId, why: &str) {
+pub(crate) fn report_lost(core: &Core, caller: &NodeId, reason: &str) {
     core.counters.drop(DropReason::AnswerUnfit);
-    let line = LogLine::ResponseLost.of(Subject::Messages("responses", caller.shared_name().clone()));
-    log!(core, line, warn, peer = %logs::node(caller), why, "cannot send a response");
+    let subject = Subject::Messages("responses", caller.shared_name().clone());
+    let line = LogLine::ResponseLost.of(subject);
+    log!(core, line, warn, peer = %logs::node(caller), why = reason, "cannot send a response");
 }
 
 /// A handle for answering one request. If it is dropped without being used, the peer is told that the handler
 /// is gone.
 pub(crate) struct Answer {
-    to: Option<Arc<dyn AnswerSink>>,
-    question: u64,
+    /// `None` once the request needs no further response.
+    sink: Option<Arc<dyn AnswerSink>>,
+    /// The number by which the sink identifies the request.
+    request_id: u64,
 }
 
 impl Answer {
-    pub(crate) fn new(to: Arc<dyn AnswerSink>, question: u64) -> Self {
-        Self { to: Some(to), question }
+    pub(crate) fn new(sink: Arc<dyn AnswerSink>, request_id: u64) -> Self {
+        Self { sink: Some(sink), request_id }
     }
 
     #[inline]
-    pub(crate) fn send(self, answered: HandlerResult) {
-        self.send_until(answered, None);
+    pub(crate) fn send(self, result: HandlerResult) {
+        self.send_until(result, None);
     }
 
-    /// Sends a response that may be large. If it must wait for capacity, it is dropped at `until`.
+    /// Sends a response that may be large. If it must wait for capacity, it is dropped at `deadline`.
     #[inline]
     pub(crate) fn send_until(
         mut self,
-        answered: HandlerResult,
-        until: Option<Instant>,
+        result: HandlerResult,
+        deadline: Option<Instant>,
     ) -> Option<WaitingResponse> {
-        let to = self.to.take()?;
-        let ticket = to.answer(self.question, answered, until)?;
-        Some(WaitingResponse { to, ticket })
+        let sink = self.sink.take()?;
+        let ticket = sink.answer(self.request_id, result, deadline)?;
+        Some(WaitingResponse { sink, ticket })
     }
 
     /// Drops this handle without sending a response. Use this when the peer learns the request's outcome from
     /// the delivery receipt instead.
     pub(crate) fn discard(mut self) {
-        self.to = None;
+        self.sink = None;
     }
 }
 
 impl Drop for Answer {
     fn drop(&mut self) {
-        if let Some(to) = self.to.take() {
-            to.answer(self.question, HandlerResult::HandlerGone, None);
+        if let Some(sink) = self.sink.take() {
+            sink.answer(self.request_id, HandlerResult::HandlerGone, None);
         }
     }
 }

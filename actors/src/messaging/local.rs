@@ -9,7 +9,8 @@ use crate::messaging::handlers::Handlers;
 use crate::messaging::senders::Senders;
 use crate::runtime::Core;
 
-/// What links, uploads, Transport and Delegates need to pass a message to its handler.
+/// The state that is needed to pass an incoming message to its handler. Links, uploads, and the Transport and Delegates
+/// actors use this context.
 pub(crate) struct MessagingLocal {
     pub(crate) core: Arc<Core>,
     pub(crate) shared: Arc<NodeShared>,

@@ -1,4 +1,4 @@
-//! Validates this node's broadcasts and passes them to BroadcastQueue.
+//! Validates this node's broadcasts, and passes them to the BroadcastQueue actor, which sends them.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use memberlist_protocol::wire::message::UserBroadcast;
 use tokio::sync::oneshot;
 
 use crate::context::actor_messages::{BroadcastRequest, ToQueue, WhenAlone};
-use crate::messaging::broadcasts::{address, is_gossiped};
+use crate::messaging::broadcasts::{encode_header, is_gossiped};
 use crate::messaging::context::MessagingNode;
 use crate::messaging::requests::Outcome;
 use crate::public_types::message_type::MessageType;
@@ -86,29 +86,34 @@ impl Future for BroadcastSent {
 
 impl MessagingNode {
     /// Queues a broadcast to all peers. See [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
-    pub(crate) fn broadcast(&self, kind: &'static str, b: Broadcast) -> Result<BroadcastSent, SendError> {
+    pub(crate) fn broadcast(
+        &self,
+        kind: &'static str,
+        broadcast: Broadcast,
+    ) -> Result<BroadcastSent, SendError> {
         self.shared.check_kind(kind)?;
-        self.queue_broadcast(kind.into(), b, WhenAlone::Discard)
+        self.queue_broadcast(kind.into(), broadcast, WhenAlone::Discard)
     }
 
     /// Like [`broadcast`](Self::broadcast), but a node that has not joined yet holds the broadcast until it has.
     pub(crate) fn broadcast_or_hold(
         &self,
         kind: &'static str,
-        b: Broadcast,
+        broadcast: Broadcast,
     ) -> Result<BroadcastSent, SendError> {
         self.shared.check_kind(kind)?;
-        self.queue_broadcast(kind.into(), b, WhenAlone::Hold)
+        self.queue_broadcast(kind.into(), broadcast, WhenAlone::Hold)
     }
 
     /// Queues a typed broadcast. See [`Cluster::broadcast`](crate::Cluster::broadcast).
     pub(crate) fn broadcast_message<M: PeerMessage>(
         &self,
-        msg: &M,
+        message: &M,
         when_alone: WhenAlone,
     ) -> Result<BroadcastSent, SendError> {
-        let bytes = peer_message::encode(msg)?;
-        if self.core.view.borrow().alive_count() > 1 {
+        let bytes = peer_message::encode(message)?;
+        let has_peers = self.core.view.borrow().alive_count() > 1;
+        if has_peers {
             return self.broadcast_checked(&MessageType::of::<M>(), bytes);
         }
 
@@ -123,47 +128,49 @@ impl MessagingNode {
     /// support that version.
     pub(crate) fn broadcast_checked(
         &self,
-        of: &MessageType,
+        message_type: &MessageType,
         bytes: Bytes,
     ) -> Result<BroadcastSent, SendError> {
-        match of.tagged_kind().filter(|_| self.shared.all_have_version_4()) {
-            Some(tagged) => {
-                self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes), WhenAlone::Discard)
+        let broadcast = Broadcast::new(bytes);
+        match message_type.tagged_kind() {
+            Some(tagged_kind) if self.shared.all_have_version_4() => {
+                self.queue_broadcast(tagged_kind.to_owned().into(), broadcast, WhenAlone::Discard)
             }
-            None => self.broadcast(of.kind(), Broadcast::new(bytes)),
+            _ => self.broadcast(message_type.kind(), broadcast),
         }
     }
 
     fn queue_broadcast(
         &self,
         kind: Cow<'static, str>,
-        b: Broadcast,
+        Broadcast { bytes, name, replaces }: Broadcast,
         when_alone: WhenAlone,
     ) -> Result<BroadcastSent, SendError> {
         let origin = self.core.view().local().id.clone();
-        let message = UserBroadcast { origin, id: self.core.number(), kind, bytes: b.bytes };
-        let names = b.name.iter().chain(&b.replaces).map(|name| name.len() + 1).sum();
-        if names > MAX_NAMES_LEN {
-            return Err(SendError::TooLarge { len: names, max: MAX_NAMES_LEN });
+        let message = UserBroadcast { origin, id: self.core.number(), kind, bytes };
+
+        let names_len = name.iter().chain(&replaces).map(|name| name.len() + 1).sum();
+        if names_len > MAX_NAMES_LEN {
+            return Err(SendError::TooLarge { len: names_len, max: MAX_NAMES_LEN });
         }
-        // The address prefix counts towards the size limit.
-        let (len, max) =
-            (message.bytes.len(), self.shared.max_message().saturating_sub(address(&message).len()));
-        if len > max {
-            return Err(SendError::TooLarge { len, max });
+        // The header counts towards the size limit.
+        let header_len = encode_header(&message).len();
+        let max_payload_len = self.shared.max_message().saturating_sub(header_len);
+        if message.bytes.len() > max_payload_len {
+            return Err(SendError::TooLarge { len: message.bytes.len(), max: max_payload_len });
         }
-        let gossiped = is_gossiped(&self.shared, &message);
-        let (spread, report) = oneshot::channel();
+
+        let (outcome_sender, outcome_receiver) = oneshot::channel();
         let request = BroadcastRequest {
-            name: b.name.map(Arc::from),
-            replaces: b.replaces,
+            gossiped: is_gossiped(&self.shared, &message),
+            name: name.map(Arc::from),
+            replaces,
             message,
-            gossiped,
             when_alone,
-            spread,
+            spread: outcome_sender,
             own: self.broadcasts.clone(),
         };
         self.shared.mailboxes.queue.command(ToQueue::Broadcast(Box::new(request)))?;
-        Ok(BroadcastSent(Outcome::new(report, &self.core)))
+        Ok(BroadcastSent(Outcome::new(outcome_receiver, &self.core)))
     }
 }

@@ -28,12 +28,14 @@ const MAX_PING_ATTEMPTS: usize = 3;
 
 /// The addresses from which members are known to send.
 #[derive(Default)]
-pub(crate) struct Senders(RefCell<SenderAddresses>);
+pub(crate) struct Senders {
+    addresses: RefCell<SenderAddresses>,
+}
 
 impl Senders {
     /// Records that the ack for a ping sent to the address `pinged` came from the IP address `from`.
     pub(crate) fn answered(&self, pinged: SocketAddr, from: IpAddr) {
-        self.0.borrow_mut().answered(pinged, from);
+        self.addresses.borrow_mut().answered(pinged, from);
     }
 
     /// Returns whether `from` is a known address of the member.
@@ -43,7 +45,7 @@ impl Senders {
 
     /// Returns whether `from` is a known source address of the node that advertises `addr`.
     pub(crate) fn speaks_for(&self, addr: SocketAddr, from: IpAddr) -> bool {
-        self.0.borrow().speaks(addr, from)
+        self.addresses.borrow().speaks(addr, from)
     }
 
     /// Returns whether `from` belongs to the member. If the address is not known yet, pings the member first.
@@ -51,30 +53,40 @@ impl Senders {
         if self.is_known_address(member, from) {
             return true;
         }
-        for _ in 0..MAX_PING_ATTEMPTS {
-            let (reply, answer) = oneshot::channel();
-            let (target, then) = ((member.id.clone(), member.addr), AfterPing::Report(reply));
-            let ask = ToDetector::Ping { target: Box::new(target), then: Box::new(then) };
-            shared.push_update(ask);
-            if let Ok(Ok(_)) = answer.await {
-                break;
-            }
+
+        // The ack's source address is recorded in `answered`.
+        ping_until_acked(shared, member).await;
+        let is_verified = self.is_known_address(member, from);
+        if !is_verified {
+            report_unverified(shared, member, from);
         }
-        let proven = self.is_known_address(member, from);
-        if !proven {
-            shared.core.rewritten.note_unverified(member.id.shared_name().clone(), from);
-            let member = logs::node(&member.id);
-            log!(
-                shared.core,
-                LogLine::UnverifiedSender,
-                warn[RewrittenSource],
-                %member,
-                %from,
-                "cannot verify that this address belongs to the member; its messages are not \
-                    delivered to handlers that require a sender; a proxy or NAT probably rewrites source \
-                    addresses, so set a key or exclude the cluster port from the service mesh"
-            );
-        }
-        proven
+        is_verified
     }
+}
+
+/// Pings the member's advertised address until an ack arrives, or the attempts are used up.
+async fn ping_until_acked(shared: &NodeShared, member: &Member) {
+    for _ in 0..MAX_PING_ATTEMPTS {
+        let (reply, response) = oneshot::channel();
+        let target = Box::new((member.id.clone(), member.addr));
+        shared.push_update(ToDetector::Ping { target, then: Box::new(AfterPing::Report(reply)) });
+
+        if let Ok(Ok(_round_trip)) = response.await {
+            return;
+        }
+    }
+}
+
+fn report_unverified(shared: &NodeShared, member: &Member, from: IpAddr) {
+    shared.core.rewritten.note_unverified(member.id.shared_name().clone(), from);
+    log!(
+        shared.core,
+        LogLine::UnverifiedSender,
+        warn[RewrittenSource],
+        member = %logs::node(&member.id),
+        %from,
+        "cannot verify that this address belongs to the member; its messages are not \
+            delivered to handlers that require a sender; a proxy or NAT probably rewrites source \
+            addresses, so set a key or exclude the cluster port from the service mesh"
+    );
 }

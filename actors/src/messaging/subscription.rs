@@ -2,8 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::context::actor_messages::Backlog;
-use crate::context::actor_messages::ToDelegates;
+use crate::context::actor_messages::{Backlog, ToDelegates};
 use crate::runtime::Inbox;
 
 /// Keeps a subscriber or a handler registered. Dropping this value cancels the registration, unless it was
@@ -15,7 +14,8 @@ use crate::runtime::Inbox;
     call `.detach()`"]
 pub struct Subscription {
     number: u64,
-    node: Option<Weak<Inbox<ToDelegates>>>,
+    /// The inbox of the actor that holds the registration. `None` once the subscription is detached or cancelled.
+    delegates: Option<Weak<Inbox<ToDelegates>>>,
 }
 
 impl std::fmt::Debug for Subscription {
@@ -25,17 +25,19 @@ impl std::fmt::Debug for Subscription {
 }
 
 impl Subscription {
-    pub(crate) fn new(number: u64, node: &Arc<Inbox<ToDelegates>>) -> Self {
-        Self { number, node: Some(Arc::downgrade(node)) }
+    pub(crate) fn new(number: u64, delegates: &Arc<Inbox<ToDelegates>>) -> Self {
+        Self { number, delegates: Some(Arc::downgrade(delegates)) }
     }
 
     /// Keeps the registration until the node or the subscriber stops.
     pub fn detach(mut self) {
-        self.node = None;
+        self.delegates = None;
     }
 
+    /// Cancels the registration. `backlog` decides what happens to the messages that are queued for the handler.
     pub(crate) fn end(&mut self, backlog: Backlog) {
-        if let Some(delegates) = self.node.take().and_then(|node| node.upgrade()) {
+        let Some(delegates) = self.delegates.take() else { return };
+        if let Some(delegates) = delegates.upgrade() {
             let _ = delegates.push_unbounded(ToDelegates::Unsubscribe { number: self.number, backlog });
         }
     }

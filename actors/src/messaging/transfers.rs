@@ -1,4 +1,4 @@
-//! The outgoing transfers for which a leave waits although they are in no link's queue, such as uploads.
+//! Tracks outgoing transfers, such as uploads. A leaving node must wait for them, but they are in no link's queue.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,23 +6,27 @@ use memberlist_protocol::internal::{SortedSet, lock};
 
 use crate::runtime::Core;
 
-/// The transfers in progress, by their numbers from [`Core::number`].
+/// The transfers in progress.
 #[derive(Default)]
-pub(crate) struct Transfers(Mutex<SortedSet<u64>>);
+pub(crate) struct Transfers {
+    /// Each transfer has a number from [`Core::number`], so an older transfer has a lower number.
+    numbers: Mutex<SortedSet<u64>>,
+}
 
 impl Transfers {
+    /// Records a transfer, which lasts until the returned guard is dropped.
     pub(crate) fn begin(self: &Arc<Self>, core: &Core) -> Transfer {
         let number = core.number();
-        lock(&self.0).insert(number);
+        lock(&self.numbers).insert(number);
         Transfer { transfers: self.clone(), number }
     }
 
     pub(crate) fn count(&self) -> u64 {
-        lock(&self.0).len() as u64
+        lock(&self.numbers).len() as u64
     }
 
     pub(crate) fn has_older_than(&self, number: u64) -> bool {
-        lock(&self.0).iter().next().is_some_and(|oldest| *oldest < number)
+        lock(&self.numbers).iter().next().is_some_and(|oldest| *oldest < number)
     }
 }
 
@@ -40,6 +44,6 @@ impl std::fmt::Debug for Transfer {
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        lock(&self.transfers.0).remove(&self.number);
+        lock(&self.transfers.numbers).remove(&self.number);
     }
 }
