@@ -21,7 +21,8 @@ use crate::services::Services;
 const DEFAULT_MAX_KEYS: usize = 1 << 20;
 
 /// The range of `max_keys`. At the maximum, the keys of one slot still fit into one message.
-const MAX_KEYS: (usize, usize) = (1 << 14, 1 << 23);
+const LOWEST_MAX_KEYS: usize = 1 << 14;
+const HIGHEST_MAX_KEYS: usize = 1 << 23;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_millis(50);
 
@@ -116,7 +117,7 @@ impl RateLimiterBuilder {
     /// forgets keys. If refused keys fill a slot, its other keys share one limit until there is room again.
     /// The hash is public, so a client can aim at a slot. Raise `max_keys` to make that more expensive.
     pub fn max_keys(self, keys: usize) -> Self {
-        Self { max_keys: keys.clamp(MAX_KEYS.0, MAX_KEYS.1), ..self }
+        Self { max_keys: keys.clamp(LOWEST_MAX_KEYS, HIGHEST_MAX_KEYS), ..self }
     }
 
     /// Sets how long a check waits for the key's owner. The default is 50 ms. Raise it if the round-trip time between
@@ -188,32 +189,27 @@ impl RateLimiterBuilder {
     /// Returns a [`RateLimiterError`] if a setting or the name is invalid, the name is in use on this node, the
     /// registry is full, or the node has stopped.
     pub fn start(self) -> Result<RateLimiter, RateLimiterError> {
-        let (inner, settings) = (&self.services.inner, self.settings().map_err(RateLimiterError::Invalid)?);
+        let settings = self.settings().map_err(RateLimiterError::Invalid)?;
         check_name(&self.name).map_err(|why| ServicesError::text(&self.name, why))?;
+        let inner = &self.services.inner;
         let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-        let mut all = lock(&inner.extensions.get::<NodeLimiters>().0);
-        all.retain(|other| other.upgrade().is_some_and(|other| !other.is_stopped()));
-        if all.iter().filter_map(Weak::upgrade).any(|other| other.state.name == self.name) {
+
+        // The lock is held until the limiter is listed, so that two threads cannot start the same name.
+        let mut limiters = lock(&inner.extensions.get::<NodeLimiters>().upkeeps);
+        limiters.retain(|other| other.upgrade().is_some_and(|other| !other.is_stopped()));
+        if limiters.iter().filter_map(Weak::upgrade).any(|other| other.state.name == self.name) {
             return Err(RateLimiterError::AlreadyStarted(self.name.to_string()));
         }
 
         let state = Arc::new(State::new(self.name.clone(), settings));
-        let _handlers = serve(&node, &state)?;
+        let handlers = serve(&node, &state)?;
         let upkeep = Arc::new(Upkeep::new(state.clone(), inner, &node));
-        all.push(Arc::downgrade(&upkeep));
-        drop(all);
+        limiters.push(Arc::downgrade(&upkeep));
+        drop(limiters);
 
-        let limiter = RateLimiter(Arc::new(Running { state, upkeep: upkeep.clone(), _handlers }));
+        let limiter = RateLimiter(Arc::new(Running { state, upkeep: upkeep.clone(), _handlers: handlers }));
         upkeep.follow_hosts()?;
-        let upkeep = Arc::downgrade(&upkeep);
-        spawn_supervised(&node, "rate limiter", move || {
-            let upkeep = upkeep.upgrade();
-            Box::pin(async move {
-                if let Some(upkeep) = upkeep {
-                    upkeep.run().await;
-                }
-            })
-        })?;
+        spawn_upkeep(&node, Arc::downgrade(&upkeep))?;
         Ok(limiter)
     }
 
@@ -221,15 +217,28 @@ impl RateLimiterBuilder {
         if self.requests == 0 || self.burst == 0 || self.period.is_zero() || self.timeout.is_zero() {
             return Err("the requests, the period, the burst and the timeout must be more than zero");
         }
+
         let interval = self.period.as_nanos().div_ceil(self.requests.into());
         let window = interval.saturating_mul(self.burst.into());
         if window > MAX_DEBT.into() {
             return Err("a whole burst would take more than ten years to become available again");
         }
+
         let limit = Limit { interval: interval as u64, window: window as u64 };
         let rules = Rules { limit, capacity: self.max_keys.div_ceil(SLOTS.into()), fallback: self.fallback };
         Ok(Settings { rules, timeout: self.timeout })
     }
+}
+
+fn spawn_upkeep(node: &Cluster, upkeep: Weak<Upkeep>) -> Result<(), Stopped> {
+    spawn_supervised(node, "rate limiter", move || {
+        let upkeep = upkeep.upgrade();
+        Box::pin(async move {
+            if let Some(upkeep) = upkeep {
+                upkeep.run().await;
+            }
+        })
+    })
 }
 
 /// Registers the handlers for the messages of peers.

@@ -103,11 +103,7 @@ impl ClientAddress {
             match proxy.as_ref().trim() {
                 "" => {}
                 "unix" => trusts_unix_socket = true,
-                text => {
-                    let network =
-                        text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| ip.to_canonical().into()));
-                    networks.push(network.map_err(|_| InvalidProxy(text.to_owned()))?);
-                }
+                text => networks.push(parse_network(text)?),
             }
         }
         Ok(Self { proxies: networks.into(), trusts_unix_socket, ..Self::direct() })
@@ -189,16 +185,16 @@ impl ClientAddress {
         peer: Option<IpAddr>,
         values: impl Fn(&str) -> V,
     ) -> String {
+        let is_present = |name: &&str| values(name).next().is_some();
         if !self.expects_proxy()
-            && let Some(header) =
-                ["x-real-ip", "forwarded"].into_iter().find(|name| values(name).next().is_some())
+            && let Some(header) = ["x-real-ip", "forwarded"].into_iter().find(is_present)
         {
             ProxyWarning::UnlistedProxy.log(peer, header);
         }
         self.key(peer, values(&self.header))
     }
 
-    /// `entries` starts at the end of the header.
+    /// Returns the client's address, and the warning that the request deserves. `entries` starts at the end of the header.
     fn find_client<'h>(
         &self,
         peer: Option<IpAddr>,
@@ -213,14 +209,14 @@ impl ClientAddress {
         match self.hops {
             None => self.skip_proxies(peer, entries),
             Some(0) => (peer, None),
-            Some(hops) => match entries.nth(hops - 1).and_then(|entry| self.parse(entry)) {
-                Some(client) if self.is_listed(Some(client)) => {
-                    (Some(client), Some(ProxyWarning::ListedClient))
-                }
-                Some(client) => (Some(client), None),
-                // No other entry is a safe substitute, because the client may have written it.
-                None => (peer, Some(ProxyWarning::NoClientAddress)),
-            },
+            Some(hops) => {
+                let Some(client) = entries.nth(hops - 1).and_then(|entry| self.parse(entry)) else {
+                    // No other entry is a safe substitute, because the client may have written it.
+                    return (peer, Some(ProxyWarning::NoClientAddress));
+                };
+                let warning = self.is_listed(Some(client)).then_some(ProxyWarning::ListedClient);
+                (Some(client), warning)
+            }
         }
     }
 
@@ -238,7 +234,8 @@ impl ClientAddress {
         }
 
         // A further entry is either forged, or the real client of a proxy that is not listed.
-        (client, entries.next().map(|_| ProxyWarning::UnlistedHop))
+        let has_further_entry = entries.next().is_some();
+        (client, has_further_entry.then_some(ProxyWarning::UnlistedHop))
     }
 
     fn expects_proxy(&self) -> bool {
@@ -269,14 +266,25 @@ impl ClientAddress {
     /// A translator maps all IPv4 clients into one network, so its addresses must not be grouped.
     fn ipv6_key(&self, address: Ipv6Addr) -> String {
         let bits = address.to_bits();
-        if [NAT64_PREFIX, self.nat64_prefix].iter().any(|prefix| prefix.to_bits() >> 32 == bits >> 32) {
+        let shares_96_bits = |prefix: Ipv6Addr| prefix.to_bits() >> 32 == bits >> 32;
+        if shares_96_bits(NAT64_PREFIX) || shares_96_bits(self.nat64_prefix) {
             Ipv4Addr::from_bits(bits as u32).to_string()
         } else if address.segments().starts_with(&LOCAL_NAT64_PREFIX) {
             address.to_string()
         } else {
-            format!("{}/64", Ipv6Addr::from_bits(bits >> 64 << 64))
+            let network = Ipv6Addr::from_bits(bits >> 64 << 64);
+            format!("{network}/64")
         }
     }
+}
+
+/// Parses a network, or a single address as a network.
+fn parse_network(text: &str) -> Result<IpNet, InvalidProxy> {
+    if let Ok(network) = text.parse() {
+        return Ok(network);
+    }
+    let address: IpAddr = text.parse().map_err(|_| InvalidProxy(text.to_owned()))?;
+    Ok(address.to_canonical().into())
 }
 
 #[cfg(test)]

@@ -33,7 +33,8 @@ pub struct Decision {
 impl Decision {
     /// Returns [`retry_after`](Self::retry_after) in whole seconds, rounded up, for the header `Retry-After`.
     pub fn retry_after_seconds(&self) -> u64 {
-        self.retry_after.as_secs().saturating_add((self.retry_after.subsec_nanos() > 0).into())
+        let seconds = self.retry_after.as_secs();
+        if self.retry_after.subsec_nanos() > 0 { seconds.saturating_add(1) } else { seconds }
     }
 }
 
@@ -50,17 +51,21 @@ impl Limit {
     pub(super) fn decide(self, debt: Nanos, cost: u32) -> (Decision, Nanos) {
         let price = self.interval.saturating_mul(cost.into());
         let excess = debt.saturating_add(price).saturating_sub(self.window);
-        let debt = if excess == 0 { debt + price } else { debt };
-        let remaining = (self.window.saturating_sub(debt) / self.interval).try_into().unwrap_or(u32::MAX);
+        let is_allowed = excess == 0;
+        let new_debt = if is_allowed { debt + price } else { debt };
+
+        let remaining = self.window.saturating_sub(new_debt) / self.interval;
+        let remaining = remaining.try_into().unwrap_or(u32::MAX);
         let retry_after = if price > self.window { Duration::MAX } else { Duration::from_nanos(excess) };
-        (Decision { is_allowed: excess == 0, remaining, retry_after }, debt)
+        (Decision { is_allowed, remaining, retry_after }, new_debt)
     }
 
     /// Returns the limit of one of `hosts` replicas that decide independently. Its burst has room for at least one
     /// request of this cost, because such requests would otherwise all be refused.
     pub(super) fn share(self, hosts: u64, cost: u32) -> Self {
         let interval = self.interval.saturating_mul(hosts.max(1));
-        Self { interval, window: self.window.max(interval.saturating_mul(cost.into())).min(MAX_DEBT) }
+        let price = interval.saturating_mul(cost.into());
+        Self { interval, window: self.window.max(price).min(MAX_DEBT) }
     }
 
     /// Returns a limit with the same burst, and with the rate of one of `hosts` replicas.

@@ -1,4 +1,8 @@
 //! The handle of a rate limiter, and the path of a check.
+//!
+//! Each key belongs to a slot, and the replica that owns the slot decides. If the owner is *late*, which means that it
+//! does not answer in time, this replica decides alone from its *share* of the limit. It records what it allows as
+//! *charges*, and passes them to the owner afterwards.
 
 use std::fmt;
 use std::hash::Hasher;
@@ -9,7 +13,7 @@ use actix_memberlist::internal::{ask_until, now};
 use actix_memberlist::{Peer, Subscription};
 use siphasher::sip::SipHasher13;
 
-use super::gcra::{Decision, Nanos};
+use super::gcra::{Decision, Limit, Nanos};
 use super::messages::{Check, Checked};
 use super::owners::handler_number;
 use super::shard::Fallback;
@@ -70,11 +74,15 @@ impl RateLimiter {
     /// instead, and [`reset`](Self::reset) the key after a success.
     pub async fn check_cost(&self, key: &str, cost: u32) -> Decision {
         let decision = self.decide(new_check(key, cost)).await;
+
         let state = &self.0.state;
-        state.count(if decision.is_allowed { &state.counters.allowed } else { &state.counters.refused });
+        let counter = if decision.is_allowed { &state.counters.allowed } else { &state.counters.refused };
+        state.count(counter);
         decision
     }
 
+    /// Decides locally, by asking the owner, or from this replica's share.
+    ///
     /// The rare requests are boxed, because each caller would otherwise allocate and copy their futures.
     async fn decide(&self, check: Check) -> Decision {
         let state = &self.0.state;
@@ -100,11 +108,16 @@ impl RateLimiter {
             }
             shard.charges.debt(check.key, began) > 0
         };
+
         // An owner that does not know of those charges would allow the same requests again, unless the share applies.
         if share.is_none() && (has_charges || !self.is_safe_to_ask(&owner, check, began).await) {
             return self.fall_back(check, None);
         }
-        self.ask(&owner, check, began).await.unwrap_or_else(|| self.fall_back(check, share))
+
+        match self.ask(&owner, check, began).await {
+            Some(decision) => decision,
+            None => self.fall_back(check, share),
+        }
     }
 
     /// A late owner would count a request that this replica refuses after the timeout. Before it gets such a request,
@@ -117,6 +130,7 @@ impl RateLimiter {
         Box::pin(self.ask(owner, probe, began)).await.is_some()
     }
 
+    /// Returns `true` if the owner is late, and this replica would refuse the request without it.
     fn expects_refusal_alone(&self, Check { slot, key, cost, .. }: Check) -> bool {
         let state = &self.0.state;
         if !state.is_late(slot) {
@@ -126,6 +140,7 @@ impl RateLimiter {
         !state.shard(slot).allows_alone(state.settings.rules, hosts, key, cost, state.now())
     }
 
+    /// A new host asks the slot's previous owner first, which may still have the debts.
     async fn decide_as_owner(&self, check: Check, began: Nanos) -> Decision {
         let state = &self.0.state;
         let predecessor = state.owners().predecessor(check.slot, began).cloned();
@@ -134,30 +149,37 @@ impl RateLimiter {
         {
             return decision;
         }
-        state.decide(check).0
+
+        let (decision, _debt) = state.decide(check);
+        decision
     }
 
     /// Returns the decision of the owner, or `None` if it does not arrive in time. Remembers a refusal.
     async fn ask(&self, owner: &Peer, check: Check, began: Nanos) -> Option<Decision> {
-        let state = &self.0.state;
-        let rules = state.settings.rules;
-        match self.send_check(owner, check, began, state.settings.timeout).await? {
+        match self.send_check(owner, check, began, self.0.state.settings.timeout).await? {
             Checked::Allowed { remaining } => {
                 Some(Decision { is_allowed: true, remaining, retry_after: Duration::ZERO })
             }
             Checked::Refused { remaining, retry_after, debt, limit } => {
-                // The debt dates from after `began`, so this is a lower bound. It predicts the owner's decisions
-                // only under the same limit.
-                let mut shard = state.shard(check.slot);
-                if limit == rules.limit && !shard.was_just_reset(check.key, began) {
-                    let debt =
-                        Debt { key: check.key, amount: debt.min(2 * limit.window), was_refused: false };
-                    shard.debts.raise(debt, began, rules.capacity);
-                }
+                self.remember_refusal(check, debt, limit, began);
                 Some(Decision { is_allowed: false, remaining, retry_after })
             }
             Checked::Elsewhere(_) | Checked::Gone => None,
         }
+    }
+
+    /// Stores the debt as of `began`. That is a lower bound, because the owner has measured it later.
+    fn remember_refusal(&self, check: Check, debt: Nanos, owner_limit: Limit, began: Nanos) {
+        let state = &self.0.state;
+        let rules = state.settings.rules;
+        let mut shard = state.shard(check.slot);
+        // A debt predicts the owner's decisions only under the same limit.
+        if owner_limit != rules.limit || shard.was_just_reset(check.key, began) {
+            return;
+        }
+
+        let amount = debt.min(2 * owner_limit.window);
+        shard.debts.raise(Debt { key: check.key, amount, was_refused: false }, began, rules.capacity);
     }
 
     /// Sends a check to `owner`, and follows one redirection. Returns `None` if no answer arrives in time.
@@ -189,7 +211,8 @@ impl RateLimiter {
         }
 
         let time_left = deadline.checked_duration_since(now())?;
-        node.peer(&id)?.at(handler_number(&state.name)).ask(&check, time_left).await.ok()
+        let owner = node.peer(&id)?.at(handler_number(&state.name));
+        owner.ask(&check, time_left).await.ok()
     }
 
     /// Decides without the owner. `share` is the result of `take_share`, if that has been called already.

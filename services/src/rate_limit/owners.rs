@@ -1,4 +1,6 @@
 //! The owner of each slot of a rate limiter.
+//!
+//! A replica becomes a *host* by adding an *offer* to the registry. Each slot of keys is owned by one of the hosts.
 
 use std::sync::Arc;
 
@@ -46,11 +48,25 @@ pub(super) fn handler_number(name: &str) -> u64 {
     hash(name).max(1)
 }
 
+/// A replica that offers to own slots.
+pub(super) struct Host {
+    id: NodeId,
+    /// `None` for this node.
+    peer: Option<Peer>,
+}
+
+impl Host {
+    /// Returns `true` unless the view shows this instance as alive, or as having left.
+    fn has_failed(&self, view: &View) -> bool {
+        let member = view.get(self.id.name()).filter(|member| member.id == self.id);
+        !member.is_some_and(|member| matches!(member.state, MemberState::Alive | MemberState::Left))
+    }
+}
+
 /// A table that is computed once for each change of the hosts, so that a check needs only a lookup.
 #[derive(Default)]
 pub(super) struct Owners {
-    /// Each host, with its peer handle unless it is this node.
-    hosts: Vec<(NodeId, Option<Peer>)>,
+    hosts: Vec<Host>,
     /// The index of each slot's host. Empty if there is no host.
     by_slot: Vec<usize>,
     /// The end of the time in which each slot is orphaned, if it ever was.
@@ -61,43 +77,44 @@ pub(super) struct Owners {
 
 impl Owners {
     /// Returns the `hosts` that are this node or its peers.
-    pub(super) fn reachable(node: &Cluster, name: &str, hosts: Vec<NodeId>) -> Vec<(NodeId, Option<Peer>)> {
-        let own = node.view().local().id.clone();
-        let with_peer = |id: NodeId| {
-            let peer = node.peer(&id).filter(|_| id != own).map(|peer| peer.at(handler_number(name)));
-            (peer.is_some() || id == own).then_some((id, peer))
-        };
-        hosts.into_iter().filter_map(with_peer).collect()
+    pub(super) fn reachable(node: &Cluster, name: &str, hosts: Vec<NodeId>) -> Vec<Host> {
+        let local_id = node.view().local().id.clone();
+        let mut reachable = Vec::new();
+        for id in hosts {
+            if id == local_id {
+                reachable.push(Host { id, peer: None });
+            } else if let Some(peer) = node.peer(&id) {
+                reachable.push(Host { id, peer: Some(peer.at(handler_number(name))) });
+            }
+        }
+        reachable
     }
 
     /// Returns the table that replaces this one.
-    pub(super) fn next(&self, hosts: Vec<(NodeId, Option<Peer>)>, view: &View, now: Nanos) -> Self {
-        let names: Vec<_> = hosts.iter().map(|(id, _)| hash(id.name())).collect();
-        let owner = |slot| (0..names.len()).max_by_key(|index| weight(names[*index], slot));
-        let has_crashed = |(id, _): &(NodeId, _)| {
-            let state = view.get(id.name()).filter(|member| member.id == *id).map(|member| member.state);
-            !matches!(state, Some(MemberState::Alive | MemberState::Left))
-                && hosts.iter().all(|(host, _)| host != id)
-        };
-        let have_crashed: Vec<_> = self.hosts.iter().map(has_crashed).collect();
-        let orphaned_until = (0..SLOTS).zip(&self.by_slot).map(|(slot, host)| {
-            if have_crashed[*host] { Some(now + ORPHANED_FOR) } else { self.orphaned_until(slot) }
+    pub(super) fn next(&self, hosts: Vec<Host>, view: &View, now: Nanos) -> Self {
+        // Rendezvous hashing: the host with the highest weight owns a slot.
+        let name_hashes: Vec<_> = hosts.iter().map(|host| hash(host.id.name())).collect();
+        let owner_of = |slot| (0..hosts.len()).max_by_key(|index| weight(name_hashes[*index], slot));
+        let by_slot = (0..SLOTS).filter_map(owner_of).collect();
+
+        let has_crashed = |old: &Host| old.has_failed(view) && hosts.iter().all(|host| host.id != old.id);
+        let crashed: Vec<bool> = self.hosts.iter().map(has_crashed).collect();
+        let orphaned_until = (0..SLOTS).zip(&self.by_slot).map(|(slot, &old_owner)| {
+            if crashed[old_owner] { Some(now + ORPHANED_FOR) } else { self.orphaned_until(slot) }
         });
-        let was_host = self.hosts.iter().any(|(_, peer)| peer.is_none());
-        Self {
-            takeover_until: if was_host { self.takeover_until } else { now + TAKEOVER },
-            orphaned_until: orphaned_until.collect(),
-            by_slot: (0..SLOTS).filter_map(owner).collect(),
-            hosts,
-        }
+
+        let was_host = self.hosts.iter().any(|host| host.peer.is_none());
+        let takeover_until = if was_host { self.takeover_until } else { now + TAKEOVER };
+        Self { hosts, by_slot, orphaned_until: orphaned_until.collect(), takeover_until }
     }
 
     pub(super) fn orphaned_until(&self, slot: u16) -> Option<Nanos> {
         *self.orphaned_until.get(usize::from(slot))?
     }
 
-    pub(super) fn has_exactly(&self, hosts: &[(NodeId, Option<Peer>)]) -> bool {
-        self.hosts.iter().map(|(id, _)| id).eq(hosts.iter().map(|(id, _)| id))
+    pub(super) fn has_exactly(&self, hosts: &[Host]) -> bool {
+        let current_ids = self.hosts.iter().map(|host| &host.id);
+        current_ids.eq(hosts.iter().map(|host| &host.id))
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -105,7 +122,7 @@ impl Owners {
     }
 
     pub(super) fn peers(&self) -> impl Iterator<Item = &Peer> {
-        self.hosts.iter().filter_map(|(_, peer)| peer.as_ref())
+        self.hosts.iter().filter_map(|host| host.peer.as_ref())
     }
 
     /// Returns the peer that may still have the debts of one of this node's slots, because this node is a new host.
@@ -118,6 +135,7 @@ impl Owners {
 
     /// Returns the peer that owns a slot, or `None` if this node decides for that slot.
     pub(super) fn of(&self, slot: u16) -> Option<&Peer> {
-        self.hosts[*self.by_slot.get(usize::from(slot))?].1.as_ref()
+        let index = *self.by_slot.get(usize::from(slot))?;
+        self.hosts[index].peer.as_ref()
     }
 }

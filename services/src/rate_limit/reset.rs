@@ -69,11 +69,12 @@ impl RateLimiter {
         self.0.state.reset(reset);
 
         // An ineligible replica owns no keys, but can still receive requests.
-        let (hosts, mut replicas) = {
+        let (hosts, ineligible) = {
             let registry = inner.read();
             let ineligible: SortedSet<_> = eligibility::ineligible_nodes(&registry).cloned().collect();
             (owners::hosts(&registry, self.name()), ineligible)
         };
+        let mut replicas = ineligible;
         replicas.extend(hosts.iter().cloned());
         replicas.remove(&node.view().local().id);
 
@@ -94,7 +95,8 @@ impl RateLimiter {
 
         // Unlike a request, a one-way message has no deadline, so a stalled replica still gets it. The delivery
         // confirms the reset, because the handler has no queue.
-        let sent = unlogged(peer.at(handler_number(self.name()))).send(&reset).map_err(|_| unconfirmed())?;
+        let handler = unlogged(peer.at(handler_number(self.name())));
+        let sent = handler.send(&reset).map_err(|_| unconfirmed())?;
         match timeout(self.0.state.settings.reset_timeout(), sent).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(NotSent::Never(Cause::NoHandler))) => Err(ResetError::Unsupported(peer.name().to_owned())),

@@ -1,4 +1,7 @@
 //! One replica's record of the keys of one slot.
+//!
+//! A key's *debt* is its usage, as the time that it takes to repay. The slot's owner normally decides. While the owner
+//! is late, each of the `hosts` replicas decides from its *share* of the limit, and records what it allows as *charges*.
 
 use super::gcra::{Decision, Limit, MAX_DEBT, Nanos};
 use super::messages::SlotTransfer;
@@ -60,15 +63,31 @@ impl Shard {
         self.settle_locally(rules, now);
         let (decision, amount) = rules.limit.decide(self.debts.debt(key, now), cost);
         self.debts.raise(Debt { key, amount, was_refused: !decision.is_allowed }, now, rules.capacity);
-        (self.has_own_debts, self.revision) = (true, self.revision + 1);
+        self.mark_changed();
         (decision, amount)
+    }
+
+    fn mark_changed(&mut self) {
+        self.has_own_debts = true;
+        self.revision += 1;
+    }
+
+    /// Forgets what the owner has accepted in a transfer, which was built at `revision`.
+    pub(super) fn mark_transferred(&mut self, revision: u64) {
+        if self.has_own_debts && self.revision == revision {
+            self.has_own_debts = false;
+            self.debts.clear();
+        }
+        // Charges that were added in the meantime are dropped, so that a busy key returns to its owner.
+        self.charges.clear();
     }
 
     /// Returns the refusal that the owner would certainly give, because a debt never falls faster than time passes.
     /// A cost above the burst is refused whatever the debt.
     pub(super) fn known_refusal(&self, rules: Rules, key: KeyId, cost: u32, now: Nanos) -> Option<Decision> {
-        Some(rules.limit.decide(self.debts.own_debt(key, now).unwrap_or(0), cost).0)
-            .filter(|decision| !decision.is_allowed)
+        let debt = self.debts.own_debt(key, now).unwrap_or(0);
+        let (decision, _) = rules.limit.decide(debt, cost);
+        (!decision.is_allowed).then_some(decision)
     }
 
     /// Decides from this replica's share of the limit.
@@ -80,13 +99,18 @@ impl Shard {
         cost: u32,
         now: Nanos,
     ) -> Decision {
+        // A share has room for any single request, so a cost above the whole burst must be refused here.
         let (without_debt, _) = rules.limit.decide(0, cost);
         if !without_debt.is_allowed {
             return without_debt;
         }
 
         let limit = match rules.fallback {
-            Fallback::WholeBurst => self.set_share_limit(rules.limit.share_of_rate(hosts), now),
+            Fallback::WholeBurst => {
+                let limit = rules.limit.share_of_rate(hosts);
+                self.set_share_limit(limit, now);
+                limit
+            }
             Fallback::WholeLimit => rules.limit,
             Fallback::Share | Fallback::Refuse => rules.limit.share(hosts, cost),
         };
@@ -103,7 +127,8 @@ impl Shard {
             Fallback::WholeLimit => rules.limit,
             Fallback::Refuse => return false,
         };
-        limit.decide(self.share.debt(key, now), cost).0.is_allowed
+        let (decision, _) = limit.decide(self.share.debt(key, now), cost);
+        decision.is_allowed
     }
 
     /// Lets whole bursts return at the whole rate until the owner is late again. At a share of the rate, repeated
@@ -114,12 +139,13 @@ impl Shard {
         }
     }
 
-    /// Keeps each key's number of used requests when the share's rate changes. Returns `limit`.
-    fn set_share_limit(&mut self, limit: Limit, now: Nanos) -> Limit {
-        if let Some(old) = self.share_limit.replace(limit).filter(|old| *old != limit) {
-            self.share.convert(now, |debt| limit.convert(debt, old));
+    /// Keeps each key's number of used requests when the share's rate changes.
+    fn set_share_limit(&mut self, limit: Limit, now: Nanos) {
+        if let Some(old_limit) = self.share_limit.replace(limit)
+            && old_limit != limit
+        {
+            self.share.convert(now, |debt| limit.convert(debt, old_limit));
         }
-        limit
     }
 
     /// Records a request that was allowed without the owner.
@@ -172,24 +198,25 @@ impl Shard {
     }
 
     /// Takes the maximum with the `debts` of a previous owner, and adds the `charges` of a replica that decided alone.
-    /// Both are measured under the sender's limit `theirs`.
+    /// Both are measured under `sender_limit`.
     pub(super) fn merge(
         &mut self,
         rules: Rules,
-        theirs: Limit,
+        sender_limit: Limit,
         debts: &[Debt],
         charges: &[Debt],
         now: Nanos,
     ) {
         let Rules { limit, capacity, .. } = rules;
         for debt in debts {
-            self.debts.raise(Debt { amount: limit.convert(debt.amount, theirs), ..*debt }, now, capacity);
+            let amount = limit.convert(debt.amount, sender_limit);
+            self.debts.raise(Debt { amount, ..*debt }, now, capacity);
         }
         for charge in charges {
-            let amount = self.debts.debt(charge.key, now) + limit.convert(charge.amount, theirs);
+            let amount = self.debts.debt(charge.key, now) + limit.convert(charge.amount, sender_limit);
             self.debts.raise(Debt { amount: amount.min(2 * limit.window), ..*charge }, now, capacity);
         }
-        (self.has_own_debts, self.revision) = (true, self.revision + 1);
+        self.mark_changed();
     }
 }
 
@@ -225,7 +252,8 @@ mod tests {
     #[test]
     fn merge_keeps_the_higher_debt_of_each_key_and_adds_charges() {
         let rules = Rules { limit: LIMIT, capacity: 8, fallback: Fallback::Share };
-        let (mut shard, debt) = (Shard::default(), |key, amount| Debt { key, amount, was_refused: false });
+        let debt = |key, amount| Debt { key, amount, was_refused: false };
+        let mut shard = Shard::default();
         for key in 0..3 {
             assert!(shard.decide(rules, key, 3, 0).0.is_allowed);
         }

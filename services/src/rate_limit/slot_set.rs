@@ -35,6 +35,7 @@ impl SlotSet {
             let mut bits = word.load(Relaxed);
             std::iter::from_fn(move || {
                 let lowest = bits.trailing_zeros() as u16;
+                // Clears the lowest bit, or ends the iteration if no bit is left.
                 bits &= bits.checked_sub(1)?;
                 Some(first + lowest)
             })

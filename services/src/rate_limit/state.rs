@@ -39,6 +39,7 @@ pub(super) struct Counters {
     pub(super) fallbacks: AtomicU64,
 }
 
+/// What the handles, the message handlers and the upkeep task of one limiter share. Each slot of keys has a shard.
 pub(super) struct State {
     pub(super) name: Arc<str>,
     pub(super) settings: Settings,
@@ -84,7 +85,7 @@ impl State {
 
     /// Returns the instant that is `timeout` after the time `began`.
     pub(super) fn deadline(&self, began: Nanos, timeout: Duration) -> Instant {
-        self.started + Duration::from_nanos(began + timeout.as_nanos().min(MAX_DEBT.into()) as Nanos)
+        self.started + Duration::from_nanos(began + capped_nanos(timeout))
     }
 
     pub(super) fn owners(&self) -> RwLockReadGuard<'_, Owners> {
@@ -147,11 +148,15 @@ impl State {
         shard.decide(self.settings.rules, key, cost, self.now())
     }
 
+    /// Decides a peer's check, or names the slot's owner. A check is redirected at most once.
     pub(super) fn answer(&self, check: Check) -> Checked {
-        if let Some(owner) = self.owners().of(check.slot).filter(|_| !check.is_redirected) {
+        if let Some(owner) = self.owners().of(check.slot)
+            && !check.is_redirected
+        {
             // The new owner may not have the slot's debts yet.
             return self.known_refusal(check).unwrap_or_else(|| Checked::Elsewhere(owner.name().to_owned()));
         }
+
         let (Decision { is_allowed, remaining, retry_after }, debt) = self.decide(check);
         if is_allowed {
             return Checked::Allowed { remaining };
@@ -170,8 +175,7 @@ impl State {
     pub(super) fn reset(&self, Reset { slot, key }: Reset) {
         // A peer can send the old usage until the reset reaches that peer, and its transfer then takes time to arrive.
         let duration = self.settings.reset_timeout().saturating_add(TRANSFER_TIMEOUT);
-        let duration = duration.as_nanos().min(MAX_DEBT.into()) as Nanos;
-        self.shard(slot).reset(self.settings.rules, key, duration, self.now());
+        self.shard(slot).reset(self.settings.rules, key, capped_nanos(duration), self.now());
     }
 
     /// Returns whether the transfer is accepted.
@@ -190,4 +194,9 @@ impl State {
         }
         true
     }
+}
+
+/// Converts a duration that the application has chosen, so that adding it to a time cannot overflow.
+fn capped_nanos(duration: Duration) -> Nanos {
+    duration.as_nanos().min(MAX_DEBT.into()) as Nanos
 }

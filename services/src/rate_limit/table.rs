@@ -28,13 +28,27 @@ struct Entry {
 const REFUSED: u64 = 1 << 63;
 
 impl Entry {
+    fn new(debt: Debt, now: Nanos) -> Self {
+        let flag = if debt.was_refused { REFUSED } else { 0 };
+        Self { key: debt.key, word: (now + debt.amount) | flag }
+    }
+
     fn repaid_at(self) -> Nanos {
         self.word & !REFUSED
     }
 
+    fn was_refused(self) -> bool {
+        self.word & REFUSED != 0
+    }
+
     fn debt(self, now: Nanos) -> Debt {
         let amount = self.repaid_at().saturating_sub(now);
-        Debt { key: self.key, amount, was_refused: amount > 0 && self.word & REFUSED != 0 }
+        Debt { key: self.key, amount, was_refused: amount > 0 && self.was_refused() }
+    }
+
+    /// Entries with a lower rank are evicted first. Refused keys rank above all others, because of their highest bit.
+    fn eviction_rank(self) -> (u64, KeyId) {
+        (self.word, self.key)
     }
 }
 
@@ -63,7 +77,9 @@ impl Table {
 
     /// Returns the debt of a key that has an entry with a debt.
     pub(super) fn own_debt(&self, key: KeyId, now: Nanos) -> Option<Nanos> {
-        self.find(key).ok().map(|index| self.entries[index].debt(now).amount).filter(|amount| *amount > 0)
+        let index = self.find(key).ok()?;
+        let amount = self.entries[index].debt(now).amount;
+        (amount > 0).then_some(amount)
     }
 
     pub(super) fn debts(&self, now: Nanos) -> impl Iterator<Item = Debt> {
@@ -75,25 +91,27 @@ impl Table {
         if debt.amount == 0 {
             return;
         }
-        let mut place = self.find(debt.key);
-        if place.is_err() && self.len() >= capacity {
+
+        let mut position = self.find(debt.key);
+        if position.is_err() && self.len() >= capacity {
             self.make_room(now, capacity);
-            place = self.find(debt.key);
+            position = self.find(debt.key);
         }
-        let word = |amount, was_refused| (now + amount) | if was_refused { REFUSED } else { 0 };
-        match place {
+
+        match position {
             Ok(index) => {
                 let old = self.entries[index].debt(now);
-                self.entries[index].word =
-                    word(old.amount.max(debt.amount), old.was_refused || debt.was_refused);
+                let amount = old.amount.max(debt.amount);
+                let was_refused = old.was_refused || debt.was_refused;
+                self.entries[index] = Entry::new(Debt { amount, was_refused, ..debt }, now);
             }
             Err(_) if self.len() >= capacity => self.overflow = self.overflow.max(now + debt.amount),
             Err(index) => {
+                // Double the allocation as `Vec` would, but not beyond the capacity.
                 if self.len() == self.entries.capacity() {
                     self.entries.reserve_exact(self.len().clamp(1, capacity - self.len()));
                 }
-                self.entries
-                    .insert(index, Entry { key: debt.key, word: word(debt.amount, debt.was_refused) });
+                self.entries.insert(index, Entry::new(debt, now));
             }
         }
     }
@@ -102,13 +120,19 @@ impl Table {
     /// smallest debts go first, because forgetting them admits the fewest extra requests.
     fn make_room(&mut self, now: Nanos, capacity: usize) {
         self.entries.retain(|entry| entry.repaid_at() > now);
-        let excess = self.len().saturating_sub(capacity - capacity.div_ceil(8));
-        let evictable = self.entries.iter().filter(|entry| entry.word & REFUSED == 0);
-        let mut evictable: Vec<_> = evictable.map(|entry| (entry.word, entry.key)).collect();
-        let Some(last) = excess.min(evictable.len().div_ceil(2)).checked_sub(1) else { return };
-        let (_, &mut highest, _) = evictable.select_nth_unstable(last);
-        self.entries.retain(|entry| (entry.word, entry.key) > highest);
-        self.forgotten += last as u64 + 1;
+        let target_len = capacity - capacity.div_ceil(8);
+        let excess = self.len().saturating_sub(target_len);
+
+        let evictable = self.entries.iter().filter(|entry| !entry.was_refused());
+        let mut ranks: Vec<_> = evictable.map(|entry| entry.eviction_rank()).collect();
+        let evictions = excess.min(ranks.len().div_ceil(2));
+        if evictions == 0 {
+            return;
+        }
+
+        let (_, &mut highest_evicted, _) = ranks.select_nth_unstable(evictions - 1);
+        self.entries.retain(|entry| entry.eviction_rank() > highest_evicted);
+        self.forgotten += evictions as u64;
     }
 
     /// Drops the keys without a debt, and frees their memory.
@@ -120,7 +144,8 @@ impl Table {
     /// Replaces the amount of each debt.
     pub(super) fn convert(&mut self, now: Nanos, convert: impl Fn(Nanos) -> Nanos) {
         for entry in &mut self.entries {
-            entry.word = (now + convert(entry.debt(now).amount)) | (entry.word & REFUSED);
+            let amount = convert(entry.debt(now).amount);
+            *entry = Entry::new(Debt { key: entry.key, amount, was_refused: entry.was_refused() }, now);
         }
         self.overflow = now + convert(self.overflow.saturating_sub(now));
     }
@@ -160,7 +185,9 @@ mod tests {
     #[test]
     fn table_of_refused_keys_gives_other_keys_one_shared_debt() {
         let mut table = Table::default();
-        (0..8).for_each(|key| table.raise(debt(key, 50, true), 0, 8));
+        for key in 0..8 {
+            table.raise(debt(key, 50, true), 0, 8);
+        }
         table.raise(debt(8, 50, true), 49, 8);
         assert_eq!(([7, 8, 9].map(|key| table.debt(key, 49)), table.own_debt(8, 49)), ([1, 50, 50], None));
         table.raise(debt(8, 50, false), 50, 8);
@@ -171,8 +198,8 @@ mod tests {
 
     #[test]
     fn key_takes_at_most_32_bytes_while_the_table_grows_and_after_a_sweep() {
-        let (mut table, bytes) =
-            (Table::default(), |table: &Table| table.entries.capacity() * size_of::<Entry>());
+        let bytes = |table: &Table| table.entries.capacity() * size_of::<Entry>();
+        let mut table = Table::default();
         for key in 1..=1000 {
             table.raise(debt(key, key, false), 0, 1024);
             assert!(bytes(&table) <= 32 * table.len());

@@ -1,4 +1,7 @@
 //! The background work of a rate limiter: it follows the hosts, passes debts to their owners, and frees memory.
+//!
+//! A *host* is a replica that has put an *offer* to own slots of keys into the registry. A *debt* is the usage of a key,
+//! and a *charge* is usage that this replica has allowed while the key's owner did not answer.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -46,16 +49,24 @@ const HANDOFF_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the last owner waits for a peer to take its place. A starting replica does so as soon as it finds no owner.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Some slots, grouped by the peers that own them.
+type SlotsByOwner = SortedMap<NodeId, (Peer, Vec<u16>)>;
+
 /// The rate limiters of a node.
 #[derive(Default)]
-pub(crate) struct NodeLimiters(pub(super) Mutex<Vec<Weak<Upkeep>>>);
+pub(crate) struct NodeLimiters {
+    pub(super) upkeeps: Mutex<Vec<Weak<Upkeep>>>,
+}
 
 impl Extension for NodeLimiters {
     fn before_leave(&self, _: NodeId, leave: BeforeLeave) -> BoxFuture<'_, ()> {
-        let all: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
+        let upkeeps: Vec<_> = lock(&self.upkeeps).iter().filter_map(Weak::upgrade).collect();
         // The leave itself needs time too.
-        let deadline = now() + (leave.deadline.saturating_duration_since(now()) / 2).min(HANDOFF_TIMEOUT);
-        Box::pin(async move { drop(join_all(all.iter().map(|upkeep| upkeep.hand_off(deadline))).await) })
+        let timeout = (leave.deadline.saturating_duration_since(now()) / 2).min(HANDOFF_TIMEOUT);
+        let deadline = now() + timeout;
+        Box::pin(async move {
+            join_all(upkeeps.iter().map(|upkeep| upkeep.hand_off(deadline))).await;
+        })
     }
 }
 
@@ -120,12 +131,7 @@ impl Upkeep {
 
         let follow = async {
             loop {
-                let ownership = self.follow_hosts().unwrap_or_else(|error| {
-                    if self.warnings.allow("offer", now()).is_some() {
-                        tracing::warn!(name = &*self.state.name, %error, "this replica cannot own keys of a rate limiter");
-                    }
-                    Ownership::Unsettled
-                });
+                let ownership = self.follow_hosts_or_warn();
                 tokio::select! {
                     biased;
                     Ok(()) = host_changes.changed() => {}
@@ -140,6 +146,7 @@ impl Upkeep {
             self.sweep().await;
             self.hand_off(now() + HANDOFF_TIMEOUT).await;
         };
+
         tokio::select! {
             biased;
             () = until_dropped => {}
@@ -150,40 +157,75 @@ impl Upkeep {
         }
     }
 
+    fn follow_hosts_or_warn(&self) -> Ownership {
+        self.follow_hosts().unwrap_or_else(|error| {
+            if self.warnings.allow("offer", now()).is_some() {
+                let name = &*self.state.name;
+                tracing::warn!(name, %error, "this replica cannot own keys of a rate limiter");
+            }
+            Ownership::Unsettled
+        })
+    }
+
     /// Offers or withdraws this replica as an owner, and updates the owners of the slots.
     pub(super) fn follow_hosts(&self) -> Result<Ownership, ServicesError> {
-        let Some((inner, node)) = self.inner.upgrade().zip(self.node().filter(Cluster::is_running)) else {
-            return Ok(Ownership::Unsettled);
-        };
-        let (name, mut has_ended) = (&self.state.name, lock(&self.has_ended));
-        let competitors = |state: &_| {
-            let mut hosts = owners::hosts(state, name);
-            hosts.retain(|host| *host != node.view().local().id);
-            hosts
-        };
+        let Some(inner) = self.inner.upgrade() else { return Ok(Ownership::Unsettled) };
+        let Some(node) = self.node().filter(Cluster::is_running) else { return Ok(Ownership::Unsettled) };
+        let mut has_ended = lock(&self.has_ended);
+
         let is_stopped = self.is_stopped();
         let is_closing = is_stopped || NodeJobs::of(&inner).is_leaving(&node);
         self.state.is_closing.store(is_closing, Relaxed);
-        let should_offer = !is_closing && eligibility::standing(&inner, competitors) != Standing::Outranked;
-        let own_offer = owners::own_offer(&inner.read(), name).filter(|_| !*has_ended);
+
+        let should_offer = !is_closing && !self.is_outranked(&inner, &node);
+        let own_offer = if *has_ended { None } else { owners::own_offer(&inner.read(), &self.state.name) };
         *has_ended = is_stopped;
-        let mut result = Ok(());
+        let offer_result = self.update_offer(&inner, own_offer, should_offer);
+
+        // The other hosts matter even if the offer has failed.
+        let has_all_hosts = self.update_owners(&inner, &node);
+        offer_result?;
+        Ok(if should_offer && has_all_hosts { Ownership::Settled } else { Ownership::Unsettled })
+    }
+
+    /// Returns `true` if another host is more eligible than this replica.
+    fn is_outranked(&self, inner: &Arc<Inner>, node: &Cluster) -> bool {
+        let competitors = |registry: &_| {
+            let mut hosts = owners::hosts(registry, &self.state.name);
+            hosts.retain(|host| *host != node.view().local().id);
+            hosts
+        };
+        eligibility::standing(inner, competitors) == Standing::Outranked
+    }
+
+    /// Adds or ends this replica's offer. `own_offer` is the registration number of its current offer.
+    fn update_offer(
+        &self,
+        inner: &Arc<Inner>,
+        own_offer: Option<u64>,
+        should_offer: bool,
+    ) -> Result<(), ServicesError> {
         match own_offer {
             Some(number) if !should_offer => inner.end(number, Ended::Stopped),
             None if should_offer => {
+                let offer = owners::offer(&self.state.name);
+                let is_alive = Arc::new(|| true);
+                let registration = Registration::enter(inner, offer, is_alive, None, |_, _| Ok(None))?;
                 // The registry must not own a registration, which would keep the registry alive.
-                let offer =
-                    Registration::enter(&inner, owners::offer(name), Arc::new(|| true), None, |_, _| {
-                        Ok(None)
-                    });
-                result = offer.map(Registration::detach);
+                registration.detach();
             }
             _ => {}
         }
-        let hosts = owners::hosts(&inner.read(), name);
-        let offers = hosts.len();
-        let hosts = Owners::reachable(&node, name, hosts);
-        let is_settled = should_offer && hosts.len() == offers;
+        Ok(())
+    }
+
+    /// Assigns the slots to the hosts that this node can reach. Returns `true` if it can reach all hosts.
+    fn update_owners(&self, inner: &Inner, node: &Cluster) -> bool {
+        let host_ids = owners::hosts(&inner.read(), &self.state.name);
+        let offers = host_ids.len();
+        let hosts = Owners::reachable(node, &self.state.name, host_ids);
+        let has_all_hosts = hosts.len() == offers;
+
         if !self.state.owners().has_exactly(&hosts) {
             let owners = self.state.owners().next(hosts, &node.view(), self.state.now());
             *ignore_poison(self.state.owners.write()) = owners;
@@ -191,27 +233,33 @@ impl Upkeep {
             self.owners_changed.notify_one();
             self.needs_links.notify_one();
         }
-        result.map(|()| if is_settled { Ownership::Settled } else { Ownership::Unsettled })
+        has_all_hosts
     }
 
     /// Runs one transfer at a time for each owner, so that a silent owner does not delay the other transfers.
     async fn keep_transferring(&self) {
-        let (mut running, mut busy) = (FuturesUnordered::new(), SortedSet::new());
+        let mut running = FuturesUnordered::new();
+        let mut busy_owners = SortedSet::new();
         let mut wake = Box::pin(self.next_transfer());
+
         loop {
             tokio::select! {
                 biased;
-                () = self.owners_changed.notified() => (running, busy) = Default::default(),
-                Some(owner) = running.next() => {
-                    busy.remove(&owner);
+                () = self.owners_changed.notified() => {
+                    running = FuturesUnordered::new();
+                    busy_owners = SortedSet::new();
+                }
+                Some(owner_id) = running.next() => {
+                    busy_owners.remove(&owner_id);
                 }
                 () = &mut wake => {
                     wake.set(self.next_transfer());
-                    for (id, owner, slots) in self.due_transfers() {
-                        if busy.insert(id.clone()) {
+                    for (owner_id, (owner, slots)) in self.due_transfers() {
+                        let was_idle = busy_owners.insert(owner_id.clone());
+                        if was_idle {
                             running.push(async move {
                                 self.transfer_to(&owner, &slots).await;
-                                id
+                                owner_id
                             });
                         }
                     }
@@ -226,50 +274,47 @@ impl Upkeep {
     }
 
     /// Returns the slots that have debts or charges for another owner, by owner.
-    fn due_transfers(&self) -> Vec<(NodeId, Peer, Vec<u16>)> {
-        let mut by_owner = SortedMap::<NodeId, (Peer, Vec<u16>)>::default();
+    fn due_transfers(&self) -> SlotsByOwner {
+        let mut by_owner = SlotsByOwner::default();
         for slot in self.state.used_slots() {
-            let (owners, mut shard) = (self.state.owners(), self.state.shard(slot));
-            match owners.of(slot) {
-                None => shard.settle_locally(self.state.settings.rules, self.state.now()),
-                Some(owner) if shard.has_own_debts || shard.charges.len() > 0 => {
-                    by_owner
-                        .entry(owner.id().clone())
-                        .or_insert_with(|| (owner.clone(), Vec::new()))
-                        .1
-                        .push(slot);
-                }
-                Some(_) => {}
+            let owners = self.state.owners();
+            let mut shard = self.state.shard(slot);
+            let Some(owner) = owners.of(slot) else {
+                shard.settle_locally(self.state.settings.rules, self.state.now());
+                continue;
+            };
+
+            if shard.has_own_debts || shard.charges.len() > 0 {
+                let (_, slots) =
+                    by_owner.entry(owner.id().clone()).or_insert_with(|| (owner.clone(), Vec::new()));
+                slots.push(slot);
             }
         }
-        by_owner.into_iter().map(|(id, (owner, slots))| (id, owner, slots)).collect()
+        by_owner
     }
 
     /// Stops at the first failure. The remaining slots stay due.
     async fn transfer_to(&self, owner: &Peer, mut slots: &[u16]) {
+        let rules = self.state.settings.rules;
         while !slots.is_empty() {
-            let mut transfer = Transfer::empty(self.state.settings.rules.limit);
-            let (mut keys, mut revisions) = (0, Vec::new());
+            let mut transfer = Transfer::empty(rules.limit);
+            let mut revisions = Vec::new();
+            let mut keys = 0;
             while keys < TRANSFER_KEYS
                 && let Some(&slot) = slots.split_off_first()
             {
                 let shard = self.state.shard(slot);
-                revisions.push(shard.revision);
-                let part = shard.to_transfer(self.state.settings.rules, slot, self.state.now());
+                let part = shard.to_transfer(rules, slot, self.state.now());
                 keys += part.debts.len() + part.charges.len();
                 transfer.slots.push(part);
+                revisions.push(shard.revision);
             }
+
             if keys > 0 && !matches!(owner.ask(&transfer, TRANSFER_TIMEOUT).await, Ok(true)) {
                 return;
             }
             for (part, revision) in transfer.slots.iter().zip(revisions) {
-                let mut shard = self.state.shard(part.slot);
-                if shard.has_own_debts && shard.revision == revision {
-                    shard.has_own_debts = false;
-                    shard.debts.clear();
-                }
-                // Charges that were added in the meantime are dropped, so that a busy key returns to its owner.
-                shard.charges.clear();
+                self.state.shard(part.slot).mark_transferred(revision);
             }
         }
     }
@@ -277,19 +322,28 @@ impl Upkeep {
     /// Passes all debts on before the limiter ends, and counts those that no replica has taken.
     async fn hand_off(&self, deadline: Instant) {
         let successor_deadline = now() + SUCCESSOR_TIMEOUT;
+        let has_transfers = || !self.due_transfers().is_empty();
         let awaits_successor = || {
             let has_peers = self.node().is_some_and(|node| node.view().alive_count() > 1);
             has_peers && now() < successor_deadline && self.own_keys() > 0
         };
-        let pass_on = async {
-            while self.follow_hosts().is_ok() && (!self.due_transfers().is_empty() || awaits_successor()) {
+
+        let wait_for_transfers = async {
+            while self.follow_hosts().is_ok() && (has_transfers() || awaits_successor()) {
                 self.state.has_transfers.notify_one();
                 sleep(TRANSFER_PAUSE).await;
             }
         };
-        let _ = timeout_at(deadline.into(), pass_on).await;
+        let _ = timeout_at(deadline.into(), wait_for_transfers).await;
+        self.forget_own_debts();
+    }
+
+    fn forget_own_debts(&self) {
         let keys = self.own_keys();
-        self.state.used_slots().for_each(|slot| self.state.shard(slot).has_own_debts = false);
+        for slot in self.state.used_slots() {
+            self.state.shard(slot).has_own_debts = false;
+        }
+
         lock(&self.metrics).forgotten += keys;
         if keys > 0 && self.node().is_some_and(|node| !stops_alone(&node)) {
             let name = &*self.state.name;

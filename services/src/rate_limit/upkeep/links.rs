@@ -19,7 +19,7 @@ impl Upkeep {
         let mut contacted = Vec::new();
         let mut next_round = Instant::now() + KEEPALIVE_INTERVAL;
         loop {
-            // The hosts are sorted.
+            // The hosts are sorted, which allows the binary search.
             let peers: Vec<Peer> = self.state.owners().peers().cloned().collect();
             let due = peers.iter().filter(|peer| contacted.binary_search(peer.id()).is_err());
             join_all(due.map(|peer| peer.ask(&keepalive, TRANSFER_TIMEOUT))).await;

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use actix_memberlist::internal::SortedMap;
-use actix_memberlist::{NodeId, Peer};
+use actix_memberlist::Peer;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::Upkeep;
+use super::{SlotsByOwner, Upkeep};
 use crate::rate_limit::messages::Transfer;
 
 const PROBE_PAUSE: Duration = Duration::from_millis(100);
@@ -19,7 +18,7 @@ impl Upkeep {
             self.state.needs_probe.notified().await;
             sleep(PROBE_PAUSE).await;
 
-            let mut by_owner = SortedMap::<NodeId, (Peer, Vec<u16>)>::default();
+            let mut by_owner = SlotsByOwner::default();
             for slot in self.state.late_slots() {
                 let Some(owner) = self.state.owners().of(slot).cloned() else {
                     self.state.mark_recovered(slot);
@@ -36,7 +35,9 @@ impl Upkeep {
         let settings = self.state.settings;
         let probe = Transfer::empty(settings.rules.limit);
         if matches!(owner.ask(&probe, settings.timeout).await, Ok(true)) {
-            slots.iter().for_each(|slot| self.state.mark_recovered(*slot));
+            for &slot in slots {
+                self.state.mark_recovered(slot);
+            }
         } else {
             self.state.needs_probe.notify_one();
         }

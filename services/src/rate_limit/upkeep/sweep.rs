@@ -24,7 +24,8 @@ impl Upkeep {
 
             let (keys, forgotten) = self.sweep_slots(first..first + SWEPT_SLOTS);
             if self.is_stopped() {
-                return self.report(0, forgotten);
+                self.report(0, forgotten);
+                return;
             }
             self.report(keys, forgotten);
 
@@ -71,14 +72,16 @@ impl Upkeep {
 
     fn report(&self, keys: u64, forgotten: u64) {
         let counters = &self.state.counters;
-        let name = &*self.state.name;
         let fallbacks = counters.fallbacks.swap(0, Relaxed);
         let mut metrics = lock(&self.metrics);
         metrics.allowed += counters.allowed.swap(0, Relaxed);
         metrics.refused += counters.refused.swap(0, Relaxed);
-        (metrics.keys, metrics.fallbacks, metrics.forgotten) =
-            (keys, metrics.fallbacks + fallbacks, metrics.forgotten + forgotten);
+        metrics.fallbacks += fallbacks;
+        metrics.forgotten += forgotten;
+        metrics.keys = keys;
         drop(metrics);
+
+        let name = &*self.state.name;
         if fallbacks > 0 && self.warnings.allow("fallback", now()).is_some() {
             tracing::info!(
                 name,
