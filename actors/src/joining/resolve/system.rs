@@ -1,7 +1,7 @@
 //! Name resolution with the system resolver.
 
 use std::io;
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, ToSocketAddrs};
 
 use tokio::sync::Semaphore;
 
@@ -11,7 +11,7 @@ use crate::runtime::user_thread::on_own_thread;
 /// Limits the number of concurrent name lookups across all nodes in the process. Each lookup blocks a thread
 /// until the system resolver responds. The response may arrive long after the node has stopped waiting for
 /// it.
-static LOOKUPS: Semaphore = Semaphore::const_new(64);
+static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(64);
 
 /// A resolver that calls `getaddrinfo`.
 ///
@@ -28,30 +28,33 @@ pub struct SystemResolver;
 
 impl Resolver for SystemResolver {
     fn resolve(&self, name: &str, port: u16) -> Resolving {
-        let name = name.to_owned();
-        Box::pin(async move {
-            if is_service(&name) {
-                let text = "SRV lookups require the feature `dns` and its `DnsResolver`";
-                return Err(io::Error::new(io::ErrorKind::Unsupported, text));
-            }
-            let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
-            // The lookup blocks and cannot be cancelled. It runs on its own thread, because tokio's blocking
-            // pool would prevent the node's thread from exiting until the lookup returned.
-            let lookup = move || {
-                let found = (name.as_str(), port).to_socket_addrs().map(Vec::from_iter);
-                drop(permit);
-                found
-            };
-            let found = on_own_thread("name lookup", lookup).await.map_err(io::Error::other)?;
-            let addrs = found.map_err(with_kind)?;
-            if addrs.is_empty() { Err(no_address()) } else { Ok(addrs) }
-        })
+        Box::pin(look_up(name.to_owned(), port))
     }
+}
+
+async fn look_up(name: String, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if is_service(&name) {
+        let message = "SRV lookups require the feature `dns` and its `DnsResolver`";
+        return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+    }
+
+    // The lookup blocks and cannot be cancelled. It runs on its own thread, because tokio's blocking
+    // pool would prevent the node's thread from exiting until the lookup returned.
+    let permit = LOOKUP_PERMITS.acquire().await.map_err(io::Error::other)?;
+    let lookup = move || {
+        let response = (name.as_str(), port).to_socket_addrs().map(Vec::from_iter);
+        drop(permit);
+        response
+    };
+    let response = on_own_thread("name lookup", lookup).await.map_err(io::Error::other)?;
+
+    let addrs = response.map_err(detect_not_found)?;
+    if addrs.is_empty() { Err(no_address()) } else { Ok(addrs) }
 }
 
 /// The error messages that mean that a host name does not exist or has no address. The list covers glibc,
 /// musl, macOS and the BSDs.
-const NO_ADDRESS: [&str; 5] = [
+const NO_ADDRESS_MESSAGES: [&str; 5] = [
     "Name or service not known",
     "No address associated with hostname",
     "Name does not resolve",
@@ -64,11 +67,11 @@ const NO_ADDRESS_CODES: [i32; 2] = [11001, 11004];
 
 /// Sets the error's kind to `NotFound` if the error means that a host name has no address. This is needed
 /// because the standard library identifies that case only by a message or an OS error code.
-fn with_kind(error: io::Error) -> io::Error {
+fn detect_not_found(error: io::Error) -> io::Error {
     let text = error.to_string();
-    let known = NO_ADDRESS.iter().any(|known| text.contains(known))
-        || error.raw_os_error().is_some_and(|code| NO_ADDRESS_CODES.contains(&code));
-    if known { no_address() } else { error }
+    let has_known_message = NO_ADDRESS_MESSAGES.iter().any(|message| text.contains(message));
+    let has_known_code = error.raw_os_error().is_some_and(|code| NO_ADDRESS_CODES.contains(&code));
+    if has_known_message || has_known_code { no_address() } else { error }
 }
 
 #[cfg(test)]
@@ -79,9 +82,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn system_resolver_finds_hosts_and_refuses_services() {
+    async fn system_resolver_finds_hosts() {
         let addrs = SystemResolver.resolve("localhost", 7).await.unwrap();
         assert!(addrs.iter().all(|addr| addr.ip().is_loopback() && addr.port() == 7), "{addrs:?}");
+    }
+
+    #[tokio::test]
+    async fn system_resolver_refuses_services() {
         let error = SystemResolver.resolve("_gossip._tcp.example", 7).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::Unsupported);
         assert!(error.to_string().contains("feature `dns`"), "{error}");
@@ -89,12 +96,14 @@ mod tests {
 
     #[test]
     fn lookup_error_is_not_found_only_for_a_name_without_an_address() {
-        let of =
-            |text: &str| with_kind(io::Error::other(format!("failed to lookup address information: {text}")));
-        assert_eq!(of("Name or service not known").kind(), io::ErrorKind::NotFound);
-        let later = of("Temporary failure in name resolution");
-        assert_ne!(later.kind(), io::ErrorKind::NotFound);
-        assert!(later.to_string().contains("Temporary failure"), "{later}");
+        let lookup_error = |text: &str| {
+            detect_not_found(io::Error::other(format!("failed to lookup address information: {text}")))
+        };
+        assert_eq!(lookup_error("Name or service not known").kind(), io::ErrorKind::NotFound);
+
+        let temporary = lookup_error("Temporary failure in name resolution");
+        assert_ne!(temporary.kind(), io::ErrorKind::NotFound);
+        assert!(temporary.to_string().contains("Temporary failure"), "{temporary}");
     }
 
     #[test]

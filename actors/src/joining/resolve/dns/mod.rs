@@ -17,7 +17,7 @@ mod servers;
 mod system;
 
 use self::servers::Servers;
-use self::system::{HostsFile, Setup, options};
+use self::system::{HostsFile, Setup, adjust_options};
 use super::{Resolver, Resolving, is_service, no_address};
 use crate::runtime::join_all;
 
@@ -47,22 +47,34 @@ const MAX_TARGETS: usize = 64;
 /// let _ = Cluster::builder("a").resolver(dns);
 /// ```
 #[derive(Clone)]
-pub struct DnsResolver(Arc<Settings>);
+pub struct DnsResolver {
+    source: Arc<SetupSource>,
+}
 
 /// Limits concurrent DNS queries across all nodes in the process. The limit is needed because a query holds a
 /// socket for each server that it contacts.
-static QUERIES: Semaphore = Semaphore::const_new(64);
+static QUERY_PERMITS: Semaphore = Semaphore::const_new(64);
 
-enum Settings {
-    Given(Arc<Setup>),
-    System { cached: Mutex<Option<(Instant, Arc<Setup>)>>, hosts: Arc<std::sync::Mutex<HostsFile>> },
+/// Where a resolver gets its servers, search domains and hosts file.
+enum SetupSource {
+    /// The application has specified the servers.
+    Fixed(Arc<Setup>),
+    /// The settings are read from the system's files, and cached for [`SETTINGS_TTL`].
+    System { cache: Mutex<Option<CachedSetup>>, hosts_file: Arc<std::sync::Mutex<HostsFile>> },
+}
+
+struct CachedSetup {
+    setup: Arc<Setup>,
+    read_at: Instant,
 }
 
 impl std::fmt::Debug for DnsResolver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &*self.0 {
-            Settings::Given(setup) => f.debug_tuple("DnsResolver").field(&setup.config.name_servers).finish(),
-            Settings::System { .. } => f.write_str("DnsResolver(system)"),
+        match &*self.source {
+            SetupSource::Fixed(setup) => {
+                f.debug_tuple("DnsResolver").field(&setup.config.name_servers).finish()
+            }
+            SetupSource::System { .. } => f.write_str("DnsResolver(system)"),
         }
     }
 }
@@ -73,39 +85,48 @@ impl DnsResolver {
     ///
     /// The settings are reloaded when they may have changed. Other name services, such as mDNS, are not used.
     pub fn system() -> Self {
-        Self(Arc::new(Settings::System { cached: Mutex::default(), hosts: Arc::default() }))
+        let source = SetupSource::System { cache: Mutex::default(), hosts_file: Arc::default() };
+        Self { source: Arc::new(source) }
     }
 
     /// Creates a resolver that queries only `servers`, and ignores the hosts file and search domains.
     pub fn with_servers(servers: &[SocketAddr]) -> Self {
-        let server = |addr: &SocketAddr| {
-            let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
-                connection.port = addr.port();
-                connection
-            });
-            NameServerConfig::new(addr.ip(), true, connections.into())
-        };
-        let config = ResolverConfig::from_name_servers(servers.iter().map(server).collect());
-        let setup = Setup { config, options: options(ResolverOpts::default()), ..Setup::default() };
-        Self(Arc::new(Settings::Given(Arc::new(setup))))
+        let name_servers = servers.iter().copied().map(name_server_config).collect();
+        let config = ResolverConfig::from_name_servers(name_servers);
+        let options = adjust_options(ResolverOpts::default());
+        let setup = Arc::new(Setup { config, options, ..Setup::default() });
+        Self { source: Arc::new(SetupSource::Fixed(setup)) }
     }
 
-    async fn setup(&self) -> io::Result<Arc<Setup>> {
-        match &*self.0 {
-            Settings::Given(setup) => Ok(setup.clone()),
-            Settings::System { cached, hosts } => {
-                let mut cached = cached.lock().await;
-                if let Some((_, setup)) = cached.as_ref().filter(|(at, _)| at.elapsed() < SETTINGS_TTL) {
-                    return Ok(setup.clone());
-                }
-                let hosts = hosts.clone();
-                let setup = tokio::task::spawn_blocking(move || Setup::read(&hosts)).await;
-                let setup = Arc::new(setup.map_err(io::Error::other)?);
-                *cached = Some((Instant::now(), setup.clone()));
-                Ok(setup)
-            }
+    async fn current_setup(&self) -> io::Result<Arc<Setup>> {
+        let (cache, hosts_file) = match &*self.source {
+            SetupSource::Fixed(setup) => return Ok(setup.clone()),
+            SetupSource::System { cache, hosts_file } => (cache, hosts_file),
+        };
+
+        let mut cache = cache.lock().await;
+        if let Some(cached) = cache.as_ref()
+            && cached.read_at.elapsed() < SETTINGS_TTL
+        {
+            return Ok(cached.setup.clone());
         }
+
+        let hosts_file = hosts_file.clone();
+        let read = tokio::task::spawn_blocking(move || Arc::new(Setup::read(&hosts_file)));
+        let setup = read.await.map_err(io::Error::other)?;
+        *cache = Some(CachedSetup { setup: setup.clone(), read_at: Instant::now() });
+        Ok(setup)
     }
+}
+
+/// Returns the configuration of a DNS server that listens at `addr` on both UDP and TCP.
+fn name_server_config(addr: SocketAddr) -> NameServerConfig {
+    let mut connections = vec![ConnectionConfig::udp(), ConnectionConfig::tcp()];
+    for connection in &mut connections {
+        connection.port = addr.port();
+    }
+    let trusts_negative_responses = true;
+    NameServerConfig::new(addr.ip(), trusts_negative_responses, connections)
 }
 
 impl Default for DnsResolver {
@@ -117,13 +138,15 @@ impl Default for DnsResolver {
 
 impl Resolver for DnsResolver {
     fn resolve(&self, name: &str, port: u16) -> Resolving {
-        let (resolver, name) = (self.clone(), name.to_owned());
+        let resolver = self.clone();
+        let name = name.to_owned();
         Box::pin(async move {
-            let resolution = Resolution::new(resolver.setup().await?)?;
+            let setup = resolver.current_setup().await?;
+            let resolution = Resolution::new(setup)?;
             if is_service(&name) {
-                resolution.service(&name).await
+                resolution.resolve_service(&name).await
             } else {
-                resolution.host(&name, port).await
+                resolution.resolve_host(&name, port).await
             }
         })
     }
@@ -142,83 +165,88 @@ impl Resolution {
         Ok(Self { setup, servers })
     }
 
-    async fn service(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        let mut last = no_address();
-        for name in self.setup.candidates(name)? {
-            match self.records(&name, RecordType::SRV).await {
-                Ok(records) => {
-                    let mut targets: Vec<_> = records
-                        .into_iter()
-                        .filter_map(|record| match record {
-                            // The target "." or port 0 means that the service is not available in this
-                            // domain.
-                            RData::SRV(srv) if srv.port != 0 && !srv.target.is_root() => {
-                                Some((srv.priority, srv.target, srv.port))
-                            }
-                            _ => None,
-                        })
-                        .collect();
-                    sort_by_key(&mut targets, Clone::clone);
-                    targets.truncate(MAX_TARGETS);
-                    let found =
-                        join_all(targets.iter().map(|(_, host, port)| self.full_name(host, *port))).await;
-                    return merge_results(found);
-                }
-                Err(error) => last = more_informative(last, error),
+    /// Returns the addresses of the targets of a service. The first search domain that has SRV records is used.
+    async fn resolve_service(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let mut best_error = no_address();
+        for full_name in self.setup.candidates(name)? {
+            match self.records(&full_name, RecordType::SRV).await {
+                Ok(records) => return self.resolve_targets(records).await,
+                Err(error) => best_error = more_informative(best_error, error),
             }
         }
-        Err(last)
+        Err(best_error)
     }
 
-    async fn host(&self, name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-        let names = self.setup.candidates(name)?;
+    async fn resolve_targets(&self, srv_records: Vec<RData>) -> io::Result<Vec<SocketAddr>> {
+        let mut targets: Vec<_> = srv_records.into_iter().filter_map(ServiceTarget::of).collect();
+        sort_by_key(&mut targets, ServiceTarget::clone);
+        targets.truncate(MAX_TARGETS);
+
+        let lookups = targets.iter().map(|target| self.resolve_full_name(&target.host, target.port));
+        merge_results(join_all(lookups).await)
+    }
+
+    /// Returns the addresses of a host. The first search domain that has addresses is used.
+    async fn resolve_host(&self, name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        let full_names = self.setup.candidates(name)?;
+
         // The hosts file may list the name without a search domain.
-        if let Ok(name) = Name::from_utf8(name).or_else(|_| Name::from_ascii(name)) {
-            let listed = self.in_hosts_file(&name, port);
-            if !listed.is_empty() {
-                return Ok(listed);
+        if let Ok(plain_name) = Name::from_utf8(name).or_else(|_| Name::from_ascii(name)) {
+            let addrs = self.addrs_in_hosts_file(&plain_name, port);
+            if !addrs.is_empty() {
+                return Ok(addrs);
             }
         }
-        let mut last = no_address();
-        for name in names {
-            match self.full_name(&name, port).await {
+
+        let mut best_error = no_address();
+        for full_name in full_names {
+            match self.resolve_full_name(&full_name, port).await {
                 Ok(addrs) => return Ok(addrs),
-                Err(error) => last = more_informative(last, error),
+                Err(error) => best_error = more_informative(best_error, error),
             }
         }
-        Err(last)
+        Err(best_error)
     }
 
-    fn in_hosts_file(&self, name: &Name, port: u16) -> Vec<SocketAddr> {
-        [RecordType::A, RecordType::AAAA]
-            .into_iter()
-            .filter_map(|kind| self.setup.hosts.lookup_static_host(&Query::query(name.clone(), kind)))
-            .flat_map(|lookup| with_port(lookup.answers().iter().map(|record| &record.data), port))
-            .collect()
+    fn addrs_in_hosts_file(&self, name: &Name, port: u16) -> Vec<SocketAddr> {
+        let mut addrs = Vec::new();
+        for kind in [RecordType::A, RecordType::AAAA] {
+            let query = Query::query(name.clone(), kind);
+            if let Some(lookup) = self.setup.hosts.lookup_static_host(&query) {
+                let records = lookup.answers().iter().map(|record| &record.data);
+                addrs.extend(socket_addrs(records, port));
+            }
+        }
+        addrs
     }
 
     /// Returns the IPv4 and IPv6 addresses of a fully qualified name. Once one address family has resolved,
     /// the function waits only briefly for the other family.
-    async fn full_name(&self, name: &Name, port: u16) -> io::Result<Vec<SocketAddr>> {
-        let listed = self.in_hosts_file(name, port);
-        if !listed.is_empty() {
-            return Ok(listed);
+    async fn resolve_full_name(&self, name: &Name, port: u16) -> io::Result<Vec<SocketAddr>> {
+        let addrs = self.addrs_in_hosts_file(name, port);
+        if !addrs.is_empty() {
+            return Ok(addrs);
         }
         if name.is_localhost() {
             return Ok(vec![(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()]);
         }
-        let (mut v4, mut v6) =
-            (pin!(self.records(name, RecordType::A)), pin!(self.records(name, RecordType::AAAA)));
-        let (first, second) = tokio::select! {
+
+        let mut ipv4_query = pin!(self.records(name, RecordType::A));
+        let mut ipv6_query = pin!(self.records(name, RecordType::AAAA));
+        let (first_response, second_query) = tokio::select! {
             biased;
-            first = &mut v4 => (first, v6),
-            first = &mut v6 => (first, v4),
+            response = &mut ipv4_query => (response, ipv6_query),
+            response = &mut ipv6_query => (response, ipv4_query),
         };
-        let second = match &first {
-            Ok(_) => timeout(SECOND_FAMILY_TIMEOUT, second).await.unwrap_or(Ok(Vec::new())),
-            Err(_) => second.await,
+        let second_response = if first_response.is_ok() {
+            timeout(SECOND_FAMILY_TIMEOUT, second_query).await.unwrap_or(Ok(Vec::new()))
+        } else {
+            second_query.await
         };
-        merge_results([first, second].map(|family| family.map(|records| with_port(&records, port))).into())
+
+        let first_addrs = first_response.map(|records| socket_addrs(&records, port));
+        let second_addrs = second_response.map(|records| socket_addrs(&records, port));
+        merge_results(vec![first_addrs, second_addrs])
     }
 
     async fn records(&self, name: &Name, kind: RecordType) -> io::Result<Vec<RData>> {
@@ -226,32 +254,53 @@ impl Resolution {
             return Err(io::Error::other(format!("no DNS server is known: {config_error}")));
         }
         let _permit =
-            QUERIES.acquire().await.map_err(|_| io::Error::other("the DNS query limiter is closed"))?;
+            QUERY_PERMITS.acquire().await.map_err(|_| io::Error::other("the DNS query limiter is closed"))?;
         self.servers.records(name, kind).await
     }
 }
 
-fn with_port<'a>(records: impl IntoIterator<Item = &'a RData>, port: u16) -> Vec<SocketAddr> {
+/// A host that provides a service. Targets sort by priority first.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ServiceTarget {
+    priority: u16,
+    host: Name,
+    port: u16,
+}
+
+impl ServiceTarget {
+    fn of(record: RData) -> Option<Self> {
+        let RData::SRV(srv) = record else { return None };
+        // The target "." or port 0 means that the service is not available in this domain.
+        if srv.port == 0 || srv.target.is_root() {
+            return None;
+        }
+        Some(Self { priority: srv.priority, host: srv.target, port: srv.port })
+    }
+}
+
+/// Combines the address of each A or AAAA record with `port`.
+fn socket_addrs<'a>(records: impl IntoIterator<Item = &'a RData>, port: u16) -> Vec<SocketAddr> {
     records.into_iter().filter_map(RData::ip_addr).map(|ip| SocketAddr::new(ip, port)).collect()
 }
 
 /// Merges the results of several DNS lookups. Returns all addresses that were found, or the most informative
 /// error if no lookup found an address.
-fn merge_results(found: Vec<io::Result<Vec<SocketAddr>>>) -> io::Result<Vec<SocketAddr>> {
-    let (mut addrs, mut last) = (Vec::new(), no_address());
-    for found in found {
-        match found {
-            Ok(more) => addrs.extend(more),
-            Err(error) => last = more_informative(last, error),
+fn merge_results(results: Vec<io::Result<Vec<SocketAddr>>>) -> io::Result<Vec<SocketAddr>> {
+    let mut all_addrs = Vec::new();
+    let mut best_error = no_address();
+    for result in results {
+        match result {
+            Ok(addrs) => all_addrs.extend(addrs),
+            Err(error) => best_error = more_informative(best_error, error),
         }
     }
-    if addrs.is_empty() { Err(last) } else { Ok(addrs) }
+    if all_addrs.is_empty() { Err(best_error) } else { Ok(all_addrs) }
 }
 
 /// Returns the more informative of two lookup errors. `NotFound` is the least informative, because any other
 /// error may indicate a temporary failure.
-fn more_informative(one: io::Error, other: io::Error) -> io::Error {
-    if one.kind() == io::ErrorKind::NotFound { other } else { one }
+fn more_informative(earlier: io::Error, later: io::Error) -> io::Error {
+    if earlier.kind() == io::ErrorKind::NotFound { later } else { earlier }
 }
 
 #[cfg(test)]
@@ -270,10 +319,10 @@ mod tests {
         let config_error = Some("none".into());
         let setup = Setup { config, hosts: Arc::new(hosts), config_error, ..Setup::default() };
         let resolution = Resolution::new(Arc::new(setup)).unwrap();
-        let addrs = resolution.host("db", 7).await.unwrap();
+        let addrs = resolution.resolve_host("db", 7).await.unwrap();
         assert_eq!(addrs, ["10.1.2.3:7".parse().unwrap(), "[fd00::1]:7".parse().unwrap()]);
-        let error = resolution.host("other", 7).await.unwrap_err();
+        let error = resolution.resolve_host("other", 7).await.unwrap_err();
         assert!(error.to_string().contains("no DNS server is known"), "{error}");
-        assert!(!resolution.host("localhost", 7).await.unwrap().is_empty());
+        assert!(!resolution.resolve_host("localhost", 7).await.unwrap().is_empty());
     }
 }

@@ -30,83 +30,117 @@ const NO_SERVER: &str = "no DNS server is configured or reachable";
 
 /// A DNS server, with its own sockets.
 struct Server {
-    dns: TokioResolver,
+    resolver: TokioResolver,
     /// True if a query to this DNS server has timed out during the current lookup. If so, later queries try
     /// this server last.
-    timed_out: AtomicBool,
+    has_timed_out: AtomicBool,
 }
 
-pub(super) struct Servers(Vec<Server>);
+/// The DNS servers of one lookup, in their configured order.
+pub(super) struct Servers {
+    servers: Vec<Server>,
+}
 
-type QueryFuture<'a> = Pin<Box<dyn Future<Output = io::Result<Vec<RData>>> + Send + 'a>>;
+type Response = io::Result<Vec<RData>>;
+
+/// The future is boxed because [`query_in_order`] is recursive.
+type QueryFuture<'a> = Pin<Box<dyn Future<Output = Response> + Send + 'a>>;
 
 impl Servers {
     pub(super) fn new(config: &ResolverConfig, options: &ResolverOpts) -> io::Result<Self> {
-        let server = |server: &NameServerConfig| {
-            // Use one hickory resolver per server. Given several servers, hickory queries two concurrently
-            // and accepts the first NXDOMAIN.
-            let alone = ResolverConfig::from_name_servers(vec![server.clone()]);
-            let mut builder = TokioResolver::builder_with_config(alone, TokioRuntimeProvider::default());
-            *builder.options_mut() = options.clone();
-            Ok(Server { dns: builder.build().map_err(to_io_error)?, timed_out: AtomicBool::new(false) })
-        };
-        config.name_servers.iter().map(server).collect::<io::Result<_>>().map(Self)
+        let mut servers = Vec::new();
+        for server_config in &config.name_servers {
+            servers.push(Server::new(server_config, options)?);
+        }
+        Ok(Self { servers })
     }
 
     /// Returns the records of a fully qualified name.
-    pub(super) async fn records(&self, name: &Name, kind: RecordType) -> io::Result<Vec<RData>> {
-        let mut servers: Vec<_> = self.0.iter().collect();
-        sort_by_key(&mut servers, |server| server.timed_out.load(Relaxed));
-        ask(&servers, name, kind).await
+    pub(super) async fn records(&self, name: &Name, kind: RecordType) -> Response {
+        let mut servers: Vec<_> = self.servers.iter().collect();
+        sort_by_key(&mut servers, |server| server.has_timed_out.load(Relaxed));
+        query_in_order(&servers, name, kind).await
     }
 }
 
 /// Queries the first server, and falls back to the remaining servers if it fails or is slow to respond.
-fn ask<'a>(servers: &'a [&'a Server], name: &'a Name, kind: RecordType) -> QueryFuture<'a> {
+fn query_in_order<'a>(servers: &'a [&'a Server], name: &'a Name, kind: RecordType) -> QueryFuture<'a> {
     Box::pin(async move {
-        let Some((first, others)) = servers.split_first() else {
+        let Some((first, fallbacks)) = servers.split_first() else {
             return Err(io::Error::other(NO_SERVER));
         };
-        let mut answer = pin!(first.records(name, kind));
-        if others.is_empty() {
-            return answer.await;
+        let mut first_query = pin!(first.records(name, kind));
+        if fallbacks.is_empty() {
+            return first_query.await;
         }
-        match timeout(FALLBACK_DELAY, &mut answer).await {
-            Ok(Err(failure)) if !is_not_found(&failure) => return ask(others, name, kind).await,
-            Ok(answer) => return answer,
-            Err(_) => {}
-        }
-        let mut rest = ask(others, name, kind);
-        let error = tokio::select! {
-            biased;
-            answer = &mut answer => match answer {
-                Err(failure) if !is_not_found(&failure) => return rest.await,
-                answer => return answer,
-            },
-            found = &mut rest => match found {
-                Ok(records) => return Ok(records),
-                Err(error) => error,
-            },
-        };
-        if !is_not_found(&error) {
-            return answer.await;
-        }
-        match timeout(NOT_FOUND_GRACE_PERIOD, answer).await {
-            Ok(Ok(records)) => Ok(records),
-            Ok(Err(_)) => Err(error),
-            Err(_) => {
-                first.timed_out.store(true, Relaxed);
-                Err(error)
+
+        match timeout(FALLBACK_DELAY, &mut first_query).await {
+            Ok(response) if is_conclusive(&response) => response,
+            Ok(_failure) => query_in_order(fallbacks, name, kind).await,
+            Err(_elapsed) => {
+                let fallback_query = query_in_order(fallbacks, name, kind);
+                race_with_fallbacks(first, first_query, fallback_query).await
             }
         }
     })
 }
 
+/// Waits for a slow server and for its fallback servers concurrently.
+async fn race_with_fallbacks(
+    slow_server: &Server,
+    mut slow_query: impl Future<Output = Response> + Unpin,
+    mut fallback_query: QueryFuture<'_>,
+) -> Response {
+    let fallback_error = tokio::select! {
+        biased;
+        response = &mut slow_query => {
+            return if is_conclusive(&response) { response } else { fallback_query.await };
+        }
+        response = &mut fallback_query => match response {
+            Ok(records) => return Ok(records),
+            Err(error) => error,
+        },
+    };
+
+    // If the fallback servers have failed, only the slow server can still respond.
+    if !is_not_found(&fallback_error) {
+        return slow_query.await;
+    }
+
+    match timeout(NOT_FOUND_GRACE_PERIOD, slow_query).await {
+        Ok(Ok(records)) => Ok(records),
+        Ok(Err(_)) => Err(fallback_error),
+        Err(_elapsed) => {
+            slow_server.has_timed_out.store(true, Relaxed);
+            Err(fallback_error)
+        }
+    }
+}
+
 impl Server {
-    async fn records(&self, name: &Name, kind: RecordType) -> io::Result<Vec<RData>> {
-        let lookup = self.dns.lookup(name.clone(), kind).await.map_err(to_io_error)?;
+    fn new(config: &NameServerConfig, options: &ResolverOpts) -> io::Result<Self> {
+        // Use one hickory resolver per server. Given several servers, hickory queries two concurrently
+        // and accepts the first NXDOMAIN.
+        let single_server = ResolverConfig::from_name_servers(vec![config.clone()]);
+        let mut builder = TokioResolver::builder_with_config(single_server, TokioRuntimeProvider::default());
+        *builder.options_mut() = options.clone();
+
+        let resolver = builder.build().map_err(to_io_error)?;
+        Ok(Self { resolver, has_timed_out: AtomicBool::new(false) })
+    }
+
+    async fn records(&self, name: &Name, kind: RecordType) -> Response {
+        let lookup = self.resolver.lookup(name.clone(), kind).await.map_err(to_io_error)?;
         let records: Vec<RData> = lookup.answers().iter().map(|record| record.data.clone()).collect();
         if records.is_empty() { Err(no_address()) } else { Ok(records) }
+    }
+}
+
+/// Returns true if a server has returned records, or has responded that there are none.
+fn is_conclusive(response: &Response) -> bool {
+    match response {
+        Ok(_) => true,
+        Err(error) => is_not_found(error),
     }
 }
 

@@ -14,6 +14,7 @@ use memberlist_protocol::internal::lock;
 /// The timeout after which a DNS query is retried.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The settings that a lookup uses.
 #[derive(Default)]
 pub(super) struct Setup {
     pub(super) config: ResolverConfig,
@@ -26,10 +27,12 @@ pub(super) struct Setup {
 
 impl Setup {
     /// Reads the system's configuration files. This function blocks.
-    pub(super) fn read(hosts: &Mutex<HostsFile>) -> Self {
-        let hosts = lock(hosts).read();
+    pub(super) fn read(hosts_file: &Mutex<HostsFile>) -> Self {
+        let hosts = lock(hosts_file).read();
         match read_system_conf() {
-            Ok((config, system)) => Self { config, options: options(system), hosts, config_error: None },
+            Ok((config, options)) => {
+                Self { config, options: adjust_options(options), hosts, config_error: None }
+            }
             // The hosts file may be enough.
             Err(error) => Self { hosts, config_error: Some(error.to_string()), ..Self::default() },
         }
@@ -42,27 +45,46 @@ impl Setup {
         if name.is_fqdn() {
             return Ok(vec![name]);
         }
+
+        let mut names = self.with_search_domains(&name);
+        let tries_plain_name_first =
+            usize::from(name.num_labels()) > self.options.ndots || name.is_localhost();
+        let mut plain_name = name;
+        plain_name.set_fqdn(true);
+
+        names.retain(|name| *name != plain_name);
+        if tries_plain_name_first {
+            names.insert(0, plain_name);
+        } else {
+            names.push(plain_name);
+        }
+        Ok(names)
+    }
+
+    /// Returns `name` with each search domain appended, without duplicates.
+    fn with_search_domains(&self, name: &Name) -> Vec<Name> {
         // The host's own domain is searched only if there are no search domains.
-        let own = if self.config.search.is_empty() { self.config.domain.as_slice() } else { &[] };
-        let mut names: Vec<Name> = Vec::new();
-        for domain in self.config.search.iter().chain(own) {
+        let domains = if self.config.search.is_empty() {
+            self.config.domain.as_slice()
+        } else {
+            self.config.search.as_slice()
+        };
+
+        let mut names = Vec::new();
+        for domain in domains {
             // Skip names that exceed the length limit once the domain is appended.
-            if let Ok(long) = name.clone().append_domain(domain)
-                && !names.contains(&long)
+            if let Ok(full_name) = name.clone().append_domain(domain)
+                && !names.contains(&full_name)
             {
-                names.push(long);
+                names.push(full_name);
             }
         }
-        let first = usize::from(name.num_labels()) > self.options.ndots || name.is_localhost();
-        let mut plain = name;
-        plain.set_fqdn(true);
-        names.retain(|long| *long != plain);
-        names.insert(if first { 0 } else { names.len() }, plain);
-        Ok(names)
+        names
     }
 }
 
-pub(super) fn options(mut options: ResolverOpts) -> ResolverOpts {
+/// Overrides the options that do not suit a node.
+pub(super) fn adjust_options(mut options: ResolverOpts) -> ResolverOpts {
     options.cache_size = 0;
     options.timeout = options.timeout.min(QUERY_TIMEOUT);
     // Otherwise hickory would read the hosts file for each lookup, on the node's thread.
@@ -74,29 +96,38 @@ pub(super) fn options(mut options: ResolverOpts) -> ResolverOpts {
 /// thousand lines.
 pub(super) struct HostsFile {
     path: PathBuf,
-    read: Option<(Stamp, Arc<Hosts>)>,
+    cached: Option<(FileStamp, Arc<Hosts>)>,
 }
 
 /// The metadata of the hosts file that is compared to detect whether the file has changed.
 #[derive(PartialEq, Eq)]
-struct Stamp {
+struct FileStamp {
     len: u64,
     modified: Option<SystemTime>,
-    /// The file's inode number and ctime (seconds and nanoseconds). These values change when the file is
-    /// replaced, even if the new file has the same modification time.
+    /// The inode number and the ctime change when the file is replaced, even if the new file has the same modification
+    /// time.
     #[cfg(unix)]
-    inode: (u64, i64, i64),
+    inode: u64,
+    #[cfg(unix)]
+    ctime_secs: i64,
+    #[cfg(unix)]
+    ctime_nanos: i64,
 }
 
-impl Stamp {
-    fn of(file: &fs::Metadata) -> Self {
+impl FileStamp {
+    fn of(metadata: &fs::Metadata) -> Self {
         #[cfg(unix)]
         use std::os::unix::fs::MetadataExt;
+
         Self {
-            len: file.len(),
-            modified: file.modified().ok(),
+            len: metadata.len(),
+            modified: metadata.modified().ok(),
             #[cfg(unix)]
-            inode: (file.ino(), file.ctime(), file.ctime_nsec()),
+            inode: metadata.ino(),
+            #[cfg(unix)]
+            ctime_secs: metadata.ctime(),
+            #[cfg(unix)]
+            ctime_nanos: metadata.ctime_nsec(),
         }
     }
 }
@@ -104,35 +135,43 @@ impl Stamp {
 impl Default for HostsFile {
     /// Uses the system's hosts file.
     fn default() -> Self {
-        let path = match std::env::var_os("SystemRoot").filter(|_| cfg!(windows)) {
-            Some(root) => PathBuf::from(root).join(r"System32\drivers\etc\hosts"),
-            None => "/etc/hosts".into(),
+        let path = match std::env::var_os("SystemRoot") {
+            Some(root) if cfg!(windows) => PathBuf::from(root).join(r"System32\drivers\etc\hosts"),
+            _ => "/etc/hosts".into(),
         };
-        Self { path, read: None }
+        Self { path, cached: None }
     }
 }
 
 impl HostsFile {
     /// Returns the current entries of the hosts file. The result is empty if the file cannot be read.
     fn read(&mut self) -> Arc<Hosts> {
-        // Get the metadata first, so that the next call detects a change made during the read.
-        let Ok(stamp) = fs::metadata(&self.path).map(|file| Stamp::of(&file)) else {
-            self.read = None;
+        let Ok(hosts) = self.try_read() else {
+            self.cached = None;
             return Arc::default();
         };
-        if let Some((_, hosts)) = self.read.as_ref().filter(|(last, _)| *last == stamp) {
-            return hosts.clone();
-        }
-        let mut hosts = Hosts::default();
-        // Decode lossily, because the parser would reject the whole file if a comment were not UTF-8.
-        let text = fs::read(&self.path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        if text.and_then(|text| hosts.read_hosts_conf(text.as_bytes())).is_err() {
-            self.read = None;
-            return Arc::default();
-        }
-        let hosts = Arc::new(hosts);
-        self.read = Some((stamp, hosts.clone()));
         hosts
+    }
+
+    fn try_read(&mut self) -> io::Result<Arc<Hosts>> {
+        // Get the metadata first, so that the next call detects a change made during the read.
+        let metadata = fs::metadata(&self.path)?;
+        let stamp = FileStamp::of(&metadata);
+        if let Some((cached_stamp, hosts)) = &self.cached
+            && *cached_stamp == stamp
+        {
+            return Ok(hosts.clone());
+        }
+
+        // Decode lossily, because the parser would reject the whole file if a comment were not UTF-8.
+        let bytes = fs::read(&self.path)?;
+        let text = String::from_utf8_lossy(&bytes);
+        let mut hosts = Hosts::default();
+        hosts.read_hosts_conf(text.as_bytes())?;
+
+        let hosts = Arc::new(hosts);
+        self.cached = Some((stamp, hosts.clone()));
+        Ok(hosts)
     }
 }
 
@@ -183,7 +222,7 @@ mod tests {
     #[test]
     fn hosts_file_is_read_again_only_after_a_change() {
         let path = std::env::temp_dir().join(format!("memberlist-hosts-{}", std::process::id()));
-        let mut file = HostsFile { path: path.clone(), read: None };
+        let mut file = HostsFile { path: path.clone(), cached: None };
         let knows = |hosts: &Hosts, name: &str| {
             let query = Query::query(Name::from_ascii(name).unwrap(), RecordType::A);
             hosts.lookup_static_host(&query).is_some()
