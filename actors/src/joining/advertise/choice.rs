@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use memberlist_protocol::config::Config;
 use memberlist_protocol::internal::sort_by_key;
 
-use super::{AddressKind, is_routable, kind};
+use super::{AddressKind, classify, is_covered_by_wildcard, is_routable};
 use crate::network::{Host, Interface};
 
 /// How suitable an address is for advertising to peers. More suitable addresses sort first.
@@ -36,19 +36,19 @@ impl AddressRank {
 
 impl fmt::Display for AddressRank {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Peer(peer) => return write!(f, "it has the route to the peer {peer}"),
-            Self::Allowed => "its address is in cidrs_allowed",
-            Self::Routed => "it has the default route",
-            Self::Private => "it has a private address and no interface has the default route",
-            Self::Down => "it is down and no suitable interface is up",
-            Self::Bridge => "it is a container bridge and no other interface is suitable",
-        })
+        match self {
+            Self::Peer(peer) => write!(f, "it has the route to the peer {peer}"),
+            Self::Routed => f.write_str("it has the default route"),
+            Self::Private => f.write_str("it has a private address and no interface has the default route"),
+            Self::Allowed => f.write_str("its address is in cidrs_allowed"),
+            Self::Down => f.write_str("it is down and no suitable interface is up"),
+            Self::Bridge => f.write_str("it is a container bridge and no other interface is suitable"),
+        }
     }
 }
 
 /// Name prefixes of the interfaces that containers and virtual machines use.
-const BRIDGES: [&str; 20] = [
+const BRIDGE_PREFIXES: [&str; 20] = [
     "cali",
     "cbr",
     "cilium",
@@ -71,11 +71,15 @@ const BRIDGES: [&str; 20] = [
     "weave",
 ];
 
-fn is_bridge(name: &str) -> bool {
-    // Docker names its networks `br-` plus twelve hexadecimal digits. Any other `br-` interface may be a LAN
-    // bridge.
-    let docker = |id: &str| id.len() == 12 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    BRIDGES.iter().any(|bridge| name.starts_with(bridge)) || name.strip_prefix("br-").is_some_and(docker)
+fn is_bridge(interface_name: &str) -> bool {
+    BRIDGE_PREFIXES.iter().any(|prefix| interface_name.starts_with(prefix))
+        || is_docker_network(interface_name)
+}
+
+/// Docker names its networks `br-` plus twelve hexadecimal digits. Any other `br-` interface may be a LAN bridge.
+fn is_docker_network(interface_name: &str) -> bool {
+    let Some(id) = interface_name.strip_prefix("br-") else { return false };
+    id.len() == 12 && id.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// The address that the node automatically chose to advertise, and the reason for the choice.
@@ -83,8 +87,9 @@ fn is_bridge(name: &str) -> bool {
 pub(crate) struct AddressChoice {
     pub(super) ip: IpAddr,
     rank: AddressRank,
-    interface: Option<String>,
-    others: Vec<String>,
+    interface_name: Option<String>,
+    /// Descriptions of the host's other addresses, for the log.
+    alternatives: Vec<String>,
 }
 
 /// Maximum number of alternative addresses that are listed when the node logs its choice of advertised
@@ -97,96 +102,139 @@ impl AddressChoice {
     ///
     /// The first choice is the source address of the default route. The second choice is the first private
     /// address on an interface that is up. IPv4 is preferred to IPv6.
-    pub(super) fn of(bind: IpAddr, host: &Host) -> Option<Self> {
-        let mut all = candidates(bind, host);
-        sort_by_key(&mut all, |(ip, rank, _)| (*rank, ip.is_ipv6()));
-        let mut all = all.into_iter();
-        let (ip, rank, on) = all.next()?;
-        let others = all.filter(|(other, ..)| *other != ip).take(MAX_LOGGED_ALTERNATIVES);
-        let others = others.map(|(ip, _, on)| match on {
-            Some(on) if on.up => format!("{} {ip}", on.name),
-            Some(on) => format!("{} {ip} (down)", on.name),
-            None => ip.to_string(),
-        });
-        Some(Self { ip, rank, interface: on.map(|on| on.name.clone()), others: others.collect() })
+    pub(super) fn best(bind: IpAddr, host: &Host) -> Option<Self> {
+        let mut candidates = candidates(bind, host);
+        sort_by_key(&mut candidates, |candidate| (candidate.rank, candidate.ip.is_ipv6()));
+        let (best, others) = candidates.split_first()?;
+
+        let alternatives = others
+            .iter()
+            .filter(|other| other.ip != best.ip)
+            .take(MAX_LOGGED_ALTERNATIVES)
+            .map(Candidate::describe)
+            .collect();
+        let interface_name = best.interface.map(|interface| interface.name.clone());
+        Some(Self { ip: best.ip, rank: best.rank, interface_name, alternatives })
     }
 
-    /// Like [`of`](Self::of), but prefers an address inside `cidrs_allowed`.
+    /// Like [`best`](Self::best), but prefers an address inside `cidrs_allowed`.
     pub(super) fn at_start(bind: IpAddr, host: &Host, config: &Config) -> Option<Self> {
-        let best = Self::of(bind, host);
+        let best = Self::best(bind, host);
         if config.cidrs_allowed.is_none() || best.as_ref().is_some_and(|best| config.allows(best.ip)) {
             return best;
         }
-        let host = allowed(host.clone(), config);
-        let public = || {
-            let fits = |ip: IpAddr| is_routable(ip) && (bind.is_ipv6() || ip.is_ipv4());
-            let on = host.interfaces.iter().find(|one| one.up && fits(one.ip.to_canonical()))?;
-            Some(Self::on(on.ip.to_canonical(), AddressRank::Allowed, &host))
-        };
-        let inside = Self::of(bind, &host).or_else(public);
-        inside.map(|inside| Self { rank: inside.rank.max(AddressRank::Allowed), ..inside }).or(best)
+
+        let allowed_host = keep_allowed(host.clone(), config);
+        let best_allowed =
+            Self::best(bind, &allowed_host).or_else(|| Self::first_routable(bind, &allowed_host));
+        let Some(mut choice) = best_allowed else { return best };
+        choice.rank = choice.rank.max(AddressRank::Allowed);
+        Some(choice)
     }
 
-    fn on(ip: IpAddr, rank: AddressRank, host: &Host) -> Self {
-        let on = host.interfaces.iter().find(|one| one.ip.to_canonical() == ip);
-        Self { ip, rank, interface: on.map(|on| on.name.clone()), others: Vec::new() }
+    /// Returns the first routable address on an interface that is up. Unlike [`best`](Self::best), this function
+    /// accepts a public address that does not have the default route.
+    fn first_routable(bind: IpAddr, host: &Host) -> Option<Self> {
+        let ip = host
+            .interfaces
+            .iter()
+            .filter(|interface| interface.up)
+            .map(|interface| interface.ip.to_canonical())
+            .find(|ip| is_routable(*ip) && is_covered_by_wildcard(*ip, bind))?;
+        Some(Self::new(ip, AddressRank::Allowed, host))
+    }
+
+    fn new(ip: IpAddr, rank: AddressRank, host: &Host) -> Self {
+        let interface_name = interface_with(ip, host).map(|interface| interface.name.clone());
+        Self { ip, rank, interface_name, alternatives: Vec::new() }
     }
 
     /// Returns the choice of `ip`, which is the source address of the route to `peer`. Returns `None` if `ip`
     /// belongs to a container bridge, because local containers also reach the host's other addresses.
-    pub(super) fn towards(&self, peer: IpAddr, ip: IpAddr, host: impl FnOnce() -> Host) -> Option<Self> {
+    pub(super) fn towards(
+        &self,
+        peer: IpAddr,
+        ip: IpAddr,
+        query_host: impl FnOnce() -> Host,
+    ) -> Option<Self> {
         if ip == self.ip && matches!(self.rank, AddressRank::Routed | AddressRank::Peer(_)) {
             return Some(self.clone());
         }
-        let host = host();
-        let choice = Self::on(ip, AddressRank::Peer(peer), &host);
-        (!choice.interface.as_deref().is_some_and(is_bridge)).then_some(choice)
+
+        let choice = Self::new(ip, AddressRank::Peer(peer), &query_host());
+        let is_on_bridge = choice.interface_name.as_deref().is_some_and(is_bridge);
+        if is_on_bridge { None } else { Some(choice) }
     }
 
     /// Returns the address to switch to, if the host's addresses have changed since this choice was made.
-    /// `source` looks up the source address of a route.
+    /// `route_source` looks up the source address of the route to a peer.
     pub(super) fn next(
         &mut self,
         bind: IpAddr,
         host: &Host,
-        source: impl FnOnce(IpAddr) -> Option<IpAddr>,
+        route_source: impl FnOnce(IpAddr) -> Option<IpAddr>,
     ) -> Option<Self> {
-        let AddressRank::Peer(peer) = self.rank else { return self.better(bind, host) };
-        let usable = host.interfaces.iter().filter(|one| one.up).map(|one| (one.ip.to_canonical(), one));
-        let mut usable = usable.filter(|(ip, _)| is_routable(*ip) && ip.is_ipv4() == self.ip.is_ipv4());
-        if usable.clone().any(|(ip, _)| ip == self.ip) {
-            return None;
+        match self.rank {
+            AddressRank::Peer(peer) => self.replacement(peer, host, route_source),
+            _ => self.better(bind, host),
         }
-        let is_same_interface = |one: &Interface| self.interface.as_ref() == Some(&one.name);
-        // While a private interface is down, the route to the peer falls back to the default route, over
-        // which peers cannot reach this node.
-        let source = source(peer);
-        let routed = usable.clone().find(|(ip, one)| {
-            Some(*ip) == source && (is_same_interface(one) || !host.routed.contains(&one.ip))
-        });
-        let (ip, _) = routed.or_else(|| usable.find(|(_, one)| is_same_interface(one)))?;
-        Some(Self::on(ip, self.rank, host))
     }
 
-    /// Returns a better address, for a choice that does not follow the route to a peer.
+    /// Returns a replacement for a choice that follows the route to `peer`, if the host has lost the chosen address.
+    fn replacement(
+        &self,
+        peer: IpAddr,
+        host: &Host,
+        route_source: impl FnOnce(IpAddr) -> Option<IpAddr>,
+    ) -> Option<Self> {
+        let mut usable_interfaces = host.interfaces.iter().filter(|interface| {
+            let ip = interface.ip.to_canonical();
+            interface.up && is_routable(ip) && ip.is_ipv4() == self.ip.is_ipv4()
+        });
+        let is_still_usable =
+            usable_interfaces.clone().any(|interface| interface.ip.to_canonical() == self.ip);
+        if is_still_usable {
+            return None;
+        }
+
+        // While a private interface is down, the route to the peer falls back to the default route, over
+        // which peers cannot reach this node.
+        let source = route_source(peer);
+        let is_same_interface = |interface: &Interface| self.interface_name.as_ref() == Some(&interface.name);
+        let interface_to_peer = usable_interfaces.clone().find(|interface| {
+            let is_fallback = host.routed.contains(&interface.ip) && !is_same_interface(interface);
+            source == Some(interface.ip.to_canonical()) && !is_fallback
+        });
+
+        let interface =
+            interface_to_peer.or_else(|| usable_interfaces.find(|interface| is_same_interface(interface)))?;
+        Some(Self::new(interface.ip.to_canonical(), self.rank, host))
+    }
+
+    /// Returns a better address, for a choice that does not follow the route to a peer. If the chosen address is still
+    /// the best, its rank may improve.
     fn better(&mut self, bind: IpAddr, host: &Host) -> Option<Self> {
-        let best = Self::of(bind, host).filter(|best| best.rank.is_good())?;
+        let best = Self::best(bind, host).filter(|best| best.rank.is_good())?;
         if best.ip == self.ip {
             self.rank = self.rank.min(best.rank);
             return None;
         }
-        let works = host.interfaces.iter().any(|one| one.up && one.ip.to_canonical() == self.ip);
-        let now = if works && self.rank == AddressRank::Routed {
-            // The current address stays reachable if a tunnel temporarily takes over the default route.
-            Some(AddressRank::Routed)
-        } else {
-            candidates(bind, host)
-                .into_iter()
-                .filter(|(ip, ..)| *ip == self.ip)
-                .map(|(_, rank, _)| rank)
-                .min()
-        };
-        now.is_none_or(|now| best.rank < now).then_some(best)
+
+        let is_better = self.current_rank(bind, host).is_none_or(|current_rank| best.rank < current_rank);
+        is_better.then_some(best)
+    }
+
+    /// Returns the rank that the chosen address has now, or `None` if the address is no longer a candidate.
+    fn current_rank(&self, bind: IpAddr, host: &Host) -> Option<AddressRank> {
+        // The current address stays reachable if a tunnel temporarily takes over the default route.
+        let is_up =
+            host.interfaces.iter().any(|interface| interface.up && interface.ip.to_canonical() == self.ip);
+        if is_up && self.rank == AddressRank::Routed {
+            return Some(AddressRank::Routed);
+        }
+
+        let candidates = candidates(bind, host);
+        candidates.iter().filter(|candidate| candidate.ip == self.ip).map(|candidate| candidate.rank).min()
     }
 
     /// Returns a warning if peers are unlikely to reach this address.
@@ -209,37 +257,76 @@ impl AddressChoice {
 /// 172.17.0.1, eth1 10.1.0.5 (down)`.
 impl fmt::Display for AddressChoice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, because {}", self.interface.as_deref().unwrap_or("an unknown interface"), self.rank)?;
-        if self.others.is_empty() { Ok(()) } else { write!(f, "; alternatives: {}", self.others.join(", ")) }
+        let interface = self.interface_name.as_deref().unwrap_or("an unknown interface");
+        write!(f, "{interface}, because {}", self.rank)?;
+        if !self.alternatives.is_empty() {
+            write!(f, "; alternatives: {}", self.alternatives.join(", "))?;
+        }
+        Ok(())
     }
 }
 
 /// Removes the addresses outside `cidrs_allowed` from `host`.
-pub(super) fn allowed(mut host: Host, config: &Config) -> Host {
+pub(super) fn keep_allowed(mut host: Host, config: &Config) -> Host {
     host.routed.retain(|ip| config.allows(*ip));
-    host.interfaces.retain(|one| config.allows(one.ip));
+    host.interfaces.retain(|interface| config.allows(interface.ip));
     host
 }
 
-/// Returns the host's addresses that peers might be able to reach, each with its rank and network interface.
-fn candidates(bind: IpAddr, host: &Host) -> Vec<(IpAddr, AddressRank, Option<&Interface>)> {
-    let fits = |ip: &IpAddr| bind.is_ipv6() || ip.is_ipv4();
-    let routed = host.routed.iter().map(|ip| ip.to_canonical()).filter(fits);
-    let routed = routed.filter(|ip| is_routable(*ip)).map(|ip| {
-        let on = host.interfaces.iter().find(|one| one.ip.to_canonical() == ip);
-        // The default route may still point to an unplugged interface.
-        (ip, if on.is_none_or(|on| on.up) { AddressRank::Routed } else { AddressRank::Down }, on)
-    });
-    let private = host.interfaces.iter().map(|one| (one.ip.to_canonical(), one));
-    let private = private.filter(|(ip, _)| fits(ip) && kind(*ip) == AddressKind::Private).map(|(ip, one)| {
-        let rank = match one {
-            one if is_bridge(&one.name) => AddressRank::Bridge,
-            one if one.up => AddressRank::Private,
-            _ => AddressRank::Down,
-        };
-        (ip, rank, Some(one))
-    });
-    routed.chain(private).collect()
+/// An address of the host that peers might be able to reach.
+struct Candidate<'a> {
+    ip: IpAddr,
+    rank: AddressRank,
+    interface: Option<&'a Interface>,
+}
+
+impl Candidate<'_> {
+    fn describe(&self) -> String {
+        let ip = self.ip;
+        match self.interface {
+            Some(interface) if interface.up => format!("{} {ip}", interface.name),
+            Some(interface) => format!("{} {ip} (down)", interface.name),
+            None => ip.to_string(),
+        }
+    }
+}
+
+/// Returns the source addresses of the default routes, followed by the private addresses. An address may be both.
+fn candidates(bind: IpAddr, host: &Host) -> Vec<Candidate<'_>> {
+    let mut candidates = Vec::new();
+    for ip in &host.routed {
+        let ip = ip.to_canonical();
+        if is_covered_by_wildcard(ip, bind) && is_routable(ip) {
+            let interface = interface_with(ip, host);
+            // The default route may still point to an unplugged interface.
+            let is_up = interface.is_none_or(|interface| interface.up);
+            let rank = if is_up { AddressRank::Routed } else { AddressRank::Down };
+            candidates.push(Candidate { ip, rank, interface });
+        }
+    }
+
+    for interface in &host.interfaces {
+        let ip = interface.ip.to_canonical();
+        if is_covered_by_wildcard(ip, bind) && classify(ip) == AddressKind::Private {
+            let rank = rank_of_private_address(interface);
+            candidates.push(Candidate { ip, rank, interface: Some(interface) });
+        }
+    }
+    candidates
+}
+
+fn rank_of_private_address(interface: &Interface) -> AddressRank {
+    if is_bridge(&interface.name) {
+        AddressRank::Bridge
+    } else if interface.up {
+        AddressRank::Private
+    } else {
+        AddressRank::Down
+    }
+}
+
+fn interface_with(ip: IpAddr, host: &Host) -> Option<&Interface> {
+    host.interfaces.iter().find(|interface| interface.ip.to_canonical() == ip)
 }
 
 #[cfg(test)]
@@ -255,7 +342,8 @@ mod tests {
     fn host(routed: &[&str], interfaces: &[&str]) -> Host {
         let interface = |text: &&str| {
             let mut words = text.split(' ');
-            let (name, ip) = (words.next().unwrap().to_owned(), ip(words.next().unwrap()));
+            let name = words.next().unwrap().to_owned();
+            let ip = ip(words.next().unwrap());
             Interface { name, ip, up: words.next().is_none() }
         };
         Host {
@@ -265,7 +353,7 @@ mod tests {
     }
 
     fn chosen(host: &Host) -> AddressChoice {
-        AddressChoice::of(ip("::"), host).unwrap()
+        AddressChoice::best(ip("::"), host).unwrap()
     }
 
     #[test]
@@ -303,7 +391,7 @@ mod tests {
             ("0.0.0.0", Host::default(), None),
         ];
         for (bind, host, expected) in cases {
-            let chosen = AddressChoice::of(bind.parse().unwrap(), &host).map(|choice| choice.ip);
+            let chosen = AddressChoice::best(bind.parse().unwrap(), &host).map(|choice| choice.ip);
             assert_eq!(chosen, expected.map(|ip| ip.parse().unwrap()), "{bind} {host:?}");
         }
     }
@@ -317,10 +405,18 @@ mod tests {
             let alone = chosen(&host(&[], &[&bridge]));
             assert!(alone.ip == ip("172.17.0.1") && alone.warning().is_some(), "{bridge}");
         }
+    }
+
+    #[test]
+    fn address_choice_does_not_mistake_a_lan_bridge_for_a_container_bridge() {
         // LAN bridges, as found on a router or on a host with bridged virtual machines.
         for lan in ["br-lan 192.168.1.1", "br0 192.168.1.1"] {
             assert_eq!(chosen(&host(&[], &["docker0 172.17.0.1", lan])).ip, ip("192.168.1.1"));
         }
+    }
+
+    #[test]
+    fn address_choice_avoids_a_default_route_whose_interface_is_down() {
         // The route through an unplugged interface usually remains.
         let cables = host(&["10.1.0.5"], &["eth0 10.1.0.5 down", "eth1 10.2.0.5"]);
         assert_eq!(chosen(&cables).ip, ip("10.2.0.5"));
@@ -342,10 +438,12 @@ mod tests {
 
     #[test]
     fn address_choice_changes_only_to_a_better_address() {
-        let (early, late) = (["docker0 172.17.0.1"], ["docker0 172.17.0.1", "eth0 10.0.0.7"]);
+        let early = ["docker0 172.17.0.1"];
+        let late = ["docker0 172.17.0.1", "eth0 10.0.0.7"];
         let better =
             |was: &Host, is: &Host| chosen(was).better(ip("::"), is).map(|choice| choice.ip.to_string());
-        let (dhcp, other) = (host(&["10.0.0.7"], &late), host(&["10.0.0.8"], &["eth0 10.0.0.8"]));
+        let dhcp = host(&["10.0.0.7"], &late);
+        let other = host(&["10.0.0.8"], &["eth0 10.0.0.8"]);
         let unplugged = host(&["10.0.0.7"], &["eth0 10.0.0.7 down", "eth1 10.1.0.5"]);
         let tunnel = host(&["10.9.0.2"], &["eth0 10.0.0.7", "tun0 10.9.0.2"]);
         let before_the_route = host(&[], &["eth1 10.1.0.5"]);

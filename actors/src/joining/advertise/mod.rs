@@ -3,7 +3,7 @@
 //! The node advertises the configured address, or otherwise the bind address. A node that is bound to a
 //! wildcard address chooses among the addresses of its host, and then follows the [`route`] to its first peer.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use memberlist_protocol::config::{Config, ConfigError};
@@ -18,26 +18,40 @@ mod watch;
 use choice::AddressChoice;
 pub(crate) use watch::watch;
 
-const fn v4(a: u8, b: u8, c: u8, prefix: u8) -> Ipv4Net {
-    Ipv4Net::new_assert(std::net::Ipv4Addr::new(a, b, c, 0), prefix)
-}
-
-const fn v6(a: u16, b: u16, prefix: u8) -> Ipv6Net {
-    Ipv6Net::new_assert(Ipv6Addr::new(a, b, 0, 0, 0, 0, 0, 0), prefix)
-}
-
 /// Addresses for private use (RFC 6890, sections 2.2.2 and 2.2.3).
-const PRIVATE_V4: [Ipv4Net; 4] =
-    [v4(10, 0, 0, 8), v4(172, 16, 0, 12), v4(192, 168, 0, 16), v4(100, 64, 0, 10)];
-const PRIVATE_V6: [Ipv6Net; 1] = [v6(0xfc00, 0, 7)];
+const PRIVATE_V4: [Ipv4Net; 4] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8),
+    Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 12),
+    Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 0, 0), 16),
+    Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10),
+];
+const PRIVATE_V6: [Ipv6Net; 1] = [Ipv6Net::new_assert(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0), 7)];
 
 /// Addresses reserved for documentation, which are not routed (RFC 6890, RFC 9637).
-const DOCUMENTATION_V4: [Ipv4Net; 3] = [v4(192, 0, 2, 24), v4(198, 51, 100, 24), v4(203, 0, 113, 24)];
-const DOCUMENTATION_V6: [Ipv6Net; 2] = [v6(0x2001, 0xdb8, 32), v6(0x3fff, 0, 20)];
+const DOCUMENTATION_V4: [Ipv4Net; 3] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(192, 0, 2, 0), 24),
+    Ipv4Net::new_assert(Ipv4Addr::new(198, 51, 100, 0), 24),
+    Ipv4Net::new_assert(Ipv4Addr::new(203, 0, 113, 0), 24),
+];
+const DOCUMENTATION_V6: [Ipv6Net; 2] = [
+    Ipv6Net::new_assert(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0), 32),
+    Ipv6Net::new_assert(Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 0), 20),
+];
 
 /// Addresses that never identify a reachable host (RFC 6890), and multicast groups (RFC 5771, RFC 4291).
-const UNREACHABLE_V4: [Ipv4Net; 4] = [v4(0, 0, 0, 8), v4(192, 0, 0, 24), v4(224, 0, 0, 4), v4(240, 0, 0, 4)];
-const UNREACHABLE_V6: [Ipv6Net; 2] = [v6(0xff00, 0, 8), v6(0x100, 0, 64)];
+const UNREACHABLE_V4: [Ipv4Net; 4] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(0, 0, 0, 0), 8),
+    Ipv4Net::new_assert(Ipv4Addr::new(192, 0, 0, 0), 24),
+    Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4),
+    Ipv4Net::new_assert(Ipv4Addr::new(240, 0, 0, 0), 4),
+];
+const UNREACHABLE_V6: [Ipv6Net; 2] = [
+    Ipv6Net::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0), 8),
+    Ipv6Net::new_assert(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0), 64),
+];
+
+/// Maximum number of networks from `cidrs_allowed` that are quoted in an error.
+const MAX_QUOTED_NETWORKS: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AddressKind {
@@ -49,20 +63,21 @@ enum AddressKind {
     Unreachable,
 }
 
-fn kind(ip: IpAddr) -> AddressKind {
-    let is_in = |v4: &[Ipv4Net], v6: &[Ipv6Net]| match ip {
-        IpAddr::V4(ip) => v4.iter().any(|net| net.contains(&ip)),
-        IpAddr::V6(ip) => v6.iter().any(|net| net.contains(&ip)),
+fn classify(ip: IpAddr) -> AddressKind {
+    let is_in = |v4_networks: &[Ipv4Net], v6_networks: &[Ipv6Net]| match ip {
+        IpAddr::V4(ip) => v4_networks.iter().any(|network| network.contains(&ip)),
+        IpAddr::V6(ip) => v6_networks.iter().any(|network| network.contains(&ip)),
     };
-    let link_local = match ip {
+    let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
+
     if ip.is_loopback() {
         AddressKind::Loopback
     } else if ip.is_unspecified() || is_in(&UNREACHABLE_V4, &UNREACHABLE_V6) {
         AddressKind::Unreachable
-    } else if link_local {
+    } else if is_link_local {
         AddressKind::LinkLocal
     } else if is_in(&DOCUMENTATION_V4, &DOCUMENTATION_V6) {
         AddressKind::Documentation
@@ -75,7 +90,13 @@ fn kind(ip: IpAddr) -> AddressKind {
 
 /// Returns whether peers on other hosts and network segments can use `ip`.
 fn is_routable(ip: IpAddr) -> bool {
-    matches!(kind(ip), AddressKind::Private | AddressKind::Public)
+    matches!(classify(ip), AddressKind::Private | AddressKind::Public)
+}
+
+/// Returns whether a node that is bound to the wildcard address `bind` listens on `ip`. The IPv6 wildcard covers both
+/// IP versions.
+fn is_covered_by_wildcard(ip: IpAddr, bind: IpAddr) -> bool {
+    bind.is_ipv6() || ip.is_ipv4()
 }
 
 /// An advertised address, with details for the startup log.
@@ -91,66 +112,92 @@ pub(crate) struct Advertised {
     pub(crate) choice: Option<AddressChoice>,
 }
 
-/// Chooses the advertised address of a node that is bound to `bind`.
+/// Chooses the advertised address of a node that is bound to `bind`. `query_host` is called only if the address must be
+/// chosen automatically.
 ///
 /// # Errors
 /// Returns [`ConfigError`] if no peer could reach the address, or if `cidrs_allowed` excludes it.
 pub(crate) fn choose(
     bind: SocketAddr,
-    named: Option<SocketAddr>,
+    configured: Option<SocketAddr>,
     config: &Config,
-    host: impl FnOnce() -> Host,
+    query_host: impl FnOnce() -> Host,
 ) -> Result<Advertised, ConfigError> {
     let bind = canonical(bind);
     let mut choice = None;
-    let (field, addr) = match named {
-        Some(named) => ("advertise", canonical(named)),
+    let (setting, addr) = match configured {
+        Some(configured) => ("advertise", canonical(configured)),
         None if bind.ip().is_unspecified() => {
-            let host = host();
-            let chosen = AddressChoice::at_start(bind.ip(), &host, config).ok_or_else(|| {
-                let value = format!(
-                    "not set, and none of the {} host addresses for {bind} has the default route or \
-                        is private",
-                    host.interfaces.len()
-                );
-                let has_ipv6 = AddressChoice::of(Ipv6Addr::UNSPECIFIED.into(), &host).is_some();
-                let hint =
-                    if has_ipv6 { ", or the bind address [::], because this host has IPv6" } else { "" };
-                let limit = format!("an address that peers can reach, set with .advertise_addr(..){hint}");
-                ConfigError::new("advertise", value, limit)
-            })?;
-            ("advertise", SocketAddr::new(choice.insert(chosen).ip, 0))
+            let host = query_host();
+            let Some(chosen) = AddressChoice::at_start(bind.ip(), &host, config) else {
+                return Err(no_suitable_address(bind, &host));
+            };
+            let addr = SocketAddr::new(chosen.ip, 0);
+            choice = Some(chosen);
+            ("advertise", addr)
         }
         None => ("bind", bind),
     };
-    let ip = addr.ip();
-    let bad = |limit| Err(ConfigError::new(field, addr.to_string(), limit));
-    let warning = match kind(ip) {
+
+    let warning = check_reachability(bind.ip(), addr.ip(), choice.as_ref())
+        .map_err(|requirement| ConfigError::new(setting, addr.to_string(), requirement))?;
+    check_allowed(addr.ip(), config)?;
+    Ok(Advertised { addr, warning, choice })
+}
+
+fn no_suitable_address(bind: SocketAddr, host: &Host) -> ConfigError {
+    let value = format!(
+        "not set, and none of the {} host addresses for {bind} has the default route or is private",
+        host.interfaces.len()
+    );
+
+    let has_ipv6 = AddressChoice::best(Ipv6Addr::UNSPECIFIED.into(), host).is_some();
+    let hint = if has_ipv6 { ", or the bind address [::], because this host has IPv6" } else { "" };
+    let requirement = format!("an address that peers can reach, set with .advertise_addr(..){hint}");
+    ConfigError::new("advertise", value, requirement)
+}
+
+/// Checks whether peers can reach `ip`. Returns a warning if only some peers can. If no peer can, the error describes
+/// which kind of address is required.
+fn check_reachability(
+    bind: IpAddr,
+    ip: IpAddr,
+    choice: Option<&AddressChoice>,
+) -> Result<Option<&'static str>, &'static str> {
+    match classify(ip) {
         AddressKind::Public | AddressKind::Private => {
-            bind_mismatch_warning(bind.ip(), ip).or(choice.as_ref().and_then(AddressChoice::warning))
+            let choice_warning = choice.and_then(AddressChoice::warning);
+            Ok(bind_mismatch_warning(bind, ip).or(choice_warning))
         }
-        AddressKind::Unreachable => return bad("a unicast address that peers can reach"),
-        AddressKind::Loopback if bind.ip().is_loopback() => None,
-        AddressKind::Loopback if bind.ip().is_unspecified() => {
-            Some("it is a loopback address, so peers on other hosts cannot reach it")
+        AddressKind::Unreachable => Err("a unicast address that peers can reach"),
+
+        AddressKind::Loopback if bind.is_loopback() => Ok(None),
+        AddressKind::Loopback if bind.is_unspecified() => {
+            Ok(Some("it is a loopback address, so peers on other hosts cannot reach it"))
         }
         AddressKind::Loopback => {
-            return bad("an address that the node listens on (the node is not bound to loopback)");
+            Err("an address that the node listens on (the node is not bound to loopback)")
         }
+
         // An IPv6 link-local address needs a scope ID, which differs from host to host.
-        AddressKind::LinkLocal if ip.is_ipv6() => return bad("an address that does not require a scope ID"),
+        AddressKind::LinkLocal if ip.is_ipv6() => Err("an address that does not require a scope ID"),
         AddressKind::LinkLocal => {
-            Some("it is link-local, so only peers on the same network segment can reach it")
+            Ok(Some("it is link-local, so only peers on the same network segment can reach it"))
         }
-        AddressKind::Documentation => Some("it is reserved for documentation and is not routable"),
-    };
-    let nets = config.cidrs_allowed.as_deref().unwrap_or_default();
-    if !nets.is_empty() && !config.allows(ip) {
-        let shown: Vec<_> = nets.iter().take(5).map(ToString::to_string).collect();
-        let limit = format!("networks that include this node's address {ip}");
-        return Err(ConfigError::new("cidrs_allowed", shown.join(", "), limit));
+        AddressKind::Documentation => Ok(Some("it is reserved for documentation and is not routable")),
     }
-    Ok(Advertised { addr, warning, choice })
+}
+
+/// Fails if `cidrs_allowed` lists networks, and none of them includes `ip`.
+fn check_allowed(ip: IpAddr, config: &Config) -> Result<(), ConfigError> {
+    let networks = config.cidrs_allowed.as_deref().unwrap_or_default();
+    if networks.is_empty() || config.allows(ip) {
+        return Ok(());
+    }
+
+    let quoted: Vec<_> = networks.iter().take(MAX_QUOTED_NETWORKS).map(ToString::to_string).collect();
+    let requirement = format!("networks that include this node's address {ip}");
+    Err(ConfigError::new("cidrs_allowed", quoted.join(", "), requirement))
 }
 
 /// Returns a warning if a node that is bound to `bind` probably does not receive traffic sent to `ip`.
@@ -182,9 +229,9 @@ mod tests {
         }
     }
 
-    fn chosen(bind: &str, named: Option<&str>, host: Host) -> Result<Advertised, ConfigError> {
-        let named = named.map(|addr| addr.parse().unwrap());
-        choose(bind.parse().unwrap(), named, &Config::lan(), || host)
+    fn chosen(bind: &str, configured: Option<&str>, host: Host) -> Result<Advertised, ConfigError> {
+        let configured = configured.map(|addr| addr.parse().unwrap());
+        choose(bind.parse().unwrap(), configured, &Config::lan(), || host)
     }
 
     #[test]

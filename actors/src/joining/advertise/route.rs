@@ -13,7 +13,7 @@ use memberlist_protocol::membership::canonical;
 use tokio::sync::{Mutex, MutexGuard, oneshot};
 use tokio::time::sleep;
 
-use super::{AddressChoice, is_routable};
+use super::{AddressChoice, is_covered_by_wildcard, is_routable};
 use crate::context::actor_messages::{OwnUpdate, ToState};
 use crate::joining::JoiningNode;
 use crate::network::Network;
@@ -32,7 +32,7 @@ pub(crate) struct AutoAddress {
     /// The wildcard address that the node is bound to.
     pub(super) bind: IpAddr,
     /// The address that was logged at startup.
-    initial: IpAddr,
+    initial_ip: IpAddr,
     /// Locked until the member record has been updated, so that `choice` always matches that record.
     pub(super) state: Mutex<AddressState>,
 }
@@ -48,35 +48,35 @@ pub(crate) struct Route(AddressChoice);
 
 impl AutoAddress {
     pub(crate) fn new(network: Arc<dyn Network>, bind: SocketAddr, choice: AddressChoice) -> Self {
-        let (bind, initial) = (canonical(bind).ip(), choice.ip);
-        let state = Mutex::new(AddressState { choice, is_settled: false, has_warned_of_ipv6: false });
-        Self { network, bind, initial, state }
+        let initial_ip = choice.ip;
+        let state = AddressState { choice, is_settled: false, has_warned_of_ipv6: false };
+        Self { network, bind: canonical(bind).ip(), initial_ip, state: Mutex::new(state) }
     }
 
     /// Returns the source address of the route to `peer`, unless other hosts cannot use that address.
-    pub(super) fn source(&self, peer: IpAddr) -> Option<IpAddr> {
+    pub(super) fn route_source(&self, peer: IpAddr) -> Option<IpAddr> {
         let source = self.network.source_address(peer.to_canonical())?.to_canonical();
         is_routable(source).then_some(source)
     }
 
     /// Returns whether the route to a member on another host, other than `peer`, uses the current address.
     fn is_in_use(&self, core: &Core, peer: SocketAddr) -> bool {
-        let view = core.view.borrow().clone();
-        let own = view.local().addr.ip();
-        let others = view.alive().filter(|member| member.addr.ip() != own && member.addr != peer);
-        others.take(MAX_CHECKED_MEMBERS).any(|member| self.source(member.addr.ip()) == Some(own))
+        let view = core.view();
+        let local_ip = view.local().addr.ip();
+        view.alive()
+            .filter(|member| member.addr.ip() != local_ip && member.addr != peer)
+            .take(MAX_CHECKED_MEMBERS)
+            .any(|member| self.route_source(member.addr.ip()) == Some(local_ip))
     }
 }
 
 impl AddressState {
     /// Advertises the address of `choice`. Returns false if the node has left or is overloaded.
     pub(super) async fn switch(&mut self, node: &JoiningNode, choice: AddressChoice) -> bool {
-        if choice.ip != node.core.view.borrow().local().addr.ip() {
-            let (reply, answer) = oneshot::channel();
-            let update = Box::new(OwnUpdate { ip: Some(choice.ip), ..OwnUpdate::default() });
-            if node.shared.mailboxes.state.command(ToState::Update { update, reply }).is_err()
-                || !matches!(answer.await, Ok(Ok(())))
-            {
+        let local_ip = node.core.view.borrow().local().addr.ip();
+        if choice.ip != local_ip {
+            let is_updated = update_member_record(node, choice.ip).await;
+            if !is_updated {
                 return false;
             }
         }
@@ -85,18 +85,30 @@ impl AddressState {
     }
 }
 
+/// Changes the address in this node's member record to `ip`. Returns true on success.
+async fn update_member_record(node: &JoiningNode, ip: IpAddr) -> bool {
+    let (reply, response) = oneshot::channel();
+    let update = Box::new(OwnUpdate { ip: Some(ip), ..OwnUpdate::default() });
+    if node.shared.mailboxes.state.command(ToState::Update { update, reply }).is_err() {
+        return false;
+    }
+    matches!(response.await, Ok(Ok(())))
+}
+
 /// Locks the node's address. Returns `None` if the address is configured or settled.
-async fn unsettled(node: &JoiningNode) -> Option<(&AutoAddress, MutexGuard<'_, AddressState>)> {
+async fn lock_unsettled(node: &JoiningNode) -> Option<(&AutoAddress, MutexGuard<'_, AddressState>)> {
     let address = node.address.as_ref()?;
-    Some((address, address.state.lock().await)).filter(|(_, state)| !state.is_settled)
+    let state = address.state.lock().await;
+    if state.is_settled { None } else { Some((address, state)) }
 }
 
 /// Waits briefly if the route to `seed` does not use the current address.
 pub(crate) async fn delay_other_route(node: &JoiningNode, seed: SocketAddr) {
-    let differs = unsettled(node)
-        .await
-        .is_some_and(|(address, state)| address.source(seed.ip()).is_some_and(|ip| ip != state.choice.ip));
-    if differs {
+    let Some((address, state)) = lock_unsettled(node).await else { return };
+    let uses_other_address = address.route_source(seed.ip()).is_some_and(|source| source != state.choice.ip);
+    drop(state);
+
+    if uses_other_address {
         sleep(OTHER_ROUTE_DELAY).await;
     }
 }
@@ -106,48 +118,74 @@ pub(crate) async fn delay_other_route(node: &JoiningNode, seed: SocketAddr) {
 ///
 /// `is_seed` is true if this node joins `peer`. Only a seed overrides an address that members already use.
 pub(crate) async fn follow(node: &JoiningNode, peer: SocketAddr, is_seed: bool) -> Option<Route> {
-    let (address, mut state) = unsettled(node).await?;
-    let (peer, own) = (canonical(peer), node.core.view.borrow().local().addr);
-    let ip = address.source(peer.ip())?;
-    let can_listen = address.bind.is_ipv6() || ip.is_ipv4();
+    let (address, mut state) = lock_unsettled(node).await?;
+    let peer = canonical(peer);
+    let local_addr = node.core.view.borrow().local().addr;
+    let source = address.route_source(peer.ip())?;
+
     // A peer on this host counts only if it is another node, and uses another of the host's addresses.
-    let is_local = ip == peer.ip() && (peer.port() == own.port() || ip == own.ip());
-    if !can_listen || is_local || !node.core.config.allows(ip) {
+    let is_on_this_host = source == peer.ip();
+    if is_on_this_host && (peer.port() == local_addr.port() || source == local_addr.ip()) {
         return None;
     }
-    if ip != own.ip() && !is_seed && address.is_in_use(&node.core, peer) {
+    if !is_covered_by_wildcard(source, address.bind) || !node.core.config.allows(source) {
         return None;
     }
-    let choice = state.choice.towards(peer.ip(), ip, || address.network.host())?;
-    state.switch(node, choice.clone()).await.then_some(Route(choice))
+    let changes_address = source != local_addr.ip();
+    if changes_address && !is_seed && address.is_in_use(&node.core, peer) {
+        return None;
+    }
+
+    let choice = state.choice.towards(peer.ip(), source, || address.network.host())?;
+    let has_switched = state.switch(node, choice.clone()).await;
+    has_switched.then_some(Route(choice))
 }
 
-/// Like [`follow`], for an admitted peer that advertises `at` and has connected from `from`.
-pub(crate) async fn follow_caller(node: &JoiningNode, at: SocketAddr, from: SocketAddr) -> Option<Route> {
-    let (address, _) = unsettled(node).await?;
+/// Like [`follow`], for an admitted peer that advertises `advertised` and has connected from `connected_from`.
+pub(crate) async fn follow_caller(
+    node: &JoiningNode,
+    advertised: SocketAddr,
+    connected_from: SocketAddr,
+) -> Option<Route> {
+    let (address, state) = lock_unsettled(node).await?;
+    // `follow` takes the lock again.
+    drop(state);
+
     // A peer that connects over one network and advertises another may have chosen the wrong address itself.
-    let is_consistent = address.source(from.ip()).is_none_or(|ip| Some(ip) == address.source(at.ip()));
-    if is_consistent && node.core.config.allows(at.ip()) { follow(node, at, false).await } else { None }
+    let connection_source = address.route_source(connected_from.ip());
+    let is_consistent =
+        connection_source.is_none() || connection_source == address.route_source(advertised.ip());
+    if !is_consistent || !node.core.config.allows(advertised.ip()) {
+        return None;
+    }
+
+    let is_seed = false;
+    follow(node, advertised, is_seed).await
 }
 
 /// Makes the address of a successful push/pull final, unless another push/pull has succeeded earlier.
 pub(crate) async fn settle(node: &JoiningNode, route: Option<Route>) {
     let Some(Route(choice)) = route else { return };
-    let Some((address, mut state)) = unsettled(node).await else { return };
+    let Some((address, mut state)) = lock_unsettled(node).await else { return };
     // A concurrent push/pull over another network may have changed the address in the meantime.
     state.is_settled = state.switch(node, choice).await;
-    let (choice, before) = (&state.choice, address.initial);
-    if state.is_settled && choice.ip != before {
-        let addr = choice.ip;
-        log!(node.core, LogLine::Address, info, %addr, %before, "advertised address changed; using {choice}");
+
+    let choice = &state.choice;
+    if state.is_settled && choice.ip != address.initial_ip {
+        log!(
+            node.core, LogLine::Address, info, addr = %choice.ip, before = %address.initial_ip,
+            "advertised address changed; using {choice}"
+        );
     }
 }
 
 /// Warns once if the node listens only on IPv4, but has joined `seed` over IPv6 and no seed over IPv4.
 pub(crate) async fn warn_of_ipv6_seed(node: &JoiningNode, seed: SocketAddr) {
-    let Some((address, mut state)) = unsettled(node).await else { return };
-    let is_ipv6_only = address.bind.is_ipv4() && address.source(seed.ip()).is_some_and(|ip| ip.is_ipv6());
-    if is_ipv6_only && !std::mem::replace(&mut state.has_warned_of_ipv6, true) {
+    let Some((address, mut state)) = lock_unsettled(node).await else { return };
+    let has_version_mismatch =
+        address.bind.is_ipv4() && address.route_source(seed.ip()).is_some_and(|source| source.is_ipv6());
+    if has_version_mismatch && !state.has_warned_of_ipv6 {
+        state.has_warned_of_ipv6 = true;
         tracing::warn!(
             %seed, addr = %state.choice.ip,
             "joined a seed over IPv6, but this node is bound to 0.0.0.0 and listens only on IPv4; \
