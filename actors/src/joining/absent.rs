@@ -1,4 +1,4 @@
-//! The absent members that may return. A change of the key or the label would lock them out.
+//! Lists the absent members that may return. A change of the cluster's key or label would lock them out.
 //!
 //! An absent member is in the membership table, or is *missing*: this node knew it before restarting,
 //! and has not seen it since. A missing member that had left has the state `Left`. A missing member that
@@ -19,13 +19,21 @@ const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// Returns the dead members, the members that left recently, and the missing members.
 pub(crate) fn expected_back(node: &JoiningNode, view: &View) -> Vec<Arc<Member>> {
-    let is_expected = |member: &&Arc<Member>| match member.state {
-        MemberState::Left => member.id != view.local().id && may_return(node, member),
-        state => state == MemberState::Dead,
-    };
-    let gone = view.all().filter(|member| member.state.is_gone());
-    let gone = gone.take(view.count(MemberState::Dead) + view.count(MemberState::Left));
-    let mut expected: Vec<_> = gone.filter(is_expected).cloned().collect();
+    // `take` ends the scan of the table after the last member that is gone.
+    let gone_count = view.count(MemberState::Dead) + view.count(MemberState::Left);
+    let gone_members = view.all().filter(|member| member.state.is_gone()).take(gone_count);
+
+    let mut expected = Vec::new();
+    for member in gone_members {
+        let is_expected = match member.state {
+            MemberState::Left => member.id != view.local().id && may_return(node, member),
+            state => state == MemberState::Dead,
+        };
+        if is_expected {
+            expected.push(member.clone());
+        }
+    }
+
     remove_replaced(&mut expected, view);
     expected.extend(missing(node, view));
     expected
@@ -37,18 +45,26 @@ pub(crate) fn missing(node: &JoiningNode, view: &View) -> Vec<Arc<Member>> {
     if missing.is_empty() {
         return Vec::new();
     }
-    // A member that kept running through a restart of this node has seen what happened to the other members.
-    let has_survived = |member: &&Arc<Member>| {
-        member.state == MemberState::Dead && view.get(member.name()).is_some_and(|now| now.id == member.id)
-    };
-    let witnessed: SortedSet<_> = missing.iter().filter(has_survived).map(|member| member.since).collect();
+
+    // A member that kept running through a restart of this node knows what happened to the other members, so they are
+    // no longer missing. All members that were alive before the same restart have the same `since`.
+    let survivors = missing.iter().filter(|member| has_kept_running(member, view));
+    let survived_restarts: SortedSet<_> = survivors.map(|member| member.since).collect();
+
     remove_replaced(&mut missing, view);
     missing.retain(|member| {
-        view.get(member.name()).is_none()
-            && !(member.state == MemberState::Dead && witnessed.contains(&member.since))
-            && may_return(node, member)
+        let is_in_table = view.get(member.name()).is_some();
+        let is_known_to_survivor =
+            member.state == MemberState::Dead && survived_restarts.contains(&member.since);
+        !is_in_table && !is_known_to_survivor && may_return(node, member)
     });
     missing.clone()
+}
+
+/// Returns whether a missing member was alive before this node's restart, and the same instance is in the table again.
+fn has_kept_running(missing_member: &Member, view: &View) -> bool {
+    let was_alive = missing_member.state == MemberState::Dead;
+    was_alive && view.get(missing_member.name()).is_some_and(|current| current.id == missing_member.id)
 }
 
 /// Removes the members whose address another member has taken, even if that member has gone since.
@@ -56,18 +72,25 @@ fn remove_replaced(members: &mut Vec<Arc<Member>>, view: &View) {
     if members.is_empty() {
         return;
     }
-    let recency = |member: &Member| (member.state.is_present(), member.since);
-    let mut latest: SortedMap<_, _> = members.iter().map(|member| (member.addr, None)).collect();
+
+    // A live member is more recent than any member that is gone. Otherwise, the later change of state decides.
+    let recency = |member: &Member| Some((member.state.is_present(), member.since));
+    let mut newest_by_addr: SortedMap<_, _> = members.iter().map(|member| (member.addr, None)).collect();
     for member in view.all() {
-        if let Some(latest) = latest.get_mut(&member.addr) {
-            *latest = Some(recency(member)).max(*latest);
+        if let Some(newest) = newest_by_addr.get_mut(&member.addr) {
+            *newest = recency(member).max(*newest);
         }
     }
-    members.retain(|member| latest.get(&member.addr).is_none_or(|latest| *latest <= Some(recency(member))));
+
+    members.retain(|member| {
+        let is_replaced = newest_by_addr.get(&member.addr).is_some_and(|newest| *newest > recency(member));
+        !is_replaced
+    });
 }
 
 fn may_return(node: &JoiningNode, member: &Member) -> bool {
     let has_left = member.state == MemberState::Left;
-    let limit = if has_left { RESTART_GRACE_PERIOD } else { node.core.config.dead_retention };
-    now().saturating_duration_since(member.since) < limit && !node.shared.is_declared_gone(member.name())
+    let max_absence = if has_left { RESTART_GRACE_PERIOD } else { node.core.config.dead_retention };
+    let absence = now().saturating_duration_since(member.since);
+    absence < max_absence && !node.shared.is_declared_gone(member.name())
 }

@@ -1,4 +1,5 @@
-//! An operator's drain, which outlasts the application's changes of its tags, and a restart.
+//! The drain that an operator switches on with `memberlist drain`. A drained node has the tag [`DRAIN_TAG`]. It keeps
+//! that tag when the application changes its tags, and after a restart.
 //!
 //! The drain is saved in `<rejoin file>.drain`, because released versions reject a rejoin file with unknown lines:
 //!
@@ -38,6 +39,7 @@ pub(crate) fn set_tag(tags: &mut Tags, is_drained: bool) {
     }
 }
 
+/// Whether an operator has drained this node, and the file in which that state is saved.
 #[derive(Default)]
 pub(crate) struct OperatorDrain {
     is_on: AtomicBool,
@@ -62,55 +64,65 @@ impl OperatorDrain {
     /// Saves the current state. Returns `false` if the node has no rejoin file.
     pub(crate) async fn save(&self) -> io::Result<bool> {
         let Some(file) = self.file.get() else { return Ok(false) };
-        let written = timeout(WRITE_TIMEOUT, self.write(file)).await;
-
-        match written.unwrap_or(Err(ThreadError::Late(WRITE_TIMEOUT))) {
-            Ok(()) => Ok(true),
-            Err(error) => Err(io::Error::other(format!("{}: {error}", file.store.place()))),
-        }
+        let error = match timeout(WRITE_TIMEOUT, self.write(file)).await {
+            Ok(Ok(())) => return Ok(true),
+            Ok(Err(error)) => error,
+            Err(_elapsed) => ThreadError::Late(WRITE_TIMEOUT),
+        };
+        Err(io::Error::other(format!("{}: {error}", file.store.place())))
     }
 
     async fn write(&self, file: &DrainFile) -> Result<(), ThreadError> {
         // The state is read under the lock, so that an earlier command cannot overwrite a later one.
-        let _writing = file.writing.lock().await;
+        let _guard = file.write_lock.lock().await;
         let state = if self.is_on() { "on" } else { "off" };
-        file.store.save(format!("{HEADER}{state} {}\n", file.name).into()).await
+        let text = format!("{HEADER}{state} {}\n", file.node_name);
+        file.store.save(text.into()).await
     }
 }
 
 pub(crate) struct DrainFile {
     store: RunningStore,
-    name: String,
-    writing: Mutex<()>,
+    node_name: String,
+    write_lock: Mutex<()>,
     starts_drained: bool,
 }
 
 impl DrainFile {
-    /// Reads the file of the node `name`, and calls `add_tag` if that node was drained. After any error, the node
-    /// starts without the drain.
+    /// Reads the file, and calls `add_tag` if the node was drained. After any error, the node starts without the drain.
     pub(crate) async fn restore(
         store: RunningStore,
-        name: String,
+        node_name: String,
         add_tag: impl FnOnce() -> Result<(), String>,
     ) -> Self {
-        let mut restored = match store.load(READ_TIMEOUT).await {
-            Ok(None) => Ok(false),
-            Ok(Some(bytes)) => decode(&bytes, &name).ok_or_else(|| "the file is damaged".to_owned()),
-            Err(error) => Err(error.to_string()),
-        };
-        if restored == Ok(true) {
-            restored = add_tag().map(|()| true);
-        }
+        let outcome = restore_tag(&store, &node_name, add_tag).await;
+        log_restore(&outcome, &node_name, store.place());
 
-        log_restored(&restored, &name, store.place());
-        Self { store, name, writing: Mutex::default(), starts_drained: restored == Ok(true) }
+        let starts_drained = outcome.unwrap_or(false);
+        Self { store, node_name, write_lock: Mutex::default(), starts_drained }
     }
 }
 
-fn log_restored(restored: &Result<bool, String>, name: &str, place: &str) {
-    let node = logs::name(name);
-    let file = logs::text(place);
-    match restored {
+/// Calls `add_tag` if the file in `store` drains the node. Returns whether the tag was added.
+async fn restore_tag(
+    store: &RunningStore,
+    node_name: &str,
+    add_tag: impl FnOnce() -> Result<(), String>,
+) -> Result<bool, String> {
+    let contents = store.load(READ_TIMEOUT).await.map_err(|error| error.to_string())?;
+    let Some(bytes) = contents else { return Ok(false) };
+
+    let is_drained = decode(&bytes, node_name).ok_or("the file is damaged")?;
+    if is_drained {
+        add_tag()?;
+    }
+    Ok(is_drained)
+}
+
+fn log_restore(outcome: &Result<bool, String>, node_name: &str, path: &str) {
+    let node = logs::name(node_name);
+    let file = logs::text(path);
+    match outcome {
         Ok(false) => {}
         Ok(true) => tracing::info!(%node, %file, "the node stays drained until `memberlist drain --off`"),
         Err(error) => {
@@ -120,11 +132,13 @@ fn log_restored(restored: &Result<bool, String>, name: &str, place: &str) {
     }
 }
 
-/// Returns whether the file drains the node `name`. A cloned disk has the file of another node.
-fn decode(bytes: &[u8], name: &str) -> Option<bool> {
-    let line = std::str::from_utf8(bytes).ok()?.strip_prefix(HEADER)?.strip_suffix('\n')?;
+/// Returns whether the file drains the node, or `None` if the file is damaged. The name is compared because a cloned
+/// disk has the file of another node.
+fn decode(bytes: &[u8], node_name: &str) -> Option<bool> {
+    let text = std::str::from_utf8(bytes).ok()?;
+    let line = text.strip_prefix(HEADER)?.strip_suffix('\n')?;
     match line.split_once(' ')? {
-        ("on", drained) => Some(drained == name),
+        ("on", drained_name) => Some(drained_name == node_name),
         ("off", _) => Some(false),
         _ => None,
     }

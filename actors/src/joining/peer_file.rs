@@ -29,6 +29,7 @@ use crate::runtime::{logs, now};
 
 const HEADER: &str = "actix-memberlist peers 1\n";
 const FOOTER: &str = "end\n";
+const FIELDS_PER_LINE: usize = 6;
 
 /// Maximum number of members in the file, which then has less than 100 KiB.
 const MAX_ENTRIES: usize = 256;
@@ -41,14 +42,18 @@ enum State {
     Missing,
     /// The member left recently, or was alive when this node left.
     Left,
-    /// The time of this state is not recorded, so that a refuted suspicion causes no write.
+    /// The time and the incarnation are not recorded for this state.
     Alive,
 }
 
 impl State {
     const ALL: [Self; 4] = [Self::Dead, Self::Missing, Self::Left, Self::Alive];
 
-    fn word(self) -> &'static str {
+    fn parse(word: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|state| state.as_str() == word)
+    }
+
+    fn as_str(self) -> &'static str {
         match self {
             Self::Dead => "dead",
             Self::Missing => "missing",
@@ -58,11 +63,12 @@ impl State {
     }
 }
 
+/// One line of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     state: State,
-    /// Seconds since the Unix epoch.
-    at: u64,
+    /// The time at which the state began, in seconds since the Unix epoch.
+    unix_time: u64,
     id: NodeId,
     incarnation: u32,
     addr: SocketAddr,
@@ -72,45 +78,53 @@ pub(super) struct PeerFile {
     pub(super) store: RunningStore,
     /// The contents of the file, or `None` if the file is unusable.
     saved: RefCell<Option<Vec<Entry>>>,
-    /// The listed times on both clocks. Converting a time only once keeps it from drifting.
-    times: RefCell<SortedMap<Instant, u64>>,
+    /// The Unix time of each instant in the file. Converting an instant only once keeps its Unix time from drifting.
+    unix_times: RefCell<SortedMap<Instant, u64>>,
 }
 
 impl PeerFile {
     /// Reads the file. An unusable file is logged, and replaced by the next write.
-    pub(super) async fn read(store: RunningStore, name: &str, within: Duration) -> Self {
-        let saved = match store.load(within).await {
+    pub(super) async fn read(store: RunningStore, node_name: &str, time_limit: Duration) -> Self {
+        let entries = match store.load(time_limit).await {
             Ok(None) => Ok(Vec::new()),
             Ok(Some(bytes)) => decode(&bytes).ok_or_else(|| "the file is truncated or damaged".to_owned()),
-            Err(trouble) => Err(trouble.to_string()),
+            Err(error) => Err(error.to_string()),
         };
-        if let Err(trouble) = &saved {
-            let (node, file, trouble) = (logs::name(name), logs::text(store.place()), logs::text(trouble));
+
+        if let Err(error) = &entries {
+            let node = logs::name(node_name);
+            let file = logs::text(store.place());
+            let error = logs::text(error);
             tracing::warn!(
                 name: crate::LogCause::PeerFile.event_name(),
-                %node, %file, %trouble,
+                %node, %file, trouble = %error,
                 "cannot read the peer file; members that failed before this start are forgotten"
             );
         }
-        Self { store, saved: RefCell::new(saved.ok()), times: RefCell::default() }
+        Self { store, saved: RefCell::new(entries.ok()), unix_times: RefCell::default() }
     }
 
-    /// Adds the dead members in the file to the table, and returns the other members as missing. `wall` is
-    /// the Unix time in seconds.
-    pub(super) fn restore(&self, members: &mut Members, wall: u64, now: Instant) -> Vec<Arc<Member>> {
+    /// Adds the dead members in the file to the table, and returns the other members as missing. `unix_now` is
+    /// the Unix time of `now`, in seconds.
+    pub(super) fn restore(&self, members: &mut Members, unix_now: u64, now: Instant) -> Vec<Arc<Member>> {
+        let saved = self.saved.borrow();
+        let entries = saved.as_deref().unwrap_or_default();
+
         let mut missing = Vec::new();
-        for Entry { state, at, id, incarnation, addr } in self.saved.borrow().iter().flatten() {
+        for entry in entries {
             // A time in the future means that the clock was set back.
-            let at = if *state == State::Alive { wall } else { wall.min(*at) };
-            let age = Duration::from_secs(wall - at);
+            let unix_time =
+                if entry.state == State::Alive { unix_now } else { entry.unix_time.min(unix_now) };
+            let age = Duration::from_secs(unix_now - unix_time);
             // Some platforms cannot represent an instant before the host started.
             let since = now.checked_sub(age).unwrap_or(now);
-            self.times.borrow_mut().insert(since, at);
-            let mut member = Member::new(id.clone(), *addr, *incarnation, since);
-            if *state == State::Dead {
+            self.unix_times.borrow_mut().insert(since, unix_time);
+
+            let mut member = Member::new(entry.id.clone(), entry.addr, entry.incarnation, since);
+            if entry.state == State::Dead {
                 members.restore_dead(&member, age, now);
             } else {
-                member.state = if *state == State::Left { MemberState::Left } else { MemberState::Dead };
+                member.state = if entry.state == State::Left { MemberState::Left } else { MemberState::Dead };
                 missing.push(Arc::new(member));
             }
         }
@@ -118,19 +132,32 @@ impl PeerFile {
     }
 
     /// Returns the list to write, or `None` if the file is up to date.
-    pub(super) fn due(&self, node: &JoiningNode, view: &View, wall: u64) -> Option<Vec<Entry>> {
-        let known = self.times.take();
-        let entry = |(state, since, member): (State, Instant, Arc<Member>)| {
+    pub(super) fn entries_to_write(
+        &self,
+        node: &JoiningNode,
+        view: &View,
+        unix_now: u64,
+    ) -> Option<Vec<Entry>> {
+        // The map is rebuilt, so that it keeps only the instants that are still listed.
+        let previous_times = self.unix_times.take();
+
+        let mut entries = Vec::new();
+        for SelectedMember { state, since, member } in select_members(node, view) {
             let age = now().saturating_duration_since(since).as_secs();
-            let at = known.get(&since).copied().unwrap_or(wall.saturating_sub(age));
-            let (at, incarnation) = match state {
-                State::Alive => (0, 1),
-                _ => (*self.times.borrow_mut().entry(since).or_insert(at), member.incarnation),
-            };
-            Entry { state, at, id: member.id.clone(), incarnation, addr: member.addr }
-        };
-        let entries: Vec<_> = select(node, view).into_iter().map(entry).collect();
-        (self.saved.borrow().as_ref() != Some(&entries)).then_some(entries)
+            let unix_time = previous_times.get(&since).copied().unwrap_or(unix_now.saturating_sub(age));
+
+            // The line of a live member has constant values, so that a refuted suspicion causes no write.
+            let mut entry =
+                Entry { state, unix_time: 0, id: member.id.clone(), incarnation: 1, addr: member.addr };
+            if state != State::Alive {
+                entry.unix_time = *self.unix_times.borrow_mut().entry(since).or_insert(unix_time);
+                entry.incarnation = member.incarnation;
+            }
+            entries.push(entry);
+        }
+
+        let is_up_to_date = self.saved.borrow().as_ref() == Some(&entries);
+        if is_up_to_date { None } else { Some(entries) }
     }
 
     pub(super) fn note_saved(&self, entries: Vec<Entry>) {
@@ -138,72 +165,113 @@ impl PeerFile {
     }
 }
 
-/// Returns the members to save, each with its state and the start of that state.
-fn select(node: &JoiningNode, view: &View) -> Vec<(State, Instant, Arc<Member>)> {
-    let local = view.local();
+/// A member that belongs in the file.
+struct SelectedMember {
+    state: State,
+    /// The time at which `state` began.
+    since: Instant,
+    member: Arc<Member>,
+}
+
+/// Returns the members to save, ordered by state, and with the most recent first within each state.
+fn select_members(node: &JoiningNode, view: &View) -> Vec<SelectedMember> {
     let mut selected = Vec::new();
     for member in absent::expected_back(node, view) {
-        let state = match member.state {
-            MemberState::Left => State::Left,
-            _ if view.get(member.name()).is_none() => State::Missing,
-            _ if view.is_on_probation(member.name()) => State::Alive,
-            _ => State::Dead,
-        };
-        selected.push((state, member.since, member));
+        let state = state_of_absent_member(&member, view);
+        selected.push(SelectedMember { state, since: member.since, member });
     }
+
     // In a larger cluster, the list would be incomplete and would change all the time.
     if view.alive_count() <= MAX_ENTRIES {
         // A node that has left may never return to this cluster, so it expects its peers only briefly.
+        let local = view.local();
         let state = if local.state.is_gone() { State::Left } else { State::Alive };
-        let peers = view.alive().filter(|member| member.id != local.id);
-        selected.extend(peers.map(|member| (state, local.since, member.clone())));
+        for peer in view.alive().filter(|member| member.id != local.id) {
+            selected.push(SelectedMember { state, since: local.since, member: peer.clone() });
+        }
     }
-    sort_by_key(&mut selected, |(state, since, member)| (*state, Reverse(*since), member.id.clone()));
+
+    sort_by_key(&mut selected, |entry| (entry.state, Reverse(entry.since), entry.member.id.clone()));
     selected.truncate(MAX_ENTRIES);
     selected
 }
 
+fn state_of_absent_member(member: &Member, view: &View) -> State {
+    if member.state == MemberState::Left {
+        State::Left
+    } else if view.get(member.name()).is_none() {
+        State::Missing
+    } else if view.is_on_probation(member.name()) {
+        State::Alive
+    } else {
+        State::Dead
+    }
+}
+
 pub(super) fn encode(entries: &[Entry]) -> String {
     let mut text = HEADER.to_owned();
-    for Entry { state, at, id, incarnation, addr } in entries {
+    for Entry { state, unix_time, id, incarnation, addr } in entries {
+        let state = state.as_str();
         // Writing to a string cannot fail.
-        let _ = writeln!(text, "{} {at} {:016x} {incarnation} {addr} {}", state.word(), id.run(), id.name());
+        let _ = writeln!(text, "{state} {unix_time} {:016x} {incarnation} {addr} {}", id.run(), id.name());
     }
     text + FOOTER
 }
 
+/// Returns `None` if the file is truncated or damaged.
 fn decode(bytes: &[u8]) -> Option<Vec<Entry>> {
-    let lines = std::str::from_utf8(bytes).ok()?.strip_prefix(HEADER)?.strip_suffix(FOOTER)?;
-    if !lines.is_empty() && !lines.ends_with('\n') {
+    let text = std::str::from_utf8(bytes).ok()?;
+    let body = text.strip_prefix(HEADER)?.strip_suffix(FOOTER)?;
+    if !body.is_empty() && !body.ends_with('\n') {
         return None;
     }
-    let entry = |line: &str| {
-        let mut words = line.splitn(6, ' ');
-        let state =
-            words.next().and_then(|word| State::ALL.into_iter().find(|state| state.word() == word))?;
-        let (at, run) = (words.next()?.parse().ok()?, u64::from_str_radix(words.next()?, 16).ok()?);
-        let (incarnation, addr) = (words.next()?.parse().ok()?, canonical(words.next()?.parse().ok()?));
-        let name = words.next().filter(|name| check_name(name).is_ok())?;
-        Some(Entry { state, at, id: NodeId::new(name, run), incarnation, addr })
-    };
-    lines.split_terminator('\n').take(MAX_ENTRIES).map(entry).collect()
+    body.split_terminator('\n').take(MAX_ENTRIES).map(decode_line).collect()
+}
+
+fn decode_line(line: &str) -> Option<Entry> {
+    // The name comes last, and may contain spaces.
+    let mut fields = line.splitn(FIELDS_PER_LINE, ' ');
+    let state = State::parse(fields.next()?)?;
+    let unix_time = fields.next()?.parse().ok()?;
+    let instance = u64::from_str_radix(fields.next()?, 16).ok()?;
+    let incarnation = fields.next()?.parse().ok()?;
+    let addr = fields.next()?.parse().ok()?;
+    let name = fields.next()?;
+    check_name(name).ok()?;
+
+    Some(Entry { state, unix_time, id: NodeId::new(name, instance), incarnation, addr: canonical(addr) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn entry(state: State) -> Entry {
+        let id = NodeId::new("back end", 0xc0);
+        let addr = SocketAddr::from(([10, 0, 0, 4], 7946));
+        Entry { state, unix_time: 17, id, incarnation: 7, addr }
+    }
+
     #[test]
-    fn peer_file_is_bounded_and_rejected_if_truncated() {
-        let (id, addr) = (NodeId::new("back end", 0xc0), ([10, 0, 0, 4], 7946).into());
-        let entries = State::ALL.map(|state| Entry { state, at: 17, id: id.clone(), incarnation: 7, addr });
+    fn peer_file_has_one_line_for_each_member() {
+        let entries = State::ALL.map(entry);
         let text = encode(&entries);
+
         let lines = ["dead", "missing", "left", "alive"]
             .map(|state| format!("{state} 17 00000000000000c0 7 10.0.0.4:7946 back end\n"));
         assert_eq!(text, format!("actix-memberlist peers 1\n{}end\n", lines.concat()));
         assert_eq!(decode(text.as_bytes()), Some(entries.to_vec()));
+    }
+
+    #[test]
+    fn peer_file_is_rejected_if_truncated() {
+        let text = encode(&State::ALL.map(entry));
         assert!((0..text.len()).all(|len| decode(&text.as_bytes()[..len]).is_none()));
-        let long = encode(&vec![entries[0].clone(); 1000]);
-        assert_eq!(decode(long.as_bytes()).map(|all| all.len()), Some(MAX_ENTRIES));
+    }
+
+    #[test]
+    fn peer_file_is_bounded() {
+        let text = encode(&vec![entry(State::Dead); 1000]);
+        assert_eq!(decode(text.as_bytes()).map(|entries| entries.len()), Some(MAX_ENTRIES));
     }
 }

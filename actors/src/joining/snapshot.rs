@@ -1,7 +1,11 @@
 //! The rejoin file, which survives a restart. It holds a snapshot of a node's incarnation, labels and known
 //! members.
+//!
+//! A starting node calls [`read`], and then [`RestoredSnapshot::resume`]. From then on, a [`SnapshotWriter`] keeps the
+//! rejoin file up to date, together with the [peer file](super::peer_file) that lists the absent members.
 
 use std::cell::RefCell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,7 +28,7 @@ use crate::joining::peer_file::{self, PeerFile};
 use crate::joining::{JoiningNode, discover};
 use crate::metrics::up;
 use crate::runtime::store::RunningStore;
-use crate::runtime::{LogLine, ThreadError, log, logs};
+use crate::runtime::{Core, LogLine, ThreadError, log, logs};
 
 /// How long a starting node waits for the rejoin file to be read. The node needs the file's contents before
 /// it sends its first message.
@@ -51,10 +55,11 @@ pub(crate) struct RestoredSnapshot {
     /// The previously known members through which the node tries to rejoin the cluster.
     peers: Vec<Peer>,
     /// True if all or part of the snapshot in the rejoin file was unusable.
-    failed: bool,
+    has_failed: bool,
     store: RunningStore,
-    last: Option<SnapshotRecord>,
-    file: FileOwner,
+    /// The contents of the rejoin file, if the file is valid and belongs to this node.
+    record: Option<SnapshotRecord>,
+    owner: FileOwner,
     peer_file: Option<PeerFile>,
     /// The members in the peer file that were not dead.
     missing: Vec<Arc<Member>>,
@@ -74,44 +79,61 @@ enum FileOwner {
     /// on this host.
     OtherName(NodeId),
     /// The file is not a rejoin file.
-    Other,
+    Foreign,
 }
 
 impl FileOwner {
-    fn of(found: &Result<Option<FoundSnapshot>, SnapshotProblem>) -> Self {
-        match found {
-            Err(SnapshotProblem::Record(SnapshotError::Label { .. })) => Self::OtherLabel,
-            Err(SnapshotProblem::Renamed(writer, _)) => Self::OtherName(writer.clone()),
-            Err(SnapshotProblem::Record(error)) if !error.may_be_replaced() => Self::Other,
-            _ => Self::This,
+    /// Derives the owner from the reason why the file's snapshot cannot be used.
+    fn of(error: &LoadError) -> Self {
+        match error {
+            LoadError::Rejected(SnapshotError::Label { .. }) => Self::OtherLabel,
+            LoadError::OtherName { writer, .. } => Self::OtherName(writer.clone()),
+            LoadError::Rejected(error) if !error.may_be_replaced() => Self::Foreign,
+            LoadError::Rejected(_) | LoadError::Unreadable(_) => Self::This,
         }
     }
 
     /// Returns whether this node may overwrite the file.
-    fn yields(&self, view: &View) -> bool {
+    fn allows_overwrite(&self, view: &View) -> bool {
+        let has_peers = view.alive_count() > 1;
         match self {
             Self::This => true,
-            Self::OtherLabel => view.alive_count() > 1,
-            Self::OtherName(writer) => {
-                let host = view.local().addr.ip();
-                let is_shared = view.get(writer.name()).is_some_and(|member| {
-                    member.id == *writer && member.state.is_present() && member.addr.ip() == host
-                });
-                view.alive_count() > 1 && !is_shared
-            }
-            Self::Other => false,
+            Self::OtherLabel => has_peers,
+            Self::OtherName(writer) => has_peers && !is_running_on_this_host(writer, view),
+            Self::Foreign => false,
         }
     }
 }
 
-/// The contents of the rejoin file. The first element is a membership snapshot. If the cluster label was
-/// changed at run time, the second element records that change.
-type SnapshotRecord = (Snapshot, Option<LabelChange>);
+fn is_running_on_this_host(id: &NodeId, view: &View) -> bool {
+    let Some(member) = view.get(id.name()) else { return false };
+    member.id == *id && member.state.is_present() && member.addr.ip() == view.local().addr.ip()
+}
 
-enum SnapshotProblem {
-    Store(ThreadError),
-    Record(SnapshotError),
-    Renamed(NodeId, SnapshotError),
+/// The contents of the rejoin file.
+struct SnapshotRecord {
+    snapshot: Snapshot,
+    /// The change of the cluster label, if the label was changed at run time.
+    label_change: Option<LabelChange>,
+}
+
+/// A record that this node has saved before its restart.
+struct LoadedRecord {
+    record: SnapshotRecord,
+    /// The cluster labels that the node should use after the restart.
+    labels: Labels,
+}
+
+/// The reason why an existing rejoin file cannot be used.
+enum LoadError {
+    Unreadable(ThreadError),
+    /// The contents are invalid, or have another cluster label.
+    Rejected(SnapshotError),
+    /// A node with another name has written the file.
+    OtherName {
+        writer: NodeId,
+        error: SnapshotError,
+    },
 }
 
 /// Reads the snapshot that this node saved in the rejoin file before it restarted. If the snapshot is
@@ -119,67 +141,86 @@ enum SnapshotProblem {
 pub(crate) async fn read(
     store: RunningStore,
     peer_store: Option<RunningStore>,
-    name: &str,
+    node_name: &str,
     labels: &Labels,
     config: &Config,
 ) -> RestoredSnapshot {
-    let wall = store.wall();
-    let peer_file = async { Some(PeerFile::read(peer_store?, name, READ_TIMEOUT).await) };
-    let (found, peer_file) = tokio::join!(load(&store, name, labels), peer_file);
+    let unix_now = store.wall();
+    let read_peer_file = async {
+        let peer_store = peer_store?;
+        Some(PeerFile::read(peer_store, node_name, READ_TIMEOUT).await)
+    };
+    let (loaded, peer_file) = tokio::join!(load(&store, node_name, labels), read_peer_file);
+
     let mut restored = RestoredSnapshot {
         incarnation: 1,
         run: None,
         labels: labels.clone(),
         peers: Vec::new(),
-        failed: !matches!(found, Ok(_) | Err(SnapshotProblem::Renamed(..))),
+        has_failed: false,
+        store,
+        record: None,
+        owner: FileOwner::This,
         peer_file,
         missing: Vec::new(),
-        last: None,
-        file: FileOwner::of(&found),
-        store,
     };
-    match found {
+    match loaded {
+        Ok(Some(LoadedRecord { record, labels })) => {
+            restored.restore_labels(labels, node_name);
+            restored.restore_record(record, node_name, unix_now, config.dead_retention);
+        }
         Ok(None) => {
-            let (node, file) = (logs::name(name), logs::text(restored.store.place()));
+            let node = logs::name(node_name);
+            let file = logs::text(restored.store.place());
             tracing::debug!(%node, %file, "no rejoin file found");
         }
-        Ok(Some(found)) => restored.restore(found, name, wall, config.dead_retention),
-        Err(problem) => problem.warn(name, restored.store.place()),
+        Err(error) => {
+            restored.has_failed = !matches!(error, LoadError::OtherName { .. });
+            restored.owner = FileOwner::of(&error);
+            error.log(node_name, restored.store.place());
+        }
     }
     restored
 }
 
-/// A snapshot loaded from the rejoin file, and the cluster labels that the node should use after the restart.
-type FoundSnapshot = (SnapshotRecord, Labels);
-
-/// Loads the snapshot from the rejoin file, and checks that the snapshot belongs to this node.
+/// Loads the snapshot from the rejoin file, and checks that the snapshot belongs to this node. Returns `None` if the
+/// file does not exist.
 async fn load(
     store: &RunningStore,
-    name: &str,
-    labels: &Labels,
-) -> Result<Option<FoundSnapshot>, SnapshotProblem> {
-    let Some(bytes) = store.load(READ_TIMEOUT).await.map_err(SnapshotProblem::Store)? else {
-        return Ok(None);
+    node_name: &str,
+    configured_labels: &Labels,
+) -> Result<Option<LoadedRecord>, LoadError> {
+    let contents = store.load(READ_TIMEOUT).await.map_err(LoadError::Unreadable)?;
+    let Some(bytes) = contents else { return Ok(None) };
+    let (snapshot, label_change) = Snapshot::decode_relabelled(&bytes).map_err(LoadError::Rejected)?;
+
+    let labels = match &label_change {
+        Some(label_change) => label_change.resume(configured_labels),
+        None => configured_labels.clone(),
     };
-    let (record, label_change) = Snapshot::decode_relabelled(&bytes).map_err(SnapshotProblem::Record)?;
-    let resumed =
-        label_change.as_ref().map_or_else(|| labels.clone(), |label_change| label_change.resume(labels));
-    record.check(name, &resumed).map_err(|error| match error {
-        SnapshotError::Name { .. } => SnapshotProblem::Renamed(record.id.clone(), error),
-        error => SnapshotProblem::Record(error),
+    snapshot.check(node_name, &labels).map_err(|error| match error {
+        SnapshotError::Name { .. } => LoadError::OtherName { writer: snapshot.id.clone(), error },
+        error => LoadError::Rejected(error),
     })?;
-    Ok(Some(((record, label_change), resumed)))
+
+    let record = SnapshotRecord { snapshot, label_change };
+    Ok(Some(LoadedRecord { record, labels }))
 }
 
-impl SnapshotProblem {
-    fn warn(self, name: &str, place: &str) {
-        let (node, file) = (logs::name(name), logs::text(place));
+impl LoadError {
+    fn log(self, node_name: &str, path: &str) {
+        let node = logs::name(node_name);
+        let file = logs::text(path);
+
         match self {
-            Self::Store(trouble) => {
-                let trouble = logs::text(trouble);
-                tracing::warn!(%node, %file, %trouble, "cannot read the rejoin file; starting as a new node");
+            Self::Unreadable(error) => {
+                let error = logs::text(error);
+                tracing::warn!(
+                    %node, %file, trouble = %error,
+                    "cannot read the rejoin file; starting as a new node"
+                );
             }
-            Self::Renamed(_, error) => {
+            Self::OtherName { error, .. } => {
                 let error = logs::text(error);
                 tracing::warn!(
                     %node, %file, %error,
@@ -187,14 +228,14 @@ impl SnapshotProblem {
                         joined peers, unless that node is running on this host"
                 );
             }
-            Self::Record(error) if error.may_be_replaced() => {
+            Self::Rejected(error) if error.may_be_replaced() => {
                 let error = logs::text(error);
                 tracing::warn!(
                     %node, %file, %error,
                     "rejoin file is invalid; starting as a new node and overwriting the file"
                 );
             }
-            Self::Record(error) => {
+            Self::Rejected(error) => {
                 let advice = match error {
                     SnapshotError::Label { .. } => {
                         "until this node has joined peers under its configured label"
@@ -213,236 +254,163 @@ impl SnapshotProblem {
 }
 
 impl RestoredSnapshot {
-    /// Restores the cluster labels from a snapshot, and chooses an incarnation number higher than the saved
-    /// incarnation number. Also restores the member list, unless the snapshot is older than `limit`.
-    fn restore(
-        &mut self,
-        ((record, label_change), resumed): FoundSnapshot,
-        name: &str,
-        wall: u64,
-        limit: Duration,
-    ) {
-        let (node, file) = (logs::name(name), logs::text(self.store.place()));
-        if resumed.own != self.labels.own {
-            let (label, configured) = (logs::name(&resumed.own), logs::name(&self.labels.own));
+    /// Replaces the configured cluster labels with those from the rejoin file.
+    fn restore_labels(&mut self, labels: Labels, node_name: &str) {
+        if labels.own != self.labels.own {
+            let node = logs::name(node_name);
+            let file = logs::text(self.store.place());
+            let label = logs::name(&labels.own);
+            let configured = logs::name(&self.labels.own);
             tracing::warn!(
                 %node, %file, %label, %configured,
                 "keeping the label that was set at run time; update the label in the configuration"
             );
         }
-        self.labels = resumed;
-        let age = record.age(wall);
-        let stale = age > limit;
-        if stale {
+        self.labels = labels;
+    }
+
+    /// Chooses an incarnation number higher than the saved incarnation number. Also restores the member list, unless
+    /// the snapshot is older than `max_age`.
+    fn restore_record(
+        &mut self,
+        mut record: SnapshotRecord,
+        node_name: &str,
+        unix_now: u64,
+        max_age: Duration,
+    ) {
+        let node = logs::name(node_name);
+        let file = logs::text(self.store.place());
+        let snapshot = &mut record.snapshot;
+
+        let age = snapshot.age(unix_now);
+        if age > max_age {
             tracing::warn!(
-                %node, %file, ?age, ?limit,
+                %node, %file, ?age, limit = ?max_age,
                 "rejoin file is too old; ignoring its members, because they may have moved to \
                     another cluster"
             );
-        } else {
-            self.peers = record.peers.clone();
+            // Do not carry stale members over into the next snapshot.
+            snapshot.peers.clear();
+            self.has_failed = true;
         }
-        let (incarnation, peers) = (record.next_incarnation(), self.peers.len());
-        tracing::info!(%node, %file, incarnation, peers, "restored state from the rejoin file");
-        self.incarnation = incarnation;
-        self.run = Some(record.id.run());
-        self.failed = stale;
-        // Do not carry stale members over into the next snapshot.
-        self.last = Some((Snapshot { peers: self.peers.clone(), ..record }, label_change));
+
+        self.peers = snapshot.peers.clone();
+        self.incarnation = snapshot.next_incarnation();
+        self.run = Some(snapshot.id.run());
+        self.record = Some(record);
+        tracing::info!(
+            %node, %file, incarnation = self.incarnation, peers = self.peers.len(),
+            "restored state from the rejoin file"
+        );
     }
 
     /// Restores the contents of the peer file, if the rejoin file is this node's.
     pub(crate) fn restore_members(&mut self, members: &mut Members, now: Instant) {
         // An outdated rejoin file counts as failed. Its members may have moved to another cluster.
-        if let Some(file) = self.peer_file.as_ref().filter(|_| self.last.is_some() && !self.failed) {
-            self.missing = file.restore(members, self.store.wall(), now);
+        if self.record.is_none() || self.has_failed {
+            return;
+        }
+        if let Some(peer_file) = &self.peer_file {
+            self.missing = peer_file.restore(members, self.store.wall(), now);
         }
     }
 
     /// Starts two background activities: searching for the members listed in the restored snapshot, and
-    /// writing new snapshots to the rejoin file.
+    /// writing new snapshots to the rejoin file. Returns `None` if the file must never be overwritten.
     pub(crate) fn resume(
         self,
         joining: &Arc<JoiningNode>,
         local: &NodeLocal,
-        shared_rng: Option<Xoshiro256PlusPlus>,
+        rng: Option<Xoshiro256PlusPlus>,
     ) -> Option<Rc<SnapshotWriter>> {
-        let mut shared_rng = shared_rng?;
-        if self.failed {
+        let mut rng = rng?;
+        if self.has_failed {
             up(&local.core.counters.rejoin_failures);
         }
-        let rng = Xoshiro256PlusPlus::from_rng(&mut shared_rng);
+
+        let search_rng = Xoshiro256PlusPlus::from_rng(&mut rng);
         if !self.peers.is_empty() {
-            let _ = joining.last_run.set(names(&self.peers));
-            let source = discover::RunningSource::from_snapshot(self.peers, local.core.config.join_timeout);
-            let requester = JoinRequester::REJOIN_FILE;
-            joining.attempts.add_source(requester);
-            discover::spawn_search(local, joining.clone(), source, requester, rng);
+            search_for_peers(joining, local, self.peers, search_rng);
         }
+
         *lock(&joining.missing) = self.missing;
-        *joining.remembered() = self.last.as_ref().map(|(last, _)| names(&last.peers)).unwrap_or_default();
-        let (last, rng) = (RefCell::new(self.last), RefCell::new(shared_rng));
-        if self.file != FileOwner::This {
+        *joining.remembered() = match &self.record {
+            Some(record) => names_of(&record.snapshot.peers),
+            None => SortedSet::new(),
+        };
+
+        if self.owner != FileOwner::This {
             local.core.counters.rejoin_failing.store(1, Relaxed);
         }
-        if self.file == FileOwner::Other {
+        if self.owner == FileOwner::Foreign {
             return None;
         }
-        let (owner, peer_file) = (RefCell::new(self.file), self.peer_file);
-        let snapshots = Rc::new(SnapshotWriter { store: self.store, owner, peer_file, last, rng });
+
+        let writer = Rc::new(SnapshotWriter {
+            store: self.store,
+            owner: RefCell::new(self.owner),
+            peer_file: self.peer_file,
+            saved: RefCell::new(self.record),
+            rng: RefCell::new(rng),
+        });
         if !local.core.config.rejoin_interval.is_zero() {
-            let (joining, snapshots) = (joining.clone(), snapshots.clone());
-            local.spawn_restarting("rejoin file", async move || write(&joining, &snapshots).await);
+            let joining = joining.clone();
+            let writer = writer.clone();
+            local.spawn_restarting("rejoin file", async move || writer.run(&joining).await);
         }
-        Some(snapshots)
+        Some(writer)
     }
 }
 
-fn names(peers: &[Peer]) -> SortedSet<Name> {
+/// Starts to use the members in the rejoin file as a seed source.
+fn search_for_peers(
+    joining: &Arc<JoiningNode>,
+    local: &NodeLocal,
+    peers: Vec<Peer>,
+    rng: Xoshiro256PlusPlus,
+) {
+    let _ = joining.last_run.set(names_of(&peers));
+    let source = discover::RunningSource::from_snapshot(peers, local.core.config.join_timeout);
+    joining.attempts.add_source(JoinRequester::REJOIN_FILE);
+    discover::spawn_search(local, joining.clone(), source, JoinRequester::REJOIN_FILE, rng);
+}
+
+fn names_of(peers: &[Peer]) -> SortedSet<Name> {
     peers.iter().map(|peer| peer.name.clone()).collect()
 }
 
+/// Keeps the rejoin file and the peer file up to date.
 pub(crate) struct SnapshotWriter {
     store: RunningStore,
     owner: RefCell<FileOwner>,
     peer_file: Option<PeerFile>,
     /// The most recent snapshot that is known to have been written to the rejoin file.
-    last: RefCell<Option<SnapshotRecord>>,
+    saved: RefCell<Option<SnapshotRecord>>,
     rng: RefCell<Xoshiro256PlusPlus>,
 }
 
 impl SnapshotWriter {
-    /// Returns a new snapshot to write to the rejoin file, or `None` if no write is needed.
-    fn due(&self, node: &JoiningNode, view: &View) -> Option<SnapshotRecord> {
-        let (wall, last) = (self.store.wall(), self.last.borrow());
-        let (retention, labels) = (node.core.config.dead_retention, node.shared.credentials.read().labels);
-        let (label, configured) = (labels.own.clone(), &node.shared.credentials.configured);
-        let label_change =
-            (labels != *configured).then(|| LabelChange { configured: configured.clone(), last: labels });
-        let is_gone =
-            |peer: &Peer| view.get(&peer.name).is_none() && node.shared.is_declared_gone(&peer.name);
-        let is_current = |(last, before): &SnapshotRecord| {
-            last.label == label
-                && *before == label_change
-                && !last.peers.iter().any(is_gone)
-                && !last.is_outdated(view, wall, retention)
-        };
-        if last.as_ref().is_some_and(is_current) {
-            return None;
-        }
-        let last = last.as_ref().map(|(last, _)| {
-            let mut last = last.clone();
-            last.peers.retain(|peer| !is_gone(peer));
-            last
-        });
-        let record = Snapshot::of(view, &label, last.as_ref(), wall, &mut *self.rng.borrow_mut());
-        *node.remembered() = names(&record.peers);
-        Some((record, label_change))
-    }
+    /// Writes a snapshot immediately, and then writes a new one whenever the saved snapshot becomes outdated.
+    /// Runs until the node stops. Writes never overlap.
+    async fn run(&self, node: &JoiningNode) {
+        let mut views = node.core.view.follow();
+        let interval = node.core.config.rejoin_interval;
+        let refresh_interval = Snapshot::refresh(node.core.config.dead_retention);
+        let mut backoff = Backoff::new(interval, MAX_BACKOFF.max(interval));
 
-    /// Writes the rejoin file and the peer file, if they are outdated. Returns false if a write
-    /// failed.
-    async fn save(&self, node: &JoiningNode, view: &View) -> bool {
-        if !self.owner.borrow().yields(view) {
-            return true;
-        }
-        self.owner.replace(FileOwner::This);
-        if let Some((record, label_change)) = self.due(node, view) {
-            if !Self::write(node, &self.store, record.encode_relabelled(label_change.as_ref())).await {
-                return false;
+        loop {
+            let view = views.see().clone();
+            let is_saved = self.save(node, &view).await;
+            if !is_saved {
+                sleep(backoff.next_delay()).await;
+                continue;
             }
-            up(&node.core.counters.rejoin_saves);
-            self.last.replace(Some((record, label_change)));
-        }
-        if let Some(file) = &self.peer_file
-            && let Some(entries) = file.due(node, view, self.store.wall())
-        {
-            if !Self::write(node, &file.store, peer_file::encode(&entries).into()).await {
-                return false;
-            }
-            file.note_saved(entries);
-        }
-        node.core.counters.rejoin_failing.store(0, Relaxed);
-        true
-    }
-
-    /// Writes one file, and reports a stalled or failed write. Returns false if the write failed.
-    async fn write(node: &JoiningNode, store: &RunningStore, bytes: Bytes) -> bool {
-        let file = || logs::text(store.place());
-        let save = store.save(bytes);
-        let mut late = false;
-        tokio::pin!(save);
-        let saved = tokio::select! {
-            biased;
-            saved = &mut save => saved,
-            () = sleep(SLOW_WRITE_THRESHOLD) => {
-                late = true;
-                node.core.counters.rejoin_failing.store(1, Relaxed);
-                log!(
-                    node.core,
-                    LogLine::SnapshotSlow,
-                    warn,
-                    file = %file(),
-                    "rejoin file write is stalled (unresponsive disk?); a restart would not see \
-                        recent changes"
-                );
-                save.await
-            }
-        };
-        match saved {
-            Ok(()) => {
-                if late {
-                    let node = node.core.logs.node();
-                    tracing::info!(%node, file = %file(), "stalled rejoin file write completed");
-                }
-                true
-            }
-            Err(trouble) => {
-                up(&node.core.counters.rejoin_failures);
-                node.core.counters.rejoin_failing.store(1, Relaxed);
-                let trouble = logs::text(trouble);
-                log!(
-                    node.core,
-                    LogLine::NotKept,
-                    warn,
-                    file = %file(),
-                    %trouble,
-                    "cannot write the rejoin file; will retry (a restart would not see recent \
-                        changes)"
-                );
-                false
-            }
-        }
-    }
-
-    /// Writes the final snapshot during shutdown, waiting at most [`FINAL_WRITE_TIMEOUT`].
-    pub(crate) async fn write_last(&self, node: &JoiningNode) {
-        let view = node.core.view.borrow().clone();
-        if timeout(FINAL_WRITE_TIMEOUT, self.save(node, &view)).await.is_err() {
-            let (node, file) = (node.core.logs.node(), logs::text(self.store.place()));
-            tracing::info!(
-                %node, %file,
-                "shutting down while the rejoin file is still being written; recent changes are lost \
-                    if the process exits before the write completes"
-            );
-        }
-    }
-}
-
-/// Writes a snapshot immediately, and then writes a new one whenever the saved snapshot becomes outdated.
-/// Runs until the node stops. Writes never overlap.
-async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
-    let mut view = node.core.view.follow();
-    let (interval, retention) = (node.core.config.rejoin_interval, node.core.config.dead_retention);
-    let mut backoff = Backoff::new(interval, MAX_BACKOFF.max(interval));
-    loop {
-        let now = view.see().clone();
-        if snapshots.save(node, &now).await {
             backoff.reset();
+
             let outdated = async {
                 sleep(interval).await;
                 // Even without changes, the snapshot is refreshed at least once an hour.
-                let _ = timeout(Snapshot::refresh(retention), view.changed()).await;
+                let _ = timeout(refresh_interval, views.changed()).await;
             };
             tokio::select! {
                 biased;
@@ -451,8 +419,135 @@ async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
                 () = node.forgotten.notified() => {}
                 () = outdated => {}
             }
-        } else {
-            sleep(backoff.next_delay()).await;
         }
     }
+
+    /// Writes the final snapshot during shutdown, waiting at most [`FINAL_WRITE_TIMEOUT`].
+    pub(crate) async fn write_last(&self, node: &JoiningNode) {
+        let view = node.core.view();
+        let has_timed_out = timeout(FINAL_WRITE_TIMEOUT, self.save(node, &view)).await.is_err();
+        if has_timed_out {
+            let file = logs::text(self.store.place());
+            tracing::info!(
+                node = %node.core.logs.node(), %file,
+                "shutting down while the rejoin file is still being written; recent changes are lost \
+                    if the process exits before the write completes"
+            );
+        }
+    }
+
+    /// Writes the rejoin file and the peer file, if they are outdated. Returns false if a write
+    /// failed.
+    async fn save(&self, node: &JoiningNode, view: &View) -> bool {
+        if !self.owner.borrow().allows_overwrite(view) {
+            return true;
+        }
+        self.owner.replace(FileOwner::This);
+
+        let is_saved = self.save_snapshot(node, view).await && self.save_peer_file(node, view).await;
+        if is_saved {
+            node.core.counters.rejoin_failing.store(0, Relaxed);
+        }
+        is_saved
+    }
+
+    async fn save_snapshot(&self, node: &JoiningNode, view: &View) -> bool {
+        let Some(record) = self.record_to_write(node, view) else { return true };
+        let bytes = record.snapshot.encode_relabelled(record.label_change.as_ref());
+
+        let is_written = write_file(&node.core, &self.store, bytes).await;
+        if is_written {
+            up(&node.core.counters.rejoin_saves);
+            self.saved.replace(Some(record));
+        }
+        is_written
+    }
+
+    async fn save_peer_file(&self, node: &JoiningNode, view: &View) -> bool {
+        let Some(file) = &self.peer_file else { return true };
+        let Some(entries) = file.entries_to_write(node, view, self.store.wall()) else { return true };
+        let text = peer_file::encode(&entries);
+
+        let is_written = write_file(&node.core, &file.store, text.into()).await;
+        if is_written {
+            file.note_saved(entries);
+        }
+        is_written
+    }
+
+    /// Returns new contents for the rejoin file, or `None` if no write is needed.
+    fn record_to_write(&self, node: &JoiningNode, view: &View) -> Option<SnapshotRecord> {
+        let unix_now = self.store.wall();
+        let labels = node.shared.credentials.read().labels;
+        let label = labels.own.clone();
+        let configured = &node.shared.credentials.configured;
+        let label_change =
+            (labels != *configured).then(|| LabelChange { configured: configured.clone(), last: labels });
+
+        let is_gone =
+            |peer: &Peer| view.get(&peer.name).is_none() && node.shared.is_declared_gone(&peer.name);
+        let saved = self.saved.borrow();
+        let is_up_to_date = saved.as_ref().is_some_and(|saved| {
+            saved.snapshot.label == label
+                && saved.label_change == label_change
+                && !saved.snapshot.peers.iter().any(is_gone)
+                && !saved.snapshot.is_outdated(view, unix_now, node.core.config.dead_retention)
+        });
+        if is_up_to_date {
+            return None;
+        }
+
+        // The new snapshot may keep peers from the previous one, but not those that were declared permanently gone.
+        let mut previous = saved.as_ref().map(|saved| saved.snapshot.clone());
+        if let Some(previous) = &mut previous {
+            previous.peers.retain(|peer| !is_gone(peer));
+        }
+        let snapshot = Snapshot::of(view, &label, previous.as_ref(), unix_now, &mut *self.rng.borrow_mut());
+        *node.remembered() = names_of(&snapshot.peers);
+        Some(SnapshotRecord { snapshot, label_change })
+    }
+}
+
+/// Writes one file, and reports a stalled or failed write. Returns false if the write failed.
+async fn write_file(core: &Core, store: &RunningStore, bytes: Bytes) -> bool {
+    let mut write = pin!(store.save(bytes));
+    let mut has_stalled = false;
+    let outcome = tokio::select! {
+        biased;
+        outcome = &mut write => outcome,
+        () = sleep(SLOW_WRITE_THRESHOLD) => {
+            has_stalled = true;
+            report_stalled_write(core, store);
+            write.await
+        }
+    };
+
+    if let Err(error) = outcome {
+        report_failed_write(core, store, error);
+        return false;
+    }
+    if has_stalled {
+        let node = core.logs.node();
+        tracing::info!(%node, file = %logs::text(store.place()), "stalled rejoin file write completed");
+    }
+    true
+}
+
+fn report_stalled_write(core: &Core, store: &RunningStore) {
+    core.counters.rejoin_failing.store(1, Relaxed);
+    log!(
+        core, LogLine::SnapshotSlow, warn, file = %logs::text(store.place()),
+        "rejoin file write is stalled (unresponsive disk?); a restart would not see recent changes"
+    );
+}
+
+fn report_failed_write(core: &Core, store: &RunningStore, error: ThreadError) {
+    up(&core.counters.rejoin_failures);
+    core.counters.rejoin_failing.store(1, Relaxed);
+
+    let error = logs::text(error);
+    log!(
+        core, LogLine::NotKept, warn, file = %logs::text(store.place()), trouble = %error,
+        "cannot write the rejoin file; will retry (a restart would not see recent changes)"
+    );
 }
