@@ -1,4 +1,5 @@
-//! Whether a node's place in its cluster needs attention. The log, the metrics and `doctor` all present this value.
+//! The diagnosis of whether a node has joined its cluster, with advice for each fault. The log, the metrics and the
+//! CLI's `doctor` command all present this diagnosis.
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;
@@ -11,7 +12,7 @@ pub const START_PERIOD: Duration = Duration::from_secs(60);
 /// Whether a node is in its cluster, and if not, why not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinHealth {
-    /// The node has joined its peers, or is rightly alone.
+    /// The node has joined its peers, or is alone without any sign of a fault.
     Healthy,
     /// The node is still searching, and nothing shows that the search will fail.
     Starting,
@@ -52,16 +53,17 @@ pub enum OddSide {
 }
 
 impl OddSide {
-    /// Returns the smaller side.
-    pub fn by_size(own: usize, other: usize) -> Self {
-        match own.cmp(&other) {
+    /// Returns the side with fewer nodes.
+    pub fn by_size(own_size: usize, other_size: usize) -> Self {
+        match own_size.cmp(&other_size) {
             Ordering::Less => Self::Own,
             Ordering::Equal => Self::Unknown,
             Ordering::Greater => Self::Other,
         }
     }
 
-    /// Returns the remedy. A refusal does not reveal whether its sender is ready, so the operator must check that.
+    /// Returns the remedy, in which `own` and `other` name the nodes of the two sides. A refusal does not reveal
+    /// whether its sender is ready, so the operator must check that.
     pub fn advice(self, own: &str, other: &str) -> String {
         match self {
             Self::Own => {

@@ -1,6 +1,7 @@
 //! Resolves seeds that are given as host names. Names are resolved during a join, and again later in case a
 //! host has moved.
 
+use std::fmt::Display;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -24,46 +25,66 @@ const RESOLVE_TIMEOUT_FRACTION: f64 = 0.75;
 /// The address that Debian's `/etc/hosts` gives to the host's own name.
 const DEBIAN_OWN_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
+/// Returns the usable addresses of a seed's `host`, sorted and without duplicates.
 pub(crate) async fn look_up(
     node: &JoiningNode,
     host: &str,
     port: u16,
 ) -> Result<Vec<SocketAddr>, JoinFailure> {
-    let limit = node.core.config.join_timeout.mul_f64(RESOLVE_TIMEOUT_FRACTION);
-    // The resolver may be application code, which can panic.
-    let answer = async { node.resolver.resolve(host, port).await };
-    let found = timeout(limit, CatchPanic(Box::pin(answer))).await;
-    let failed = |why: &dyn std::fmt::Display| {
-        JoinError::Resolve(format!("{host}: {why}").chars().take(MAX_QUOTED_CHARS + host.len()).collect())
-    };
-    let found = found
-        .map_err(|_| failed(&format_args!("timed out after {limit:?}")))?
-        .map_err(|panic| failed(&format_args!("the resolver panicked: {panic}")))?
-        .map_err(|error| match error.kind() {
-            ErrorKind::NotFound => JoinFailure { error: failed(&NO_ADDRESS), is_absent: true },
-            _ => failed(&error).into(),
-        })?;
+    let resolved_addrs = call_resolver(node, host, port).await?;
 
     let local = node.core.view.borrow().local().clone();
-    let usable = found.into_iter().map(canonical).filter(|addr| addr.port() != 0);
-    let mut addrs: Vec<_> =
-        usable.map(|addr| if is_own_alias(&local, host, addr) { local.addr } else { addr }).collect();
+    let mut addrs: Vec<_> = resolved_addrs
+        .into_iter()
+        .map(canonical)
+        .filter(|addr| addr.port() != 0)
+        .map(|addr| if is_own_alias(&local, host, addr) { local.addr } else { addr })
+        .collect();
     addrs.sort_unstable();
     addrs.dedup();
     if addrs.is_empty() {
-        return Err(failed(&"no addresses found").into());
+        return Err(resolve_error(host, &"no addresses found").into());
     }
+
     node.seeds().looked_up(host, port, &addrs);
     Ok(addrs)
+}
+
+/// Calls the node's resolver with a timeout. The resolver may be application code, so its panics are caught.
+async fn call_resolver(node: &JoiningNode, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinFailure> {
+    let time_limit = node.core.config.join_timeout.mul_f64(RESOLVE_TIMEOUT_FRACTION);
+    let lookup = Box::pin(async { node.resolver.resolve(host, port).await });
+    let response = timeout(time_limit, CatchPanic(lookup))
+        .await
+        .map_err(|_elapsed| resolve_error(host, &format_args!("timed out after {time_limit:?}")))?
+        .map_err(|panic| resolve_error(host, &format_args!("the resolver panicked: {panic}")))?;
+
+    response.map_err(|error| match error.kind() {
+        ErrorKind::NotFound => JoinFailure { error: resolve_error(host, &NO_ADDRESS), is_absent: true },
+        _ => resolve_error(host, &error).into(),
+    })
+}
+
+fn resolve_error(host: &str, reason: &dyn Display) -> JoinError {
+    let message = format!("{host}: {reason}");
+    let max_chars = MAX_QUOTED_CHARS + host.len();
+    JoinError::Resolve(message.chars().take(max_chars).collect())
 }
 
 /// Returns whether `/etc/hosts` has resolved the name of this node's host to loopback. Any other name with a loopback
 /// address may lead to a proxy, or be the same mistake on every replica.
 fn is_own_alias(local: &Member, host: &str, addr: SocketAddr) -> bool {
-    let first_label = |name: &str| name.split('.').next().unwrap_or(name).to_ascii_lowercase();
-    let is_alias =
+    let is_loopback_alias =
         addr.ip().is_loopback() && !local.addr.ip().is_loopback() && addr.port() == local.addr.port();
-    is_alias && (addr.ip() == DEBIAN_OWN_IP || first_label(host) == first_label(local.name()))
+    if !is_loopback_alias {
+        return false;
+    }
+    addr.ip() == DEBIAN_OWN_IP || first_label(host) == first_label(local.name())
+}
+
+/// Returns the part of a DNS name before the first dot, in lower case.
+fn first_label(name: &str) -> String {
+    name.split('.').next().unwrap_or(name).to_ascii_lowercase()
 }
 
 /// Returns the address at which to retry a seed that was unreachable at `addr`. If the seed came from the
@@ -85,12 +106,16 @@ pub(crate) async fn resolve_seed_again(
         Some(SeedIdentity::Host(host, port)) => (host, port),
         None => return Ok(None),
     };
+
     let mut addrs = look_up(node, &host, port).await?;
-    let view = node.core.view.borrow().clone();
-    let known: SortedSet<_> = view.alive().map(|member| member.addr).collect();
+    let view = node.core.view();
+    let member_addrs: SortedSet<_> = view.alive().map(|member| member.addr).collect();
     addrs.retain(|addr| {
-        *addr != view.local().addr && !known.contains(addr) && node.core.config.allows(addr.ip())
+        let is_taken = *addr == view.local().addr || member_addrs.contains(addr);
+        !is_taken && node.core.config.allows(addr.ip())
     });
+
     let mut shared_rng = lock(&node.core.shared_rng);
-    Ok(addrs.choose(&mut *shared_rng).map(|addr| (*addr, None)))
+    let Some(new_addr) = addrs.choose(&mut *shared_rng) else { return Ok(None) };
+    Ok(Some((*new_addr, None)))
 }

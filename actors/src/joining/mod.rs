@@ -1,5 +1,8 @@
 //! Joining a cluster: seeds, discovery, DNS, on-demand push/pull, the advertised address, and the rejoin file
 //! that a node reads after a restart.
+//!
+//! [`discover`] repeatedly queries the seed sources, and [`join`] dials the seeds that they list. [`attempts`] collects
+//! the results, from which [`decision`] derives whether the node has found its cluster.
 
 pub(crate) mod absent;
 pub(crate) mod advertise;
@@ -104,10 +107,10 @@ impl JoiningNode {
 
     /// Describes the address at which peers fail to reach this node. `port` is the port on which the node listens.
     pub(crate) fn unreachable_address(&self, port: u16) -> Evidence {
-        let at = self.core.view.borrow().local().addr;
+        let advertised = self.core.view.borrow().local().addr;
         let interfaces = self.network.host().interfaces;
-        let here = interfaces.is_empty()
-            || interfaces.iter().any(|interface| interface.ip.to_canonical() == at.ip());
-        Evidence::Unreachable { at, here, port }
+        let is_on_this_host = interfaces.is_empty()
+            || interfaces.iter().any(|interface| interface.ip.to_canonical() == advertised.ip());
+        Evidence::Unreachable { at: advertised, here: is_on_this_host, port }
     }
 }

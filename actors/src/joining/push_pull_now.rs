@@ -9,8 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::context::NodeShared;
 use crate::context::actor_messages::{PushPull, ToTransport};
-use crate::runtime::Core;
-use crate::runtime::join_all;
+use crate::runtime::{Core, join_all};
 
 /// Maximum number of members that an on-demand push/pull tries before it gives up. This is also the maximum
 /// number of members to which a leaving node sends its state.
@@ -20,8 +19,9 @@ const MAX_PARTNERS: usize = 3;
 /// exchange. Tries another member on failure.
 pub(crate) async fn push_pull_now(shared: &NodeShared) {
     for _ in 0..MAX_PARTNERS {
-        let Some(partner) = partners(&shared.core, 1).pop() else { return };
-        if push_pull_with(shared, &partner).await {
+        let Some(partner) = choose_partners(&shared.core, 1).pop() else { return };
+        let has_succeeded = push_pull_with(shared, &partner).await;
+        if has_succeeded {
             return;
         }
     }
@@ -30,22 +30,28 @@ pub(crate) async fn push_pull_now(shared: &NodeShared) {
 /// Runs a push/pull with a few members before this node leaves the cluster. Those members thereby learn that
 /// the node is leaving, and receive its latest changes to the shared state.
 pub(crate) async fn push_pull_before_leave(shared: &NodeShared) {
-    join_all(partners(&shared.core, MAX_PARTNERS).iter().map(|partner| push_pull_with(shared, partner)))
-        .await;
+    let partners = choose_partners(&shared.core, MAX_PARTNERS);
+    let exchanges = partners.iter().map(|partner| push_pull_with(shared, partner));
+    join_all(exchanges).await;
 }
 
-fn partners(core: &Core, count: usize) -> Vec<Arc<Member>> {
-    let view = core.view.borrow().clone();
+/// Returns up to `count` random peers that are alive and not suspected.
+fn choose_partners(core: &Core, count: usize) -> Vec<Arc<Member>> {
+    let view = core.view();
     let mut shared_rng = lock(&core.shared_rng);
-    let own = &view.local().id;
-    view.roster()
-        .sample(count, &mut *shared_rng, |member| member.state == MemberState::Alive && member.id != *own)
+    let local_id = &view.local().id;
+    let is_alive_peer = |member: &Member| member.state == MemberState::Alive && member.id != *local_id;
+    view.roster().sample(count, &mut *shared_rng, is_alive_peer)
 }
 
 /// Runs a push/pull with `partner`. Returns true on success.
 pub(crate) async fn push_pull_with(shared: &NodeShared, partner: &Member) -> bool {
-    let (reply, done) = oneshot::channel();
-    let why = PushPull::Periodic.or_differences(&shared.core.view.borrow(), partner, shared.core.config.wire);
-    let exchange = ToTransport::Join { addr: partner.addr, whom: None, why, reply };
-    shared.mailboxes.transport.command(exchange).is_ok() && matches!(done.await, Ok(Ok(_)))
+    let (reply, response) = oneshot::channel();
+    let purpose =
+        PushPull::Periodic.or_differences(&shared.core.view.borrow(), partner, shared.core.config.wire);
+    let command = ToTransport::Join { addr: partner.addr, whom: None, why: purpose, reply };
+    if shared.mailboxes.transport.command(command).is_err() {
+        return false;
+    }
+    matches!(response.await, Ok(Ok(_)))
 }

@@ -1,4 +1,8 @@
-//! The result of one attempt to join the seeds of a source, for each address.
+//! The result of one *search*, which is one attempt to join all seeds of a seed source.
+//!
+//! The result keeps the outcome for each address, and classifies it as a [`Contact`]. Several functions take the
+//! setting `count_refusals`, which determines whether a closed port proves that no node runs at an address. Elsewhere
+//! in this file, a *refusal* means that a running node does not admit this node.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -12,80 +16,86 @@ use crate::runtime::now;
 
 #[derive(Clone)]
 pub(crate) struct SearchResult {
-    pub(super) began: Instant,
+    pub(super) started_at: Instant,
     /// The seeds that could not be joined at any address.
-    pub(super) failed: Vec<(String, JoinError)>,
+    pub(super) failed_seeds: Vec<(String, JoinError)>,
     /// The addresses that the seeds have resolved to.
-    pub(super) listed: SortedSet<SocketAddr>,
+    pub(super) listed_addrs: SortedSet<SocketAddr>,
     /// The addresses that were tried. A name with very many addresses is only sampled.
     pub(super) outcomes: SortedMap<SocketAddr, Result<(), JoinFailure>>,
-    /// Whether any seed is a name.
+    /// Whether any seed is a host name.
     pub(super) has_names: bool,
-    /// Whether a name may gain addresses, which is true of all names except `localhost`.
+    /// Whether a name may gain addresses later, which is true of all names except `localhost`.
     pub(super) may_lag: bool,
     /// The number of names that do not exist.
     pub(super) unknown_names: usize,
     /// The number of other seeds whose addresses could not be determined.
-    pub(super) unresolved: usize,
+    pub(super) unresolved_seeds: usize,
 }
 
 impl SearchResult {
     pub(super) fn new() -> Self {
         Self {
-            began: now(),
-            failed: Vec::new(),
-            listed: SortedSet::new(),
+            started_at: now(),
+            failed_seeds: Vec::new(),
+            listed_addrs: SortedSet::new(),
             outcomes: SortedMap::new(),
             has_names: false,
             may_lag: false,
             unknown_names: 0,
-            unresolved: 0,
+            unresolved_seeds: 0,
         }
     }
 
-    pub(super) fn of_failed_source(source: String, error: JoinError) -> Self {
-        Self { failed: vec![(source, error)], unresolved: 1, ..Self::new() }
+    /// Returns the result of a search whose source has failed to list its seeds.
+    pub(super) fn of_failed_source(source_name: String, error: JoinError) -> Self {
+        Self { failed_seeds: vec![(source_name, error)], unresolved_seeds: 1, ..Self::new() }
     }
 
-    pub(super) fn note_lookup(&mut self, host: &str, found: &Result<Vec<SocketAddr>, JoinFailure>) {
+    pub(super) fn note_lookup(&mut self, host: &str, outcome: &Result<Vec<SocketAddr>, JoinFailure>) {
+        let is_localhost = host.trim_end_matches('.').eq_ignore_ascii_case("localhost");
         self.has_names = true;
-        self.may_lag |= !host.trim_end_matches('.').eq_ignore_ascii_case("localhost");
-        match found {
-            Ok(addrs) => self.listed.extend(addrs.iter().copied()),
+        self.may_lag |= !is_localhost;
+
+        match outcome {
+            Ok(addrs) => self.listed_addrs.extend(addrs.iter().copied()),
             Err(failure) if failure.is_absent => self.unknown_names += 1,
-            Err(_) => self.unresolved += 1,
+            Err(_) => self.unresolved_seeds += 1,
         }
     }
 
-    /// Takes over the refusals of the `previous` search, unless they have ended.
+    /// Copies each refusal from the `previous` search, unless its seed has responded again or is no longer running.
     pub(super) fn keep_refusals(&mut self, previous: &Self, count_refusals: bool) {
         for (addr, refusal) in previous.refusals() {
-            let has_responded =
-                self.outcomes.get(&addr).is_some_and(|outcome| is_node(contact(outcome, count_refusals)));
-            if !has_responded && self.may_run(addr, count_refusals) {
-                self.outcomes.insert(addr, Err(refusal.clone().into()));
+            let contact = self.contact_at(addr, count_refusals);
+            let has_responded = contact.is_some_and(is_running_node);
+            if !has_responded && self.may_be_running(addr, count_refusals) {
+                let failure = JoinFailure::from(refusal.clone());
+                self.outcomes.insert(addr, Err(failure));
             }
         }
     }
 
     /// Returns whether a seed may be running at `addr`.
-    pub(super) fn may_run(&self, addr: SocketAddr, count_refusals: bool) -> bool {
-        match self.outcomes.get(&addr) {
-            Some(outcome) => contact(outcome, count_refusals) != Contact::Gone,
-            None => self.is_list_unknown() || self.listed.contains(&addr),
+    pub(super) fn may_be_running(&self, addr: SocketAddr, count_refusals: bool) -> bool {
+        match self.contact_at(addr, count_refusals) {
+            Some(contact) => contact != Contact::Gone,
+            None => self.may_lack_addrs() || self.listed_addrs.contains(&addr),
         }
     }
 
     /// Returns whether no seed can be running, apart from this node.
     pub(super) fn are_others_gone(&self, count_refusals: bool) -> bool {
-        let is_complete = !self.is_list_unknown() && self.outcomes.len() >= self.listed.len();
+        let has_tried_all = !self.may_lack_addrs() && self.outcomes.len() >= self.listed_addrs.len();
         let contacts = self.contacts(count_refusals);
-        is_complete && contacts.iter().all(|(_, contact)| matches!(contact, Contact::Own | Contact::Gone))
+        has_tried_all && contacts.iter().all(|(_, contact)| matches!(contact, Contact::Own | Contact::Gone))
     }
 
-    fn is_list_unknown(&self) -> bool {
+    /// Returns whether the seeds may have addresses that the lookups have not revealed.
+    fn may_lack_addrs(&self) -> bool {
         // If no name exists at all, DNS is more likely to be broken than all replicas to be gone.
-        self.unresolved > 0 || self.unknown_names > 0 && self.listed.is_empty()
+        let are_all_names_unknown = self.unknown_names > 0 && self.listed_addrs.is_empty();
+        self.unresolved_seeds > 0 || are_all_names_unknown
     }
 
     /// Returns the errors of the addresses that count as seeds.
@@ -100,38 +110,47 @@ impl SearchResult {
     /// Returns the contact with each address that counts as a seed.
     pub(super) fn contacts(&self, count_refusals: bool) -> Vec<(SocketAddr, Contact)> {
         let mut contacts: Vec<_> =
-            self.outcomes.iter().map(|(addr, outcome)| (*addr, contact(outcome, count_refusals))).collect();
+            self.outcomes.iter().map(|(addr, outcome)| (*addr, classify(outcome, count_refusals))).collect();
 
-        // A name may list each host with both IP versions, although the nodes listen on only one.
-        let used: SortedSet<_> = contacts
-            .iter()
-            .filter(|(_, contact)| is_node(*contact))
-            .map(|(addr, _)| addr.is_ipv4())
-            .collect();
-        if self.has_names && !used.is_empty() {
-            contacts.retain(|(addr, _)| used.contains(&addr.is_ipv4()));
+        // A name may list each host with both IP versions, although the nodes listen on only one. An IP version
+        // therefore counts only if a running node uses it.
+        let running_nodes = contacts.iter().filter(|(_, contact)| is_running_node(*contact));
+        let used_ip_versions: SortedSet<_> = running_nodes.map(|(addr, _)| addr.is_ipv4()).collect();
+        if self.has_names && !used_ip_versions.is_empty() {
+            contacts.retain(|(addr, _)| used_ip_versions.contains(&addr.is_ipv4()));
         }
         contacts
     }
 
-    /// Returns the errors that explain why the search has not found the cluster. Unlike `failed`, they include an
-    /// earlier refusal, and the addresses of a name that was reached in part.
+    /// Returns `None` if `addr` was not tried.
+    fn contact_at(&self, addr: SocketAddr, count_refusals: bool) -> Option<Contact> {
+        let outcome = self.outcomes.get(&addr)?;
+        Some(classify(outcome, count_refusals))
+    }
+
+    /// Returns the errors that explain why the search has not found the cluster. Unlike `failed_seeds`, they include an
+    /// earlier refusal, and the failed addresses of a name that was reached at another address.
     pub(super) fn obstacles(&self) -> Vec<(String, JoinError)> {
-        let mut obstacles = self.failed.clone();
+        let mut obstacles = self.failed_seeds.clone();
         if let Some((addr, refusal)) = self.refusals().next() {
-            if !obstacles.iter().any(|(_, error)| is_refusal(error)) {
+            let includes_refusal = obstacles.iter().any(|(_, error)| is_refusal(error));
+            if !includes_refusal {
                 obstacles.insert(0, (addr.to_string(), refusal.clone()));
             }
         } else if obstacles.is_empty() {
-            obstacles.extend(self.errors().map(|(addr, error)| (addr.to_string(), error.clone())));
+            for (addr, error) in self.errors() {
+                obstacles.push((addr.to_string(), error.clone()));
+            }
         }
         obstacles
     }
 
+    /// Returns the error of each address that has failed, except for this node's own address.
     fn errors(&self) -> impl Iterator<Item = (SocketAddr, &JoinError)> {
-        let errors =
-            self.outcomes.iter().filter_map(|(addr, outcome)| Some((*addr, &outcome.as_ref().err()?.error)));
-        errors.filter(|(_, error)| **error != JoinError::Oneself)
+        self.outcomes.iter().filter_map(|(addr, outcome)| match outcome {
+            Err(failure) if failure.error != JoinError::Oneself => Some((*addr, &failure.error)),
+            _ => None,
+        })
     }
 
     pub(super) fn refusals(&self) -> impl Iterator<Item = (SocketAddr, &JoinError)> {
@@ -139,12 +158,16 @@ impl SearchResult {
     }
 }
 
-/// Classifies the outcome of a join. `count_refusals` is the setting of that name.
-fn contact(outcome: &Result<(), JoinFailure>, count_refusals: bool) -> Contact {
+fn classify(outcome: &Result<(), JoinFailure>, count_refusals: bool) -> Contact {
     let Err(JoinFailure { error, is_absent }) = outcome else { return Contact::Admits };
+    if *is_absent && count_refusals {
+        return Contact::Gone;
+    }
+    if is_refusal(error) {
+        return Contact::Refuses;
+    }
+
     match error {
-        _ if *is_absent && count_refusals => Contact::Gone,
-        _ if is_refusal(error) => Contact::Refuses,
         JoinError::Oneself => Contact::Own,
         JoinError::Refused(Refusal::NotMe) => Contact::Silent,
         JoinError::Refused(_) | JoinError::NoAnswer(_) | JoinError::Garbled(..) => Contact::HangsUp,
@@ -164,6 +187,6 @@ fn is_refusal(error: &JoinError) -> bool {
     }
 }
 
-fn is_node(contact: Contact) -> bool {
+fn is_running_node(contact: Contact) -> bool {
     matches!(contact, Contact::Own | Contact::Admits | Contact::Refuses)
 }

@@ -20,25 +20,29 @@ pub(crate) enum Seed {
     Member(Name, SocketAddr),
 }
 
-/// Parses one seed. `port` is used if the seed does not specify a port.
-pub(crate) fn parse(seed: &str, port: u16) -> Result<Seed, JoinError> {
-    let address::Seed(Address { host, port: own }) =
-        seed.parse().map_err(|error: address::AddressError| JoinError::BadSeed {
-            seed: seed.chars().take(MAX_QUOTED_CHARS).collect(),
-            reason: error.reason,
-        })?;
-    let port = own.unwrap_or(port);
-    Ok(match host {
-        Host::Ip(ip) => Seed::Addr(SocketAddr::new(ip, port)),
-        Host::Name(name) => Seed::Host(name, port),
-    })
+/// Parses one seed. `default_port` is used if the seed does not specify a port.
+pub(crate) fn parse(seed: &str, default_port: u16) -> Result<Seed, JoinError> {
+    let Address { host, port } = match seed.parse() {
+        Ok(address::Seed(address)) => address,
+        Err(error) => {
+            let quoted_seed = seed.chars().take(MAX_QUOTED_CHARS).collect();
+            return Err(JoinError::BadSeed { seed: quoted_seed, reason: error.reason });
+        }
+    };
+
+    let port = port.unwrap_or(default_port);
+    match host {
+        Host::Ip(ip) => Ok(Seed::Addr(SocketAddr::new(ip, port))),
+        Host::Name(name) => Ok(Seed::Host(name, port)),
+    }
 }
 
 /// Returns true if the seed specifies no port. The joining node dials such a seed using its own port number.
 /// Returns false for a DNS service name, because SRV records supply the ports.
-pub(crate) fn names_no_port(seed: &str) -> bool {
+pub(crate) fn lacks_port(seed: &str) -> bool {
     let Ok(address::Seed(Address { host, port })) = seed.parse() else { return false };
-    port.is_none() && !matches!(host, Host::Name(name) if address::is_service(&name))
+    let is_service = matches!(host, Host::Name(name) if address::is_service(&name));
+    port.is_none() && !is_service
 }
 
 /// Splits each string into the individual seeds that it lists. A string that contains no seed is kept
@@ -46,9 +50,9 @@ pub(crate) fn names_no_port(seed: &str) -> bool {
 pub(crate) fn each(texts: Vec<String>) -> Vec<String> {
     let mut seeds = Vec::with_capacity(texts.len());
     for text in texts {
-        let before = seeds.len();
+        let previous_len = seeds.len();
         seeds.extend(address::Seed::split(&text).map(str::to_owned));
-        if seeds.len() == before {
+        if seeds.len() == previous_len {
             seeds.push(text);
         }
     }
@@ -110,10 +114,10 @@ mod tests {
 
     #[test]
     fn bad_seed_error_shows_the_correct_form() {
-        let told = |seed| parse(seed, 7946).unwrap_err().to_string();
-        assert!(told("::1:7000").ends_with("; write [::1]:7000"), "{}", told("::1:7000"));
-        assert!(told("http://a.example:7000").ends_with("; write a.example:7000"));
-        assert!(told("db:0").ends_with("the port must not be 0"));
+        let message = |seed| parse(seed, 7946).unwrap_err().to_string();
+        assert!(message("::1:7000").ends_with("; write [::1]:7000"), "{}", message("::1:7000"));
+        assert!(message("http://a.example:7000").ends_with("; write a.example:7000"));
+        assert!(message("db:0").ends_with("the port must not be 0"));
     }
 
     #[test]

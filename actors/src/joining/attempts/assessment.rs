@@ -1,4 +1,5 @@
-//! Derives the [`JoinHealth`] from the decision and from the results of the searches.
+//! Diagnoses whether a node has joined its cluster, and if not, why not. The [`JoinHealth`] is derived from the
+//! [`Decision`], and from the results of the latest attempts to join the seeds.
 
 use std::time::Duration;
 
@@ -29,13 +30,13 @@ impl AttemptsState {
         if view.local().state.is_gone() {
             return JoinHealth::Left;
         }
-        if self.unreachable().is_some() {
+        if self.unreachability().is_some() {
             return JoinHealth::Unreachable;
         }
 
         match self.decision {
             Decision::Found(_) if view.alive_count() > 1 => JoinHealth::Healthy,
-            Decision::Found(_) if self.reported.was_joined => self.health_of_last_member(core, view),
+            Decision::Found(_) if self.history.was_joined => self.health_of_last_member(core, view),
             Decision::Found(Basis::RejoinFile) | Decision::Searching | Decision::GaveUp => {
                 self.health_of_search(core)
             }
@@ -44,26 +45,30 @@ impl AttemptsState {
         }
     }
 
+    /// Diagnoses a node that has joined its cluster earlier, and has no peers now.
     fn health_of_last_member(&self, core: &Core, view: &View) -> JoinHealth {
         if view.count(MemberState::Dead) > 0 {
             return JoinHealth::PeersDead;
         }
 
-        // Otherwise the peers have been dead for so long that they were removed.
-        let have_peers_left = self.reported.have_all_left || view.count(MemberState::Left) > 0;
-        let has_failed_seeds = self.results.values().any(|(result, _)| !result.failed.is_empty());
+        // The view lists no dead peers. Either the peers have left, or they have been dead for so long that they were
+        // removed. Failing seeds are a fault only in the second case.
+        let have_peers_left = self.history.have_all_left || view.count(MemberState::Left) > 0;
+        let has_failed_seeds = self.all_results().any(|result| !result.failed_seeds.is_empty());
         if has_failed_seeds && !have_peers_left { self.seeds_down(core) } else { JoinHealth::Healthy }
     }
 
+    /// Diagnoses a node that has not reached its cluster, although no seed refuses it.
     fn health_of_search(&self, core: &Core) -> JoinHealth {
-        let is_early = Duration::from_millis(core.clock.read()) < START_PERIOD;
-        let waits_to_found = !self.known.has_untried_source && self.known.claim().is_some();
-        if self.has_seeds() && (is_early || waits_to_found) {
+        let uptime = Duration::from_millis(core.clock.read());
+        let waits_to_create_cluster =
+            !self.knowledge.has_untried_source && self.knowledge.founding_claim().is_some();
+        if self.has_seeds() && (uptime < START_PERIOD || waits_to_create_cluster) {
             return JoinHealth::Starting;
         }
 
-        let has_unknown_name = self.seed_results().any(|(result, _)| result.unknown_names > 0);
-        if has_unknown_name && !self.known.has_contact(Contact::Own) {
+        let has_unknown_name = self.seed_results().any(|result| result.unknown_names > 0);
+        if has_unknown_name && !self.knowledge.has_contact(Contact::Own) {
             JoinHealth::NotInDns
         } else {
             self.seeds_down(core)
@@ -71,15 +76,13 @@ impl AttemptsState {
     }
 
     fn seeds_down(&self, core: &Core) -> JoinHealth {
-        let failed =
-            self.seed_results().flat_map(|(result, _)| result.failed_addrs(core.config.count_refusals));
-        let addrs: SortedSet<_> = failed.map(|(addr, _)| addr).collect();
-        JoinHealth::SeedsDown(addrs.iter().copied().collect())
+        let failures = self.seed_results().flat_map(|result| result.failed_addrs(core.config.count_refusals));
+        let distinct_addrs: SortedSet<_> = failures.map(|(addr, _)| addr).collect();
+        JoinHealth::SeedsDown(distinct_addrs.iter().copied().collect())
     }
 
     fn health_of_refused_node(&self, view: &View) -> JoinHealth {
-        let refusals = self.results.values().flat_map(|(result, _)| result.refusals());
-        let mut refusals: SortedMap<_, _> = refusals.collect();
+        let mut refusals: SortedMap<_, _> = self.all_results().flat_map(|result| result.refusals()).collect();
         // A seed that objects to the name has accepted all other settings.
         if refusals.values().any(|error| **error == JoinError::Refused(Refusal::NameTaken)) {
             return JoinHealth::NameTaken;
@@ -87,25 +90,33 @@ impl AttemptsState {
 
         // A seed that has been corrected may join before this node's next search.
         let is_member = |addr| view.alive().any(|member| member.addr == addr);
-        refusals.retain(|addr, error| mismatch(error).is_some() && !is_member(*addr));
-        let Some(why) = refusals.values().find_map(|error| mismatch(error)) else {
+        refusals.retain(|addr, error| describe_mismatch(error).is_some() && !is_member(*addr));
+        let Some(reason) = refusals.values().find_map(|error| describe_mismatch(error)) else {
             return JoinHealth::Refused;
         };
 
-        // A group that holds none of its seeds must adapt to them, whatever its size.
-        let holds_seed = [Contact::Own, Contact::Admits].into_iter().any(|held| self.known.has_contact(held));
-        let is_unlisted = !holds_seed && !self.known.seeds.is_empty();
-        let odd_side =
-            if is_unlisted { OddSide::Own } else { OddSide::by_size(view.alive_count(), refusals.len()) };
-        JoinHealth::Mismatch { odd_side, seeds: refusals.keys().copied().collect(), why }
+        let odd_side = self.odd_side(view, refusals.len());
+        let seeds = refusals.keys().copied().collect();
+        JoinHealth::Mismatch { odd_side, seeds, why: reason }
+    }
+
+    /// Returns the side whose settings are probably wrong: this node and its peers, or the seeds that refuse it.
+    fn odd_side(&self, view: &View, refusing_seeds: usize) -> OddSide {
+        // A side that includes none of its seeds must adapt to them, whatever its size.
+        let includes_seed =
+            self.knowledge.has_contact(Contact::Own) || self.knowledge.has_contact(Contact::Admits);
+        if !includes_seed && !self.knowledge.seeds.is_empty() {
+            return OddSide::Own;
+        }
+        OddSide::by_size(view.alive_count(), refusing_seeds)
     }
 }
 
 /// Describes the setting that differs, if that is the reason for the error.
-fn mismatch(error: &JoinError) -> Option<String> {
+fn describe_mismatch(error: &JoinError) -> Option<String> {
     match error {
-        JoinError::Refused(why @ (Refusal::Key | Refusal::Label | Refusal::Version | Refusal::Wire)) => {
-            Some(why.to_string())
+        JoinError::Refused(refusal @ (Refusal::Key | Refusal::Label | Refusal::Version | Refusal::Wire)) => {
+            Some(refusal.to_string())
         }
         JoinError::Tls(..) => Some(error.to_string()),
         _ => None,

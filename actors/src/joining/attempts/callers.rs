@@ -1,8 +1,10 @@
-//! Recognizes the searching peers that can dial this node, but that no node can dial. They belong to this node's group,
-//! and must not keep it from founding the cluster.
+//! Recognizes the peers that can dial this node, but that no node can dial.
+//!
+//! A *caller* is a peer that is still searching for its cluster, has joined this node, and has asked to be dialled
+//! back. A caller is *stuck* if these dials keep failing. If a stuck caller is a seed, it counts as being on this
+//! node's side, so that it does not prevent this node from creating the cluster.
 
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::{SortedMap, SortedSet};
@@ -13,23 +15,35 @@ use crate::joining::discover::MAX_SEEDS;
 /// after this time has found no other node that can dial it. If it stops asking, this node is the one at fault.
 const RETRY_PERIOD: Duration = Duration::from_secs(7);
 
-/// The times of the first and the last failed dial of each address.
 #[derive(Default)]
-pub(super) struct UndialableCallers(SortedMap<SocketAddr, RangeInclusive<Instant>>);
+pub(super) struct UndialableCallers {
+    by_addr: SortedMap<SocketAddr, FailedDials>,
+}
+
+/// The times of the first and the last failed dial of a caller.
+struct FailedDials {
+    first: Instant,
+    last: Instant,
+}
 
 impl UndialableCallers {
+    /// Records that a dial of `addr` has failed.
     pub(super) fn note(&mut self, addr: SocketAddr, now: Instant) {
-        let first = self.0.get(&addr).map(|failures| *failures.start());
-        if first.is_some() || self.0.len() < MAX_SEEDS {
-            self.0.insert(addr, first.unwrap_or(now)..=now);
+        if let Some(failures) = self.by_addr.get_mut(&addr) {
+            failures.last = now;
+        } else if self.by_addr.len() < MAX_SEEDS {
+            self.by_addr.insert(addr, FailedDials { first: now, last: now });
         }
     }
 
-    /// Returns the callers that kept asking until the search that `began` then, and forgets those that have stopped.
-    pub(super) fn stuck(&mut self, began: Instant) -> SortedSet<SocketAddr> {
-        self.0.retain(|_, failures| began <= *failures.end() + RETRY_PERIOD);
-        let stuck = self.0.iter().filter(|(_, failures)| *failures.start() + RETRY_PERIOD <= *failures.end());
-        stuck.map(|(addr, _)| *addr).collect()
+    /// Forgets the callers that had stopped asking by `search_start`, and returns those that are stuck.
+    pub(super) fn stuck(&mut self, search_start: Instant) -> SortedSet<SocketAddr> {
+        self.by_addr.retain(|_, failures| search_start <= failures.last + RETRY_PERIOD);
+        self.by_addr
+            .iter()
+            .filter(|(_, failures)| failures.first + RETRY_PERIOD <= failures.last)
+            .map(|(addr, _)| *addr)
+            .collect()
     }
 }
 

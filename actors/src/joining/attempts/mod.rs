@@ -1,4 +1,9 @@
 //! Collects the results of join attempts for the [decision](super::decision) whether the node has found its cluster.
+//!
+//! - A *search* is one attempt to join all seeds of one seed source. The latest search of each source is kept.
+//! - A node's *group* is the node and the members that it sees. A group that was never ready may have a *claim* to
+//!   *found* (create) the cluster, for example because it includes most of the seeds.
+//! - A *probe* in this file is a check of the node's readiness, such as a request for `/readyz`.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -32,6 +37,7 @@ pub(crate) const SLOW_START_THRESHOLD: Duration = Duration::from_secs(5);
 /// period, so that the application's server can receive a readiness probe before the node gives up and takes work.
 const UNDECIDED_GROUP_TIME: Duration = Duration::from_secs(10);
 
+/// The origin of a join. Each seed source is identified by its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum JoinRequester {
     /// The application requested the join. The node tries every seed address. If the node had left the
@@ -39,41 +45,55 @@ pub(crate) enum JoinRequester {
     Program,
     /// A seed source with a fixed list of seeds requested the join. The node skips seed addresses that belong
     /// to current members.
-    Source(usize),
+    FixedSource(usize),
     /// A dynamic seed source, whose seeds may change, requested the join. The node does not remember these
     /// seeds, because it can query the source again.
-    Changing(usize),
+    DynamicSource(usize),
 }
 
 impl JoinRequester {
-    pub(crate) const REJOIN_FILE: Self = Self::Source(MAX_SOURCES);
+    /// The rejoin file, which counts as a fixed source after all configured sources.
+    pub(crate) const REJOIN_FILE: Self = Self::FixedSource(MAX_SOURCES);
+
+    /// Joins addresses outside of any search. The node does not remember them as seeds.
+    pub(crate) const ONE_OFF: Self = Self::DynamicSource(0);
 }
 
+/// The node's progress in finding its cluster.
 #[derive(Default)]
 pub(crate) struct Attempts {
     state: Mutex<AttemptsState>,
     /// Whether the node lets its peers declare it dead, because the running cluster cannot dial it. Peers would
-    /// otherwise wait for its responses. It then ignores probes, and refutes nothing.
+    /// otherwise wait for its responses. It then ignores pings, and refutes nothing.
     pub(crate) is_withdrawn: AtomicBool,
 }
 
 #[derive(Default)]
 struct AttemptsState {
     decision: Decision,
-    known: Knowledge,
-    untried: SortedSet<JoinRequester>,
-    /// The latest result of each requester, and the time at which that search ended.
-    results: SortedMap<JoinRequester, (SearchResult, Instant)>,
+    knowledge: Knowledge,
+    /// The sources that have yet to finish their first search.
+    untried_sources: SortedSet<JoinRequester>,
+    /// The latest search of each requester.
+    searches: SortedMap<JoinRequester, FinishedSearch>,
     reports: PeerReports,
     callers: UndialableCallers,
+    /// Whether the resolver always lists all running nodes. This is set only in tests.
     has_exact_names: bool,
     searching_since: Option<Instant>,
+    /// The start of the search since which the group has had a claim to found the cluster.
     claiming_since: Option<Instant>,
+    /// The time at which the node found its cluster.
     found_at: Option<Instant>,
     /// The decision at the time when the application or its platform first checked the readiness.
-    at_first_probe: Option<Decision>,
-    absent: AbsentSeeds,
-    reported: JoinHistory,
+    decision_at_first_probe: Option<Decision>,
+    absent_seeds: AbsentSeeds,
+    history: JoinHistory,
+}
+
+struct FinishedSearch {
+    result: SearchResult,
+    ended_at: Instant,
 }
 
 impl Attempts {
@@ -88,9 +108,9 @@ impl Attempts {
         let mut state = lock(&self.state);
         state.decision = Decision::Searching;
         state.searching_since = Some(now());
-        state.untried.insert(requester);
-        state.known.list = SeedList::Exact;
-        state.known.has_untried_source = true;
+        state.untried_sources.insert(requester);
+        state.knowledge.seed_list = SeedList::Exact;
+        state.knowledge.has_untried_source = true;
     }
 
     /// Declares that the node's resolver always lists all running nodes, so that a first start need not wait.
@@ -102,27 +122,27 @@ impl Attempts {
     /// Lets the node become ready although its seeds are unreachable or refuse it, once it has tried them.
     pub(crate) fn bootstrap(&self) {
         let mut state = lock(&self.state);
-        state.known.is_bootstrapped = !state.reported.is_joined();
+        state.knowledge.is_bootstrapped = !state.history.is_joined();
     }
 
     /// Records the result of a search, and then publishes the new join state.
     pub(super) fn record(&self, shared: &NodeShared, requester: JoinRequester, mut result: SearchResult) {
         let view = shared.core.view();
         let count_refusals = shared.core.config.count_refusals;
-        let began = result.began;
+        let search_start = result.started_at;
 
         let mut state = self.current();
-        if let Some((previous, _)) = state.results.get(&requester) {
-            result.keep_refusals(previous, count_refusals);
+        if let Some(previous) = state.searches.get(&requester) {
+            result.keep_refusals(&previous.result, count_refusals);
         }
-        state.results.insert(requester, (result, now()));
-        state.untried.remove(&requester);
+        state.searches.insert(requester, FinishedSearch { result, ended_at: now() });
+        state.untried_sources.remove(&requester);
         state.searching_since.get_or_insert_with(now);
 
-        if !state.reported.was_joined {
-            state.update_seeds(began, count_refusals);
+        if !state.history.was_joined {
+            state.update_seeds(search_start, count_refusals);
             state.forget_outdated_reports(&view, count_refusals);
-            state.update_claim(began);
+            state.update_claim(search_start);
         }
         drop(state);
 
@@ -130,7 +150,7 @@ impl Attempts {
         self.publish(shared, &view);
     }
 
-    /// Records that this node has failed to dial a peer in that peer's join check.
+    /// Records that a searching peer has asked this node to dial it, and that the dial has failed.
     pub(crate) fn note_undialable_caller(&self, addr: SocketAddr) {
         let mut state = self.current();
         if state.is_searching() {
@@ -141,23 +161,26 @@ impl Attempts {
     /// Records that the application or its platform checks the readiness.
     pub(crate) fn note_probe(&self) {
         let mut state = self.current();
-        state.at_first_probe = state.at_first_probe.or(Some(state.decision));
+        if state.decision_at_first_probe.is_none() {
+            state.decision_at_first_probe = Some(state.decision);
+        }
     }
 
     pub(crate) fn is_probed(&self) -> bool {
-        lock(&self.state).at_first_probe.is_some()
+        lock(&self.state).decision_at_first_probe.is_some()
     }
 
-    /// Returns whether the node must have no work, because a probe waits for it to find its cluster.
+    /// Returns whether the node must not host keyed actors or run singletons and jobs, because a probe waits for it to
+    /// find its cluster. `has_pending_checks` is true if the node's other readiness checks block such work.
     pub(crate) fn is_barred_from_work(&self, has_pending_checks: bool) -> bool {
         let state = self.current();
-        let Some(at_first_probe) = state.at_first_probe else { return false };
+        let Some(decision_at_first_probe) = state.decision_at_first_probe else { return false };
         match state.decision {
             // The node may be cut off, in which case its shared values keep it unready.
-            Decision::Found(Basis::RejoinFile) => has_pending_checks && !state.reported.was_joined,
+            Decision::Found(Basis::RejoinFile) => has_pending_checks && !state.history.was_joined,
             Decision::Found(_) => false,
             // A node without seeds loses its decision if an explicit join fails. It keeps its work if it was serving.
-            _ => !at_first_probe.is_found(),
+            _ => !decision_at_first_probe.is_found(),
         }
     }
 
@@ -168,16 +191,19 @@ impl Attempts {
     /// Returns whether the node was ready without a search, because its seeds cannot name another node.
     pub(crate) fn is_only_seed(&self) -> bool {
         let state = self.current();
-        state.known.list != SeedList::MayLag && state.known.is_only_seed() && !state.reported.was_joined
+        state.knowledge.seed_list != SeedList::MayLag
+            && state.knowledge.is_only_seed()
+            && !state.history.was_joined
     }
 
     /// Declares that the seeds are missing, probably by mistake. Running peers get `wait` to find the node.
     pub(crate) fn expect_peers_within(&self, wait: Duration) {
-        lock(&self.state).known.wait_without_seeds = Some(wait);
+        lock(&self.state).knowledge.wait_without_seeds = Some(wait);
     }
 
+    /// Returns whether [`expect_peers_within`](Self::expect_peers_within) has declared that the seeds are missing.
     pub(crate) fn lacks_seeds(&self) -> bool {
-        lock(&self.state).known.wait_without_seeds.is_some()
+        lock(&self.state).knowledge.wait_without_seeds.is_some()
     }
 
     /// Returns true if any seed source is configured. A rejoin file that lists members is also a seed source.
@@ -193,9 +219,9 @@ impl Attempts {
     /// Returns true if the node's group waits to found the cluster, or has yet to learn whether it may.
     pub(crate) fn may_be_founding(&self, view: &View) -> bool {
         let state = self.current();
-        let is_open =
-            state.decision == Decision::Searching && state.known.searched_for < UNDECIDED_GROUP_TIME;
-        state.is_founding() || is_open && view.alive_count() > 1
+        let is_undecided =
+            state.decision == Decision::Searching && state.knowledge.searched_for < UNDECIDED_GROUP_TIME;
+        state.is_founding() || (is_undecided && view.alive_count() > 1)
     }
 
     /// Returns the addresses that the seed sources listed in their latest searches.
@@ -208,8 +234,8 @@ impl Attempts {
     pub(crate) fn basis_of_lone_node(&self) -> Option<Basis> {
         let state = self.current();
         match state.decision {
-            Decision::Found(_) if state.known.is_bootstrapped => Some(Basis::Bootstrap),
-            Decision::Found(basis) if !state.reported.was_joined => Some(basis),
+            Decision::Found(_) if state.knowledge.is_bootstrapped => Some(Basis::Bootstrap),
+            Decision::Found(basis) if !state.history.was_joined => Some(basis),
             _ => None,
         }
     }
@@ -217,23 +243,32 @@ impl Attempts {
     /// Returns whether the node has become ready without its seeds, and has not joined a peer since.
     pub(crate) fn is_presumed_alone(&self) -> bool {
         let is_presumed = matches!(self.basis_of_lone_node(), Some(Basis::Bootstrap | Basis::OthersGone));
-        is_presumed && !lock(&self.state).reported.was_joined
+        is_presumed && !lock(&self.state).history.was_joined
     }
 
     /// Shortens the pause before a search, so that a decision at the end of the search period has current knowledge.
     pub(crate) fn shorten_pause(&self, pause: Duration) -> Duration {
         let state = self.current();
         let is_final = state.decision.is_found() && state.decision != Decision::Found(Basis::RejoinFile);
-        let since = state.claiming_since.or(state.searching_since);
-        let period = state.known.wait_for_peers().unwrap_or(SEARCH_PERIOD);
-        let end = since.filter(|_| !is_final).map(|since| since + period);
-        end.filter(|end| now() < *end).map_or(pause, |end| pause.min(end.saturating_duration_since(now())))
+        if is_final {
+            return pause;
+        }
+        let Some(period_start) = state.claiming_since.or(state.searching_since) else { return pause };
+
+        let period = state.knowledge.wait_for_peers().unwrap_or(SEARCH_PERIOD);
+        let period_end = period_start + period;
+        if now() >= period_end {
+            return pause;
+        }
+
+        let remaining = period_end.saturating_duration_since(now());
+        pause.min(remaining)
     }
 }
 
 impl AttemptsState {
     fn has_seeds(&self) -> bool {
-        self.known.list != SeedList::None
+        self.knowledge.seed_list != SeedList::None
     }
 
     fn is_searching(&self) -> bool {
@@ -241,18 +276,20 @@ impl AttemptsState {
     }
 
     fn listed_addrs(&self) -> SortedSet<SocketAddr> {
-        self.seed_results().flat_map(|(result, _)| result.listed.iter().copied()).collect()
+        self.seed_results().flat_map(|result| result.listed_addrs.iter().copied()).collect()
     }
 
+    /// Returns whether the group includes most of the seeds, and only waits for its claim to take effect.
     fn is_founding(&self) -> bool {
-        let has_most_seeds = self.known.claim().is_some_and(|claim| claim.basis == Basis::MostSeeds);
+        let has_most_seeds =
+            self.knowledge.founding_claim().is_some_and(|claim| claim.basis == Basis::MostSeeds);
         has_most_seeds
             && self.claiming_since.is_some()
             && matches!(self.decision, Decision::Searching | Decision::GaveUp)
     }
 
     fn update_decision(&mut self) {
-        if self.reported.was_joined {
+        if self.history.was_joined {
             return;
         }
 
@@ -261,76 +298,119 @@ impl AttemptsState {
             self.searching_since = Some(now());
         }
 
-        // A node does not give up while it waits to found the cluster, or before it has repeated a failed lookup.
-        let claiming_since = self.claiming_since.filter(|_| self.known.claim().is_some());
-        let end = claiming_since.or_else(|| self.failed_lookup()).unwrap_or_else(now);
-        self.known.searched_for = end.saturating_duration_since(self.searching_since.unwrap_or(end));
-        self.decision = decide(self.decision, &self.known);
-        self.found_at = self.decision.is_found().then(|| self.found_at.unwrap_or_else(now));
-    }
+        let search_end = self.end_of_counted_search();
+        let search_start = self.searching_since.unwrap_or(search_end);
+        self.knowledge.searched_for = search_end.saturating_duration_since(search_start);
 
-    /// Returns the start of the latest search if a lookup has failed in it, and will be repeated.
-    fn failed_lookup(&self) -> Option<Instant> {
-        let failed = self.seed_results().filter(|(result, _)| result.unresolved + result.unknown_names > 0);
-        failed.map(|(result, _)| result.began).min().filter(|_| self.has_seeds())
-    }
-
-    /// Returns the results that count as the seed list. An explicit join is not repeated, so a refusal in its result
-    /// would never end. It counts only if there is nothing else.
-    fn seed_results(&self) -> impl Iterator<Item = &(SearchResult, Instant)> {
-        let counts = |requester| match requester {
-            JoinRequester::Program => !self.has_seeds(),
-            requester => requester != JoinRequester::REJOIN_FILE,
-        };
-        self.results.iter().filter(move |(requester, _)| counts(**requester)).map(|(_, result)| result)
-    }
-
-    fn update_seeds(&mut self, began: Instant, count_refusals: bool) {
-        let callers = self.callers.stuck(began);
-        let of_seeds = self.seed_results().map(|(result, _)| result);
-        let of_file = self.results.get(&JoinRequester::REJOIN_FILE).map(|(result, _)| result);
-        self.known.seeds = contacts(of_seeds, &callers, count_refusals);
-        self.known.former_members = contacts(of_file, &callers, count_refusals);
-        self.known.has_untried_source = !self.untried.is_empty();
-
-        let may_lag = self.seed_results().any(|(result, _)| result.may_lag);
-        if may_lag && self.has_seeds() && !self.has_exact_names {
-            self.known.list = SeedList::MayLag;
+        self.decision = decide(self.decision, &self.knowledge);
+        if self.decision.is_found() {
+            self.found_at.get_or_insert_with(now);
+        } else {
+            self.found_at = None;
         }
     }
 
-    /// Measures how long the group has had a claim to found the cluster. The latest search began at `began`.
-    fn update_claim(&mut self, began: Instant) {
-        let knows_seeds = self.untried.iter().all(|requester| *requester == JoinRequester::REJOIN_FILE);
-        if knows_seeds && self.known.claim().is_some() {
-            self.claiming_since.get_or_insert(began);
-        } else if self.known.is_group_refused() || !self.known.has_contact(Contact::Unresolved) {
+    /// Returns the time until which the search counts towards giving up. A node does not give up while it waits to
+    /// found the cluster, or before it has repeated a failed lookup.
+    fn end_of_counted_search(&self) -> Instant {
+        if let Some(claiming_since) = self.claiming_since
+            && self.knowledge.founding_claim().is_some()
+        {
+            return claiming_since;
+        }
+        self.start_of_failed_lookup().unwrap_or_else(now)
+    }
+
+    /// Returns the start of the latest search if a lookup has failed in it, and will be repeated.
+    fn start_of_failed_lookup(&self) -> Option<Instant> {
+        if !self.has_seeds() {
+            return None;
+        }
+        self.seed_results()
+            .filter(|result| result.unresolved_seeds > 0 || result.unknown_names > 0)
+            .map(|result| result.started_at)
+            .min()
+    }
+
+    /// Returns the latest result of every requester.
+    fn all_results(&self) -> impl Iterator<Item = &SearchResult> {
+        self.searches.values().map(|search| &search.result)
+    }
+
+    /// Returns the results that count as the seed list.
+    fn seed_results(&self) -> impl Iterator<Item = &SearchResult> {
+        self.seed_searches().map(|search| &search.result)
+    }
+
+    fn seed_searches(&self) -> impl Iterator<Item = &FinishedSearch> {
+        self.searches
+            .iter()
+            .filter(|(requester, _)| self.supplies_seeds(**requester))
+            .map(|(_, search)| search)
+    }
+
+    fn supplies_seeds(&self, requester: JoinRequester) -> bool {
+        match requester {
+            // An explicit join is not repeated, so a refusal in its result would never end. It counts only if there
+            // is nothing else.
+            JoinRequester::Program => !self.has_seeds(),
+            source => source != JoinRequester::REJOIN_FILE,
+        }
+    }
+
+    /// Derives the knowledge about the seeds from the results. The latest search began at `search_start`.
+    fn update_seeds(&mut self, search_start: Instant, count_refusals: bool) {
+        let stuck_callers = self.callers.stuck(search_start);
+        self.knowledge.seeds = merge_contacts(self.seed_results(), &stuck_callers, count_refusals);
+
+        let rejoin_result = self.searches.get(&JoinRequester::REJOIN_FILE).map(|search| &search.result);
+        self.knowledge.former_members = merge_contacts(rejoin_result, &stuck_callers, count_refusals);
+        self.knowledge.has_untried_source = !self.untried_sources.is_empty();
+
+        let may_lag = self.seed_results().any(|result| result.may_lag);
+        if may_lag && self.has_seeds() && !self.has_exact_names {
+            self.knowledge.seed_list = SeedList::MayLag;
+        }
+    }
+
+    /// Measures how long the group has had a claim to found the cluster. The latest search began at `search_start`.
+    fn update_claim(&mut self, search_start: Instant) {
+        let knows_all_seeds = self.untried_sources.iter().all(|source| *source == JoinRequester::REJOIN_FILE);
+        if knows_all_seeds && self.knowledge.founding_claim().is_some() {
+            self.claiming_since.get_or_insert(search_start);
+        } else if self.knowledge.is_group_refused() || !self.knowledge.has_contact(Contact::Unresolved) {
             // A failed lookup alone does not restart the wait, which would otherwise never end with unreliable DNS.
             self.claiming_since = None;
         }
 
-        let confirmed = self.seed_results().map(|(_, ended)| *ended).min().unwrap_or_else(now);
-        self.known.claimed_for =
-            confirmed.saturating_duration_since(self.claiming_since.unwrap_or(confirmed));
+        // The claim is confirmed only as far as every source has confirmed it.
+        let confirmed_until = self.seed_searches().map(|search| search.ended_at).min().unwrap_or_else(now);
+        let claim_start = self.claiming_since.unwrap_or(confirmed_until);
+        self.knowledge.claimed_for = confirmed_until.saturating_duration_since(claim_start);
     }
 }
 
-/// Merges the results of several sources, so that each address counts once.
-fn contacts<'a>(
+/// Merges the results of several sources, so that each address counts once. If the contacts with an address differ, the
+/// earliest variant of [`Contact`] counts.
+fn merge_contacts<'a>(
     results: impl IntoIterator<Item = &'a SearchResult>,
-    callers: &SortedSet<SocketAddr>,
+    stuck_callers: &SortedSet<SocketAddr>,
     count_refusals: bool,
 ) -> Vec<Contact> {
     let mut by_addr = SortedMap::new();
     let mut contacts = Vec::new();
     for result in results {
-        for (addr, contact) in result.contacts(count_refusals) {
-            let contact = if callers.contains(&addr) { contact.min(Contact::OneWay) } else { contact };
+        for (addr, mut contact) in result.contacts(count_refusals) {
+            if stuck_callers.contains(&addr) {
+                contact = contact.min(Contact::OneWay);
+            }
             let merged = by_addr.entry(addr).or_insert(contact);
             *merged = contact.min(*merged);
         }
+
+        // A seed without an address counts once.
         contacts.extend(std::iter::repeat_n(Contact::Gone, result.unknown_names));
-        contacts.extend(std::iter::repeat_n(Contact::Unresolved, result.unresolved));
+        contacts.extend(std::iter::repeat_n(Contact::Unresolved, result.unresolved_seeds));
     }
 
     contacts.extend(by_addr.into_values());

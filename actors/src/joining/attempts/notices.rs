@@ -10,33 +10,38 @@ use crate::joining::health::{JoinHealth, OddSide};
 use crate::public_types::JoinState;
 use crate::runtime::{Core, logs};
 
+/// A reason why the node is not ready yet, or why it continues alone.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Notice {
     Searching,
+    /// The node creates a new cluster if no ready peer appears within this time.
     Founding(Duration),
     SeedsNotRunning,
     ContinuesAlone,
     NotInDns,
     MayBeCutOff,
+    /// If the settings differ, contains the side whose settings are probably wrong.
     Refused(Option<OddSide>),
 }
 
 impl Notice {
+    /// Returns the notice that applies to the node's current situation, if any.
     pub(super) fn of(
         decision: Decision,
-        known: &Knowledge,
+        knowledge: &Knowledge,
         health: &JoinHealth,
         view: &View,
     ) -> Option<Self> {
         if let Decision::Found(basis) = decision {
-            return (basis == Basis::OthersGone && view.alive_count() == 1).then_some(Self::ContinuesAlone);
+            let continues_alone = basis == Basis::OthersGone && view.alive_count() == 1;
+            return continues_alone.then_some(Self::ContinuesAlone);
         }
-        if known.has_untried_source || known.awaits_report || known.list == SeedList::None {
+        if knowledge.has_untried_source || knowledge.awaits_report || knowledge.seed_list == SeedList::None {
             return None;
         }
 
-        Some(match health {
-            JoinHealth::Starting => match known.claim() {
+        let notice = match health {
+            JoinHealth::Starting => match knowledge.founding_claim() {
                 Some(claim) if claim.basis == Basis::MostSeeds => Self::Founding(claim.wait),
                 Some(_) => Self::SeedsNotRunning,
                 None => Self::Searching,
@@ -49,7 +54,8 @@ impl Notice {
             JoinHealth::Healthy | JoinHealth::Left | JoinHealth::Unreachable | JoinHealth::PeersDead => {
                 return None;
             }
-        })
+        };
+        Some(notice)
     }
 
     pub(super) fn log(self, core: &Core, state: &JoinState, health: &JoinHealth) {
@@ -62,7 +68,7 @@ impl Notice {
 
         match self {
             Self::Searching => {
-                tracing::info!(%node, %state, "not ready yet because too few seeds have responded")
+                tracing::info!(%node, %state, "not ready yet because too few seeds have responded");
             }
             Self::Founding(wait) => tracing::info!(
                 %node,
@@ -73,10 +79,10 @@ impl Notice {
                 "not ready yet because seeds are not running; continuing without them if that lasts for {SEARCH_PERIOD:?}"
             ),
             Self::ContinuesAlone => {
-                tracing::info!(%node, "no seed is running; continuing as the only replica")
+                tracing::info!(%node, "no seed is running; continuing as the only replica");
             }
             Self::NotInDns => {
-                tracing::warn!(%node, %state, advice, "not ready because a seed's name does not exist")
+                tracing::warn!(%node, %state, advice, "not ready because a seed's name does not exist");
             }
             Self::MayBeCutOff => tracing::warn!(
                 %node, %state, advice,

@@ -1,4 +1,8 @@
 //! Keeps the reports that peers have sent in join checks.
+//!
+//! A node that is still searching for its cluster runs a *join check* with each peer that it joins. The peer *reports*
+//! whether it was ever ready, and whether it can dial the node's advertised address. Both facts affect the
+//! [decision](crate::joining::decision) whether the node has found its cluster.
 
 use std::net::SocketAddr;
 
@@ -15,6 +19,7 @@ use crate::runtime::now;
 #[derive(Default)]
 pub(super) struct PeerReports {
     received: SortedMap<SocketAddr, ReceivedReport>,
+    /// The peers whose checks are running.
     due: SortedSet<SocketAddr>,
 }
 
@@ -35,7 +40,11 @@ impl<'a> DueReport<'a> {
     /// Returns `None` if the node needs no report, or is already waiting for one from `addr`.
     pub(crate) fn new(node: &'a JoiningNode, addr: SocketAddr) -> Option<Self> {
         let mut state = node.attempts.current();
-        if !state.is_searching() || !state.reports.due.insert(addr) {
+        if !state.is_searching() {
+            return None;
+        }
+        let is_new = state.reports.due.insert(addr);
+        if !is_new {
             return None;
         }
 
@@ -55,11 +64,12 @@ impl<'a> DueReport<'a> {
         let mut state = lock(&self.node.attempts.state);
         let received = &mut state.reports.received;
         // A peer that is too busy to dial does not withdraw its earlier failure.
-        let has_failed =
+        let has_failed_before =
             received.get(&self.addr).is_some_and(|earlier| earlier.peer == peer && earlier.failure.is_some());
-        if !(has_failed && report.dial == Dial::Unknown) {
-            received.insert(self.addr, ReceivedReport { peer, report, failure });
+        if has_failed_before && report.dial == Dial::Unknown {
+            return;
         }
+        received.insert(self.addr, ReceivedReport { peer, report, failure });
     }
 }
 
@@ -69,6 +79,7 @@ impl Drop for DueReport<'_> {
         state.reports.due.remove(&self.addr);
         state.update_peers();
         drop(state);
+
         self.node.attempts.publish(&self.node.shared, &self.node.core.view());
     }
 }
@@ -80,7 +91,7 @@ impl Attempts {
         let state = self.current();
         if state.decision.is_found() {
             PeerStatus::WasReady
-        } else if state.has_seeds() && state.known.has_contact(Contact::Refuses) {
+        } else if state.has_seeds() && state.knowledge.has_contact(Contact::Refuses) {
             PeerStatus::Refused
         } else {
             PeerStatus::Searching
@@ -90,49 +101,53 @@ impl Attempts {
     /// Returns whether a dial by a peer with this `status` could change the decision.
     pub(crate) fn needs_dial(&self, status: PeerStatus) -> bool {
         let state = self.current();
-        let has_succeeded = state.known.dial_by(|_| true) == Dial::Succeeded;
+        let has_succeeded = state.knowledge.best_dial() == Dial::Succeeded;
         state.is_searching() && (status == PeerStatus::WasReady || !has_succeeded)
     }
 
     pub(crate) fn has_report(&self) -> bool {
-        !lock(&self.state).known.peers.is_empty()
+        !lock(&self.state).knowledge.peers.is_empty()
     }
 
     pub(crate) fn has_ready_peer(&self) -> bool {
-        lock(&self.state).known.has_peer(PeerStatus::WasReady)
+        lock(&self.state).knowledge.has_peer(PeerStatus::WasReady)
     }
 
     pub(crate) fn awaits_report(&self) -> bool {
-        lock(&self.state).known.awaits_report
+        lock(&self.state).knowledge.awaits_report
     }
 }
 
 impl AttemptsState {
     fn update_peers(&mut self) {
-        self.known.peers = self.reports.received.values().map(|received| received.report).collect();
-        self.known.awaits_report = !self.reports.due.is_empty();
+        self.knowledge.peers = self.reports.received.values().map(|received| received.report).collect();
+        self.knowledge.awaits_report = !self.reports.due.is_empty();
     }
 
-    /// Forgets the reports of former members. A seed's failed dial lasts as long as its refusal would.
+    /// Forgets the reports of former members. A seed's report of a failed dial is kept while that seed may be running.
     pub(super) fn forget_outdated_reports(&mut self, view: &View, count_refusals: bool) {
+        let may_be_running =
+            |addr| self.searches.values().any(|search| search.result.may_be_running(addr, count_refusals));
         self.reports.received.retain(|addr, ReceivedReport { peer, failure, .. }| {
             let is_member =
                 view.get(peer.name()).is_some_and(|member| member.id == *peer && member.state.is_present());
-            let is_listed = || self.results.values().any(|(result, _)| result.may_run(*addr, count_refusals));
-            is_member || failure.is_some() && is_listed()
+            is_member || (failure.is_some() && may_be_running(*addr))
         });
         self.update_peers();
     }
 }
 
 impl PeerReports {
+    /// Returns the first failed dial, with the other peers whose dials have failed as confirmations.
     pub(super) fn failed_dials(&self) -> Option<Accusation> {
         let mut failures = self.received.values().filter_map(|received| received.failure.as_ref());
         let first = failures.next()?.clone();
-        let confirmed_by = failures.map(|failure| failure.by.clone()).filter(|by| *by != first.by).collect();
+        let confirmed_by =
+            failures.map(|failure| failure.by.clone()).filter(|name| *name != first.by).collect();
         Some(Accusation { confirmed_by, ..first })
     }
 
+    /// Returns the address of the first peer that one of its own seeds refuses, with the error that describes this.
     pub(super) fn refused_peer(&self) -> Option<(String, JoinError)> {
         let (addr, _) =
             self.received.iter().find(|(_, received)| received.report.status == PeerStatus::Refused)?;

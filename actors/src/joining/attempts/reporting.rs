@@ -1,4 +1,7 @@
-//! Presents the decision as a `JoinState`, as events, and in the log.
+//! Presents the [`Decision`] whether the node has found its cluster: as a [`JoinState`], as events, and in the log.
+//!
+//! The state also shows whether the node is *unreachable*, which means that peers have failed to dial it, or that their
+//! probes do not arrive. An [`Accusation`] holds the evidence for that.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -12,7 +15,7 @@ use super::{Attempts, AttemptsState, JoinRequester, SLOW_START_THRESHOLD};
 use crate::context::NodeShared;
 use crate::context::actor_messages::ToState;
 use crate::joining::decision::{Basis, Contact, Decision, PeerStatus};
-use crate::joining::discover::pace::pause_alone;
+use crate::joining::discover::pace::max_pause_while_alone;
 use crate::public_types::display::Unreachable;
 use crate::public_types::{JoinState, NodeEvent};
 use crate::runtime::{Core, LogLine, log};
@@ -22,14 +25,17 @@ use crate::runtime::{Core, LogLine, log};
 pub(super) struct JoinHistory {
     /// The state that was last published, without regard to reachability.
     state: Option<JoinState>,
+    /// The reachability that was last published.
     is_unreachable: bool,
     /// Evidence that the probes of peers do not reach this node.
     missing_probes: Option<Accusation>,
+    /// Whether the node has ever had a peer, even one that was still searching.
     had_peers: bool,
+    /// Whether the state has ever been [`JoinState::Joined`].
     pub(super) was_joined: bool,
     /// Whether the node is alone because all of its peers have left. No peer can then have declared it dead.
     pub(super) have_all_left: bool,
-    notices: SortedSet<Notice>,
+    logged_notices: SortedSet<Notice>,
 }
 
 impl JoinHistory {
@@ -41,23 +47,23 @@ impl JoinHistory {
 impl Attempts {
     pub(crate) fn state(&self, view: &View) -> JoinState {
         let state = self.current();
-        match state.unreachable() {
+        match state.unreachability() {
             Some(why) if !view.local().state.is_gone() => JoinState::Unreachable { why },
             _ => state.join_state(view),
         }
     }
 
     /// Records that no probe reaches this node. Pass `None` when probes arrive again.
-    pub(crate) fn set_missing_probes(&self, core: &Core, why: Option<Accusation>) {
-        lock(&self.state).reported.missing_probes = why;
+    pub(crate) fn set_missing_probes(&self, core: &Core, evidence: Option<Accusation>) {
+        lock(&self.state).history.missing_probes = evidence;
         self.publish_reachability(core);
     }
 
     /// Forgets the missing probes without an event, because no node probes a node that has left.
     pub(crate) fn forget_missing_probes(&self) {
         let mut state = lock(&self.state);
-        state.reported.missing_probes = None;
-        state.reported.is_unreachable = state.unreachable().is_some();
+        state.history.missing_probes = None;
+        state.history.is_unreachable = state.unreachability().is_some();
     }
 
     /// Reports the changes of the join state to subscribers and to the log.
@@ -65,16 +71,18 @@ impl Attempts {
         let mut state = lock(&self.state);
         let has_peers = view.alive_count() > 1 && !view.local().state.is_gone();
         // Fast path, because this function runs after every membership event, even in a large cluster.
-        if has_peers && state.reported.is_joined() {
+        if has_peers && state.history.is_joined() {
             return;
         }
-        // The first peer is a contact, even if the decision takes longer.
-        if has_peers && !std::mem::replace(&mut state.reported.had_peers, true) {
+
+        // The first peer counts as contact with the cluster, even if the decision takes longer.
+        if has_peers && !state.history.had_peers {
+            state.history.had_peers = true;
             shared.core.record_contact(view.alive_count());
         }
         // Without seeds, any peer makes up for a failed explicit join.
         if has_peers && !state.has_seeds() {
-            state.known.seeds.clear();
+            state.knowledge.seeds.clear();
         }
         drop(state);
 
@@ -84,55 +92,63 @@ impl Attempts {
         self.publish_join_state(&shared.core, view);
     }
 
+    /// Lets peers declare this node dead for as long as the running cluster cannot dial it.
     fn update_withdrawal(&self, shared: &NodeShared) {
         let state = self.current();
-        let withdraws = state.decision == Decision::Refused
-            && state.known.is_undialable()
-            && state.known.has_peer(PeerStatus::WasReady);
-        let was_withdrawn = self.is_withdrawn.swap(withdraws, Relaxed);
+        let is_withdrawn = state.decision == Decision::Refused
+            && state.knowledge.is_undialable()
+            && state.knowledge.has_peer(PeerStatus::WasReady);
+        let was_withdrawn = self.is_withdrawn.swap(is_withdrawn, Relaxed);
         drop(state);
 
-        if was_withdrawn && !withdraws {
-            // An update raises the incarnation. If the inbox is full, the next push/pull leads to a refutation.
+        if was_withdrawn && !is_withdrawn {
+            // An empty update raises the incarnation. If the inbox is full, the next push/pull leads to a refutation.
             let (reply, _) = oneshot::channel();
-            let _ = shared.mailboxes.state.command(ToState::Update { update: Box::default(), reply });
+            let empty_update = ToState::Update { update: Box::default(), reply };
+            let _ = shared.mailboxes.state.command(empty_update);
         }
     }
 
     fn publish_reachability(&self, core: &Core) {
         let mut state = self.current();
-        let why = state.unreachable();
-        if std::mem::replace(&mut state.reported.is_unreachable, why.is_some()) == why.is_some() {
+        let evidence = state.unreachability();
+        let is_unreachable = evidence.is_some();
+        if is_unreachable == state.history.is_unreachable {
             return;
         }
+        state.history.is_unreachable = is_unreachable;
         drop(state);
 
-        let Some(why) = why else {
+        if let Some(evidence) = evidence {
+            log!(
+                core, LogLine::Unreachable, warn[Unreachable], addr = %core.view().local().addr,
+                "this node is unreachable: {}; check the advertised address and that UDP and TCP traffic can reach it, \
+                    and that it has the current key and label",
+                Unreachable(&evidence)
+            );
+            core.node_events.publish(&NodeEvent::Unreachable { why: evidence });
+        } else {
             log!(core, LogLine::Reachable, info, "this node is reachable again");
             core.node_events.publish(&NodeEvent::Reachable);
-            return;
-        };
-        log!(
-            core, LogLine::Unreachable, warn[Unreachable], addr = %core.view().local().addr,
-            "this node is unreachable: {}; check the advertised address and that UDP and TCP traffic can reach it, \
-                and that it has the current key and label",
-            Unreachable(&why)
-        );
-        core.node_events.publish(&NodeEvent::Unreachable { why });
+        }
     }
 
+    /// Logs why the start is slow, unless that reason has been logged before.
     fn log_notice(&self, core: &Core, view: &View) {
-        if Duration::from_millis(core.clock.read()) < SLOW_START_THRESHOLD || view.local().state.is_gone() {
+        let uptime = Duration::from_millis(core.clock.read());
+        if uptime < SLOW_START_THRESHOLD || view.local().state.is_gone() {
             return;
         }
 
         let mut state = self.current();
         let health = state.health(core, view);
-        let notice = Notice::of(state.decision, &state.known, &health, view);
-        if let Some(notice) = notice
-            && !state.reported.was_joined
-            && state.reported.notices.insert(notice)
-        {
+        let Some(notice) = Notice::of(state.decision, &state.knowledge, &health, view) else { return };
+        if state.history.was_joined {
+            return;
+        }
+
+        let is_new = state.history.logged_notices.insert(notice);
+        if is_new {
             let join_state = state.join_state(view);
             drop(state);
             notice.log(core, &join_state, &health);
@@ -141,13 +157,13 @@ impl Attempts {
 
     fn publish_join_state(&self, core: &Core, view: &View) {
         let mut state = self.current();
-        // The report may be about to end the search.
-        if state.is_searching() && state.known.awaits_report {
+        // A peer's report that is due may be about to end the search.
+        if state.is_searching() && state.knowledge.awaits_report {
             return;
         }
 
         let join_state = state.join_state(view);
-        let previous = state.reported.state.replace(join_state.clone());
+        let previous = state.history.state.replace(join_state.clone());
         if previous.as_ref() == Some(&join_state) {
             return;
         }
@@ -164,10 +180,12 @@ impl Attempts {
                 core.node_events.publish(&NodeEvent::Joined { members });
             }
             JoinState::Alone { failed, .. } => {
-                let is_left_alone = previous == Some(JoinState::Joined);
-                state.reported.have_all_left |= is_left_alone && view.count(MemberState::Dead) == 0;
+                let has_lost_peers = previous == Some(JoinState::Joined);
+                if has_lost_peers && view.count(MemberState::Dead) == 0 {
+                    state.history.have_all_left = true;
+                }
                 drop(state);
-                if is_left_alone {
+                if has_lost_peers {
                     log_left_alone(core, view, self.has_seeds());
                 }
                 core.node_events.publish(&NodeEvent::Alone { failed });
@@ -180,22 +198,24 @@ impl Attempts {
 impl AttemptsState {
     fn note_join(&mut self, core: &Core, members: usize) {
         // The errors would be misleading if the node became isolated later.
-        self.results.clear();
-        self.reported.was_joined = true;
-        self.known.is_bootstrapped = false;
+        self.searches.clear();
+        self.history.was_joined = true;
+        self.knowledge.is_bootstrapped = false;
 
         // The time spent joining, or alone after all peers had left, is not a loss of contact.
-        if std::mem::take(&mut self.reported.have_all_left) {
+        if self.history.have_all_left {
+            self.history.have_all_left = false;
             core.contact.forget();
         }
         core.record_contact(members);
     }
 
-    pub(super) fn unreachable(&self) -> Option<Accusation> {
-        if self.decision == Decision::Refused && self.known.is_undialable() {
+    /// Returns the evidence that peers cannot reach this node, if there is any.
+    pub(super) fn unreachability(&self) -> Option<Accusation> {
+        if self.decision == Decision::Refused && self.knowledge.is_undialable() {
             return self.reports.failed_dials();
         }
-        self.reported.missing_probes.clone()
+        self.history.missing_probes.clone()
     }
 
     fn join_state(&self, view: &View) -> JoinState {
@@ -207,30 +227,38 @@ impl AttemptsState {
             return JoinState::Joined;
         }
 
-        let failed: Vec<_> = self.results.values().flat_map(|(result, _)| result.failed.clone()).collect();
+        // The node is ready, but alone. Unless it is the first node of its cluster, it is presented like a node that
+        // has lost its peers.
+        let failed: Vec<_> = self.all_results().flat_map(|result| result.failed_seeds.clone()).collect();
         let is_first_node = matches!(basis, Basis::NoSeeds | Basis::MostSeeds)
             && failed.is_empty()
-            && !self.known.is_bootstrapped
-            && !self.results.contains_key(&JoinRequester::REJOIN_FILE);
-        JoinState::Alone { failed, was_joined: self.reported.was_joined || !is_first_node }
+            && !self.knowledge.is_bootstrapped
+            && !self.searches.contains_key(&JoinRequester::REJOIN_FILE);
+        JoinState::Alone { failed, was_joined: self.history.was_joined || !is_first_node }
     }
 
     fn unready_state(&self) -> JoinState {
-        let is_in_first_attempt = self.known.has_untried_source
-            || self.known.awaits_report && self.reported.state == Some(JoinState::Joining);
-        if is_in_first_attempt || self.is_founding() {
+        let awaits_first_report =
+            self.knowledge.awaits_report && self.history.state == Some(JoinState::Joining);
+        if self.knowledge.has_untried_source || awaits_first_report || self.is_founding() {
             return JoinState::Joining;
         }
 
-        let mut failed: Vec<_> = self.results.values().flat_map(|(result, _)| result.obstacles()).collect();
-        failed.extend(self.reports.refused_peer().filter(|_| !self.known.has_contact(Contact::Refuses)));
-        // An empty list would mean "ready".
+        let mut failed: Vec<_> = self.all_results().flat_map(|result| result.obstacles()).collect();
+        if let Some(refused_peer) = self.reports.refused_peer()
+            && !self.knowledge.has_contact(Contact::Refuses)
+        {
+            failed.push(refused_peer);
+        }
+
+        // `Alone` with an empty list would mean that the node is ready.
         if failed.is_empty() { JoinState::Joining } else { JoinState::Alone { failed, was_joined: false } }
     }
 }
 
 fn log_left_alone(core: &Core, view: &View, has_seeds: bool) {
-    let [dead, left] = [MemberState::Dead, MemberState::Left].map(|state| view.count(state));
+    let dead = view.count(MemberState::Dead);
+    let left = view.count(MemberState::Left);
     let retries = describe_retries(core, dead > 0, has_seeds);
     if dead == 0 {
         log!(
@@ -244,20 +272,22 @@ fn log_left_alone(core: &Core, view: &View, has_seeds: bool) {
         return;
     }
 
-    let gone = match left {
+    let fate = match left {
         0 => format!("are dead ({dead})"),
         left => format!("have left ({left}) or are dead ({dead})"),
     };
-    log!(core, LogLine::LeftAlone, warn, dead, left, "node is alone: all peers {gone}; retrying {retries}");
+    log!(core, LogLine::LeftAlone, warn, dead, left, "node is alone: all peers {fate}; retrying {retries}");
 }
 
-fn describe_retries(core: &Core, dead: bool, searches: bool) -> String {
-    let heal = core.config.heal_interval;
-    let seeds = pause_alone(core.config.discover_interval);
-    match (dead && !heal.is_zero(), searches) {
-        (true, true) => format!("dead members every {heal:?} and seeds every {seeds:?}"),
-        (true, false) => format!("dead members every {heal:?}"),
-        (false, true) => format!("seeds every {seeds:?}"),
+/// Describes what a node without peers keeps dialling, and how often.
+fn describe_retries(core: &Core, has_dead_members: bool, has_seeds: bool) -> String {
+    let heal_interval = core.config.heal_interval;
+    let search_interval = max_pause_while_alone(core.config.discover_interval);
+    let retries_dead_members = has_dead_members && !heal_interval.is_zero();
+    match (retries_dead_members, has_seeds) {
+        (true, true) => format!("dead members every {heal_interval:?} and seeds every {search_interval:?}"),
+        (true, false) => format!("dead members every {heal_interval:?}"),
+        (false, true) => format!("seeds every {search_interval:?}"),
         (false, false) => "nothing".to_owned(),
     }
 }

@@ -1,8 +1,15 @@
 //! Decides whether a node has found its cluster. Readiness, keyed actors, singletons, jobs and shared values all
 //! follow this decision.
 //!
-//! A node that decides too early founds a second, empty cluster, with which a rollout then replaces the real one. A
-//! node that never decides blocks a first start. A node's *group* is the node and the members that it sees.
+//! A node either finds a running cluster, or *founds* (creates) a new one. A node that decides too early founds a
+//! second, empty cluster, with which a rollout then replaces the real one. A node that never decides blocks a first
+//! start. The decision uses these terms:
+//!
+//! - A node's *group* is the node and the members that it sees. The group *holds* the seeds that belong to it.
+//! - A group that was never ready has a *claim* to found the cluster if it holds more than half of the seeds, or if all
+//!   other seeds are gone.
+//! - In a *join check*, a peer that the node has joined sends a *report*. The report states whether the peer was ever
+//!   ready, and whether it can dial the node.
 
 use std::time::Duration;
 
@@ -33,7 +40,7 @@ pub enum Decision {
 pub enum Basis {
     /// The node has nothing to search for.
     NoSeeds,
-    /// An operator has declared it.
+    /// An operator has declared that the node may become ready without its seeds.
     Bootstrap,
     /// A peer has found the cluster before.
     ReadyPeer,
@@ -93,11 +100,13 @@ pub(crate) struct PeerReport {
     pub(crate) dial: Dial,
 }
 
+/// How far the node can trust that its list of seeds is complete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SeedList {
     /// The node has no seed source. The addresses of the application's latest `join` stand in for seeds.
     #[default]
     None,
+    /// The list does not depend on DNS, or the resolver is trusted to list all running nodes.
     Exact,
     /// DNS may not list all running nodes yet.
     MayLag,
@@ -106,75 +115,82 @@ pub(crate) enum SeedList {
 /// Everything on which the decision depends.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Knowledge {
-    pub(crate) list: SeedList,
+    pub(crate) seed_list: SeedList,
     pub(crate) seeds: Vec<Contact>,
     /// The members in the rejoin file.
     pub(crate) former_members: Vec<Contact>,
     pub(crate) peers: Vec<PeerReport>,
+    /// Whether any seed source has yet to finish its first search.
     pub(crate) has_untried_source: bool,
     /// Whether a peer is still to report.
     pub(crate) awaits_report: bool,
     pub(crate) is_bootstrapped: bool,
     /// How long running peers may need to find this node, if `MEMBERLIST_JOIN` is set but empty.
     pub(crate) wait_without_seeds: Option<Duration>,
-    /// The length of the search, without the time for which the group has had its [claim](Self::claim).
+    /// The length of the search, without the time for which the group has had its [claim](Self::founding_claim).
     pub(crate) searched_for: Duration,
     /// The time for which the searches have confirmed the group's claim.
     pub(crate) claimed_for: Duration,
 }
 
 /// Returns the decision that follows `previous`.
-pub(crate) fn decide(previous: Decision, known: &Knowledge) -> Decision {
+pub(crate) fn decide(previous: Decision, knowledge: &Knowledge) -> Decision {
     match previous {
         // Shared values trust a rejoin file less than any other basis, so a better basis replaces it.
-        Decision::Found(Basis::RejoinFile) => {
-            evaluate(known).filter(|decision| decision.is_found()).unwrap_or(previous)
+        Decision::Found(Basis::RejoinFile) => match evaluate(knowledge) {
+            Some(Decision::Found(basis)) => Decision::Found(basis),
+            _ => previous,
+        },
+        Decision::Found(Basis::NoSeeds) | Decision::Searching | Decision::Refused | Decision::GaveUp => {
+            evaluate(knowledge).unwrap_or(previous)
         }
-        // Otherwise a broken replica among the seeds could make the healthy replicas unready.
-        Decision::Found(basis) if basis != Basis::NoSeeds => previous,
-        _ => evaluate(known).unwrap_or(previous),
+        // Any other basis is final, because a broken replica among the seeds must not make the healthy ones unready.
+        Decision::Found(_) => previous,
     }
 }
 
-/// Returns `None` if the decision must wait for responses that are due.
-fn evaluate(known: &Knowledge) -> Option<Decision> {
-    let found = |basis| Some(Decision::Found(basis));
-    if known.list == SeedList::None && (known.seeds.contains(&Contact::Admits) || known.is_only_seed()) {
-        return found(Basis::NoSeeds);
+/// Applies the first rule that matches. Returns `None` if the decision must wait for reports that are due.
+fn evaluate(knowledge: &Knowledge) -> Option<Decision> {
+    let has_nothing_to_find = knowledge.seed_list == SeedList::None
+        && (knowledge.seeds.contains(&Contact::Admits) || knowledge.is_only_seed());
+    if has_nothing_to_find {
+        return Some(Decision::Found(Basis::NoSeeds));
     }
-    if known.dial_by(|status| status == PeerStatus::WasReady) == Dial::Succeeded {
-        return found(Basis::ReadyPeer);
+    if knowledge.best_dial_by_ready_peer() == Dial::Succeeded {
+        return Some(Decision::Found(Basis::ReadyPeer));
     }
-    if known.is_bootstrapped && !known.has_untried_source {
-        return found(Basis::Bootstrap);
+    if knowledge.is_bootstrapped && !knowledge.has_untried_source {
+        return Some(Decision::Found(Basis::Bootstrap));
     }
 
-    if known.awaits_report {
+    if knowledge.awaits_report {
         return None;
     }
-    if known.is_undialable() {
+    if knowledge.is_undialable() {
         return Some(Decision::Refused);
     }
-    if known.has_peer(PeerStatus::WasReady) {
-        return found(Basis::ReadyPeer);
+    if knowledge.has_peer(PeerStatus::WasReady) {
+        return Some(Decision::Found(Basis::ReadyPeer));
     }
 
-    if known.has_untried_source {
+    if knowledge.has_untried_source {
         return Some(Decision::Searching);
     }
-    if known.is_group_refused() {
+    if knowledge.is_group_refused() {
         return Some(Decision::Refused);
     }
-    if let Some(claim) = known.claim().filter(|claim| known.claimed_for >= claim.wait) {
-        return found(claim.basis);
+    if let Some(claim) = knowledge.founding_claim()
+        && knowledge.claimed_for >= claim.wait
+    {
+        return Some(Decision::Found(claim.basis));
     }
 
-    if known.searched_for < SEARCH_PERIOD || known.has_contact(Contact::HangsUp) {
+    if knowledge.searched_for < SEARCH_PERIOD || knowledge.has_contact(Contact::HangsUp) {
         Some(Decision::Searching)
-    } else if known.former_members.is_empty() {
+    } else if knowledge.former_members.is_empty() {
         Some(Decision::GaveUp)
     } else {
-        found(Basis::RejoinFile)
+        Some(Decision::Found(Basis::RejoinFile))
     }
 }
 
@@ -191,58 +207,72 @@ impl Decision {
 
 /// The right of a group that was never ready to found the cluster.
 #[derive(Clone, Copy)]
-pub(crate) struct Claim {
+pub(crate) struct FoundingClaim {
     pub(crate) basis: Basis,
     /// How long the claim must last before it takes effect.
     pub(crate) wait: Duration,
 }
 
 impl Knowledge {
-    pub(crate) fn claim(&self) -> Option<Claim> {
-        if self.list == SeedList::None || self.is_group_refused() {
+    /// Returns the group's claim to found the cluster, if it has one.
+    pub(crate) fn founding_claim(&self) -> Option<FoundingClaim> {
+        if self.seed_list == SeedList::None || self.is_group_refused() {
             return None;
         }
 
         // The addresses of former containers are silent, so the rejoin file counts only if the seeds cannot name
         // the other nodes.
-        let uses_file = self.seeds.is_empty() || self.list == SeedList::Exact && self.is_only_seed();
-        let (listed, own) = if uses_file { (&self.former_members, 1) } else { (&self.seeds, 0) };
-        let count = |contact| listed.iter().filter(|listed| **listed == contact).count();
-        let total = own + listed.len();
-        let reached = own + count(Contact::Own) + count(Contact::Admits);
+        let uses_rejoin_file =
+            self.seeds.is_empty() || (self.seed_list == SeedList::Exact && self.is_only_seed());
+        let contacts = if uses_rejoin_file { &self.former_members } else { &self.seeds };
+        let count = |wanted| contacts.iter().filter(|contact| **contact == wanted).count();
+
+        let mut total = contacts.len();
+        let mut reached = count(Contact::Own) + count(Contact::Admits);
+        if uses_rejoin_file {
+            // The file does not list this node.
+            total += 1;
+            reached += 1;
+        }
         let held = reached + count(Contact::OneWay);
 
         if held * 2 > total {
             // A node that cannot dial its peers may be the broken one, so it lets them go first.
-            let is_certain = self.list == SeedList::Exact && reached * 2 > total;
-            let wait = if is_certain { Duration::ZERO } else { SEARCH_PERIOD };
-            return Some(Claim { basis: Basis::MostSeeds, wait: self.wait_for_peers().unwrap_or(wait) });
+            let is_certain = self.seed_list == SeedList::Exact && reached * 2 > total;
+            let default_wait = if is_certain { Duration::ZERO } else { SEARCH_PERIOD };
+            let wait = self.wait_for_peers().unwrap_or(default_wait);
+            return Some(FoundingClaim { basis: Basis::MostSeeds, wait });
         }
 
         // Running peers would contact the group only if it is listed. Any other list may be misspelt or partial.
-        let is_listed = held > 0 || self.are_former_members_gone();
-        let are_others_gone = is_listed && held + count(Contact::Gone) == total;
-        are_others_gone.then_some(Claim { basis: Basis::OthersGone, wait: SEARCH_PERIOD })
+        let is_list_trusted = held > 0 || self.are_former_members_gone();
+        let are_others_gone = is_list_trusted && held + count(Contact::Gone) == total;
+        are_others_gone.then_some(FoundingClaim { basis: Basis::OthersGone, wait: SEARCH_PERIOD })
     }
 
     /// Returns how long the node waits to be found, if it has neither seeds nor a rejoin file to search with.
     pub(crate) fn wait_for_peers(&self) -> Option<Duration> {
-        self.wait_without_seeds.filter(|_| self.former_members.is_empty())
+        if self.former_members.is_empty() { self.wait_without_seeds } else { None }
     }
 
     /// Returns whether peers have failed to dial this node. A firewall may admit the other new nodes but not the
     /// cluster, so the reports of ready peers take precedence.
     pub(crate) fn is_undialable(&self) -> bool {
-        match self.dial_by(|status| status == PeerStatus::WasReady) {
-            Dial::Unknown => self.dial_by(|_| true) == Dial::Failed,
-            dial => dial == Dial::Failed,
+        match self.best_dial_by_ready_peer() {
+            Dial::Succeeded => false,
+            Dial::Failed => true,
+            Dial::Unknown => self.best_dial() == Dial::Failed,
         }
     }
 
-    /// Returns the best result among the selected peers, because one success proves that the address works.
-    pub(crate) fn dial_by(&self, is_selected: impl Fn(PeerStatus) -> bool) -> Dial {
-        let selected = self.peers.iter().filter(|peer| is_selected(peer.status));
-        selected.map(|peer| peer.dial).max().unwrap_or(Dial::Unknown)
+    /// Returns the best result among all peers, because one success proves that the address works.
+    pub(crate) fn best_dial(&self) -> Dial {
+        self.peers.iter().map(|peer| peer.dial).max().unwrap_or(Dial::Unknown)
+    }
+
+    fn best_dial_by_ready_peer(&self) -> Dial {
+        let ready_peers = self.peers.iter().filter(|peer| peer.status == PeerStatus::WasReady);
+        ready_peers.map(|peer| peer.dial).max().unwrap_or(Dial::Unknown)
     }
 
     pub(crate) fn is_group_refused(&self) -> bool {

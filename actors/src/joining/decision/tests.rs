@@ -1,23 +1,26 @@
+//! A table of what a node may know, with the decision that follows from it.
+
 use super::Basis::*;
 use super::Contact::*;
 use super::Decision::*;
 use super::*;
 
+/// The last moment of the search period.
 const ALMOST: Duration = SEARCH_PERIOD.saturating_sub(Duration::from_millis(1));
 
 const READY: PeerStatus = PeerStatus::WasReady;
 const NEW: PeerStatus = PeerStatus::Searching;
 
 fn fixed(seeds: &[Contact]) -> Knowledge {
-    Knowledge { list: SeedList::Exact, seeds: seeds.to_vec(), ..Knowledge::default() }
+    Knowledge { seed_list: SeedList::Exact, seeds: seeds.to_vec(), ..Knowledge::default() }
 }
 
 fn dns(seeds: &[Contact]) -> Knowledge {
-    Knowledge { list: SeedList::MayLag, ..fixed(seeds) }
+    Knowledge { seed_list: SeedList::MayLag, ..fixed(seeds) }
 }
 
 fn explicit_join(seeds: &[Contact]) -> Knowledge {
-    Knowledge { list: SeedList::None, ..fixed(seeds) }
+    Knowledge { seed_list: SeedList::None, ..fixed(seeds) }
 }
 
 impl Knowledge {
@@ -47,10 +50,25 @@ impl Knowledge {
     }
 }
 
-/// Returns each case with its decision during the search period, and its decision afterwards.
-fn cases() -> Vec<(Knowledge, Decision, Decision)> {
-    let always = |known, decision| (known, decision, decision);
-    let later = |known, decision| (known, Searching, decision);
+struct Case {
+    knowledge: Knowledge,
+    /// The decision during the search period.
+    during: Decision,
+    /// The decision after the search period.
+    afterwards: Decision,
+}
+
+/// A case in which the node makes `decision` immediately.
+fn always(knowledge: Knowledge, decision: Decision) -> Case {
+    Case { knowledge, during: decision, afterwards: decision }
+}
+
+/// A case in which the node makes `decision` only after the search period.
+fn later(knowledge: Knowledge, decision: Decision) -> Case {
+    Case { knowledge, during: Searching, afterwards: decision }
+}
+
+fn cases() -> Vec<Case> {
     let joined = || dns(&[Own, Admits, Admits]);
     vec![
         always(explicit_join(&[]), Found(NoSeeds)),
@@ -105,27 +123,27 @@ fn cases() -> Vec<(Knowledge, Decision, Decision)> {
 
 #[test]
 fn decision_follows_the_table() {
-    for (known, during, afterwards) in cases() {
+    for Case { knowledge, during, afterwards } in cases() {
         let decisions =
-            [Duration::ZERO, ALMOST, SEARCH_PERIOD].map(|time| decide(Searching, &known.after(time)));
-        assert_eq!(decisions, [during, during, afterwards], "{known:?}");
+            [Duration::ZERO, ALMOST, SEARCH_PERIOD].map(|time| decide(Searching, &knowledge.after(time)));
+        assert_eq!(decisions, [during, during, afterwards], "{knowledge:?}");
     }
 }
 
 #[test]
 fn node_that_has_found_its_cluster_never_loses_it() {
-    for (known, ..) in cases() {
+    for Case { knowledge, .. } in cases() {
         for basis in [Bootstrap, ReadyPeer, MostSeeds, OthersGone, RejoinFile] {
-            assert!(decide(Found(basis), &known).is_found(), "{basis:?}: {known:?}");
+            assert!(decide(Found(basis), &knowledge).is_found(), "{basis:?}: {knowledge:?}");
         }
     }
 }
 
 #[test]
 fn better_basis_replaces_the_rejoin_file() {
-    let known = fixed(&[Own, Gone]).file(&[Gone]);
-    assert_eq!(decide(Found(RejoinFile), &known.after(ALMOST)), Found(RejoinFile));
-    assert_eq!(decide(Found(RejoinFile), &known.after(SEARCH_PERIOD)), Found(OthersGone));
+    let knowledge = fixed(&[Own, Gone]).file(&[Gone]);
+    assert_eq!(decide(Found(RejoinFile), &knowledge.after(ALMOST)), Found(RejoinFile));
+    assert_eq!(decide(Found(RejoinFile), &knowledge.after(SEARCH_PERIOD)), Found(OthersGone));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::lines::Lines;
@@ -18,6 +18,8 @@ const MAX_BYTES: usize = 512 << 10;
 
 /// Maximum number of bytes of the command's standard error output that are quoted in an error message.
 const MAX_STDERR_BYTES: usize = 300;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A seed source that runs a command and reads seeds from its standard output.
 ///
@@ -37,12 +39,7 @@ pub struct FromCommand {
 impl FromCommand {
     /// Creates a source that runs `program`. The program is looked up in `PATH` and run without a shell.
     pub fn new(program: impl Into<OsString>) -> Self {
-        Self {
-            program: program.into(),
-            args: Vec::new(),
-            within: Duration::from_secs(10),
-            lines: Lines::default(),
-        }
+        Self { program: program.into(), args: Vec::new(), within: DEFAULT_TIMEOUT, lines: Lines::default() }
     }
 
     /// Adds a command-line argument to pass to the program.
@@ -67,59 +64,65 @@ impl FromCommand {
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        let work = async {
-            let (text, stderr_text, status) =
-                tokio::try_join!(read_limited(stdout, MAX_BYTES), read_prefix(stderr), child.wait())?;
-            if status.success() {
-                return Ok(text);
+
+        let error = match timeout(self.within, wait_for_output(&mut child)).await {
+            Ok(Ok(output)) => return self.lines.parse(self.program.to_string_lossy(), output),
+            Ok(Err(error)) => error,
+            Err(_elapsed) => {
+                io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {:?}", self.within))
             }
-            let stderr_text: String =
-                String::from_utf8_lossy(&stderr_text).trim().chars().take(MAX_STDERR_BYTES).collect();
-            Err(io::Error::other(format!("command failed with {status}: {stderr_text}")))
         };
-        let done = timeout(self.within, work).await;
-        if !matches!(done, Ok(Ok(_))) {
-            // This fails harmlessly if the process has already exited.
-            let _ = child.kill().await;
-        }
-        let timed_out =
-            || io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {:?}", self.within));
-        let text = done.map_err(|_| timed_out())??;
-        self.lines.read(self.program.to_string_lossy(), text)
+
+        // This fails harmlessly if the process has already exited.
+        let _ = child.kill().await;
+        Err(error)
     }
 }
 
-/// Reads an output stream of the command to its end. Fails if the output is longer than `max` bytes.
-async fn read_limited(from: Option<impl AsyncRead + Unpin>, max: usize) -> io::Result<Vec<u8>> {
-    let mut text = Vec::new();
-    if let Some(from) = from {
-        from.take(max as u64 + 1).read_to_end(&mut text).await?;
+/// Waits for the command to exit, and returns its standard output. If the command fails, the error quotes the start of
+/// its standard error output.
+async fn wait_for_output(child: &mut Child) -> io::Result<Vec<u8>> {
+    let read_stdout = read_limited(child.stdout.take(), MAX_BYTES);
+    let read_stderr = read_prefix(child.stderr.take());
+    let (stdout, stderr, status) = tokio::try_join!(read_stdout, read_stderr, child.wait())?;
+    if status.success() {
+        return Ok(stdout);
     }
-    if text.len() > max {
-        Err(io::Error::other(format!("output too large (max {max} bytes)")))
-    } else {
-        Ok(text)
+
+    let stderr = String::from_utf8_lossy(&stderr);
+    let excerpt: String = stderr.trim().chars().take(MAX_STDERR_BYTES).collect();
+    Err(io::Error::other(format!("command failed with {status}: {excerpt}")))
+}
+
+/// Reads an output stream of the command to its end. Fails if the output is longer than `max_size` bytes.
+async fn read_limited(stream: Option<impl AsyncRead + Unpin>, max_size: usize) -> io::Result<Vec<u8>> {
+    let mut output = Vec::new();
+    if let Some(stream) = stream {
+        stream.take(max_size as u64 + 1).read_to_end(&mut output).await?;
     }
+    if output.len() > max_size {
+        return Err(io::Error::other(format!("output too large (max {max_size} bytes)")));
+    }
+    Ok(output)
 }
 
 /// Returns the first bytes of an output stream of the command. The rest of the output is read and discarded,
 /// so that the command does not block.
-async fn read_prefix(from: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
-    let mut text = Vec::new();
-    if let Some(mut from) = from {
-        (&mut from).take(MAX_STDERR_BYTES as u64).read_to_end(&mut text).await?;
-        tokio::io::copy(&mut from, &mut tokio::io::sink()).await?;
+async fn read_prefix(stream: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+    let mut prefix = Vec::new();
+    if let Some(mut stream) = stream {
+        (&mut stream).take(MAX_STDERR_BYTES as u64).read_to_end(&mut prefix).await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
     }
-    Ok(text)
+    Ok(prefix)
 }
 
 impl Discover for FromCommand {
     fn seeds(&mut self) -> Seeds<'_> {
         Box::pin(async move {
-            let read = self.run().await;
+            let seeds = self.run().await;
             let program = self.program.to_string_lossy();
-            read.map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))
+            seeds.map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))
         })
     }
 

@@ -27,24 +27,32 @@ impl FromFile {
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into(), lines: Lines::default() }
     }
+
+    async fn read_seeds(&mut self) -> io::Result<Vec<String>> {
+        // Opening a named pipe would block the thread until a writer connects.
+        let metadata = tokio::fs::metadata(&self.path).await?;
+        if !metadata.is_file() {
+            return Err(io::Error::other("not a regular file"));
+        }
+
+        // One byte more than the limit reveals a file that is too large.
+        let file = tokio::fs::File::open(&self.path).await?;
+        let mut contents = Vec::new();
+        file.take(MAX_BYTES + 1).read_to_end(&mut contents).await?;
+        if contents.len() as u64 > MAX_BYTES {
+            return Err(io::Error::other(format!("file too large (max {MAX_BYTES} bytes)")));
+        }
+
+        self.lines.parse(self.path.display(), contents)
+    }
 }
 
 impl Discover for FromFile {
     fn seeds(&mut self) -> Seeds<'_> {
         Box::pin(async move {
+            let seeds = self.read_seeds().await;
             let path = self.path.display();
-            let error = |error: io::Error| io::Error::new(error.kind(), format!("{path}: {error}"));
-            // Opening a named pipe would block the thread until a writer connects.
-            if !tokio::fs::metadata(&self.path).await.map_err(error)?.is_file() {
-                return Err(error(io::Error::other("not a regular file")));
-            }
-            let mut file = tokio::fs::File::open(&self.path).await.map_err(error)?.take(MAX_BYTES + 1);
-            let mut text = Vec::new();
-            file.read_to_end(&mut text).await.map_err(error)?;
-            if text.len() as u64 > MAX_BYTES {
-                return Err(error(io::Error::other(format!("file too large (max {MAX_BYTES} bytes)"))));
-            }
-            self.lines.read(&path, text).map_err(error)
+            seeds.map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))
         })
     }
 

@@ -27,41 +27,64 @@ impl PartialEq for Lines {
 
 impl Eq for Lines {}
 
+/// A seed that cannot be parsed.
+struct InvalidSeed<'a> {
+    /// The line that contains the seed, without its comment.
+    line: &'a str,
+    message: String,
+}
+
 impl Lines {
-    /// Parses a seed list. Each line of `text` holds one or more seeds, and `#` starts a comment. Invalid
-    /// seeds are skipped and logged. `from` names the file or command in the log message.
+    /// Parses a seed list. Each line of `bytes` holds one or more seeds, and `#` starts a comment. Invalid
+    /// seeds are skipped and logged. `source` names the file or command in the log message.
     ///
     /// # Errors
     /// Fails if the text is not UTF-8, or if all of its seeds are invalid.
-    pub(super) fn read(&mut self, from: impl Display, text: Vec<u8>) -> io::Result<Vec<String>> {
-        let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
-        let text = String::from_utf8(text).map_err(|error| {
-            let is_utf16 = matches!(error.as_bytes(), [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-            invalid(if is_utf16 { "encoded as UTF-16; save it as UTF-8" } else { "not UTF-8" }.to_owned())
-        })?;
-        let (mut seeds, mut bad) = (Vec::new(), Vec::new());
-        for (number, line) in (1..).zip(text.lines()) {
+    pub(super) fn parse(&mut self, source: impl Display, bytes: Vec<u8>) -> io::Result<Vec<String>> {
+        let text = decode_utf8(bytes)?;
+
+        let mut seeds = Vec::new();
+        let mut invalid_seeds = Vec::new();
+        for (line_number, line) in (1..).zip(text.lines()) {
             let line = line.split('#').next().unwrap_or_default();
             for seed in Seed::split(line) {
                 match seed.parse::<Seed>() {
                     Ok(_) => seeds.push(seed.to_owned()),
-                    Err(error) if bad.len() < MAX_SEEDS => {
-                        bad.push((line, format!("line {number}: {error}")))
+                    Err(error) if invalid_seeds.len() < MAX_SEEDS => {
+                        let message = format!("line {line_number}: {error}");
+                        invalid_seeds.push(InvalidSeed { line, message });
                     }
                     Err(_) => {}
                 }
             }
         }
-        if seeds.is_empty() && !bad.is_empty() {
-            return Err(invalid(list(bad.iter().map(|(_, why)| why))));
+
+        if seeds.is_empty() && !invalid_seeds.is_empty() {
+            let messages = invalid_seeds.iter().map(|seed| &seed.message);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, list(messages)));
         }
-        let new: Vec<_> = bad.iter().filter(|(line, _)| !self.logged.contains(*line)).collect();
-        if !new.is_empty() {
-            tracing::warn!("skipping invalid seeds in {from}: {}", list(new.iter().map(|(_, why)| why)));
-        }
-        self.logged = bad.iter().map(|(line, _)| (*line).to_owned()).collect();
+        self.log_once(source, &invalid_seeds);
         Ok(seeds)
     }
+
+    /// Logs the invalid seeds, except for those whose lines were already invalid the last time.
+    fn log_once(&mut self, source: impl Display, invalid_seeds: &[InvalidSeed<'_>]) {
+        let new_seeds = invalid_seeds.iter().filter(|seed| !self.logged.contains(seed.line));
+        let messages: Vec<_> = new_seeds.map(|seed| &seed.message).collect();
+        if !messages.is_empty() {
+            tracing::warn!("skipping invalid seeds in {source}: {}", list(messages.iter()));
+        }
+        self.logged = invalid_seeds.iter().map(|seed| seed.line.to_owned()).collect();
+    }
+}
+
+fn decode_utf8(bytes: Vec<u8>) -> io::Result<String> {
+    String::from_utf8(bytes).map_err(|error| {
+        let has_utf16_byte_order_mark = matches!(error.as_bytes(), [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+        let message =
+            if has_utf16_byte_order_mark { "encoded as UTF-16; save it as UTF-8" } else { "not UTF-8" };
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    })
 }
 
 #[cfg(test)]
@@ -69,7 +92,7 @@ mod tests {
     use super::*;
 
     fn read(text: &[u8]) -> Result<Vec<String>, String> {
-        Lines::default().read("here", text.to_vec()).map_err(|error| error.to_string())
+        Lines::default().parse("here", text.to_vec()).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -52,7 +52,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 
-use memberlist_protocol::util::text::{list, name};
+use memberlist_protocol::config::address::Seed;
+use memberlist_protocol::util::text;
 
 mod command;
 mod file;
@@ -61,8 +62,6 @@ pub(crate) mod pace;
 mod search;
 mod seed_watch;
 mod source_thread;
-
-use memberlist_protocol::config::address::Seed;
 
 pub use command::FromCommand;
 pub use file::FromFile;
@@ -105,57 +104,64 @@ pub trait Discover: Send + 'static {
     /// secrets. The builder calls this method once. The default is based on the type name.
     #[doc(alias = "name")]
     fn called(&self) -> String {
-        let path = std::any::type_name::<Self>().split('<').next().unwrap_or_default();
-        format!("the source {}", path.rsplit("::").next().unwrap_or_default())
+        let full_name = std::any::type_name::<Self>();
+        let without_generics = full_name.split('<').next().unwrap_or_default();
+        let short_name = without_generics.rsplit("::").next().unwrap_or_default();
+        format!("the source {short_name}")
     }
 }
 
 fn describe_list(seeds: &[String]) -> String {
-    let what = if seeds.len() == 1 { "the seed" } else { "the list" };
-    format!("{what} {}", list(seeds.iter().map(|seed| name(seed))))
+    let noun = if seeds.len() == 1 { "the seed" } else { "the list" };
+    let escaped_seeds = seeds.iter().map(|seed| text::name(seed));
+    format!("{noun} {}", text::list(escaped_seeds))
 }
 
-fn owned<S: ToString>(seeds: &[S]) -> Vec<String> {
+fn seeds_of_list<S: ToString>(seeds: &[S]) -> Vec<String> {
     seeds.iter().map(ToString::to_string).collect()
 }
 
 /// Splits a string of seeds separated by commas or spaces, such as the value of an environment variable.
-fn separated(seeds: &str) -> Vec<String> {
+fn seeds_of_string(seeds: &str) -> Vec<String> {
     Seed::split(seeds).map(str::to_owned).collect()
 }
 
-fn alone(addr: &SocketAddr) -> Vec<String> {
+fn seeds_of_addr(addr: &SocketAddr) -> Vec<String> {
     vec![addr.to_string()]
 }
 
-/// Implements `Discover` for types that hold a fixed list of seeds. Each entry gives a function that extracts
-/// the seeds from a value, and the types to which that function applies.
-macro_rules! fixed {
-    ($( $read:ident => $( [$($generics:tt)*] $source:ty ),*; )*) => { $($(
-        impl<$($generics)*> Discover for $source {
+/// Implements `Discover` for a type that holds a fixed list of seeds. `$to_seeds` is the function that extracts the
+/// seeds from a value. For an array, `$len` names the parameter for its length.
+macro_rules! impl_fixed_source {
+    ($source:ty, $to_seeds:ident $(, const $len:ident)?) => {
+        impl$(<const $len: usize>)? Discover for $source {
             fn seeds(&mut self) -> Seeds<'_> {
-                Box::pin(std::future::ready(Ok($read(self))))
+                let seeds = $to_seeds(self);
+                Box::pin(std::future::ready(Ok(seeds)))
             }
 
             fn fixed(&self) -> Option<Vec<String>> {
-                Some($read(self))
+                Some($to_seeds(self))
             }
 
             fn called(&self) -> String {
-                describe_list(&$read(self))
+                describe_list(&$to_seeds(self))
             }
         }
-    )*)* };
+    };
 }
 
-fixed! {
-    owned =>
-        [] Vec<String>, [] Vec<&'static str>, [] Vec<SocketAddr>, [] Vec<Seed>,
-        [const N: usize] [String; N], [const N: usize] [&'static str; N], [const N: usize] [SocketAddr; N],
-        [] &'static [&'static str];
-    separated => [] String, [] &'static str;
-    alone => [] SocketAddr;
-}
+impl_fixed_source!(Vec<String>, seeds_of_list);
+impl_fixed_source!(Vec<&'static str>, seeds_of_list);
+impl_fixed_source!(Vec<SocketAddr>, seeds_of_list);
+impl_fixed_source!(Vec<Seed>, seeds_of_list);
+impl_fixed_source!([String; N], seeds_of_list, const N);
+impl_fixed_source!([&'static str; N], seeds_of_list, const N);
+impl_fixed_source!([SocketAddr; N], seeds_of_list, const N);
+impl_fixed_source!(&'static [&'static str], seeds_of_list);
+impl_fixed_source!(String, seeds_of_string);
+impl_fixed_source!(&'static str, seeds_of_string);
+impl_fixed_source!(SocketAddr, seeds_of_addr);
 
 /// A seed source that resolves a DNS name: `host`, `host:port` or `_service._proto.domain`.
 ///
@@ -180,7 +186,8 @@ impl Discover for FromDns {
     }
 
     fn called(&self) -> String {
-        format!("the name {}", name(&self.0[0]))
+        let Self([name]) = self;
+        format!("the name {}", text::name(name))
     }
 }
 

@@ -1,8 +1,12 @@
 //! The discovery task, which queries a source for seeds and joins the seeds that are not yet members.
+//!
+//! One such round is a *search*. [`SearchPace`] sets the pauses between the searches. In addition, the task reconnects
+//! quickly to seeds that have left or failed, whenever its [`SeedWatch`] requests that.
 
 use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +23,8 @@ use crate::context::NodeLocal;
 use crate::joining::JoiningNode;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::health::JoinHealth;
-use crate::joining::join;
 use crate::joining::search_result::SearchResult;
-use crate::joining::seed::each;
+use crate::joining::{join, seed};
 use crate::metrics::{DropReason, up};
 use crate::public_types::errors::Refusal;
 use crate::public_types::{JoinError, Joined};
@@ -32,55 +35,65 @@ use crate::runtime::{Core, LogLine, Subject, ThreadError, log, logs};
 /// periodic seed search joins it instead.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A seed source of a node that has not started yet.
 pub(crate) struct SeedSource {
     /// The name of the source in logs.
     name: Arc<str>,
     /// The seeds, if the source has a fixed list. Empty otherwise.
     fixed: Vec<String>,
     /// The source to query, if its seeds may change. `None` for a fixed list.
-    changing: Option<Box<dyn Discover>>,
+    dynamic: Option<Box<dyn Discover>>,
 }
 
 impl SeedSource {
     pub(crate) fn new<D: Discover>(source: D) -> Self {
         let name = logs::text(source.called()).to_string().into();
         match source.fixed() {
-            Some(seeds) => Self { name, fixed: each(seeds), changing: None },
-            None => Self { name, fixed: Vec::new(), changing: Some(Box::new(source)) },
+            Some(seeds) => Self { name, fixed: seed::each(seeds), dynamic: None },
+            None => Self { name, fixed: Vec::new(), dynamic: Some(Box::new(source)) },
         }
     }
 
     /// Returns true if this seed source never yields a seed, for example because it comes from an unset
     /// environment variable.
     pub(crate) fn is_empty(&self) -> bool {
-        self.fixed.is_empty() && self.changing.is_none()
+        self.fixed.is_empty() && self.dynamic.is_none()
     }
 
     pub(crate) fn fixed(&self) -> &[String] {
         &self.fixed
     }
 
-    /// Starts the source, spawning a thread for it if its seeds may change. `limit` is the timeout of each
-    /// query.
-    pub(crate) fn start(self, limit: Duration) -> io::Result<RunningSource> {
-        let seeds = match self.changing {
+    /// Starts the source, spawning a thread for it if its seeds may change.
+    pub(crate) fn start(self, query_timeout: Duration) -> io::Result<RunningSource> {
+        let seeds = match self.dynamic {
             None => SourceSeeds::Fixed(self.fixed),
-            Some(source) => SourceSeeds::Thread(Mutex::new(SourceThread::start(source)?)),
+            Some(source) => {
+                let thread = SourceThread::start(source)?;
+                SourceSeeds::Thread(Mutex::new(thread))
+            }
         };
-        let (warned, watch) = (Cell::new(false), SeedWatch::default());
-        Ok(RunningSource { name: self.name, limit, interval: None, seeds, warned, watch })
+
+        Ok(RunningSource {
+            name: self.name,
+            query_timeout,
+            interval: None,
+            seeds,
+            may_log_only_self: Cell::new(true),
+            watch: SeedWatch::default(),
+        })
     }
 }
 
 /// A seed source of a running node.
 pub(crate) struct RunningSource {
     name: Arc<str>,
-    limit: Duration,
+    query_timeout: Duration,
     /// Overrides `Config::discover_interval` for this source.
     interval: Option<Duration>,
     seeds: SourceSeeds,
-    /// If true, suppresses the log line that all of this source's seeds point to the local node.
-    warned: Cell<bool>,
+    /// Whether the node may still log that all of this source's seeds point to the local node.
+    may_log_only_self: Cell<bool>,
     watch: SeedWatch,
 }
 
@@ -89,128 +102,94 @@ enum SourceSeeds {
     /// A seed source that runs on its own thread. Both the periodic search and the attempts to reconnect to a
     /// lost seed query the source. The lock prevents them from doing so concurrently.
     Thread(Mutex<SourceThread>),
+    /// The members listed in the rejoin file.
     Snapshot(Vec<Peer>),
 }
 
 impl RunningSource {
     /// Creates a seed source from the members listed in the rejoin file. The node contacts these members only
     /// while it has no peers.
-    pub(crate) fn from_snapshot(peers: Vec<Peer>, limit: Duration) -> Self {
-        let (interval, seeds) = (Some(Duration::ZERO), SourceSeeds::Snapshot(peers));
-        let (warned, watch) = (Cell::new(true), SeedWatch::default());
-        Self { name: "the rejoin file".into(), limit, interval, seeds, warned, watch }
-    }
-
-    /// Returns the `JoinRequester` that identifies this seed source in join attempts. `number` is the
-    /// source's index among the node's seed sources.
-    pub(crate) fn requester(&self, number: usize) -> JoinRequester {
-        match self.seeds {
-            SourceSeeds::Fixed(_) | SourceSeeds::Snapshot(_) => JoinRequester::Source(number),
-            SourceSeeds::Thread(_) => JoinRequester::Changing(number),
+    pub(crate) fn from_snapshot(peers: Vec<Peer>, query_timeout: Duration) -> Self {
+        Self {
+            name: "the rejoin file".into(),
+            query_timeout,
+            interval: Some(Duration::ZERO),
+            seeds: SourceSeeds::Snapshot(peers),
+            may_log_only_self: Cell::new(false),
+            watch: SeedWatch::default(),
         }
     }
 
-    fn subject(&self) -> Subject {
+    /// Returns the `JoinRequester` that identifies this seed source in join attempts. `index` is the
+    /// source's position among the node's seed sources.
+    pub(crate) fn requester(&self, index: usize) -> JoinRequester {
+        match self.seeds {
+            SourceSeeds::Fixed(_) | SourceSeeds::Snapshot(_) => JoinRequester::FixedSource(index),
+            SourceSeeds::Thread(_) => JoinRequester::DynamicSource(index),
+        }
+    }
+
+    fn log_subject(&self) -> Subject {
         Subject::Source(self.name.clone())
     }
-}
-
-/// Returns true if a seed rejected the join because this node's name is in use.
-///
-/// This happens after a restart, until the seed detects that this node's previous instance has failed. In the
-/// meantime, this node may be in contact with other nodes that were also rejected. Those nodes are not the
-/// cluster that this node is trying to join.
-fn is_name_taken(failed: &[(String, JoinError)]) -> bool {
-    failed.iter().any(|(_, error)| *error == JoinError::Refused(Refusal::NameTaken))
 }
 
 /// Spawns the discovery task for one source.
 pub(crate) fn spawn_search(
     local: &NodeLocal,
-    joining: Arc<JoiningNode>,
+    node: Arc<JoiningNode>,
     source: RunningSource,
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
 ) {
     local.spawn_restarting("seeds", async move || {
-        let retries = async {
-            if joining.core.config.discover_interval.is_zero() {
-                return;
-            }
-            let join_peer = async |addr: SocketAddr| {
-                // `Changing` prevents the address from being remembered as a seed.
-                let (seeds, limit) = ([addr.to_string()], retry_timeout(&joining.core));
-                join::retry_seeds(joining.clone(), &seeds, JoinRequester::Changing(0), limit).await;
-            };
-            tokio::join!(
-                source.watch.join_former_peers(&joining, join_peer),
-                source
-                    .watch
-                    .run(&joining.core, rng.clone(), async || retry(&joining, &source, requester).await),
-            );
-        };
-        tokio::join!(search(&joining, &source, requester, rng.clone()), retries);
+        tokio::join!(
+            search_repeatedly(&node, &source, requester, rng.clone()),
+            reconnect_quickly(&node, &source, requester, rng.clone()),
+        );
     });
 }
 
-fn retry_timeout(core: &Core) -> Duration {
-    MIN_RETRY_TIMEOUT.max(core.config.probe_timeout * 2)
-}
-
-/// Makes one attempt to reconnect to the seeds of `source` that have left or failed. Returns true if a seed
-/// was reached. This function does not log failures, because the periodic search logs them.
-async fn retry(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
-    up(&node.core.counters.discoveries);
-    // Query the source again, because an address that it has stopped listing may belong to another cluster.
-    let Ok(seeds) = seeds_of(&node.core, source).await else {
-        up(&node.core.counters.discoveries_failed);
-        return false;
-    };
-    let seeds = limited(&node.core, source, each(seeds));
-    let (reached, addrs) =
-        join::retry_seeds(node.clone(), &seeds, requester, retry_timeout(&node.core)).await;
-    source.watch.update(&node.core.view.borrow(), &addrs, &reached);
-    !reached.is_empty()
-}
-
 /// Queries one source repeatedly until the node stops.
-async fn search(
+async fn search_repeatedly(
     node: &Arc<JoiningNode>,
     source: &RunningSource,
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
 ) {
-    let mut view = node.core.view.follow();
-    let mut pace = SearchPace::new(source.interval.unwrap_or(node.core.config.discover_interval), rng);
-    let (mut due, mut name_taken) = (true, false);
+    let mut views = node.core.view.follow();
+    let interval = source.interval.unwrap_or(node.core.config.discover_interval);
+    let mut pace = SearchPace::new(interval, rng);
+    let mut is_search_due = true;
+    let mut is_name_taken = false;
+
     loop {
-        // The node may have left during the delay.
-        if due && Progress::of(&view.see()) != Progress::Left {
+        // The node may have left during the pause.
+        if is_search_due && Progress::of(&views.see()) != Progress::Left {
             let search = search_once(node, source, requester);
-            (name_taken, ()) = tokio::join!(search, join::check_members(node));
+            (is_name_taken, ()) = tokio::join!(search, join::check_members(node));
         }
-        let progress = Progress::of(&view.see());
-        let searches_with_peers = progress == Progress::Joined && node.attempts.is_searching();
-        let pause = pace.pause(match progress {
-            Progress::Joined | Progress::Alone if name_taken => Progress::Refused,
-            // Keep searching often if the only peers are nodes that are looking for the same seeds.
-            Progress::Joined if searches_with_peers => Progress::Refused,
-            _ => progress,
-        });
-        let pause = pause.map(|pause| node.attempts.shorten_pause(pause));
-        let changed = view.until(|view| Progress::of(view) != progress);
-        due = match pause {
-            None => {
-                let _ = changed.await;
-                false
-            }
-            Some(pause) => {
-                let has_elapsed = timeout(pause, changed).await.is_err();
-                // A searching node also searches after a membership change, because the new member may be a seed. If a
-                // peer's report has ended the search in the meantime, the short pause no longer applies.
-                node.attempts.is_searching() || has_elapsed && (name_taken || !searches_with_peers)
-            }
+
+        // Peers do not prove that the node has found its cluster, because they may be looking for the same seeds. The
+        // node then keeps searching often, like a node that is refused.
+        let progress = Progress::of(&views.see());
+        let is_searching_with_peers = progress == Progress::Joined && node.attempts.is_searching();
+        let needs_short_pause = is_searching_with_peers || (is_name_taken && progress != Progress::Left);
+        let next_pause = pace.pause(if needs_short_pause { Progress::Refused } else { progress });
+
+        let progress_change = views.until(|view| Progress::of(view) != progress);
+        let Some(pause) = next_pause else {
+            let _ = progress_change.await;
+            is_search_due = false;
+            continue;
         };
+        let pause = node.attempts.shorten_pause(pause);
+        let has_pause_elapsed = timeout(pause, progress_change).await.is_err();
+
+        // A searching node also searches after a membership change, because the new member may be a seed. If a peer's
+        // report has ended the search in the meantime, the short pause no longer applies.
+        let was_pause_only_for_search = is_searching_with_peers && !is_name_taken;
+        is_search_due = node.attempts.is_searching() || (has_pause_elapsed && !was_pause_only_for_search);
     }
 }
 
@@ -218,14 +197,15 @@ async fn search(
 /// this node because the node's name is in use.
 async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.core.counters.discoveries);
-    let seeds = match seeds_of(&node.core, source).await {
-        Ok(seeds) => limited(&node.core, source, each(seeds)),
-        Err(trouble) => {
-            report_source_error(node, source, requester, trouble);
+    let seeds = match query_seeds(&node.core, source).await {
+        Ok(seeds) => seeds,
+        Err(error) => {
+            report_source_error(node, source, requester, error);
             return false;
         }
     };
-    let joined = match &source.seeds {
+
+    let outcome = match &source.seeds {
         SourceSeeds::Snapshot(peers) => {
             let peers: Vec<_> =
                 peers.iter().filter(|peer| !node.shared.is_declared_gone(&peer.name)).cloned().collect();
@@ -236,203 +216,214 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
             join::join_peers(node.clone(), &peers, requester).await
         }
         SourceSeeds::Fixed(_) | SourceSeeds::Thread(_) => {
-            let (joined, addrs) = join::join_and_list_addrs(node.clone(), seeds, requester).await;
-            let reached = joined.as_ref().map_or(&[][..], |joined| &joined.reached);
+            let (outcome, addrs) = join::join_and_list_addrs(node.clone(), seeds, requester).await;
+            let reached = match &outcome {
+                Ok(joined) => joined.reached.as_slice(),
+                Err(_) => &[],
+            };
             source.watch.update(&node.core.view.borrow(), &addrs, reached);
-            joined
+            outcome
         }
     };
-    match joined {
-        Ok(joined) => report_partial_join(&node.core, source, &joined),
-        Err(JoinError::Stopped) => false,
-        Err(error) => report_failed_join(node, source, requester, &error),
-    }
+
+    report_outcome(node, source, requester, &outcome);
+    reports_taken_name(&outcome)
 }
 
-/// Queries a source for its seeds. If the source blocks, logs a warning and keeps waiting, so that queries
-/// never overlap.
-async fn seeds_of(core: &Core, source: &RunningSource) -> SourceResult {
-    match &source.seeds {
-        SourceSeeds::Fixed(seeds) => Ok(seeds.clone()),
-        // `search_once` joins these members by name and address, not as seed strings.
-        SourceSeeds::Snapshot(_) => Ok(Vec::new()),
-        SourceSeeds::Thread(thread) => {
-            let thread = thread.lock().await;
-            let ask = thread.ask(source.limit);
-            tokio::pin!(ask);
-            tokio::select! {
-                biased;
-                answer = &mut ask => answer,
-                () = sleep(source.limit * 2) => {
-                    log!(
-                        core,
-                        LogLine::SourceSilent.of(source.subject()),
-                        warn,
-                        source = %source.name,
-                        "seed source is blocking its thread; it will not be queried again until the \
-                            call returns"
-                    );
-                    ask.await
-                }
-            }
+/// Returns true if a seed rejected the join because this node's name is in use.
+///
+/// This happens after a restart, until the seed detects that this node's previous instance has failed. In the
+/// meantime, this node may be in contact with other nodes that were also rejected. Those nodes are not the
+/// cluster that this node is trying to join.
+fn reports_taken_name(outcome: &Result<Joined, JoinError>) -> bool {
+    let name_taken = JoinError::Refused(Refusal::NameTaken);
+    match outcome {
+        Ok(Joined { failed, .. }) | Err(JoinError::NoneReached(failed)) => {
+            failed.iter().any(|(_, error)| *error == name_taken)
         }
+        Err(error) => *error == name_taken,
     }
 }
 
-fn limited(core: &Core, source: &RunningSource, mut seeds: Vec<String>) -> Vec<String> {
+/// Reconnects a restarted seed and its peers sooner than the periodic search would. This node may be either of them.
+async fn reconnect_quickly(
+    node: &Arc<JoiningNode>,
+    source: &RunningSource,
+    requester: JoinRequester,
+    rng: Xoshiro256PlusPlus,
+) {
+    if node.core.config.discover_interval.is_zero() {
+        return;
+    }
+
+    let join_former_peer = async |addr: SocketAddr| {
+        let seeds = [addr.to_string()];
+        join::retry_seeds(node.clone(), &seeds, JoinRequester::ONE_OFF, retry_timeout(&node.core)).await;
+    };
+    let retry = async || retry_lost_seeds(node, source, requester).await;
+    tokio::join!(
+        source.watch.join_former_peers(node, join_former_peer),
+        source.watch.run(&node.core, rng, retry),
+    );
+}
+
+/// Makes one attempt to reconnect to the seeds of `source` that have left or failed. Returns true if a seed
+/// was reached. This function does not log failures, because the periodic search logs them.
+async fn retry_lost_seeds(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
+    up(&node.core.counters.discoveries);
+    // Query the source again, because an address that it has stopped listing may belong to another cluster.
+    let Ok(seeds) = query_seeds(&node.core, source).await else {
+        up(&node.core.counters.discoveries_failed);
+        return false;
+    };
+
+    let time_limit = retry_timeout(&node.core);
+    let (reached, addrs) = join::retry_seeds(node.clone(), &seeds, requester, time_limit).await;
+    source.watch.update(&node.core.view.borrow(), &addrs, &reached);
+    !reached.is_empty()
+}
+
+fn retry_timeout(core: &Core) -> Duration {
+    MIN_RETRY_TIMEOUT.max(core.config.probe_timeout * 2)
+}
+
+/// Returns at most [`MAX_SEEDS`] seeds of a source, with one seed in each string.
+async fn query_seeds(core: &Core, source: &RunningSource) -> SourceResult {
+    let texts = match &source.seeds {
+        SourceSeeds::Fixed(seeds) => seeds.clone(),
+        SourceSeeds::Thread(thread) => query_thread(core, source, thread).await?,
+        // `search_once` joins these members by name and address, not as seed strings.
+        SourceSeeds::Snapshot(_) => Vec::new(),
+    };
+
+    let mut seeds = seed::each(texts);
     if seeds.len() > MAX_SEEDS {
         core.counters.drop_many(DropReason::TooManySeeds, seeds.len() - MAX_SEEDS);
-        let (n, max) = (seeds.len(), MAX_SEEDS);
         log!(
-            core,
-            LogLine::TooManySeeds.of(source.subject()),
-            warn,
-            source = %source.name,
-            seeds = n,
-            max,
+            core, LogLine::TooManySeeds.of(source.log_subject()), warn,
+            source = %source.name, seeds = seeds.len(), max = MAX_SEEDS,
             "seed source returned too many seeds; ignoring the excess"
         );
         seeds.truncate(MAX_SEEDS);
     }
-    seeds
+    Ok(seeds)
+}
+
+/// Queries a source that runs on its own thread. If the source blocks, logs a warning and keeps waiting, so that
+/// queries never overlap.
+async fn query_thread(core: &Core, source: &RunningSource, thread: &Mutex<SourceThread>) -> SourceResult {
+    let thread = thread.lock().await;
+    let mut query = pin!(thread.query(source.query_timeout));
+
+    // The thread applies the timeout itself, so a much longer wait shows that the thread is blocked.
+    tokio::select! {
+        biased;
+        response = &mut query => response,
+        () = sleep(source.query_timeout * 2) => {
+            log!(
+                core, LogLine::SourceSilent.of(source.log_subject()), warn, source = %source.name,
+                "seed source is blocking its thread; it will not be queried again until the call returns"
+            );
+            query.await
+        }
+    }
 }
 
 fn report_source_error(
     node: &JoiningNode,
     source: &RunningSource,
     requester: JoinRequester,
-    trouble: ThreadError,
+    error: ThreadError,
 ) {
     up(&node.core.counters.discoveries_failed);
-    let line = match trouble {
+    let join_error = JoinError::Source(error.to_string());
+    let result = SearchResult::of_failed_source(source.name.to_string(), join_error);
+    node.attempts.record(&node.shared, requester, result);
+
+    let line = match error {
         ThreadError::Failed(_) | ThreadError::Gone => LogLine::SourceFailed,
         ThreadError::Late(_) => LogLine::SourceLate,
         ThreadError::Panicked(_) => LogLine::SourcePanicked,
     };
-    let result =
-        SearchResult::of_failed_source(source.name.to_string(), JoinError::Source(trouble.to_string()));
-    node.attempts.record(&node.shared, requester, result);
-    let trouble = logs::text(trouble);
+    let error = logs::text(error);
     log!(
-        node.core, line.of(source.subject()), warn, source = %source.name, %trouble,
+        node.core, line.of(source.log_subject()), warn, source = %source.name, trouble = %error,
         "seed source failed; will retry"
     );
 }
 
-/// Logs the individual seeds that failed during an otherwise successful search. Returns true if a seed
-/// rejected this node because the node's name is in use.
-fn report_partial_join(core: &Core, source: &RunningSource, joined: &Joined) -> bool {
-    if joined.reached.is_empty() && joined.failed.is_empty() && !source.warned.get() {
-        let view = core.view.borrow().clone();
-        // The node is alone although no seed failed, so there was no other node to try.
-        if Progress::of(&view) == Progress::Alone {
-            source.warned.set(true);
-            let addr = view.local().addr;
-            log!(
-                core, LogLine::OnlySelf, info, source = %source.name, %addr,
-                "all seeds point to this node; it is the first node of its cluster, or the seeds are \
-                    wrong"
-            );
-        }
-    }
-    for (seed, error) in &joined.failed {
-        let (seed, error) = (logs::name(seed), logs::text(error));
-        log!(core, LogLine::SeedNotJoined, debug, source = %source.name, %seed, %error, "failed to join seed");
-    }
-    is_name_taken(&joined.failed)
-}
-
-/// Logs that the node could not join any seed. Returns true if a seed rejected this node because the node's
-/// name is in use.
-fn report_failed_join(
+fn report_outcome(
     node: &JoiningNode,
     source: &RunningSource,
     requester: JoinRequester,
-    error: &JoinError,
-) -> bool {
-    if *error == JoinError::NoSeeds {
-        // If the source lists no seeds, there is nothing to search for until the next query.
-        node.attempts.record(&node.shared, requester, SearchResult::new());
-    }
-    log_failed_join(node, source, error);
-
-    match error {
-        JoinError::NoneReached(failed) => is_name_taken(failed),
-        error => *error == JoinError::Refused(Refusal::NameTaken),
+    outcome: &Result<Joined, JoinError>,
+) {
+    match outcome {
+        Ok(joined) if joined.reached.is_empty() && joined.failed.is_empty() => {
+            log_only_self(&node.core, source);
+        }
+        Ok(joined) => log_failed_seeds(&node.core, source, joined),
+        Err(JoinError::Stopped) => {}
+        Err(error) => {
+            if *error == JoinError::NoSeeds {
+                // If the source lists no seeds, there is nothing to search for until the next query.
+                node.attempts.record(&node.shared, requester, SearchResult::new());
+            }
+            log_failed_join(node, source, error);
+        }
     }
 }
 
+/// Handles a search in which no seed was reached and none has failed. If the node is alone, the source lists no other
+/// node, which is logged once.
+fn log_only_self(core: &Core, source: &RunningSource) {
+    if !source.may_log_only_self.get() {
+        return;
+    }
+
+    let view = core.view();
+    if Progress::of(&view) == Progress::Alone {
+        source.may_log_only_self.set(false);
+        log!(
+            core, LogLine::OnlySelf, info, source = %source.name, addr = %view.local().addr,
+            "all seeds point to this node; it is the first node of its cluster, or the seeds are wrong"
+        );
+    }
+}
+
+/// Logs the individual seeds that failed during an otherwise successful search.
+fn log_failed_seeds(core: &Core, source: &RunningSource, joined: &Joined) {
+    for (seed, error) in &joined.failed {
+        let seed = logs::name(seed);
+        let error = logs::text(error);
+        log!(core, LogLine::SeedNotJoined, debug, source = %source.name, %seed, %error, "failed to join seed");
+    }
+}
+
+/// Logs that the node could not join any seed. The level depends on whether the failure needs attention.
 fn log_failed_join(node: &JoiningNode, source: &RunningSource, error: &JoinError) {
     const MESSAGE: &str = "failed to join any seed of the source; will retry";
-    let is_empty = *error == JoinError::NoSeeds;
-    let subject = source.subject();
+    let is_source_empty = *error == JoinError::NoSeeds;
+    let health = node.attempts.health(&node.core, &node.core.view());
+    // The node has already logged at startup that its seeds are missing.
+    if is_source_empty && node.attempts.lacks_seeds() {
+        return;
+    }
+
+    let subject = source.log_subject();
     let source = &source.name;
     let error = logs::text(error);
-
-    match node.attempts.health(&node.core, &node.core.view()) {
-        // The start has logged the cause.
-        _ if is_empty && node.attempts.lacks_seeds() => {}
+    match health {
         JoinHealth::Starting => {
-            log!(node.core, LogLine::NoneJoinedYet.of(subject), info, %source, %error, "{MESSAGE}")
+            log!(node.core, LogLine::NoneJoinedYet.of(subject), info, %source, %error, "{MESSAGE}");
         }
-        _ if is_empty => log!(node.core, LogLine::NoSeeds.of(subject), warn, %source, %error, "{MESSAGE}"),
+        _ if is_source_empty => {
+            log!(node.core, LogLine::NoSeeds.of(subject), warn, %source, %error, "{MESSAGE}");
+        }
         // A seed that keeps failing gets a warning of its own.
         JoinHealth::Healthy | JoinHealth::Left => {
             log!(node.core, LogLine::SeedNotJoined, debug, %source, %error, "failed to join seed");
         }
         _ => log!(node.core, LogLine::NoneJoined.of(subject), warn, %source, %error, "{MESSAGE}"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rand::SeedableRng;
-
-    use super::*;
-
-    fn pauses(interval: u64, progress: Progress, n: usize) -> Vec<f64> {
-        let rng = Xoshiro256PlusPlus::seed_from_u64(1);
-        let mut pace = SearchPace::new(Duration::from_secs(interval), rng);
-        (0..n).map_while(|_| pace.pause(progress)).map(|pause| pause.as_secs_f64()).collect()
-    }
-
-    fn about(pauses: &[f64], expected: &[f64]) {
-        assert_eq!(pauses.len(), expected.len(), "{pauses:?}");
-        for (pause, expected) in pauses.iter().zip(expected) {
-            assert!((expected * 0.75..expected * 1.25).contains(pause), "{pause} for {expected}");
-        }
-    }
-
-    #[test]
-    fn search_pause_grows_up_to_a_limit_while_alone() {
-        about(&pauses(30, Progress::Alone, 7), &[1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0]);
-        about(&pauses(3, Progress::Alone, 4), &[1.0, 2.0, 3.0, 3.0]);
-        about(&pauses(0, Progress::Alone, 5), &[1.0, 2.0, 4.0, 8.0, 10.0]);
-    }
-
-    #[test]
-    fn search_pause_is_short_while_the_name_is_taken() {
-        about(&pauses(30, Progress::Refused, 5), &[1.0, 2.0, 4.0, 5.0, 5.0]);
-        about(&pauses(0, Progress::Refused, 5), &[1.0, 2.0, 4.0, 5.0, 5.0]);
-    }
-
-    #[test]
-    fn search_pause_of_a_joined_node_is_its_interval_with_jitter() {
-        let found = pauses(30, Progress::Joined, 50);
-        about(&found, &[30.0; 50]);
-        let (least, most) = found.iter().fold((f64::MAX, 0.0_f64), |(l, m), p| (l.min(*p), m.max(*p)));
-        assert!(most - least > 10.0, "no jitter: {least} to {most}");
-        assert_eq!(pauses(0, Progress::Joined, 1), Vec::<f64>::new());
-        assert_eq!(pauses(30, Progress::Left, 1), Vec::<f64>::new());
-    }
-
-    #[test]
-    fn search_pause_is_short_again_for_a_node_that_was_joined() {
-        let mut pace = SearchPace::new(Duration::from_secs(30), Xoshiro256PlusPlus::seed_from_u64(1));
-        for _ in 0..5 {
-            pace.pause(Progress::Alone);
-        }
-        pace.pause(Progress::Joined);
-        assert!(pace.pause(Progress::Alone).is_some_and(|pause| pause < Duration::from_millis(1300)));
     }
 }

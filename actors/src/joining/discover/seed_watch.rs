@@ -30,7 +30,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::joining::JoiningNode;
-use crate::runtime::Core;
+use crate::runtime::{Core, Follower};
 
 /// The base interval between attempts to reconnect to a seed that has left or failed. The three members whose
 /// names sort first use this interval. All other members use a multiple of it.
@@ -57,23 +57,30 @@ const FORMER_PEER_PERIOD: Duration = Duration::from_secs(10);
 /// limit is low because the source address of a ping can be forged.
 const MAX_FORMER_PEERS: usize = 3;
 
-/// The names of the members that were most recently found at the addresses of one seed source. The list may
-/// include this node.
+/// Watches whether the seeds of one source are still members.
 #[derive(Default)]
-pub(super) struct SeedWatch(RefCell<Vec<Name>>);
+pub(super) struct SeedWatch {
+    /// The names of the members that were most recently found at the source's addresses. The list may include this
+    /// node.
+    seed_names: RefCell<Vec<Name>>,
+}
 
 impl SeedWatch {
     /// Records which members a seed search found at the source's addresses. If the search found no members,
     /// the previously recorded members are kept.
     pub(super) fn update(&self, view: &View, addrs: &SortedSet<SocketAddr>, reached: &[NodeId]) {
         if addrs.len() > MAX_ADDRS {
-            return self.0.borrow_mut().clear();
+            self.seed_names.borrow_mut().clear();
+            return;
         }
-        // A seed behind NAT or a load balancer advertises an address that differs from the dialled address.
-        let at_seeds = view.alive().filter(|member| addrs.contains(&member.addr)).map(|member| &member.id);
-        let names: Vec<_> = at_seeds.chain(reached).map(|id| id.shared_name().clone()).collect();
+
+        // The reached nodes are added because a seed behind NAT or a load balancer advertises an address that differs
+        // from the dialled address.
+        let listed_members = view.alive().filter(|member| addrs.contains(&member.addr));
+        let ids = listed_members.map(|member| &member.id).chain(reached);
+        let names: Vec<_> = ids.map(|id| id.shared_name().clone()).collect();
         if !names.is_empty() {
-            self.0.replace(names);
+            self.seed_names.replace(names);
         }
     }
 
@@ -83,7 +90,7 @@ impl SeedWatch {
         let is_running = |name: &Name| {
             view.is_on_probation(name) || view.get(name).is_some_and(|seed| seed.state == MemberState::Alive)
         };
-        let names = self.0.borrow();
+        let names = self.seed_names.borrow();
         !names.is_empty() && !names.iter().any(is_running) && !view.local().state.is_gone()
     }
 
@@ -91,11 +98,14 @@ impl SeedWatch {
     /// different members do not retry at the same time.
     fn first_delay(&self, view: &View, rng: &mut Xoshiro256PlusPlus) -> Duration {
         let is_suspect = |name: &Name| view.get(name).is_some_and(|seed| seed.state == MemberState::Suspect);
-        match retry_interval(view) {
-            // A crashed seed may have restarted while its peers were detecting the crash.
-            RETRY_INTERVAL if self.0.borrow().iter().any(is_suspect) => Duration::ZERO,
-            interval => interval.mul_f64(rng.random()),
+        let interval = retry_interval(view);
+        let has_shortest_interval = interval == RETRY_INTERVAL;
+
+        // A crashed seed may have restarted while its peers were detecting the crash.
+        if has_shortest_interval && self.seed_names.borrow().iter().any(is_suspect) {
+            return Duration::ZERO;
         }
+        interval.mul_f64(rng.random())
     }
 
     /// Calls `join` with the address of each peer that pings this node's previous instance. A ping is handled
@@ -108,36 +118,61 @@ impl SeedWatch {
         let mut former_peer = node.former_peer.subscribe();
         let joins = async {
             for _ in 0..MAX_FORMER_PEERS {
-                former_peer.changed().await.ok()?;
-                let (addr, view) = ((*former_peer.borrow_and_update())?, node.core.view.borrow().clone());
-                let is_own_seed = self.0.borrow().iter().any(|name| **name == *view.local().name());
-                if is_own_seed && !view.has_met_peers() && !view.local().state.is_gone() {
+                if former_peer.changed().await.is_err() {
+                    return;
+                }
+                let Some(addr) = *former_peer.borrow_and_update() else { return };
+
+                let view = node.core.view();
+                if self.includes_local_node(&view) && !view.has_met_peers() && !view.local().state.is_gone() {
                     join(addr).await;
                 }
             }
-            Some(())
         };
         let _ = timeout(FORMER_PEER_PERIOD, joins).await;
+    }
+
+    fn includes_local_node(&self, view: &View) -> bool {
+        let local_name = view.local().name();
+        self.seed_names.borrow().iter().any(|name| **name == *local_name)
     }
 
     /// Calls `retry` repeatedly while none of the source's seeds is alive. For each outage, the calls stop
     /// after at most `RETRY_PERIOD`. `retry` must return true if it reached a seed.
     pub(super) async fn run(&self, core: &Core, mut rng: Xoshiro256PlusPlus, retry: impl AsyncFn() -> bool) {
-        let mut view = core.view.follow();
-        while view.until(|view| self.are_all_missing(view)).await.is_ok() {
-            let (end, mut futile_exchanges) = (Instant::now() + RETRY_PERIOD, 0);
-            let mut next = Instant::now() + self.first_delay(&view.see(), &mut rng);
-            while next < end && futile_exchanges < MAX_FUTILE_EXCHANGES {
-                tokio::select! {
-                    biased;
-                    _ = view.until(|view| !self.are_all_missing(view)) => break,
-                    () = sleep_until(next) => {}
-                }
-                next = Instant::now() + retry_interval(&view.see());
-                futile_exchanges += u32::from(retry().await);
-            }
-            if view.until(|view| !self.are_all_missing(view)).await.is_err() {
+        let mut views = core.view.follow();
+        while views.until(|view| self.are_all_missing(view)).await.is_ok() {
+            self.retry_during_outage(&mut views, &mut rng, &retry).await;
+
+            // The retries may have stopped at a limit, so the outage must end before they start again.
+            if views.until(|view| !self.are_all_missing(view)).await.is_err() {
                 return;
+            }
+        }
+    }
+
+    /// Calls `retry` until a seed is alive again, or until the retries reach one of their limits.
+    async fn retry_during_outage(
+        &self,
+        views: &mut Follower<View>,
+        rng: &mut Xoshiro256PlusPlus,
+        retry: &impl AsyncFn() -> bool,
+    ) {
+        let deadline = Instant::now() + RETRY_PERIOD;
+        let mut next_retry = Instant::now() + self.first_delay(&views.see(), rng);
+        let mut futile_exchanges = 0;
+
+        while next_retry < deadline && futile_exchanges < MAX_FUTILE_EXCHANGES {
+            tokio::select! {
+                biased;
+                _ = views.until(|view| !self.are_all_missing(view)) => return,
+                () = sleep_until(next_retry) => {}
+            }
+
+            next_retry = Instant::now() + retry_interval(&views.see());
+            let has_reached_seed = retry().await;
+            if has_reached_seed {
+                futile_exchanges += 1;
             }
         }
     }
@@ -150,5 +185,6 @@ impl SeedWatch {
 /// 10 per second. Every member takes part, because the first three may be configured with different seeds.
 fn retry_interval(view: &View) -> Duration {
     let rank = view.rank(&view.local().id).unwrap_or(0);
-    RETRY_INTERVAL.saturating_mul(u32::try_from(rank.saturating_sub(1).max(1)).unwrap_or(u32::MAX))
+    let multiple = rank.saturating_sub(1).max(1);
+    RETRY_INTERVAL.saturating_mul(u32::try_from(multiple).unwrap_or(u32::MAX))
 }

@@ -1,7 +1,8 @@
 //! Runs a seed source on a dedicated thread, because the source is application code that may block or panic.
 
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
@@ -18,37 +19,44 @@ const MAX_BLOCKING_THREADS: usize = 4;
 pub(super) type SourceResult = Result<Vec<String>, ThreadError>;
 
 /// A handle to a source's thread. Dropping the handle cancels the query in flight and stops the thread.
-pub(super) struct SourceThread(UserThread<SourceRuntime>);
+pub(super) struct SourceThread {
+    thread: UserThread<SourceRuntime>,
+}
 
 impl SourceThread {
     pub(super) fn start(source: Box<dyn Discover>) -> io::Result<Self> {
         let runtime =
             Builder::new_current_thread().enable_all().max_blocking_threads(MAX_BLOCKING_THREADS).build()?;
-        let runtime = SourceRuntime { source: Some(source), runtime: Some(runtime) };
-        UserThread::start("seeds", runtime).map(Self)
+        let state = SourceRuntime { source: Some(source), runtime: Some(runtime) };
+        let thread = UserThread::start("seeds", state)?;
+        Ok(Self { thread })
     }
 
-    /// Queries the source, with `limit` as the timeout.
-    pub(super) async fn ask(&self, limit: Duration) -> SourceResult {
-        self.0.run(move |source, sender| source.ask(limit, sender)).await
+    /// Queries the source for its seeds.
+    pub(super) async fn query(&self, time_limit: Duration) -> SourceResult {
+        self.thread.run(move |state, sender| state.query(time_limit, sender)).await
     }
 }
 
+/// The state of a source's thread. The fields are `None` only while the state is being dropped.
 struct SourceRuntime {
     source: Option<Box<dyn Discover>>,
     runtime: Option<Runtime>,
 }
 
 impl SourceRuntime {
-    fn ask(&mut self, limit: Duration, sender: &mut ResultSender<Vec<String>>) -> SourceResult {
-        let (Some(source), Some(runtime)) = (&mut self.source, &self.runtime) else {
-            return Err(ThreadError::Gone);
-        };
+    /// Blocks until the source responds, the query times out, or the node stops waiting for the result.
+    fn query(&mut self, time_limit: Duration, sender: &mut ResultSender<Vec<String>>) -> SourceResult {
+        let source = self.source.as_deref_mut().ok_or(ThreadError::Gone)?;
+        let runtime = self.runtime.as_ref().ok_or(ThreadError::Gone)?;
+
         runtime.block_on(async {
             tokio::select! {
                 biased;
                 () = sender.closed() => Err(ThreadError::Gone),
-                answer = timeout(limit, answer(&mut **source)) => answer.unwrap_or(Err(ThreadError::Late(limit))),
+                response = timeout(time_limit, call_source(source)) => {
+                    response.unwrap_or(Err(ThreadError::Late(time_limit)))
+                }
             }
         })
     }
@@ -56,8 +64,10 @@ impl SourceRuntime {
 
 impl Drop for SourceRuntime {
     fn drop(&mut self) {
+        // The source's destructor is application code too, and may panic.
         let source = self.source.take();
         let _ = catch(|| drop(source));
+
         // Do not wait for blocking calls, which may hang.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -65,33 +75,35 @@ impl Drop for SourceRuntime {
     }
 }
 
-async fn answer(source: &mut dyn Discover) -> SourceResult {
-    let seeds = catch(|| source.seeds()).map_err(ThreadError::Panicked)?;
-    let answer = pin!(CatchPanic(Guarded(Some(seeds)))).await;
-    Ok(answer.map_err(ThreadError::Panicked)??)
+/// Calls the source, and catches the panics in creating, polling and dropping its future.
+async fn call_source(source: &mut dyn Discover) -> SourceResult {
+    let future = catch(|| source.seeds()).map_err(ThreadError::Panicked)?;
+    let future = CatchDropPanic { future: Some(future) };
+    let response = pin!(CatchPanic(future)).await.map_err(ThreadError::Panicked)?;
+    response.map_err(ThreadError::from)
 }
 
 /// A wrapper around the future that an application's seed source returned. The wrapper catches panics in the
 /// future's destructor.
-struct Guarded<'a>(Option<Seeds<'a>>);
+struct CatchDropPanic<'a> {
+    /// This is `None` only while the wrapper is being dropped.
+    future: Option<Seeds<'a>>,
+}
 
-impl Future for Guarded<'_> {
+impl Future for CatchDropPanic<'_> {
     type Output = io::Result<Vec<String>>;
 
-    fn poll(
-        mut self: std::pin::Pin<&mut Self>,
-        cx: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Self::Output> {
-        match &mut self.0 {
-            Some(seeds) => seeds.as_mut().poll(cx),
-            None => std::task::Poll::Pending,
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match &mut self.future {
+            Some(future) => future.as_mut().poll(cx),
+            None => Poll::Pending,
         }
     }
 }
 
-impl Drop for Guarded<'_> {
+impl Drop for CatchDropPanic<'_> {
     fn drop(&mut self) {
-        let seeds = self.0.take();
-        let _ = catch(|| drop(seeds));
+        let future = self.future.take();
+        let _ = catch(|| drop(future));
     }
 }
