@@ -1,11 +1,11 @@
-//! Merges the full membership states that peers send during push/pull. The work is split into batches, so
-//! that the NodeState actor stays responsive.
+//! Merges the membership states that peers send during a push/pull, in which two nodes exchange their member tables.
+//!
+//! A peer's state is first checked, and then queued. Each turn of the NodeState actor merges one batch of records
+//! from the queue, so that the actor stays responsive.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use crate::context::actor_messages::PushPull;
-use crate::runtime::{Reply, now};
 use memberlist_protocol::membership::table::{Change, UpdateDropReason};
 use memberlist_protocol::membership::{MemberState, NodeId};
 use memberlist_protocol::sync::{differences, push_pull};
@@ -13,45 +13,284 @@ use memberlist_protocol::wire::message::{Alive, Remembered};
 use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State};
 
 use super::{MembershipState, NodeState, UpdateSource};
+use crate::context::actor_messages::PushPull;
+use crate::metrics::DropReason;
+use crate::runtime::{Reply, now};
 
 /// Number of member records that are merged before the actor yields. A batch of this size takes about a
 /// millisecond.
-const MERGED_PER_TURN: usize = 1024;
+const RECORDS_PER_TURN: usize = 1024;
 
-/// A peer's full membership state that is being merged into the local table.
-pub(super) struct Merging {
-    peer: Box<State>,
+/// The size limit of the merge queue, as a multiple of `max_state_size`.
+const MAX_QUEUED_STATES: usize = 4;
+
+/// A peer's membership state that is being merged into the local table.
+pub(super) struct PendingMerge {
+    peer_state: Box<State>,
     /// The ID of the peer that sent the state, if the application has already admitted that peer.
-    admitted: Option<NodeId>,
-    /// The reason for the push/pull and its duration in milliseconds. `None` if the peer initiated the
-    /// push/pull.
-    why: Option<(PushPull, u32)>,
-    /// A snapshot of the local membership table from before the merge: its member count, its digest of live
-    /// members, and its version.
-    before: (usize, u32, u64),
-    reply: Option<Reply<Result<NodeId, Refusal>>>,
+    admitted_peer: Option<NodeId>,
+    table_before: TableSummary,
+    /// `None` if the peer initiated the push/pull.
+    outbound: Option<OutboundPushPull>,
+}
+
+/// A push/pull that this node has initiated.
+pub(super) struct OutboundPushPull {
+    pub(super) reason: PushPull,
+    /// The time from the dial until the peer's state was ready to be merged.
+    pub(super) elapsed_millis: u32,
+    /// Receives the peer's ID when the merge has finished.
+    pub(super) reply: Reply<Result<NodeId, Refusal>>,
+}
+
+/// Properties of the local table that show what a merge has changed.
+struct TableSummary {
+    member_count: usize,
+    /// The digest of the live members.
+    digest: u32,
+    version: u64,
 }
 
 impl MembershipState {
-    /// Queues a peer's full membership state to be merged into the local table.
-    pub(super) fn queue_merge(
-        &mut self,
-        peer: Box<State>,
-        admitted: bool,
-        why: Option<(PushPull, u32)>,
-        reply: Option<Reply<Result<NodeId, Refusal>>>,
-    ) {
-        let roster = self.members.roster();
-        let before = (roster.len(), roster.digest(), self.members.version());
-        let admitted = admitted.then(|| peer.header.from.clone());
-        self.merging.push_back(Merging { peer, admitted, why, before, reply });
+    /// Queues a peer's membership state to be merged into the local table.
+    fn queue_merge(&mut self, peer_state: Box<State>, is_admitted: bool, outbound: Option<OutboundPushPull>) {
+        let table_before = TableSummary {
+            member_count: self.members.roster().len(),
+            digest: self.members.roster().digest(),
+            version: self.members.version(),
+        };
+        let admitted_peer = is_admitted.then(|| peer_state.header.from.clone());
+        self.merge_queue.push_back(PendingMerge { peer_state, admitted_peer, table_before, outbound });
     }
 
     /// Queues the event for a name conflict. The task that runs the push/pull logs the refusal.
     fn report_conflict(&mut self, rival: &Alive) {
         if let Some(event) = self.members.report_refused_name(rival, now()) {
-            self.unpublished.push(event);
+            self.unpublished_changes.push(event);
         }
+    }
+}
+
+impl NodeState {
+    /// Returns this node's full membership state, encoded for a push/pull. Also records its size in the metrics.
+    pub(super) fn encode_own_state(&self, is_join: bool) -> OwnBytes {
+        let MembershipState { members, encoded_state, .. } = &mut *self.state.borrow_mut();
+        let own_state = encoded_state.at(members, is_join, now());
+
+        let application_state_len = 0;
+        let header_len = State::head(&own_state.header, application_state_len).len();
+        let len = header_len + own_state.members.len();
+        self.node.core.counters.size_local.store(len as u64, Relaxed);
+        own_state
+    }
+
+    /// Handles the state of a peer that has initiated a push/pull, and returns this node's response. The state of a
+    /// tentative join is merged only once the peer has [confirmed](Self::on_confirmed_join) the join.
+    pub(super) fn on_push_pull_request(
+        &self,
+        peer_state: Box<State>,
+        is_admitted: bool,
+    ) -> Result<OwnBytes, Refusal> {
+        self.check_state(&peer_state, None)?;
+
+        let response = self.response_to(&peer_state);
+        if !peer_state.header.tentative {
+            self.state.borrow_mut().queue_merge(peer_state, is_admitted, None);
+        }
+        Ok(response)
+    }
+
+    /// Returns the part of this node's state that the peer has requested, or else the full state.
+    fn response_to(&self, peer_state: &State) -> OwnBytes {
+        let Some(question) = peer_state.question() else {
+            return self.encode_own_state(peer_state.header.join);
+        };
+
+        let members = &self.state.borrow().members;
+        match question {
+            Question::Known(known_members) => push_pull::rest(members, known_members),
+            // The stream's task answers a summary with a comparison, so no records are wanted yet.
+            Question::Summary(_) => differences::wanted(&members.view(), &[]),
+            Question::Wanted(names) => differences::wanted(&members.view(), names),
+        }
+    }
+
+    /// Handles the state of a peer that has confirmed its tentative join.
+    pub(super) fn on_confirmed_join(&self, peer_state: Box<State>, is_admitted: bool) {
+        match self.check_state(&peer_state, None) {
+            Ok(()) => self.state.borrow_mut().queue_merge(peer_state, is_admitted, None),
+            Err(_) => self.node.core.counters.drop(DropReason::JoinRefused),
+        }
+    }
+
+    /// Handles the state with which a peer has responded to this node's push/pull.
+    pub(super) fn on_push_pull_response(
+        &self,
+        peer_state: Box<State>,
+        is_admitted: bool,
+        outbound: OutboundPushPull,
+    ) {
+        match self.check_state(&peer_state, Some(outbound.reason)) {
+            Ok(()) => self.state.borrow_mut().queue_merge(peer_state, is_admitted, Some(outbound)),
+            Err(refusal) => {
+                let _ = outbound.reply.send(Err(refusal));
+            }
+        }
+    }
+
+    /// Checks whether a peer's state may be merged. The peer's versions, address and name must be acceptable, and
+    /// the state must fit into the merge queue.
+    ///
+    /// `reason` is the reason for the push/pull, or `None` if the peer initiated it.
+    fn check_state(&self, peer_state: &State, reason: Option<PushPull>) -> Result<(), Refusal> {
+        let config = &self.node.core.config;
+        let mut state = self.state.borrow_mut();
+        push_pull::admit(&state.members, &peer_state.header)?;
+
+        let sender = peer_state.sender().map_err(|_| Refusal::Wire)?;
+        if let Some(sender) = sender {
+            push_pull::admit_address(&state.members, &sender.alive)?;
+            let is_inbound = reason.is_none();
+            if is_inbound && let Err(refusal) = push_pull::admit_name(&state.members, &sender.alive) {
+                state.report_conflict(&sender.alive);
+                return Err(refusal);
+            }
+        }
+
+        // If the wire protocol has no instance IDs, the state from a dialling peer may contain an outdated
+        // record of this node.
+        let can_detect_rival = config.wire.has_instances() || reason == Some(PushPull::Join);
+        if can_detect_rival && let Some(rival) = push_pull::rival(state.members.local(), peer_state) {
+            state.report_conflict(rival);
+            return Err(Refusal::NameTaken);
+        }
+
+        let queued_bytes: usize = state.merge_queue.iter().map(|merge| merge.peer_state.len()).sum();
+        if queued_bytes + peer_state.len() > MAX_QUEUED_STATES * config.max_state_size {
+            self.node.core.counters.drop(UpdateDropReason::Merging);
+            return Err(Refusal::Vetoed("too many states are waiting to be merged".into()));
+        }
+        Ok(())
+    }
+
+    /// Merges one batch of member records from the merge queue into the local table.
+    pub(super) fn merge_batch(&self, now: Instant) {
+        self.source.set(UpdateSource::PeerState);
+
+        let mut budget = RECORDS_PER_TURN;
+        let mut fast_merges = 0;
+        while budget > 0 {
+            let Some(mut merge) = self.state.borrow_mut().merge_queue.pop_front() else { return };
+            fast_merges += self.merge_records(&mut merge, &mut budget, now);
+
+            if merge.peer_state.is_empty() {
+                self.finish_merge(merge, now);
+            } else {
+                self.state.borrow_mut().merge_queue.push_front(merge);
+            }
+        }
+
+        if fast_merges > 0 {
+            self.node.core.counters.msg_alive.fetch_add(fast_merges, Relaxed);
+        }
+    }
+
+    /// Merges the records of one state, and deducts each from `budget`, until either runs out. Returns the number
+    /// of records that took the [fast path](Self::try_fast_merge).
+    fn merge_records(&self, merge: &mut PendingMerge, budget: &mut usize, now: Instant) -> u64 {
+        let is_quiet = self.is_push_pull_enabled() && self.is_catching_up(merge, now);
+
+        let mut fast_merges = 0;
+        while *budget > 0 {
+            let Some(record) = merge.peer_state.next_member() else { break };
+            *budget -= 1;
+            self.count_update_for_tests(update_kind(record.state), &record.alive.id);
+
+            let is_merged = is_quiet && self.try_fast_merge(&record, now);
+            if is_merged {
+                fast_merges += 1;
+                continue;
+            }
+
+            let sender = merge.peer_state.header.from.shared_name();
+            match record.state {
+                MemberState::Suspect => self.note_if_self_suspected(&record.alive.id, now),
+                MemberState::Dead => self.note_if_self_declared_dead(&record.alive.id, sender, now),
+                MemberState::Alive | MemberState::Left => {}
+            }
+            self.merge_record(record, is_quiet, merge.admitted_peer.as_ref(), now);
+        }
+        fast_merges
+    }
+
+    /// Returns whether this node is merely catching up on members that the rest of the cluster already knows.
+    /// If so, this node need not gossip the members in `merge`.
+    ///
+    /// A joining node is catching up when it learns members from its seed. It is also catching up when it
+    /// learns members from other peers shortly after the join. If it gossiped those members, n nodes that
+    /// join together would gossip n * n records.
+    fn is_catching_up(&self, merge: &PendingMerge, now: Instant) -> bool {
+        let Some(outbound) = &merge.outbound else {
+            let is_peer_joining = merge.peer_state.header.join;
+            return !is_peer_joining && self.state.borrow().schedule.is_learning(now);
+        };
+
+        match outbound.reason {
+            PushPull::Join | PushPull::Rejoin | PushPull::FollowUp { .. } => true,
+            PushPull::Periodic | PushPull::Heal | PushPull::AntiEntropy | PushPull::Differences => false,
+        }
+    }
+
+    /// Fast path for adding a live member that the rest of the cluster already knows. Returns false if the
+    /// record must go through the regular membership rules instead. When a node joins a large cluster, nearly
+    /// all records take this path.
+    fn try_fast_merge(&self, record: &Remembered, now: Instant) -> bool {
+        let has_admission_control = self.node.gated;
+        if record.state != MemberState::Alive || has_admission_control {
+            return false;
+        }
+
+        let mut state = self.state.borrow_mut();
+        let Some((rev, member)) = state.members.learn(&record.alive, now) else { return false };
+        self.log_joined(&member);
+        state.unpublished_changes.push((rev, Change::Joined(member)));
+        true
+    }
+
+    /// Completes a merge by scheduling any follow-up push/pulls. If this node initiated the push/pull, it publishes
+    /// a view that includes the merged state, and then replies to the waiting task.
+    fn finish_merge(&self, merge: PendingMerge, now: Instant) {
+        let PendingMerge { peer_state, table_before, outbound, .. } = merge;
+        let change_count = self.state.borrow().members.version() - table_before.version;
+        self.speed_up_catch_up(change_count, now);
+
+        let Some(outbound) = outbound else { return };
+        let peer = &peer_state.header.from;
+        match outbound.reason {
+            PushPull::Join | PushPull::Rejoin => {
+                // The seed gossips this node's arrival. This node also gossips it, in case the seed fails.
+                let announcement = self.state.borrow().members.announced();
+                self.carry_out(announcement, now);
+
+                let join_duration = Duration::from_millis(outbound.elapsed_millis.into());
+                self.on_join_finished(peer.shared_name(), join_duration, now);
+            }
+            PushPull::FollowUp { .. } => {
+                let has_found_members =
+                    self.state.borrow().members.roster().len() > table_before.member_count;
+                self.on_follow_up_finished(peer.shared_name(), has_found_members, now);
+            }
+            PushPull::AntiEntropy | PushPull::Differences => {
+                let mut state = self.state.borrow_mut();
+                if state.members.roster().digest() != table_before.digest {
+                    state.schedule.anti_entropy.helped(&self.node.core.config, now);
+                }
+            }
+            PushPull::Periodic | PushPull::Heal => {}
+        }
+
+        self.publish();
+        let _ = outbound.reply.send(Ok(peer.clone()));
     }
 }
 
@@ -63,171 +302,5 @@ fn update_kind(state: MemberState) -> &'static str {
         MemberState::Suspect => "told-suspect",
         MemberState::Dead => "told-dead",
         MemberState::Left => "told-left",
-    }
-}
-
-impl NodeState {
-    /// Returns this node's full membership state, encoded for a push/pull.
-    pub(super) fn own_state(&self, join: bool) -> OwnBytes {
-        let MembershipState { members, own_state, .. } = &mut *self.state.borrow_mut();
-        let own = own_state.at(members, join, now());
-        let head = State::head(&own.header, 0).len();
-        self.node.core.counters.size_local.store((head + own.members.len()) as u64, Relaxed);
-        own
-    }
-
-    /// Returns this node's reply to a push/pull that a peer initiated. If the peer requested only part of
-    /// this node's state, the reply contains that part. Otherwise, the reply contains the full state.
-    pub(super) fn answer_state(&self, peer: &State) -> OwnBytes {
-        match peer.question() {
-            Some(Question::Known(known)) => push_pull::rest(&self.state.borrow().members, known),
-            Some(Question::Summary(_)) => differences::wanted(&self.state.borrow().members.view(), &[]),
-            Some(Question::Wanted(names)) => differences::wanted(&self.state.borrow().members.view(), names),
-            None => self.own_state(peer.header.join),
-        }
-    }
-
-    /// Checks the membership state that a peer returned in an outgoing push/pull, and queues that state to be
-    /// merged.
-    pub(super) fn merge(
-        &self,
-        peer: Box<State>,
-        admitted: bool,
-        why: (PushPull, u32),
-        reply: Reply<Result<NodeId, Refusal>>,
-    ) {
-        match self.admit(&peer, Some(why.0)) {
-            Ok(()) => self.state.borrow_mut().queue_merge(peer, admitted, Some(why), Some(reply)),
-            Err(refusal) => drop(reply.send(Err(refusal))),
-        }
-    }
-
-    /// Checks whether a peer's state may be merged. The state must pass the admission checks, and it must fit
-    /// into the merge queue. The queue's size limit is four times `max_state_size`.
-    ///
-    /// `why` is the reason for the push/pull, or `None` if the peer initiated it.
-    pub(super) fn admit(&self, peer: &State, why: Option<PushPull>) -> Result<(), Refusal> {
-        let mut state = self.state.borrow_mut();
-        push_pull::admit(&state.members, &peer.header)?;
-        if let Some(sender) = peer.sender().map_err(|_| Refusal::Wire)? {
-            push_pull::admit_address(&state.members, &sender.alive)?;
-            if why.is_none() {
-                push_pull::admit_name(&state.members, &sender.alive)
-                    .inspect_err(|_| state.report_conflict(&sender.alive))?;
-            }
-        }
-
-        // If the wire protocol has no instance IDs, the state from a dialling peer may contain an outdated
-        // record of this node.
-        let is_current = self.node.core.config.wire.has_instances() || why == Some(PushPull::Join);
-        if is_current && let Some(rival) = push_pull::rival(state.members.local(), peer) {
-            state.report_conflict(rival);
-            return Err(Refusal::NameTaken);
-        }
-
-        let waiting: usize = state.merging.iter().map(|merging| merging.peer.len()).sum();
-        if waiting + peer.len() <= 4 * self.node.core.config.max_state_size {
-            return Ok(());
-        }
-        self.node.core.counters.drop(UpdateDropReason::Merging);
-        Err(Refusal::Vetoed("too many states are waiting to be merged".into()))
-    }
-
-    /// Merges one batch of member records into the local table. The records come from the peers' membership
-    /// states in the merge queue.
-    pub(super) fn merge_some(&self, now: Instant) {
-        self.source.set(UpdateSource::State);
-        let (mut left, mut learned) = (MERGED_PER_TURN, 0);
-        while left > 0 {
-            let Some(mut merging) = self.state.borrow_mut().merging.pop_front() else { return };
-            let quiet = self.is_push_pull_enabled() && self.is_behind(&merging, now);
-            while left > 0 {
-                let Some(remembered) = merging.peer.next_member() else { break };
-                left -= 1;
-                self.count_update(update_kind(remembered.state), &remembered.alive.id);
-                if quiet && self.learn(&remembered, now) {
-                    learned += 1;
-                    continue;
-                }
-                let (id, by) = (&remembered.alive.id, merging.peer.header.from.shared_name());
-                match remembered.state {
-                    MemberState::Suspect => self.note_suspicion(id, now),
-                    MemberState::Dead => self.note_death(id, by, now),
-                    MemberState::Alive | MemberState::Left => {}
-                }
-                self.apply(remembered, quiet, merging.admitted.as_ref(), now);
-            }
-            if merging.peer.is_empty() {
-                self.finish_merge(merging, now);
-            } else {
-                self.state.borrow_mut().merging.push_front(merging);
-            }
-        }
-        if learned > 0 {
-            self.node.core.counters.msg_alive.fetch_add(learned, Relaxed);
-        }
-    }
-
-    /// Fast path for adding a live member that the rest of the cluster already knows. Returns false if the
-    /// record must go through the regular membership rules instead. When a node joins a large cluster, nearly
-    /// all records take this path.
-    fn learn(&self, remembered: &Remembered, now: Instant) -> bool {
-        if remembered.state != MemberState::Alive || self.node.gated {
-            return false;
-        }
-        let MembershipState { members, unpublished, .. } = &mut *self.state.borrow_mut();
-        let Some((rev, member)) = members.learn(&remembered.alive, now) else { return false };
-        self.log_joined(&member);
-        unpublished.push((rev, Change::Joined(member)));
-        true
-    }
-
-    /// Returns whether this node is merely catching up on members that the rest of the cluster already knows.
-    /// If so, this node need not gossip the members in `merging`.
-    ///
-    /// A joining node is catching up when it learns members from its seed. It is also catching up when it
-    /// learns members from other peers shortly after the join. If it gossiped those members, n nodes that
-    /// join together would gossip n * n records.
-    fn is_behind(&self, merging: &Merging, now: Instant) -> bool {
-        match merging.why.map(|(why, _)| why) {
-            Some(PushPull::Join | PushPull::Rejoin | PushPull::FollowUp { .. }) => true,
-            Some(PushPull::Periodic | PushPull::Heal | PushPull::AntiEntropy | PushPull::Differences) => {
-                false
-            }
-            None => !merging.peer.header.join && self.state.borrow().schedule.is_learning(now),
-        }
-    }
-
-    /// Completes a merge by scheduling any follow-up push/pulls. If a caller is waiting, first publishes a
-    /// view that includes the merged state, and then replies to the caller.
-    fn finish_merge(&self, merging: Merging, now: Instant) {
-        let (len, digest, version) = merging.before;
-        let changes = self.state.borrow().members.version() - version;
-        self.note_changes(changes, now);
-        let grown = self.state.borrow().members.roster().len() > len;
-        let (why, millis) = merging.why.unzip();
-        match why {
-            Some(PushPull::Join | PushPull::Rejoin) => {
-                // The seed gossips this node's arrival. This node also gossips it, in case the seed fails.
-                let announced = self.state.borrow().members.announced();
-                self.carry_out(announced, now);
-                let took = Duration::from_millis(millis.unwrap_or_default().into());
-                self.joined(merging.peer.header.from.shared_name(), took, now);
-            }
-            Some(PushPull::FollowUp { .. }) => {
-                self.followed_up(merging.peer.header.from.shared_name(), grown, now)
-            }
-            Some(PushPull::AntiEntropy | PushPull::Differences) => {
-                let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
-                if members.roster().digest() != digest {
-                    schedule.anti_entropy.helped(&self.node.core.config, now);
-                }
-            }
-            Some(PushPull::Periodic | PushPull::Heal) | None => {}
-        }
-        if let Some(reply) = merging.reply {
-            self.publish();
-            let _ = reply.send(Ok(merging.peer.header.from.clone()));
-        }
     }
 }

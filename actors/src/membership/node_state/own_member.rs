@@ -19,30 +19,44 @@ use crate::public_types::UpdateError;
 
 impl NodeState {
     /// Changes this node's own record.
-    pub(super) fn update(&self, update: OwnUpdate, now: Instant) -> Result<(), UpdateError> {
-        let OwnUpdate { tags, tag_changes, meta, ip, drain } = update;
+    pub(super) fn update_own_record(&self, update: OwnUpdate, now: Instant) -> Result<(), UpdateError> {
+        let OwnUpdate { tags, tag_changes, meta, ip, drain: drain_command } = update;
         let tags = tags.or_else(|| self.changed_tags(tag_changes));
-        let tags = self.tags_with_drain(tags, drain);
+        let tags = self.tags_with_drain(tags, drain_command);
+        // A wire format without a field for tags stores them in the metadata.
+        let (tags, meta) = self.node.core.config.wire.own_words(tags, meta);
 
         // The caller has checked the size, but another update may have been applied since.
-        let (local, wire) = (self.state.borrow().members.local().clone(), self.node.core.config.wire);
-        let (tags, meta) = wire.own_words(tags, meta);
-        let len = wire.words_len(tags.as_ref().unwrap_or(&local.tags), meta.as_ref().unwrap_or(&local.meta));
-        if len > MAX_META {
-            return Err(UpdateError::TooLarge { len, max: MAX_META });
-        }
+        self.check_record_size(tags.as_ref(), meta.as_ref())?;
+
         let decision = self.decide(|members, rng| match ip {
             Some(ip) => members.relocate(ip, rng),
             None => members.update(tags, meta, rng),
         });
-        let updated = decision.map(|decision| self.carry_out(decision, now)).map_err(|_| UpdateError::Left);
-        if updated.is_ok()
-            && let Some(is_on) = drain
-        {
-            self.node.joining.drain.set(is_on);
+        let Ok(decision) = decision else {
+            self.publish();
+            return Err(UpdateError::Left);
+        };
+
+        self.carry_out(decision, now);
+        if let Some(is_draining) = drain_command {
+            self.node.joining.drain.set(is_draining);
         }
         self.publish();
-        updated
+        Ok(())
+    }
+
+    /// Checks that new tags and metadata fit into this node's record. `None` stands for the current value.
+    fn check_record_size(&self, tags: Option<&Tags>, meta: Option<&Bytes>) -> Result<(), UpdateError> {
+        let state = self.state.borrow();
+        let tags = tags.unwrap_or(&state.members.local().tags);
+        let meta = meta.unwrap_or(&state.members.local().meta);
+
+        let len = self.node.core.config.wire.words_len(tags, meta);
+        if len > MAX_META {
+            return Err(UpdateError::TooLarge { len, max: MAX_META });
+        }
+        Ok(())
     }
 
     /// Returns this node's tags with the `changes`, or `None` if they have no effect.
@@ -57,10 +71,11 @@ impl NodeState {
                 None => tags.remove(&name),
             };
         }
-        (tags != *current).then_some(tags)
+        if tags == *current { None } else { Some(tags) }
     }
 
-    /// Applies an operator's `command` to the tags of an update. Without a command, an earlier drain stays.
+    /// Sets or clears the drain tag in the tags of an update. `command` is an operator's command to begin (`true`) or
+    /// end a drain. Without a command, an earlier drain stays.
     fn tags_with_drain(&self, tags: Option<Tags>, command: Option<bool>) -> Option<Tags> {
         let mut tags = match (tags, command) {
             (Some(tags), _) => tags,
@@ -69,7 +84,8 @@ impl NodeState {
         };
 
         if command.is_some() || self.node.joining.drain.is_on() {
-            drain::set_tag(&mut tags, command.unwrap_or(true));
+            let is_draining = command.unwrap_or(true);
+            drain::set_tag(&mut tags, is_draining);
         }
         Some(tags)
     }
@@ -77,33 +93,41 @@ impl NodeState {
     /// Marks a dead member as having left the cluster. The member need not be in the local membership table,
     /// as long as a peer or the rejoin file lists it.
     pub(super) fn force_leave(&self, name: &str, now: Instant) -> Result<(), UpdateError> {
-        let is_dead =
-            self.node.core.view.borrow().get(name).is_some_and(|member| member.state == MemberState::Dead);
-        let forced = self.forced_leave(name, now).map(|decision| {
-            if !is_dead && !self.node.shared.is_declared_gone(name) {
-                self.note_gone(name, now);
+        let member_state = self.node.core.view.borrow().get(name).map(|member| member.state);
+        let is_listed_as_dead = member_state == Some(MemberState::Dead);
+
+        let result = match self.decide_force_leave(name, now) {
+            Ok(decision) => {
+                if !is_listed_as_dead && !self.node.shared.is_declared_gone(name) {
+                    self.record_force_leave(name, now);
+                }
+                self.carry_out(decision, now);
+                Ok(())
             }
-            self.carry_out(decision, now);
-        });
+            Err(ForceLeaveError::Unknown) => Err(UpdateError::Unknown),
+            Err(ForceLeaveError::StillAlive) => Err(UpdateError::StillAlive),
+            Err(ForceLeaveError::Leaving) => Err(UpdateError::Left),
+        };
         self.publish();
-        forced.map_err(|why| match why {
-            ForceLeaveError::Unknown => UpdateError::Unknown,
-            ForceLeaveError::StillAlive => UpdateError::StillAlive,
-            ForceLeaveError::Leaving => UpdateError::Left,
-        })
+        result
     }
 
-    fn forced_leave(&self, name: &str, now: Instant) -> Result<Decision, ForceLeaveError> {
+    fn decide_force_leave(&self, name: &str, now: Instant) -> Result<Decision, ForceLeaveError> {
         let members = &self.state.borrow().members;
-        members.force_leave(name, now).or_else(|why| {
-            let unmet = lock(&self.node.joining.unmet);
-            match unmet.iter().find(|unmet| unmet.name() == name) {
-                _ if why != ForceLeaveError::Unknown => Err(why),
-                Some(unmet) => Ok(members.force_leave_unmet(unmet)),
-                None if self.is_remembered(name) => Ok(Decision::default()),
-                None => Err(why),
-            }
-        })
+        let result = members.force_leave(name, now);
+        if !matches!(result, Err(ForceLeaveError::Unknown)) {
+            return result;
+        }
+
+        let known_only_to_peers = lock(&self.node.joining.unmet);
+        if let Some(member) = known_only_to_peers.iter().find(|member| member.name() == name) {
+            Ok(members.force_leave_unmet(member))
+        } else if self.is_remembered(name) {
+            // The table has no record to change, so the decision is empty.
+            Ok(Decision::default())
+        } else {
+            Err(ForceLeaveError::Unknown)
+        }
     }
 
     /// Returns whether this node knew the member before its restart.
@@ -114,22 +138,32 @@ impl NodeState {
 
     /// Records that the member `name` was forced to leave. Used when the membership table does not change,
     /// because the member has already left or is not in the table.
-    fn note_gone(&self, name: &str, now: Instant) {
-        let (node, view) = (&self.node, self.node.core.view.borrow().clone());
-        let id =
-            view.get(name).map_or_else(|| NodeId::new(name, NodeId::ANY_RUN), |member| member.id.clone());
-        let by = view.local().id.shared_name().clone();
-        let why = Accusation { by, confirmed_by: Vec::new(), evidence: Evidence::ForceLeave, at: now };
-        node.shared.history().note(&id, &why, AccusationOutcome::Left(now));
-        node.joining.forgotten.notify_one();
+    fn record_force_leave(&self, name: &str, now: Instant) {
+        let view = self.node.core.view();
+        let id = match view.get(name) {
+            Some(member) => member.id.clone(),
+            None => NodeId::new(name, NodeId::ANY_RUN),
+        };
+        let accusation = Accusation {
+            by: view.local().id.shared_name().clone(),
+            confirmed_by: Vec::new(),
+            evidence: Evidence::ForceLeave,
+            at: now,
+        };
+
+        self.node.shared.history().note(&id, &accusation, AccusationOutcome::Left(now));
+        self.node.joining.forgotten.notify_one();
     }
 
     /// Rejoins the cluster under a new instance ID, if this node has left.
     pub(super) fn rejoin(&self, now: Instant) {
-        self.node.shared.command(ToTransport::FormerRun(self.state.borrow().members.local().id.run()));
+        let former_run = self.state.borrow().members.local().id.run();
+        self.node.shared.command(ToTransport::FormerRun(former_run));
+
         if let Ok(decision) = self.decide(|members, rng| members.rejoin(now, rng)) {
             self.carry_out(decision, now);
         }
+
         // Publish immediately, because all later messages must carry the new instance ID.
         self.publish();
         self.node.messaging.links.set_leaving(false);
@@ -146,6 +180,7 @@ impl NodeState {
             self.carry_out(decision, now);
         }
         self.publish();
+
         let message = self.state.borrow().leave_message();
         self.node.core.config.wire.encoded(&message, usize::MAX).unwrap_or_default()
     }

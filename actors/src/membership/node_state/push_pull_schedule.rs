@@ -1,12 +1,14 @@
 //! Schedules push/pulls, in which two nodes exchange their full membership states.
 //!
-//! Push/pulls run periodically and after a join. They also run when gossip has missed an update
-//! (anti-entropy), or when gossip cannot keep up with the rate of updates.
+//! - A *periodic* push/pull runs at a regular interval.
+//! - *Follow-ups* run after a join, to discover the nodes that joined at the same time.
+//! - An *anti-entropy* push/pull runs when gossip has missed an update.
+//! - *Catch-ups* run while gossip cannot keep up with the rate of updates.
 
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::config::Config;
-use memberlist_protocol::membership::table::Change;
+use memberlist_protocol::membership::table::{Change, MembershipAction};
 use memberlist_protocol::membership::{Member, MemberState, Name};
 use memberlist_protocol::sync::anti_entropy::{AntiEntropyBackoff, shortest_pause};
 use memberlist_protocol::sync::{differences, push_pull};
@@ -26,8 +28,7 @@ const MAX_FOLLOW_UPS: u32 = 8;
 /// trigger is used only if the `compare_views` setting is off.
 const RETURN_THRESHOLD: u32 = 3;
 
-/// Minimum delay before a follow-up push/pull, in gossip rounds. A node performs follow-up push/pulls after
-/// joining to discover other nodes that joined at the same time.
+/// Minimum delay before a follow-up push/pull, in gossip rounds.
 const MIN_FOLLOW_UP_ROUNDS: f64 = 1.0;
 
 /// Number of gossip rounds within which an update is expected to spread through the cluster. If a push/pull
@@ -44,73 +45,97 @@ const FAST_CATCH_UP_FACTOR: f64 = 0.2;
 
 /// The push/pull schedule of one node.
 pub(super) struct PushPullSchedule {
-    pub(super) next: Option<Instant>,
+    /// The time of the next periodic or follow-up push/pull.
+    pub(super) next_push_pull: Option<Instant>,
     /// Number of follow-up push/pulls that remain after a join.
-    pub(super) follow_ups: u32,
+    follow_ups_left: u32,
     /// The seed, that is, the member through which this node joined. The next push/pull is with the seed,
     /// because the seed knows all other nodes that joined through it.
     seed: Option<Name>,
     /// The time at which this node's most recent join started.
-    joined: Instant,
+    join_start: Instant,
     /// The end of the period after a join in which this node is still learning the cluster's members.
-    learning: Option<Instant>,
+    learning_until: Option<Instant>,
     pub(super) anti_entropy: AntiEntropyBackoff,
     /// The time of the next catch-up push/pull, which exchanges only the differences between two membership
     /// tables. Set only while gossip has a backlog.
-    pub(super) catch_up: Option<Instant>,
-    /// Number of suspected or dead members that have become alive again. When enough members have recovered,
-    /// an early push/pull is triggered and the count restarts. No further early push/pull is triggered before
-    /// `next_return`.
-    returned: u32,
-    next_return: Instant,
+    pub(super) next_catch_up: Option<Instant>,
+    /// Number of suspected or dead members that have become alive again. At [`RETURN_THRESHOLD`], an early
+    /// push/pull is triggered and the count restarts.
+    returned_members: u32,
+    /// The earliest time at which returned members may trigger another early push/pull.
+    next_return_trigger: Instant,
 }
 
 impl PushPullSchedule {
     pub(super) fn new(config: &Config, now: Instant, rng: &mut Xoshiro256PlusPlus) -> Self {
         let interval = config.push_pull_interval;
+        let first_push_pull = if interval.is_zero() {
+            None
+        } else {
+            let random_delay = interval.mul_f64(rng.random::<f64>());
+            Some(now + random_delay)
+        };
+
         Self {
-            next: (!interval.is_zero()).then(|| now + interval.mul_f64(rng.random::<f64>())),
-            follow_ups: 0,
+            next_push_pull: first_push_pull,
+            follow_ups_left: 0,
             seed: None,
-            joined: now,
-            learning: None,
+            join_start: now,
+            learning_until: None,
             anti_entropy: AntiEntropyBackoff::new(config, now),
-            catch_up: None,
-            returned: 0,
-            next_return: now,
+            next_catch_up: None,
+            returned_members: 0,
+            next_return_trigger: now,
         }
     }
 
     /// Returns whether this node is still learning the cluster's members after a join. During this period,
     /// the node does not gossip the members that it learns, because its peers already know them.
     pub(super) fn is_learning(&self, now: Instant) -> bool {
-        self.learning.is_some_and(|until| now < until)
+        self.learning_until.is_some_and(|until| now < until)
     }
 }
 
 impl NodeState {
+    /// Returns whether periodic push/pulls are enabled. If not, the node uses push/pull only to join.
+    pub(super) fn is_push_pull_enabled(&self) -> bool {
+        !self.node.core.config.push_pull_interval.is_zero()
+    }
+
     /// Starts a push/pull if one is due. Shortly after a join, the push/pull is with the seed through which
     /// this node joined. Otherwise, it is with a random member.
     pub(super) fn push_pull_if_due(&self, now: Instant) {
-        let MembershipState { members, schedule, own_state, .. } = &mut *self.state.borrow_mut();
-        if schedule.next.is_none_or(|at| now < at) {
+        let MembershipState { members, schedule, encoded_state, .. } = &mut *self.state.borrow_mut();
+        if schedule.next_push_pull.is_none_or(|due| now < due) {
             return;
         }
-        let (node, view) = (&self.node, members.view());
-        schedule.next = Some(now + node.core.config.push_pull_pace(view.alive_count()));
-        own_state.forget();
+
+        let config = &self.node.core.config;
+        let view = members.view();
+        schedule.next_push_pull = Some(now + config.push_pull_pace(view.alive_count()));
+        encoded_state.forget();
+
         let seed = schedule.seed.take().and_then(|name| view.get(&name).cloned());
-        let partner = seed
-            .filter(|seed| seed.state == MemberState::Alive)
-            .or_else(|| push_pull::partner(&view, &mut *node.local.rng.borrow_mut()));
-        if let Some(partner) = partner.filter(|_| !members.is_leaving()) {
-            let lists = node.core.config.wire.has_version_2(partner.versions);
-            let why = match schedule.follow_ups {
-                0 => PushPull::Periodic.or_differences(&view, &partner, node.core.config.wire),
-                _ => PushPull::FollowUp { lists },
-            };
-            node.shared.command(ToTransport::PushPull { addr: partner.addr, why });
+        let partner = match seed {
+            Some(seed) if seed.state == MemberState::Alive => Some(seed),
+            _ => push_pull::partner(&view, &mut *self.node.local.rng.borrow_mut()),
+        };
+        let Some(partner) = partner else { return };
+        if members.is_leaving() {
+            return;
         }
+
+        let reason = if schedule.follow_ups_left > 0 {
+            PushPull::FollowUp { lists: config.wire.has_version_2(partner.versions) }
+        } else {
+            PushPull::Periodic.or_differences(&view, &partner, config.wire)
+        };
+        self.start_push_pull(&partner, reason);
+    }
+
+    fn start_push_pull(&self, partner: &Member, reason: PushPull) {
+        self.node.shared.command(ToTransport::PushPull { addr: partner.addr, why: reason });
     }
 
     /// Runs a catch-up push/pull with a random member every few seconds while gossip has a backlog. A backlog
@@ -119,91 +144,98 @@ impl NodeState {
     ///
     /// Nodes usually detect missed updates by comparing membership digests. That does not work during a
     /// backlog, because the digests keep changing.
-    pub(super) fn catch_up(&self, now: Instant) {
+    pub(super) fn catch_up_if_due(&self, now: Instant) {
         let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
-        let is_due = schedule.catch_up.take_if(|at| *at <= now).is_some();
-        if schedule.catch_up.is_some() || !members.roster().is_large() {
+        let is_due = match schedule.next_catch_up {
+            Some(due) if now < due => return,
+            Some(_) => true,
+            None => false,
+        };
+        schedule.next_catch_up = None;
+
+        let config = &self.node.core.config;
+        let may_catch_up = members.roster().is_large()
+            && self.is_push_pull_enabled()
+            && !schedule.is_learning(now)
+            && !members.is_leaving();
+        if !may_catch_up || !self.node.local.gossip.borrow().is_behind(config) {
             return;
         }
-        let (config, rng) = (&self.node.core.config, &mut *self.node.local.rng.borrow_mut());
-        let may_begin = self.is_push_pull_enabled() && !schedule.is_learning(now) && !members.is_leaving();
-        schedule.catch_up = (may_begin && self.node.local.gossip.borrow().is_behind(config))
-            .then(|| now + catch_up_delay(config, if is_due { 1.0 } else { FAST_CATCH_UP_FACTOR }, rng));
-        if !is_due || schedule.catch_up.is_none() {
+
+        // If no catch-up was scheduled, the backlog is new, and the first catch-up follows after a short delay.
+        let rng = &mut *self.node.local.rng.borrow_mut();
+        let delay_factor = if is_due { 1.0 } else { FAST_CATCH_UP_FACTOR };
+        schedule.next_catch_up = Some(now + catch_up_delay(config, delay_factor, rng));
+        if !is_due {
             return;
         }
+
         let view = members.view();
-        let is_partner = |member: &Member| {
+        let is_candidate = |member: &Member| {
             member.state == MemberState::Alive
                 && member.id != view.local().id
                 && differences::are_exchanged(&view, member, config.wire)
         };
-        if let Some(partner) = view.members().sample(1, rng, is_partner).pop() {
-            self.node
-                .shared
-                .command(ToTransport::PushPull { addr: partner.addr, why: PushPull::Differences });
+        let partner = view.members().sample(1, rng, is_candidate).pop();
+        if let Some(partner) = partner {
+            self.start_push_pull(&partner, PushPull::Differences);
         }
     }
 
     /// Schedules the next catch-up push/pull earlier if the last push/pull produced many membership changes.
-    pub(super) fn note_changes(&self, changes: u64, now: Instant) {
-        if let Some(at) =
-            self.state.borrow_mut().schedule.catch_up.as_mut().filter(|_| changes >= MANY_CHANGES)
-        {
-            *at = (*at).min(
-                now + catch_up_delay(
-                    &self.node.core.config,
-                    FAST_CATCH_UP_FACTOR,
-                    &mut self.node.local.rng.borrow_mut(),
-                ),
-            );
+    pub(super) fn speed_up_catch_up(&self, change_count: u64, now: Instant) {
+        if change_count < MANY_CHANGES {
+            return;
         }
+        let schedule = &mut self.state.borrow_mut().schedule;
+        let Some(scheduled) = schedule.next_catch_up else { return };
+
+        let rng = &mut *self.node.local.rng.borrow_mut();
+        let delay = catch_up_delay(&self.node.core.config, FAST_CATCH_UP_FACTOR, rng);
+        schedule.next_catch_up = Some(scheduled.min(now + delay));
     }
 
-    /// Returns whether periodic push/pulls are enabled. If not, the node uses push/pull only to join.
-    pub(super) fn is_push_pull_enabled(&self) -> bool {
-        !self.node.core.config.push_pull_interval.is_zero()
+    /// Schedules the follow-up push/pulls after a join through `seed`.
+    pub(super) fn on_join_finished(&self, seed: &Name, join_duration: Duration, now: Instant) {
+        self.state.borrow_mut().schedule.join_start = now.checked_sub(join_duration).unwrap_or(now);
+        self.follow_up_with_seed(seed, MAX_FOLLOW_UPS, now);
     }
 
-    /// Schedules the follow-up push/pulls after a join. `took` is the duration of the join.
-    pub(super) fn joined(&self, from: &Name, took: Duration, now: Instant) {
-        self.state.borrow_mut().schedule.joined = now.checked_sub(took).unwrap_or(now);
-        self.follow_up_with_seed(from, MAX_FOLLOW_UPS, now);
+    /// Decides whether and when to run another follow-up push/pull after the one with `partner` has completed.
+    pub(super) fn on_follow_up_finished(&self, partner: &Name, has_found_members: bool, now: Instant) {
+        let follow_ups_left = self.state.borrow().schedule.follow_ups_left.saturating_sub(1);
+        if has_found_members && follow_ups_left > 0 {
+            self.follow_up_with_seed(partner, follow_ups_left, now);
+            return;
+        }
+
+        // Run a final push/pull with a random member once gossip has settled, because gossip may miss some
+        // updates.
+        self.schedule_follow_ups(follow_ups_left.min(1), SETTLE_ROUNDS, now);
+        self.state.borrow_mut().schedule.learning_until = None;
     }
 
-    /// Schedules a follow-up push/pull with `from`, the seed through which this node joined. `left` is the
-    /// number of follow-ups that remain.
+    /// Schedules a follow-up push/pull with the seed through which this node joined.
     ///
     /// The delay is half of the time that has elapsed since the join started, so a slow join leads to a
     /// longer delay. This is intended, because a slow join suggests that many other nodes are joining through
     /// the same seed.
-    fn follow_up_with_seed(&self, from: &Name, left: u32, now: Instant) {
-        let so_far = now.saturating_duration_since(self.state.borrow().schedule.joined);
-        let rounds = so_far.as_secs_f64() / 2.0 / self.node.core.config.gossip_round().as_secs_f64();
-        self.follow_up(left, rounds.max(MIN_FOLLOW_UP_ROUNDS), now);
+    fn follow_up_with_seed(&self, seed: &Name, follow_ups_left: u32, now: Instant) {
+        let config = &self.node.core.config;
+        let elapsed = now.saturating_duration_since(self.state.borrow().schedule.join_start);
+        let delay_rounds = elapsed.as_secs_f64() / 2.0 / config.gossip_round().as_secs_f64();
+        self.schedule_follow_ups(follow_ups_left, delay_rounds.max(MIN_FOLLOW_UP_ROUNDS), now);
+
         let schedule = &mut self.state.borrow_mut().schedule;
-        schedule.seed = Some(from.clone());
+        schedule.seed = Some(seed.clone());
         // By this time, the push/pull has completed or timed out.
-        schedule.learning = schedule.next.map(|at| at + self.node.core.config.tcp_timeout);
+        schedule.learning_until = schedule.next_push_pull.map(|start| start + config.tcp_timeout);
     }
 
-    /// Decides whether and when to run another follow-up push/pull after one has completed. `found` is true
-    /// if the completed push/pull discovered new members.
-    pub(super) fn followed_up(&self, from: &Name, found: bool, now: Instant) {
-        let left = self.state.borrow().schedule.follow_ups.saturating_sub(1);
-        if found && left > 0 {
-            return self.follow_up_with_seed(from, left, now);
-        }
-        // Run a final push/pull with a random member once gossip has settled, because gossip may miss some
-        // updates.
-        self.follow_up(left.min(1), SETTLE_ROUNDS, now);
-        self.state.borrow_mut().schedule.learning = None;
-    }
-
-    /// Schedules `times` more follow-up push/pulls, the first after about `rounds` gossip rounds.
-    fn follow_up(&self, times: u32, rounds: f64, now: Instant) {
-        self.state.borrow_mut().schedule.follow_ups = times;
-        if times > 0 {
+    /// Schedules `count` more follow-up push/pulls, the first after about `rounds` gossip rounds.
+    fn schedule_follow_ups(&self, count: u32, rounds: f64, now: Instant) {
+        self.state.borrow_mut().schedule.follow_ups_left = count;
+        if count > 0 {
             self.push_pull_within(rounds, now);
         }
     }
@@ -213,10 +245,15 @@ impl NodeState {
         if !self.is_push_pull_enabled() {
             return;
         }
-        let round = self.node.core.config.gossip_round();
-        let at = now + round.mul_f64(rounds * (1.0 + self.node.local.rng.borrow_mut().random::<f64>() / 2.0));
-        let next = &mut self.state.borrow_mut().schedule.next;
-        *next = Some(next.map_or(at, |next| next.min(at)));
+
+        let jitter = self.node.local.rng.borrow_mut().random::<f64>() / 2.0;
+        let delay = self.node.core.config.gossip_round().mul_f64(rounds * (1.0 + jitter));
+        let deadline = now + delay;
+
+        let schedule = &mut self.state.borrow_mut().schedule;
+        if schedule.next_push_pull.is_none_or(|scheduled| deadline < scheduled) {
+            schedule.next_push_pull = Some(deadline);
+        }
     }
 
     /// Starts an anti-entropy push/pull with the named member.
@@ -225,18 +262,21 @@ impl NodeState {
     /// no recent updates. In that case, one of the two nodes has missed an update that is no longer being
     /// gossiped.
     pub(super) fn start_anti_entropy(&self, name: &str, now: Instant) {
-        let mut state = self.state.borrow_mut();
-        let MembershipState { members, schedule, .. } = &mut *state;
+        let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
         let Some(partner) = members.roster().get(name) else { return };
-        if self.is_push_pull_enabled()
-            && !members.is_leaving()
-            && schedule.anti_entropy.begins(&self.node.core.config, members.roster().present(), now)
-        {
-            up(&self.node.core.counters.settlings);
-            let why =
-                PushPull::AntiEntropy.or_differences(&members.view(), partner, self.node.core.config.wire);
-            self.node.shared.command(ToTransport::PushPull { addr: partner.addr, why });
+        if !self.is_push_pull_enabled() || members.is_leaving() {
+            return;
         }
+
+        let config = &self.node.core.config;
+        let is_allowed_by_backoff = schedule.anti_entropy.begins(config, members.roster().present(), now);
+        if !is_allowed_by_backoff {
+            return;
+        }
+
+        up(&self.node.core.counters.settlings);
+        let reason = PushPull::AntiEntropy.or_differences(&members.view(), partner, config.wire);
+        self.start_push_pull(partner, reason);
     }
 
     /// Counts suspected or dead members that have become alive again, for example after a partition heals.
@@ -244,39 +284,44 @@ impl NodeState {
     ///
     /// The push/pull is needed because each gossiped update fails to reach a few members in ten thousand. If
     /// `compare_views` is off, anti-entropy does not detect these missed updates.
-    pub(super) fn count_returned(&self, members: u32, now: Instant) {
-        {
-            let schedule = &mut self.state.borrow_mut().schedule;
-            schedule.returned += members;
-            if schedule.returned < RETURN_THRESHOLD || now < schedule.next_return {
-                return;
-            }
-            schedule.returned = 0;
-            schedule.next_return = now + self.node.core.config.push_pull_interval;
+    pub(super) fn on_members_returned(&self, count: u32, now: Instant) {
+        let mut state = self.state.borrow_mut();
+        let schedule = &mut state.schedule;
+        schedule.returned_members += count;
+        if schedule.returned_members < RETURN_THRESHOLD || now < schedule.next_return_trigger {
+            return;
         }
+
+        schedule.returned_members = 0;
+        schedule.next_return_trigger = now + self.node.core.config.push_pull_interval;
+        drop(state);
         self.push_pull_within(SETTLE_ROUNDS, now);
     }
 }
 
 /// Returns the delay before a catch-up push/pull. The delay is the minimum anti-entropy delay multiplied by
-/// `part`, with random jitter.
-fn catch_up_delay(config: &Config, part: f64, rng: &mut Xoshiro256PlusPlus) -> Duration {
-    shortest_pause(config).mul_f64(part * (0.5 + rng.random::<f64>()))
+/// `factor`, with a random jitter of ± 50 %.
+fn catch_up_delay(config: &Config, factor: f64, rng: &mut Xoshiro256PlusPlus) -> Duration {
+    let jitter = 0.5 + rng.random::<f64>();
+    shortest_pause(config).mul_f64(factor * jitter)
 }
 
-/// Returns the number of suspected or dead members that are alive again according to `changes`.
+/// Returns the number of suspected or dead members that are alive again according to the `actions` of one decision.
 ///
-/// `raised` is true if a member's incarnation number increased. If the number increased but `changes` is
-/// empty, this node must have missed that member's earlier suspicion or death. The result is then 1.
-pub(super) fn returned_members<'a>(changes: impl Iterator<Item = &'a Change>, raised: bool) -> u32 {
-    let (mut all, mut back) = (0, 0);
-    for change in changes {
-        all += 1;
-        back += match change {
-            Change::Refuted(_) => 1,
-            Change::Joined(member) => u32::from(member.incarnation > 1),
-            _ => 0,
-        };
+/// `has_raised_incarnation` is true if a member's incarnation number increased. If the number increased without any
+/// change to publish, this node must have missed that member's earlier suspicion or death. The result is then 1.
+pub(super) fn count_returned_members(actions: &[MembershipAction], has_raised_incarnation: bool) -> u32 {
+    let mut has_changes = false;
+    let mut returned = 0;
+    for action in actions {
+        let MembershipAction::Publish { change, .. } = action else { continue };
+        has_changes = true;
+        match change {
+            Change::Refuted(_) => returned += 1,
+            Change::Joined(member) if member.incarnation > 1 => returned += 1,
+            _ => {}
+        }
     }
-    back + u32::from(all == 0 && raised)
+
+    if has_raised_incarnation && !has_changes { 1 } else { returned }
 }

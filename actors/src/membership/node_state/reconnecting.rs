@@ -1,96 +1,135 @@
 //! Reconnects to missing members after a partition, one attempt at a time.
+//!
+//! An attempt goes to a dead member or to a seed address. It usually pings the target first, then waits for a random
+//! delay, and then runs a push/pull, in which the two nodes exchange their member tables.
 
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::membership::{Name, NodeId};
 use memberlist_protocol::sync::reconnect::{ReconnectAttempt, ReconnectMethod, ReconnectTarget};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::NodeState;
-use crate::context::actor_messages::{AfterPing, PushPull, ToDetector, ToTransport};
+use crate::context::actor_messages::{AfterPing, JoinFailure, PushPull, ToDetector, ToTransport};
 use crate::joining::lookup;
-use crate::membership::node_state::MembershipNode;
+use crate::membership::context::MembershipNode;
 use crate::metrics::up;
 use crate::runtime::{LogLine, log, logs};
 
 impl NodeState {
     /// Starts a reconnect attempt if one is due.
-    pub(super) fn reconnect(&self, now: Instant) {
-        let node = &self.node;
-        let (attempt, held) = {
-            let mut state = self.state.borrow_mut();
-            if state.reconnect.due().is_none_or(|due| now < due) {
-                return;
-            }
-            if Rc::strong_count(&state.attempt) > 1 {
-                state.reconnect.wait(now, &mut *node.local.rng.borrow_mut());
-                return;
-            }
-            let view = state.members.view();
-            let seeds = || node.joining.seeds().clone();
-            let Some(attempt) = state.reconnect.on_time(&view, seeds, now, &mut *node.local.rng.borrow_mut())
-            else {
-                return;
-            };
-            (attempt, state.attempt.clone())
-        };
-        up(&node.core.counters.heal_attempts);
-        let shared = node.clone();
-        node.local.spawn("heal", async move {
-            let _held = held;
-            if try_reconnect(&shared, attempt).await.is_some() {
-                up(&shared.core.counters.heals);
+    pub(super) fn reconnect_if_due(&self, now: Instant) {
+        let Some(attempt) = self.next_reconnect_attempt(now) else { return };
+        up(&self.node.core.counters.heal_attempts);
+
+        let token = self.state.borrow().reconnect_token.clone();
+        let node = self.node.clone();
+        self.node.local.spawn("heal", async move {
+            let _token = token;
+            let has_reconnected = try_reconnect(&node, attempt).await;
+            if has_reconnected {
+                up(&node.core.counters.heals);
             }
         });
+    }
+
+    /// Returns the attempt that is due, if any. While an earlier attempt is in progress, postpones the next one.
+    fn next_reconnect_attempt(&self, now: Instant) -> Option<ReconnectAttempt> {
+        let mut state = self.state.borrow_mut();
+        if state.reconnect.due().is_none_or(|due| now < due) {
+            return None;
+        }
+
+        let rng = &mut *self.node.local.rng.borrow_mut();
+        let is_in_progress = Rc::strong_count(&state.reconnect_token) > 1;
+        if is_in_progress {
+            state.reconnect.wait(now, rng);
+            return None;
+        }
+
+        let view = state.members.view();
+        state.reconnect.on_time(&view, || self.node.joining.seeds().clone(), now, rng)
     }
 }
 
-/// Tries once to reconnect to a missing member by starting a push/pull with it. Most attempts end before the
+/// Tries once to reconnect to a missing member, and returns whether that succeeded. Most attempts end before the
 /// push/pull starts: either the member does not answer, or it has become alive again in the meantime.
-async fn try_reconnect(node: &Rc<MembershipNode>, attempt: ReconnectAttempt) -> Option<()> {
-    let addr = attempt.addr;
-    if let (ReconnectMethod::Ping, ReconnectTarget::Member(name)) = (attempt.way, &attempt.whom) {
-        let (reply, answer) = oneshot::channel();
-        node.shared.command(ToDetector::Ping {
-            target: Box::new((NodeId::new(name.clone(), NodeId::ANY_RUN), addr)),
-            then: Box::new(AfterPing::Report(reply)),
-        });
-        answer.await.ok()?.ok()?;
+async fn try_reconnect(node: &MembershipNode, attempt: ReconnectAttempt) -> bool {
+    if attempt.way == ReconnectMethod::Ping
+        && let ReconnectTarget::Member(name) = &attempt.whom
+    {
+        let has_answered = ping(node, name, attempt.addr).await;
+        if !has_answered {
+            return false;
+        }
     }
+
     sleep(attempt.pause).await;
     if attempt.is_over(&node.core.view.borrow()) {
-        return None;
+        return false;
     }
-    let sought = match attempt.whom {
-        ReconnectTarget::Member(name) => Ok((addr, Some(name), PushPull::Heal)),
-        ReconnectTarget::Seed => {
-            lookup::resolve_seed_again(&node.joining, addr).await.transpose()?.map(|(addr, whom)| {
-                let why = if whom.is_some() { PushPull::Rejoin } else { PushPull::Join };
-                (addr, whom, why)
-            })
+
+    match attempt.whom {
+        ReconnectTarget::Member(name) => push_pull(node, attempt.addr, Some(name), PushPull::Heal).await,
+        ReconnectTarget::Seed => reconnect_to_seed(node, attempt.addr).await,
+    }
+}
+
+/// Returns whether any instance of the member `name` answers a ping.
+async fn ping(node: &MembershipNode, name: &Name, addr: SocketAddr) -> bool {
+    let any_instance = NodeId::new(name.clone(), NodeId::ANY_RUN);
+    let (reply, response) = oneshot::channel();
+    node.shared.command(ToDetector::Ping {
+        target: Box::new((any_instance, addr)),
+        then: Box::new(AfterPing::Report(reply)),
+    });
+    matches!(response.await, Ok(Ok(_)))
+}
+
+/// Looks up the current address of a seed, and joins it. Returns whether that succeeded.
+async fn reconnect_to_seed(node: &MembershipNode, seed_addr: SocketAddr) -> bool {
+    match lookup::resolve_seed_again(&node.joining, seed_addr).await {
+        Ok(Some((addr, expected_name))) => {
+            let reason = if expected_name.is_some() { PushPull::Rejoin } else { PushPull::Join };
+            push_pull(node, addr, expected_name, reason).await
         }
-    };
-    let (addr, answer) = match sought {
-        Ok((addr, whom, why)) => {
-            let (reply, answer) = oneshot::channel();
-            node.shared.command(ToTransport::Join { addr, whom, why, reply });
-            // No timeout here. The push/pull has its own timeouts, and a large state may take a long time.
-            (addr, answer.await.ok()?)
+        Ok(None) => false,
+        Err(failure) => {
+            log_failure(node, seed_addr, failure);
+            false
         }
-        Err(error) => (addr, Err(error)),
-    };
-    match answer {
+    }
+}
+
+/// Asks Transport for a push/pull with the node at `addr`, and logs the result. Returns whether it succeeded.
+async fn push_pull(
+    node: &MembershipNode,
+    addr: SocketAddr,
+    expected_name: Option<Name>,
+    reason: PushPull,
+) -> bool {
+    let (reply, response) = oneshot::channel();
+    node.shared.command(ToTransport::Join { addr, whom: expected_name, why: reason, reply });
+
+    // No timeout here. The push/pull has its own timeouts, and a large state may take a long time.
+    let Ok(result) = response.await else { return false };
+    match result {
         Ok(id) => {
             let member = logs::node(&id);
             log!(node.core, LogLine::Found, info, %member, %addr, "reconnected to a missing member");
-            Some(())
+            true
         }
         Err(failure) => {
-            let error = logs::text(failure.error);
-            log!(node.core, LogLine::PushPullFailed, debug, %addr, %error, "push/pull failed");
-            None
+            log_failure(node, addr, failure);
+            false
         }
     }
+}
+
+fn log_failure(node: &MembershipNode, addr: SocketAddr, failure: JoinFailure) {
+    let error = logs::text(failure.error);
+    log!(node.core, LogLine::PushPullFailed, debug, %addr, %error, "push/pull failed");
 }

@@ -4,8 +4,7 @@ use std::time::Instant;
 
 use memberlist_protocol::membership::accusation::AccusationOutcome;
 use memberlist_protocol::membership::table::Change;
-use memberlist_protocol::membership::{Evidence, Member, MemberState, Name, NodeId};
-use memberlist_protocol::wire::message::Message;
+use memberlist_protocol::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId};
 
 use crate::context::actor_messages::{ToDetector, ToState};
 use crate::metrics::{Counters, up};
@@ -23,59 +22,61 @@ pub(super) enum UpdateSource {
     /// The update came from this node's failure detector. The value is the start time of the failed probe.
     Probe(Instant),
     /// The update came from a peer's full membership state.
-    State,
+    PeerState,
     /// The update came from the application on this node.
-    User,
+    Application,
     /// The update was triggered by a timer.
-    Time,
+    Timer,
 }
 
 impl UpdateSource {
+    /// Returns the source of the updates that an inbox message causes.
+    pub(super) fn of(message: &ToState) -> Self {
+        match message {
+            ToState::Alive { .. } => Self::Alive,
+            ToState::Accuse(probe) => Self::Probe(probe.probed),
+            ToState::Update { .. } | ToState::Leave { .. } => Self::Application,
+            _ => Self::Gossip,
+        }
+    }
+
     fn name(self) -> &'static str {
         match self {
             Self::Alive | Self::Gossip => "gossip",
             Self::Probe(_) => "own probe",
-            Self::State => "state of a peer",
-            Self::User => "user",
-            Self::Time => "time",
+            Self::PeerState => "state of a peer",
+            Self::Application => "user",
+            Self::Timer => "time",
         }
     }
 }
 
-/// The start time of an unresolved suspicion, and the start time of the probe that caused the suspicion. Used
-/// for the metrics on how long suspicions last.
+/// The start of an unresolved suspicion. Used for the metrics on how long suspicions last.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Suspected {
-    at: Instant,
+pub(super) struct SuspicionStart {
+    suspected_at: Instant,
     /// The start time of the failed probe, if this node sent the probe.
-    probed: Option<Instant>,
+    probed_at: Option<Instant>,
 }
 
 /// Maximum number of concurrent suspicions whose duration is measured. The limit bounds memory use.
-const MAX_TIMED: usize = 4096;
+const MAX_TIMED_SUSPICIONS: usize = 4096;
 
 impl MembershipState {
     /// Counts a change in the metrics. If the change ends a suspicion, records the suspicion's duration.
-    pub(super) fn measure(
+    pub(super) fn measure_change(
         &mut self,
         change: &Change,
         source: UpdateSource,
         counters: &Counters,
         now: Instant,
     ) {
-        let (member, outcome) = match change {
+        let (member, duration_histogram) = match change {
+            // An unreachable host is not counted as a suspicion.
             Change::Suspected { why, .. } if why.evidence.is_silence() => return,
             Change::Suspected { member, .. } => {
                 up(&counters.msg_suspect);
-                let probed = if let UpdateSource::Probe(since) = source { Some(since) } else { None };
-                if self.suspected.len() < MAX_TIMED
-                    && let Some(before) =
-                        self.suspected.insert(member.id.shared_name().clone(), Suspected { at: now, probed })
-                {
-                    // The member refuted the previous suspicion, but this node missed the refutation.
-                    up(&counters.refuted_by_others);
-                    counters.suspicion_refuted.observe(now.saturating_duration_since(before.at));
-                }
+                self.start_timing_suspicion(member, source, counters, now);
                 return;
             }
             Change::Refuted(member) => {
@@ -92,47 +93,60 @@ impl MembershipState {
             }
             _ => return,
         };
-        let Some(Suspected { at, probed }) = self.suspected.remove(member.name()) else { return };
-        outcome.observe(now.saturating_duration_since(at));
-        if let (Some(probed), MemberState::Dead) = (probed, member.state) {
-            counters.detection.observe(now.saturating_duration_since(probed));
+
+        let Some(start) = self.suspicion_starts.remove(member.name()) else { return };
+        duration_histogram.observe(now.saturating_duration_since(start.suspected_at));
+        if member.state == MemberState::Dead
+            && let Some(probed_at) = start.probed_at
+        {
+            counters.detection.observe(now.saturating_duration_since(probed_at));
+        }
+    }
+
+    fn start_timing_suspicion(
+        &mut self,
+        member: &Member,
+        source: UpdateSource,
+        counters: &Counters,
+        now: Instant,
+    ) {
+        if self.suspicion_starts.len() >= MAX_TIMED_SUSPICIONS {
+            return;
+        }
+
+        let probed_at = match source {
+            UpdateSource::Probe(probed_at) => Some(probed_at),
+            _ => None,
+        };
+        let start = SuspicionStart { suspected_at: now, probed_at };
+        let previous = self.suspicion_starts.insert(member.id.shared_name().clone(), start);
+
+        if let Some(previous) = previous {
+            // The member refuted the previous suspicion, but this node missed the refutation.
+            up(&counters.refuted_by_others);
+            counters.suspicion_refuted.observe(now.saturating_duration_since(previous.suspected_at));
         }
     }
 }
 
 impl NodeState {
-    /// Records where the inbox message `item` came from, so that the resulting log lines and metrics can name
-    /// the source.
-    pub(super) fn note_source(&self, item: &ToState) {
-        self.source.set(match item {
-            ToState::Alive { .. } => UpdateSource::Alive,
-            ToState::Accuse(missed) => UpdateSource::Probe(missed.probed),
-            ToState::Update { .. } | ToState::Leave { .. } => UpdateSource::User,
-            _ => UpdateSource::Gossip,
-        });
-        match item {
-            ToState::Alive { alive, .. } => self.count_update("alive", &alive.id),
-            ToState::Suspect(m) => self.count_update("suspect", &m.id),
-            ToState::Dead(m) => self.count_update(if m.is_left() { "left" } else { "dead" }, &m.id),
-            ToState::Accuse(missed) => self.count_update("accuse", &missed.id),
-            _ => {}
-        }
-    }
-
     /// Logs a membership change and adds it to the suspicion history. If a member has joined or has refuted a
     /// suspicion, also notifies FailureDetector.
-    pub(super) fn report(&self, change: &Change, members: usize, now: Instant) {
-        let (node, source) = (&self.node, self.source.get().name());
+    pub(super) fn report_change(&self, change: &Change, member_count: usize, now: Instant) {
+        let node = &self.node;
+        let source = self.source.get().name();
+        // Logs the fields that all changes have in common, followed by the given fields and message.
         macro_rules! log_change {
-            ($id:expr, $($what:tt)+) => {
-                log!(node.core, LogLine::Change, info, member = %logs::node($id), source, $($what)+)
+            ($id:expr, $($fields:tt)+) => {
+                log!(node.core, LogLine::Change, info, member = %logs::node($id), source, $($fields)+)
             };
         }
+
         match change {
             Change::Joined(member) => {
                 self.log_joined(member);
                 let name = member.id.shared_name().clone();
-                node.shared.push_update(ToDetector::Newcomer { name, members });
+                node.shared.push_update(ToDetector::Newcomer { name, members: member_count });
             }
             Change::Updated { member, before } => {
                 log_change!(&member.id, changed = %logs::difference(before, member), "updated");
@@ -144,12 +158,7 @@ impl NodeState {
             Change::Suspected { member, why } => {
                 log_change!(&member.id, by = %logs::name(&why.by), evidence = %why.evidence, "suspected");
                 node.shared.history().note(&member.id, why, AccusationOutcome::Open);
-                let view = node.core.view.borrow();
-                node.core.counters.accusers.count(
-                    why,
-                    view.local().name() == &*why.by,
-                    view.get(&why.by).is_some(),
-                );
+                self.count_accuser(why);
             }
             Change::Refuted(member) => {
                 log_change!(&member.id, incarnation = member.incarnation, "refuted the suspicion");
@@ -161,7 +170,8 @@ impl NodeState {
                 node.shared.history().note(&member.id, why, AccusationOutcome::Left(now));
             }
             Change::Dead { member, why } => {
-                let (by, confirmed_by) = (logs::name(&why.by), logs::names(&why.confirmed_by));
+                let by = logs::name(&why.by);
+                let confirmed_by = logs::names(&why.confirmed_by);
                 log_change!(&member.id, %by, %confirmed_by, evidence = %why.evidence, "dead");
                 node.shared.history().note(&member.id, why, AccusationOutcome::Dead(now));
             }
@@ -176,85 +186,120 @@ impl NodeState {
         }
     }
 
+    /// Counts a suspicion under the node that has raised it.
+    fn count_accuser(&self, accusation: &Accusation) {
+        let view = self.node.core.view.borrow();
+        let is_own = view.local().name() == &*accusation.by;
+        let is_from_member = view.get(&accusation.by).is_some();
+        self.node.core.counters.accusers.count(accusation, is_own, is_from_member);
+    }
+
     pub(super) fn log_joined(&self, member: &Member) {
-        let (id, incarnation, source) =
-            (logs::node(&member.id), member.incarnation, self.source.get().name());
-        log!(self.node.core, LogLine::Change, info, member = %id, source, addr = %member.addr, incarnation, "joined");
+        let id = logs::node(&member.id);
+        let source = self.source.get().name();
+        log!(
+            self.node.core, LogLine::Change, info, member = %id, source, addr = %member.addr,
+            incarnation = member.incarnation, "joined"
+        );
     }
 
     /// Logs that this node has refuted a suspicion.
-    pub(super) fn report_own_suspicion(&self, by: &Name, evidence: Evidence) {
-        let (node, by) = (&self.node, logs::name(by));
-        log!(node.core, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
+    pub(super) fn report_own_suspicion(&self, accuser: &Name, evidence: Evidence) {
+        let by = logs::name(accuser);
+        log!(self.node.core, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
     }
 
     /// Reports to the log and to the contact clock that peers have declared this node dead. Does nothing if
     /// `id` is not this node. A death is reported once per incarnation, even if this node has already refuted
     /// a suspicion in that incarnation.
     ///
-    /// `accuser` is the member that declared this node dead. It is `None` if the report came from a
-    /// push/pull, because a full membership state does not include that information.
-    pub(super) fn report_own_death(&self, id: &NodeId, incarnation: u32, accuser: Option<(&Name, Evidence)>) {
-        let node = &self.node;
-        let is_self = {
-            let view = node.core.view.borrow();
+    /// `accusation` has the member that declared this node dead, and its evidence. It is `None` if the report came
+    /// from a push/pull, because a full membership state does not include that information.
+    pub(super) fn report_if_own_death(
+        &self,
+        id: &NodeId,
+        incarnation: u32,
+        accusation: Option<(&Name, Evidence)>,
+    ) {
+        let is_about_self = {
+            let view = self.node.core.view.borrow();
             view.local().id == *id && !view.local().state.is_gone()
         };
-        if !is_self || incarnation <= self.last_death.replace(incarnation.max(self.last_death.get())) {
+        if !is_about_self || incarnation <= self.last_dead_incarnation.get() {
             return;
         }
-        let (by, evidence) = accuser.unzip();
-        if evidence.is_none_or(Evidence::is_full) {
+        self.last_dead_incarnation.set(incarnation);
+
+        let (accuser, evidence) = accusation.unzip();
+        let may_be_conclusive = evidence.is_none_or(Evidence::is_full);
+        if may_be_conclusive {
             self.doubt_contact_if_flapping();
         }
+
         log!(
-            node.core,
+            self.node.core,
             LogLine::DeclaredDead,
             warn[Reconnected],
-            by = by.map(|by| display(logs::name(by))),
+            by = accuser.map(|name| display(logs::name(name))),
             evidence = evidence.map(display),
             source = self.source.get().name(),
             "peers declared this node dead; refuting (possible causes: process pause, overload, \
                 partition)"
         );
     }
-}
 
-/// Describes a change in one line, for test traces.
-pub(super) fn kind(change: &Change) -> String {
-    match change {
-        Change::Joined(m) => format!("joined {} {}", m.id, m.incarnation),
-        Change::Updated { member: m, .. } => format!("updated {} {}", m.id, m.incarnation),
-        Change::Suspected { member: m, why } if why.evidence.is_silence() => {
-            format!("unreachable {} {} by {} {:?}", m.id, m.incarnation, why.by, why.evidence)
-        }
-        Change::Suspected { member: m, why } => {
-            format!("suspected {} {} by {} {:?}", m.id, m.incarnation, why.by, why.evidence)
-        }
-        Change::Refuted(m) => format!("refuted {} {}", m.id, m.incarnation),
-        Change::Left { member: m, why } => {
-            format!("left {} {} by {} {:?}", m.id, m.incarnation, why.by, why.evidence)
-        }
-        Change::Dead { member: m, why } => {
-            let (by, confirmed_by) = (&why.by, &why.confirmed_by);
-            format!("dead {} {} by {by} {confirmed_by:?} {:?}", m.id, m.incarnation, why.evidence)
-        }
-        Change::Reaped(id) => format!("reaped {id}"),
-        Change::Conflict { kept, other } => format!("conflict {} {other}", kept.id),
+    /// Counts the membership update in an inbox message for the test hooks.
+    pub(super) fn count_message_for_tests(&self, message: &ToState) {
+        let (kind, id) = match message {
+            ToState::Alive { alive, .. } => ("alive", &alive.id),
+            ToState::Suspect(suspect) => ("suspect", &suspect.id),
+            ToState::Dead(dead) if dead.is_left() => ("left", &dead.id),
+            ToState::Dead(dead) => ("dead", &dead.id),
+            ToState::Accuse(probe) => ("accuse", &probe.id),
+            _ => return,
+        };
+        self.count_update_for_tests(kind, id);
+    }
+
+    /// Counts a membership update for the test hooks. Updates are grouped by the state that the member `id`
+    /// currently has in the local table, such as alive or suspect.
+    pub(super) fn count_update_for_tests(&self, kind: &'static str, id: &NodeId) {
+        self.node.core.hooks.count_update(kind, || {
+            let state = self.state.borrow();
+            match state.members.roster().get(id.name()) {
+                None => "unknown",
+                Some(record) if record.id != *id => "another run",
+                Some(record) if record.id == state.members.local().id => "self",
+                Some(record) => match record.state {
+                    MemberState::Alive => "alive",
+                    MemberState::Suspect => "suspect",
+                    MemberState::Dead => "dead",
+                    MemberState::Left => "left",
+                },
+            }
+        });
     }
 }
 
-/// Returns the ID of the node instance that a membership update is about. In the gossip queue, an update
-/// replaces older updates with the same ID.
-///
-/// The ID identifies an instance rather than a name. A restarted node's alive message therefore does not
-/// replace the report that its old instance is dead. Without that report, members that still list the old
-/// instance would detect a name conflict.
-pub(super) fn subject(name: &Name, message: &Message) -> NodeId {
-    match message {
-        Message::Alive(m) => m.id.clone(),
-        Message::Suspect(m) => m.id.clone(),
-        Message::Dead(m) => m.id.clone(),
-        _ => NodeId::new(name.clone(), NodeId::ANY_RUN),
+/// Describes a change in one line, for test traces.
+pub(super) fn describe_change(change: &Change) -> String {
+    match change {
+        Change::Joined(member) => format!("joined {} {}", member.id, member.incarnation),
+        Change::Updated { member, .. } => format!("updated {} {}", member.id, member.incarnation),
+        Change::Suspected { member, why } if why.evidence.is_silence() => {
+            format!("unreachable {} {} by {} {:?}", member.id, member.incarnation, why.by, why.evidence)
+        }
+        Change::Suspected { member, why } => {
+            format!("suspected {} {} by {} {:?}", member.id, member.incarnation, why.by, why.evidence)
+        }
+        Change::Refuted(member) => format!("refuted {} {}", member.id, member.incarnation),
+        Change::Left { member, why } => {
+            format!("left {} {} by {} {:?}", member.id, member.incarnation, why.by, why.evidence)
+        }
+        Change::Dead { member, why: Accusation { by, confirmed_by, evidence, .. } } => {
+            format!("dead {} {} by {by} {confirmed_by:?} {:?}", member.id, member.incarnation, evidence)
+        }
+        Change::Reaped(id) => format!("reaped {id}"),
+        Change::Conflict { kept, other } => format!("conflict {} {other}", kept.id),
     }
 }
