@@ -2,8 +2,14 @@
 //!
 //! It sends pings, and receives acks, nacks and indirect ping requests from Transport. When a member does not
 //! answer a probe, the actor notifies NodeState.
+//!
+//! The decisions are made by [`Detector`], a state machine without I/O. The actor passes each message and timeout to
+//! that state machine, and carries out the [`Action`]s that it returns.
+//!
+//! [`Detector`]: memberlist_protocol::detector::probe::Detector
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,15 +18,16 @@ use std::time::{Duration, Instant};
 
 use actix::{Actor, Context, StreamHandler};
 use bytes::Bytes;
-use memberlist_protocol::detector::probe::{Action, PingFailure, ProbeDropReason, TooManyPings};
+use memberlist_protocol::detector::probe::{Action, DialOutcome, PingFailure, ProbeDropReason, Route};
+use memberlist_protocol::detector::round_trip::ProbeStats;
 use memberlist_protocol::internal::{SortedMap, btree_map};
 use memberlist_protocol::membership::{Evidence, Member, MemberState, NodeId};
-use memberlist_protocol::wire::message::Ack;
+use memberlist_protocol::wire::message::{Ack, IndirectPing};
 
 use crate::context::actor_messages::{
     AfterPing, ClosedStream, FailedProbe, ToDetector, ToQueue, ToState, ToTransport,
 };
-use crate::context::datagrams::Target;
+use crate::context::datagrams::{Target, UntypedDatagram};
 use crate::context::packets::Via;
 use crate::membership::context::MembershipNode;
 use crate::metrics::DropReason;
@@ -31,12 +38,29 @@ use crate::supervisor::Child;
 
 mod udp_checks;
 
+/// The amount by which the local health score worsens when this node has stalled, or has had to refute a suspicion.
+const HEALTH_PENALTY: i32 = 1;
+
 /// The state of FailureDetector, which survives a restart of the actor.
 #[derive(Default)]
 pub(crate) struct DetectorState {
     /// The action to take when each on-demand ping completes, keyed by the ping's sequence number. On-demand
     /// pings are those sent outside the regular probe rounds.
     pings: SortedMap<u32, AfterPing>,
+}
+
+/// The answer to an on-demand ping.
+struct PingResponse {
+    rtt: Duration,
+    /// The instance number of the node that answered.
+    run: u64,
+}
+
+/// An unreachable member whose packet stream may have stalled. A packet stream is a TCP connection that replaces UDP.
+struct SilentStream {
+    member: Arc<Member>,
+    /// The send time of the ping that the member has missed.
+    pinged_at: Instant,
 }
 
 /// The actor that probes members.
@@ -46,117 +70,153 @@ pub(crate) struct FailureDetector {
     timer: Timer,
     /// The number of local stalls (process pauses) that have already been applied to this node's health
     /// score.
-    stalls: u64,
+    handled_stalls: u64,
     /// The start time of the probe round that was in progress when the actor last ran, if any.
-    probing: Option<Instant>,
+    round_start: Option<Instant>,
     /// The send time of the most recent ping that a peer answered. It is stored so that each answered ping is
     /// reported to [`Core::contact`](crate::runtime::Core::contact) only once.
-    answered: Option<Instant>,
+    last_answered_ping: Option<Instant>,
     /// The earliest time at which the watched member is chosen again.
-    next_watch: Instant,
-    /// The unreachable members whose packet streams may have stalled, each with the send time of its missed
-    /// ping.
-    silent_streams: RefCell<Vec<(Arc<Member>, Instant)>>,
+    next_watch_update: Instant,
+    silent_streams: RefCell<Vec<SilentStream>>,
 }
 
 impl FailureDetector {
     pub(crate) fn new(node: Rc<MembershipNode>, state: Rc<RefCell<DetectorState>>) -> Self {
-        let stalls = node.core.counters.stalls.load(Relaxed);
-        let probing = node.detector.borrow().probing_since();
+        let handled_stalls = node.core.counters.stalls.load(Relaxed);
+        let round_start = node.detector.borrow().probing_since();
         Self {
             node,
             state,
             timer: Timer::default(),
-            stalls,
-            probing,
-            answered: None,
-            next_watch: now(),
+            handled_stalls,
+            round_start,
+            last_answered_ping: None,
+            next_watch_update: now(),
             silent_streams: RefCell::default(),
         }
     }
 
-    fn on_message(&self, item: ToDetector) {
-        let (node, now) = (&self.node, now());
-        let detector = &node.detector;
-        match item {
+    fn on_message(&self, message: ToDetector) {
+        let detector = &self.node.detector;
+        let now = now();
+
+        match message {
             ToDetector::IndirectPing(ping) => {
                 let (request, from) = *ping;
-                let mut rng = node.local.rng.borrow_mut();
-                let relayed = detector.borrow_mut().indirect_ping(
-                    &request,
-                    from,
-                    &node.core.view.borrow(),
-                    now,
-                    &mut *rng,
-                );
-                drop(rng);
-                self.apply(relayed.map(Some));
+                self.on_indirect_ping(&request, from, now);
             }
             ToDetector::Ack { seq, payload, digest, by } => {
                 let ack = Ack { seq, payload: (*payload).clone(), digest };
-                let result = detector.borrow_mut().ack(ack, by, &node.core.view.borrow(), now);
-                self.apply(result);
+                let result = detector.borrow_mut().ack(ack, by, &self.node.core.view.borrow(), now);
+                self.handle_result(result);
             }
             ToDetector::Nack(nack) => {
                 let result = detector.borrow_mut().nack(&nack);
-                self.apply(result.map(|()| None));
+                self.count_if_dropped(result);
             }
             ToDetector::SilentHost(report) => {
-                let result = detector.borrow_mut().report(&report.0, report.1, now);
-                self.apply(result.map(|()| None));
+                let (suspicion, from) = *report;
+                let result = detector.borrow_mut().report(&suspicion, from, now);
+                self.count_if_dropped(result);
             }
             ToDetector::StreamConnected { seq } => detector.borrow_mut().stream_connected(seq),
             ToDetector::StreamClosed(ClosedStream { member, is_fin, route }) => {
                 detector.borrow_mut().connection_closed(&member, is_fin, route, now);
             }
             ToDetector::StreamPinged { seq, outcome, route } => {
-                let actions =
-                    detector.borrow_mut().dial_ended(seq, outcome, route, &node.core.view.borrow(), now);
-                match actions {
-                    Ok(actions) => actions.into_iter().for_each(|action| self.carry_out(action)),
-                    Err(reason) => node.core.counters.drop(reason),
-                }
+                self.on_stream_ping_end(seq, outcome, route, now);
             }
-            ToDetector::Ping { target, then } => {
-                let is_dead = |member: &Arc<Member>| member.state == MemberState::Dead;
-                if node.core.view.borrow().get(target.0.name()).is_some_and(is_dead) {
-                    self.test_udp_after_failure(target.0.name());
-                }
-                self.ping(target.0, target.1, *then);
+            ToDetector::Ping { target, then: follow_up } => {
+                let (id, addr) = *target;
+                self.on_ping_request(id, addr, *follow_up);
             }
-            ToDetector::StreamOnly(member) => self.check_datagrams(&member),
+            ToDetector::StreamOnly(member) => self.check_udp(&member),
             ToDetector::SendFailed { seq } => {
-                let failed = detector.borrow_mut().send_failed(seq, now);
-                self.apply(Ok(failed));
+                let action = detector.borrow_mut().send_failed(seq, now);
+                self.handle_result(Ok(action));
             }
-            ToDetector::Newcomer { name, members } => {
-                let view = node.core.view.borrow();
-                let mut detector = detector.borrow_mut();
-                detector.newcomer(view.roster().mark(&name), members, &mut *node.local.rng.borrow_mut());
-                if let Some(member) = view.get(&name) {
-                    detector.returned(&member.id);
-                }
-            }
+            ToDetector::Newcomer { name, members } => self.on_new_member(&name, members),
             ToDetector::Refuted(member) => detector.borrow_mut().refuted(&member.id),
             ToDetector::ProbeHolder(id) => detector.borrow_mut().claimed(*id, now),
             ToDetector::ProbeClaimant(member) => detector.borrow_mut().claimant(member, now),
             ToDetector::Stats { reply } => {
-                let (detector, view) = (detector.borrow(), node.core.view.borrow());
-                let stats =
-                    |member: &Arc<Member>| Some((member.id.clone(), detector.members().stats(&member.id)?));
-                let _ = reply.send(btree_map(view.all().filter_map(stats)));
+                let _ = reply.send(self.member_stats());
             }
-            ToDetector::LowerHealth => detector.borrow_mut().doubt(1),
+            ToDetector::LowerHealth => detector.borrow_mut().doubt(HEALTH_PENALTY),
         }
+    }
+
+    /// Pings a member on behalf of the peer at `from`.
+    fn on_indirect_ping(&self, request: &IndirectPing, from: SocketAddr, now: Instant) {
+        let result = {
+            let view = self.node.core.view.borrow();
+            let rng = &mut *self.node.local.rng.borrow_mut();
+            self.node.detector.borrow_mut().indirect_ping(request, from, &view, now, rng)
+        };
+        self.handle_result(result.map(Some));
+    }
+
+    fn on_stream_ping_end(&self, seq: u32, outcome: DialOutcome, route: Route, now: Instant) {
+        let result = {
+            let view = self.node.core.view.borrow();
+            self.node.detector.borrow_mut().dial_ended(seq, outcome, route, &view, now)
+        };
+
+        match result {
+            Ok(actions) => {
+                for action in actions {
+                    self.carry_out(action);
+                }
+            }
+            Err(reason) => self.node.core.counters.drop(reason),
+        }
+    }
+
+    fn on_ping_request(&self, id: NodeId, addr: SocketAddr, follow_up: AfterPing) {
+        let member_state = self.node.core.view.borrow().get(id.name()).map(|member| member.state);
+        if member_state == Some(MemberState::Dead) {
+            self.check_udp_after_failure(id.name());
+        }
+        self.ping(id, addr, follow_up);
+    }
+
+    /// Adds a member to the probe order, and resets its loss statistics in case it has returned.
+    fn on_new_member(&self, name: &str, member_count: usize) {
+        let view = self.node.core.view.borrow();
+        let mut detector = self.node.detector.borrow_mut();
+
+        let name_hash = view.roster().mark(name);
+        detector.newcomer(name_hash, member_count, &mut *self.node.local.rng.borrow_mut());
+        if let Some(member) = view.get(name) {
+            detector.returned(&member.id);
+        }
+    }
+
+    /// Returns the round-trip times and loss rates of the members that have been probed.
+    fn member_stats(&self) -> BTreeMap<NodeId, ProbeStats> {
+        let detector = self.node.detector.borrow();
+        let view = self.node.core.view.borrow();
+        let entries = view.all().filter_map(|member| {
+            let stats = detector.members().stats(&member.id)?;
+            Some((member.id.clone(), stats))
+        });
+        btree_map(entries)
     }
 
     /// Performs the action that the probe state machine returned for an incoming message. If the state
     /// machine rejected the message instead, increments the counter of dropped messages.
-    fn apply(&self, result: Result<Option<Action>, ProbeDropReason>) {
+    fn handle_result(&self, result: Result<Option<Action>, ProbeDropReason>) {
         match result {
             Ok(Some(action)) => self.carry_out(action),
             Ok(None) => {}
             Err(reason) => self.node.core.counters.drop(reason),
+        }
+    }
+
+    fn count_if_dropped(&self, result: Result<(), ProbeDropReason>) {
+        if let Err(reason) = result {
+            self.node.core.counters.drop(reason);
         }
     }
 
@@ -167,52 +227,134 @@ impl FailureDetector {
                 node.local.send_messages(to, run, &messages, piggyback, report);
             }
             Action::StreamPing { seq, target, addr, deadline } => {
-                let deadline = deadline.into();
-                node.shared.command(ToTransport::StreamPing { seq, target, addr, deadline });
+                node.shared.command(ToTransport::StreamPing { seq, target, addr, deadline: deadline.into() });
             }
             Action::Accuse { id, incarnation, evidence } => {
-                self.accuse(id.clone(), incarnation, evidence);
-                self.test_udp_after_failure(id.name());
+                self.report_failed_probe(id.clone(), incarnation, evidence);
+                self.check_udp_after_failure(id.name());
             }
-            Action::Measured { id, rtt, payload, differs } => {
+            Action::Measured { id, rtt, payload, differs: has_other_digest } => {
                 node.core.counters.probe_rtt.observe(rtt);
-                if differs {
+                if has_other_digest {
                     node.shared.push_update(ToState::DigestDiffers(id.shared_name().clone()));
                 }
                 tracing::trace!(member = %logs::node(&id), ?rtt, "answered");
                 self.publish_rtt(&id, rtt, payload);
                 self.recheck_udp(&id);
             }
-            Action::Answered { seq, rtt, by } => self.end_ping(seq, Ok((rtt, by))),
-            Action::Unanswered { seq, why: PingFailure::InTime } => {
-                self.end_ping(seq, Err(AskError::Timeout));
-            }
-            Action::Unanswered { seq, why: PingFailure::NotSent } => {
-                self.end_ping(seq, Err(AskError::NotSent(NotSent::Never(Cause::Network))));
+            Action::Answered { seq, rtt, by: run } => self.end_ping(seq, Ok(PingResponse { rtt, run })),
+            Action::Unanswered { seq, why } => {
+                let error = match why {
+                    PingFailure::InTime => AskError::Timeout,
+                    PingFailure::NotSent => AskError::NotSent(NotSent::Never(Cause::Network)),
+                };
+                self.end_ping(seq, Err(error));
             }
             Action::Found { alive } => node.shared.push_update(ToState::Alive { alive, answered: true }),
-            Action::UdpLost { id } => self.answered_only_over_stream(&id),
+            Action::UdpLost { id } => self.on_answer_only_over_stream(&id),
         }
     }
 
-    /// Reports a failed probe to NodeState.
-    fn accuse(&self, id: NodeId, incarnation: u32, evidence: Evidence) {
-        let (node, detector) = (&self.node, self.node.detector.borrow());
-        let probed = detector.missed_since(&id).unwrap_or_else(now);
-        if evidence.is_silence()
-            && let Some(member) = node.core.present(&id).filter(|member| node.local.uses_stream(member.addr))
-        {
-            self.silent_streams.borrow_mut().push((member, probed));
+    /// Reports a failed probe to NodeState, which then suspects the member.
+    fn report_failed_probe(&self, id: NodeId, incarnation: u32, evidence: Evidence) {
+        let detector = self.node.detector.borrow();
+        let pinged_at = detector.missed_since(&id).unwrap_or_else(now);
+
+        let is_host_unreachable = evidence.is_silence();
+        if is_host_unreachable && let Some(member) = self.member_on_stream(&id) {
+            self.silent_streams.borrow_mut().push(SilentStream { member, pinged_at });
         }
-        let exit =
-            detector.exit_of(&id, &node.core.view.borrow(), now()).filter(|_| evidence == Evidence::Refused);
-        node.shared.command(ToState::Accuse(Box::new(FailedProbe {
-            id,
-            incarnation,
-            evidence,
-            exit,
-            probed,
-        })));
+
+        // A closed connection is evidence of a process exit only if the member also refuses new connections.
+        let recent_exit = detector.exit_of(&id, &self.node.core.view.borrow(), now());
+        let exit = if evidence == Evidence::Refused { recent_exit } else { None };
+
+        let failed_probe = FailedProbe { id, incarnation, evidence, exit, probed: pinged_at };
+        self.node.shared.command(ToState::Accuse(Box::new(failed_probe)));
+    }
+
+    /// Returns the member `id` if it is alive or suspect, and its packets travel over a packet stream.
+    fn member_on_stream(&self, id: &NodeId) -> Option<Arc<Member>> {
+        self.node.core.present(id).filter(|member| self.node.local.uses_stream(member.addr))
+    }
+
+    /// Publishes the round-trip time and ack payload of a successful probe to the ping subscribers, if there
+    /// are any.
+    fn publish_rtt(&self, id: &NodeId, rtt: Duration, payload: Bytes) {
+        let core = &self.node.core;
+        if !core.pings.has_subscribers() {
+            return;
+        }
+        let member = core.view.borrow().get(id.name()).filter(|member| member.id == *id).cloned();
+        let Some(member) = member else { return };
+
+        let len = payload.len();
+        let had_room = core.pings.publish_sized(&Pinged { member, rtt, payload }, len);
+        if !had_room {
+            core.counters.drop(DropReason::PingUnheard);
+        }
+    }
+
+    /// Pings a node outside the probe rounds, and performs `follow_up` when the ping has completed.
+    fn ping(&self, target: NodeId, addr: SocketAddr, follow_up: AfterPing) {
+        let node = &self.node;
+        let result = {
+            let view = node.core.view.borrow();
+            let rng = &mut *node.local.rng.borrow_mut();
+            node.detector.borrow_mut().ask(target, addr, &view, now(), rng)
+        };
+        let Ok((seq, action)) = result else {
+            // Too many pings are already in flight.
+            self.run_follow_up(follow_up, Err(AskError::Send(SendError::Full)));
+            return;
+        };
+
+        let is_udp_test = matches!(follow_up, AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp);
+        let via = if is_udp_test { Via::Udp } else { Via::Route };
+        self.state.borrow_mut().pings.insert(seq, follow_up);
+        if let Action::Send { to, run, messages, piggyback, report } = action {
+            node.local.send_messages_via(via, (to, run), &messages, piggyback, report);
+        }
+    }
+
+    /// Completes a ping that was sent outside the probe rounds.
+    fn end_ping(&self, seq: u32, result: Result<PingResponse, AskError>) {
+        let follow_up = self.state.borrow_mut().pings.remove(&seq);
+        if let Some(follow_up) = follow_up {
+            self.run_follow_up(follow_up, result);
+        }
+    }
+
+    /// Performs the follow-up action of a completed ping.
+    fn run_follow_up(&self, follow_up: AfterPing, result: Result<PingResponse, AskError>) {
+        match follow_up {
+            AfterPing::Report(reply) => {
+                let rtt = result.map(|response| response.rtt);
+                let _ = reply.send(rtt);
+            }
+            AfterPing::Send(datagram) => match result {
+                Ok(response) => self.send_to_instance(datagram, response.run),
+                Err(_) => self.node.core.counters.drop(DropReason::NobodyThere),
+            },
+            AfterPing::FallBackToStreams(member) if result.is_err() => {
+                self.on_failed_udp_check(&member);
+                self.node.shared.command(ToQueue::StreamOnly(Box::new(member)));
+            }
+            AfterPing::ReportBlockedUdp(member) if result.is_err() => {
+                self.on_failed_udp_check(&member);
+                self.report_udp_loss(&member);
+            }
+            AfterPing::FallBackToStreams(_) | AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp => {}
+        }
+    }
+
+    /// Queues a datagram for the instance `run`, which has just answered a ping.
+    fn send_to_instance(&self, datagram: UntypedDatagram, run: u64) {
+        let target = Target { run, ..datagram.to };
+        let result = self.node.shared.cast(&target, &datagram.bytes);
+        if result.is_err() {
+            self.node.core.counters.drop(DropReason::NobodyThere);
+        }
     }
 
     /// Closes the packet streams on which a ping has been unanswered for a whole probe interval. Until then, the
@@ -220,138 +362,107 @@ impl FailureDetector {
     fn abandon_silent_streams(&self) {
         let node = &self.node;
         let mut streams = self.silent_streams.borrow_mut();
-        let overdue = streams.extract_if(.., |(_, sent)| now() >= *sent + node.core.config.probe_interval);
-        for (member, sent) in overdue {
-            if node.detector.borrow().is_still_missed(&member.id, sent) {
+        let overdue =
+            streams.extract_if(.., |stream| now() >= stream.pinged_at + node.core.config.probe_interval);
+
+        for SilentStream { member, pinged_at } in overdue {
+            if node.detector.borrow().is_still_missed(&member.id, pinged_at) {
                 node.local.abandon_stream(&member.id, member.addr);
             }
         }
     }
 
-    /// Publishes the round-trip time and ack payload of a successful probe to the ping subscribers, if there
-    /// are any.
-    fn publish_rtt(&self, id: &NodeId, rtt: Duration, payload: Bytes) {
-        let node = &self.node;
-        if !node.core.pings.has_subscribers() {
-            return;
-        }
-        let member = node.core.view.borrow().get(id.name()).filter(|m| m.id == *id).cloned();
-        if let Some(member) = member {
-            let len = payload.len();
-            if !node.core.pings.publish_sized(&Pinged { member, rtt, payload }, len) {
-                node.core.counters.drop(DropReason::PingUnheard);
-            }
-        }
-    }
-
-    /// Pings a node outside the probe rounds.
-    fn ping(&self, target: NodeId, addr: SocketAddr, then: AfterPing) {
-        let node = &self.node;
-        let mut rng = node.local.rng.borrow_mut();
-        let asked = node.detector.borrow_mut().ask(target, addr, &node.core.view.borrow(), now(), &mut *rng);
-        drop(rng);
-        match asked {
-            Ok((seq, ping)) => {
-                let tests_udp = matches!(then, AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp);
-                let via = if tests_udp { Via::Udp } else { Via::Route };
-                self.state.borrow_mut().pings.insert(seq, then);
-                if let Action::Send { to, run, messages, piggyback, report } = ping {
-                    node.local.send_messages_via(via, (to, run), &messages, piggyback, report);
-                }
-            }
-            Err(TooManyPings) => self.follow_up(then, Err(AskError::Send(SendError::Full))),
-        }
-    }
-
-    /// Completes a ping that was sent outside the probe rounds.
-    fn end_ping(&self, seq: u32, answer: Result<(Duration, u64), AskError>) {
-        let then = self.state.borrow_mut().pings.remove(&seq);
-        if let Some(then) = then {
-            self.follow_up(then, answer);
-        }
-    }
-
-    /// Performs the follow-up action of a completed ping. On success, `answer` contains the round-trip time
-    /// and the instance number of the node that answered.
-    fn follow_up(&self, then: AfterPing, answer: Result<(Duration, u64), AskError>) {
-        match then {
-            AfterPing::Report(reply) => drop(reply.send(answer.map(|(rtt, _)| rtt))),
-            AfterPing::Send(cast) => {
-                let sent = answer.map_err(drop).and_then(|(_, run)| {
-                    let (to, bytes) = (Target { run, ..cast.to }, cast.bytes);
-                    self.node.shared.cast(&to, &bytes).map_err(drop)
-                });
-                if sent.is_err() {
-                    self.node.core.counters.drop(DropReason::NobodyThere);
-                }
-            }
-            AfterPing::FallBackToStreams(member) if answer.is_err() => {
-                self.udp_check_failed(&member);
-                self.node.shared.command(ToQueue::StreamOnly(Box::new(member)));
-            }
-            AfterPing::ReportBlockedUdp(member) if answer.is_err() => {
-                self.udp_check_failed(&member);
-                self.report_udp_loss(&member);
-            }
-            AfterPing::FallBackToStreams(_) | AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp => {}
-        }
-    }
-
+    /// Starts, advances or ends the probe rounds that are due.
     fn on_timer(&mut self) {
         let node = &self.node;
         let stalls = node.core.counters.stalls.load(Relaxed);
-        if stalls > self.stalls {
-            node.detector.borrow_mut().doubt(1);
-            self.stalls = stalls;
+        if stalls > self.handled_stalls {
+            node.detector.borrow_mut().doubt(HEALTH_PENALTY);
+            self.handled_stalls = stalls;
         }
+
         let actions = {
-            let mut detector = node.detector.borrow_mut();
-            detector.on_time(&node.core.view.borrow(), now(), &mut *node.local.rng.borrow_mut())
+            let view = node.core.view.borrow();
+            let rng = &mut *node.local.rng.borrow_mut();
+            node.detector.borrow_mut().on_time(&view, now(), rng)
         };
         for action in actions {
             self.carry_out(action);
         }
     }
 
-    /// Keeps a connection open to the member that the detector wants to watch. This needs no timer, because
-    /// the actor runs at least once per probe. The delay avoids a dial for each of many concurrent joins.
+    /// Keeps a connection open to the member that the detector wants to watch, because a crash closes that
+    /// connection. This needs no timer, because the actor runs at least once per probe.
     fn update_watch(&mut self) {
-        let (node, now) = (&self.node, now());
-        if now >= self.next_watch && !node.core.config.probe_interval.is_zero() {
-            self.next_watch = now + node.core.config.probe_interval / 2;
-            let watched = node.detector.borrow_mut().watched(&node.core.view.borrow());
-            node.local.watch(watched.as_deref());
+        let node = &self.node;
+        let probe_interval = node.core.config.probe_interval;
+        let now = now();
+        if now < self.next_watch_update || probe_interval.is_zero() {
+            return;
+        }
+
+        // The delay avoids a dial for each of many concurrent joins.
+        self.next_watch_update = now + probe_interval / 2;
+        let watched = node.detector.borrow_mut().watched(&node.core.view.borrow());
+        node.local.watch(watched.as_deref());
+    }
+
+    /// Reports the detector's progress to the rest of the node, and schedules the next wake-up.
+    fn end_turn(&mut self) {
+        self.measure_round();
+        self.record_contact();
+        self.update_health_metrics();
+        self.set_timer();
+    }
+
+    /// Records the duration of the probe round that has just ended, if any.
+    fn measure_round(&mut self) {
+        let current_start = self.node.detector.borrow().probing_since();
+        if current_start != self.round_start
+            && let Some(start) = self.round_start
+        {
+            let duration = now().saturating_duration_since(start);
+            self.node.core.counters.probe.observe(duration);
+        }
+        self.round_start = current_start;
+    }
+
+    /// Records a newly answered ping as contact with the cluster, and warns if the answer ends a long outage.
+    fn record_contact(&mut self) {
+        let Some(pinged_at) = self.node.detector.borrow().answered_since() else { return };
+        if self.last_answered_ping == Some(pinged_at) {
+            return;
+        }
+        self.last_answered_ping = Some(pinged_at);
+
+        let member_count = self.node.core.view.borrow().alive_count();
+        let outage = self.node.core.answered(pinged_at, member_count);
+        if let Some(outage) = outage {
+            let seconds = outage.as_secs();
+            log!(
+                self.node.core,
+                LogLine::Silent,
+                warn[Reconnected],
+                seconds,
+                "contact with peers restored after {seconds} s; they may have declared this node \
+                    dead (possible causes: process or host pause, overload, partition)"
+            );
         }
     }
 
-    fn set_timer(&mut self) {
+    fn update_health_metrics(&self) {
         let detector = self.node.detector.borrow();
-        let probing = detector.probing_since();
-        if let Some(since) = self.probing.filter(|since| probing != Some(*since)) {
-            self.node.core.counters.probe.observe(now().saturating_duration_since(since));
-        }
-        self.probing = probing;
-        if let Some(sent) = detector.answered_since().filter(|sent| self.answered != Some(*sent)) {
-            self.answered = Some(sent);
-            let members = self.node.core.view.borrow().alive_count();
-            if let Some(silent) = self.node.core.answered(sent, members) {
-                let seconds = silent.as_secs();
-                log!(
-                    self.node.core,
-                    LogLine::Silent,
-                    warn[Reconnected],
-                    seconds,
-                    "contact with peers restored after {seconds} s; they may have declared this node \
-                        dead (possible causes: process or host pause, overload, partition)"
-                );
-            }
-        }
-        self.node.core.counters.health.store(detector.score().into(), Relaxed);
-        self.node.core.counters.degraded_probes.store(detector.degraded_rounds(), Relaxed);
+        let counters = &self.node.core.counters;
+        counters.health.store(detector.score().into(), Relaxed);
+        counters.degraded_probes.store(detector.degraded_rounds(), Relaxed);
+    }
 
+    fn set_timer(&self) {
+        let probe_interval = self.node.core.config.probe_interval;
         let streams = self.silent_streams.borrow();
-        let deadlines = streams.iter().map(|(_, sent)| *sent + self.node.core.config.probe_interval);
-        self.timer.set(deadlines.chain(detector.due()).min());
+        let stream_deadlines = streams.iter().map(|stream| stream.pinged_at + probe_interval);
+        let detector_deadline = self.node.detector.borrow().due();
+        self.timer.set(stream_deadlines.chain(detector_deadline).min());
     }
 }
 
@@ -368,22 +479,24 @@ impl actix::Supervised for FailureDetector {}
 
 impl Child for FailureDetector {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        self.set_timer();
-        Self::add_stream(
-            Wakeups::new(self.node.shared.mailboxes.detector.clone(), self.timer.clone(), None),
-            ctx,
-        );
+        self.end_turn();
+
+        let inbox = self.node.shared.mailboxes.detector.clone();
+        let wakeups = Wakeups::new(inbox, self.timer.clone(), None);
+        Self::add_stream(wakeups, ctx);
     }
 }
 
 impl StreamHandler<Wakeup> for FailureDetector {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
         // Handle acks before timeouts, so that a probe cannot fail while its ack is in the inbox.
-        self.node.core.turn(DETECTOR, &self.node.shared.mailboxes.detector, |item| self.on_message(item));
+        let inbox = &self.node.shared.mailboxes.detector;
+        self.node.core.turn(DETECTOR, inbox, |message| self.on_message(message));
+
         self.node.core.hooks.fail_point(DETECTOR, "tick");
         self.abandon_silent_streams();
         self.on_timer();
         self.update_watch();
-        self.set_timer();
+        self.end_turn();
     }
 }
