@@ -1,6 +1,7 @@
 //! Holds the application's broadcasts until the node has its first peer, as HashiCorp's memberlist does.
 //!
-//! Callers do not wait for that peer, because the only replica of a service may never get one.
+//! Callers do not wait for that peer, because the only replica of a service may never get one. They are told of
+//! success in the next gossip round at the latest.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -19,9 +20,11 @@ use crate::public_types::{Cause, NotSent};
 pub(super) struct HeldBroadcasts {
     /// Oldest first.
     requests: VecDeque<BroadcastRequest>,
+    /// The total size of the requests.
     bytes: usize,
     /// The number of evicted broadcasts. They are reported only when there is a peer that has missed them.
     pruned: usize,
+    /// Whether any caller may still be waiting for the outcome of its request.
     has_waiting_callers: bool,
 }
 
@@ -32,13 +35,16 @@ impl HeldBroadcasts {
 
     /// Reports success to the callers that are still waiting.
     pub(super) fn confirm(&mut self) {
-        if mem::take(&mut self.has_waiting_callers) {
-            for request in &mut self.requests {
-                report(request, Ok(()));
-            }
+        if !self.has_waiting_callers {
+            return;
+        }
+        self.has_waiting_callers = false;
+        for request in &mut self.requests {
+            report(request, Ok(()));
         }
     }
 
+    /// Removes the broadcast `name`, because a newer broadcast replaces it.
     fn invalidate(&mut self, name: &str) {
         let position = self.requests.iter().position(|held| held.name.as_deref() == Some(name));
         if let Some(position) = position {
@@ -46,6 +52,7 @@ impl HeldBroadcasts {
         }
     }
 
+    /// Adds a broadcast, and evicts the oldest broadcasts if the limits are exceeded.
     fn push(&mut self, request: BroadcastRequest, config: &Config) {
         // A broadcast that can never fit must not evict the other broadcasts.
         if size(&request) > config.max_user_broadcast_bytes {
@@ -64,30 +71,36 @@ impl HeldBroadcasts {
         }
     }
 
-    fn remove(&mut self, position: usize, why: NotSent) {
+    fn remove(&mut self, position: usize, reason: NotSent) {
         if let Some(mut request) = self.requests.remove(position) {
             self.bytes -= size(&request);
-            report(&mut request, Err(why));
+            report(&mut request, Err(reason));
         }
     }
 }
 
 impl BroadcastQueue {
+    /// Returns whether `request` must wait for a peer. A node holds broadcasts until it first meets a peer, and
+    /// afterwards only while older broadcasts are still held.
     pub(super) fn must_hold(&self, request: &BroadcastRequest) -> bool {
         let view = self.node.core.view.borrow();
         let is_holding = !self.state.borrow().held.requests.is_empty();
-        request.when_alone == WhenAlone::Hold && (is_holding || !view.has_met_peers()) && !has_peer(&view)
+        let awaits_first_peer = is_holding || !view.has_met_peers();
+        request.when_alone == WhenAlone::Hold && awaits_first_peer && !has_peer(&view)
     }
 
     pub(super) fn hold(&self, mut request: BroadcastRequest) {
         let held = &mut self.state.borrow_mut().held;
-        let replaces = mem::take(&mut request.replaces);
-        for name in replaces.iter().map(String::as_str).chain(request.name.as_deref()) {
+        for name in mem::take(&mut request.replaces) {
+            held.invalidate(&name);
+        }
+        if let Some(name) = &request.name {
             held.invalidate(name);
         }
 
-        // A leave must not wait for a held broadcast.
+        // A leave waits while any request has the node's token `own`, but must not wait for a held broadcast.
         request.own = Arc::default();
+        // A large broadcast does not wait for a gossip round.
         if !request.gossiped {
             report(&mut request, Ok(()));
         }
@@ -97,8 +110,8 @@ impl BroadcastQueue {
     /// Sends the held broadcasts if the node has a peer.
     pub(super) fn release_held(&self) {
         let mut state = self.state.borrow_mut();
-        let is_unused = state.held.requests.is_empty() && state.held.pruned == 0;
-        if is_unused || !has_peer(&self.node.core.view.borrow()) {
+        let has_held_any = !state.held.requests.is_empty() || state.held.pruned > 0;
+        if !has_held_any || !has_peer(&self.node.core.view.borrow()) {
             return;
         }
         let held = mem::take(&mut state.held);
@@ -126,8 +139,12 @@ fn size(request: &BroadcastRequest) -> usize {
 
 /// Reports an outcome to the caller, unless the caller already has one.
 fn report(request: &mut BroadcastRequest, outcome: Result<(), NotSent>) {
-    if !request.spread.is_closed() {
-        let (closed, _) = oneshot::channel();
-        let _ = mem::replace(&mut request.spread, closed).send(outcome);
+    if request.spread.is_closed() {
+        return;
     }
+
+    // Sending consumes the reply channel, so the request keeps a closed channel in its place.
+    let (closed_channel, _) = oneshot::channel();
+    let reply = mem::replace(&mut request.spread, closed_channel);
+    let _ = reply.send(outcome);
 }

@@ -1,8 +1,10 @@
-//! Broadcasts that are too large for gossip, and are sent over the link to each member instead.
+//! Broadcasts that are too large for gossip, and are sent over the link to each member instead. A link is the
+//! reliable channel to one peer.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use memberlist_protocol::link::Lane;
+use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::UserBroadcast;
 
 use super::BroadcastQueue;
@@ -16,67 +18,100 @@ use crate::runtime::{Reply, now};
 /// Maximum number of large broadcasts in flight.
 const MAX_LARGE_BROADCASTS: usize = 256;
 
+/// A large broadcast that may still be in flight.
+pub(super) struct LargeBroadcast {
+    name: Option<Arc<str>>,
+    /// Collects the outcomes of the copies for all members. It is dropped when the last copy has an outcome.
+    fanout: Weak<BroadcastFanout>,
+}
+
 impl BroadcastQueue {
     /// Cancels the in-flight large broadcasts that a newer broadcast replaces. A broadcast is replaced if its
     /// name equals `name` or appears in `replaces`.
     pub(super) fn invalidate_large(&self, name: Option<&str>, replaces: &[String]) {
-        let mut has_replaced = false;
-        self.state.borrow_mut().large.retain(|(known, fanout)| {
-            let Some(fanout) = fanout.upgrade() else { return false };
-            let is_old = known.as_deref().is_some_and(|known| {
-                name == Some(known) || replaces.iter().any(|replaced| replaced == known)
-            });
-            if is_old {
+        let is_replaced =
+            |old_name: &str| name == Some(old_name) || replaces.iter().any(|name| name == old_name);
+
+        let mut has_cancelled_any = false;
+        self.state.borrow_mut().large.retain(|broadcast| {
+            let Some(fanout) = broadcast.fanout.upgrade() else { return false };
+            if broadcast.name.as_deref().is_some_and(is_replaced) {
                 fanout.invalidate();
-                has_replaced = true;
+                has_cancelled_any = true;
+                return false;
             }
-            !is_old
+            true
         });
-        if has_replaced {
-            self.node.messaging.links.all().iter().for_each(|link| link.purge(&self.node.core, now()));
+
+        if has_cancelled_any {
+            for link in &self.node.messaging.links.all() {
+                link.purge(&self.node.core, now());
+            }
         }
     }
 
     /// Sends a large broadcast to every other live member, using the link to each member.
-    pub(super) fn fan_out(
+    pub(super) fn send_large(
         &self,
         name: Option<Arc<str>>,
         replaces: &[String],
         message: UserBroadcast,
-        spread: Reply<Result<(), NotSent>>,
+        reply: Reply<Result<(), NotSent>>,
     ) {
-        let (node, len) = (&self.node, message.bytes.len());
+        let node = &self.node;
         // Invalidate first, because the replaced broadcasts free capacity for this broadcast.
         self.invalidate_large(name.as_deref(), replaces);
         node.local.gossip.borrow_mut().invalidate(name.as_deref(), replaces, QueuedBroadcast::ended);
-        let waiting: Vec<_> =
-            self.state.borrow().large.iter().filter_map(|(_, fanout)| fanout.upgrade()).collect();
-        let bytes: usize = waiting.iter().map(|fanout| fanout.len).sum();
-        let room = waiting.is_empty() || bytes + len <= node.core.config.peer_queue_bytes;
-        if waiting.len() >= MAX_LARGE_BROADCASTS || !room {
+
+        let len = message.bytes.len();
+        let in_flight = self.large_in_flight();
+        if !has_room(&in_flight, len, node.core.config.peer_queue_bytes) {
             node.core.counters.drop(DropReason::NoRoom);
-            let _ = spread.send(Err(NotSent::Never(Cause::Busy)));
+            let _ = reply.send(Err(NotSent::Never(Cause::Busy)));
             return;
         }
-        let view = node.core.view.borrow().clone();
-        let others: Vec<_> = view.alive().filter(|member| member.id != view.local().id).collect();
-        if others.is_empty() {
-            let _ = spread.send(Ok(()));
+
+        let view = node.core.view();
+        let peers: Vec<_> = view.alive().filter(|member| member.id != view.local().id).collect();
+        if peers.is_empty() {
+            let _ = reply.send(Ok(()));
             return;
         }
-        let fanout = BroadcastFanout::new(len, spread);
+
+        let fanout = BroadcastFanout::new(len, reply);
         let bytes = addressed(&message);
-        for member in others {
-            let (bytes, report) = (bytes.clone(), DeliveryReport::Part(fanout.part()));
-            let outbound = OutboundMessage::new(MessageKind::Broadcast, bytes.into(), report);
-            let sent = match node.messaging.link_to(&member.id) {
-                Ok(link) => link.send(&node.core, Lane::Bulk, outbound),
-                Err(error) => Err((error, outbound.report)),
-            };
-            if let Err((error, report)) = sent {
-                report.end(Err(losses::not_queued(&node.core, &member.id, &error)));
-            }
+        for peer in peers {
+            let report = DeliveryReport::Part(fanout.part());
+            let copy = OutboundMessage::new(MessageKind::Broadcast, bytes.clone().into(), report);
+            self.send_copy(&peer.id, copy);
         }
-        self.state.borrow_mut().large.push((name, Arc::downgrade(&fanout)));
+        self.state.borrow_mut().large.push(LargeBroadcast { name, fanout: Arc::downgrade(&fanout) });
     }
+
+    fn large_in_flight(&self) -> Vec<Arc<BroadcastFanout>> {
+        self.state.borrow().large.iter().filter_map(|broadcast| broadcast.fanout.upgrade()).collect()
+    }
+
+    /// Queues one member's copy of a broadcast on the link to that member, or reports why that failed.
+    fn send_copy(&self, to: &NodeId, copy: OutboundMessage) {
+        let node = &self.node;
+        let result = match node.messaging.link_to(to) {
+            Ok(link) => link.send(&node.core, Lane::Bulk, copy),
+            Err(error) => Err((error, copy.report)),
+        };
+
+        if let Err((error, report)) = result {
+            let reason = losses::not_queued(&node.core, to, &error);
+            report.end(Err(reason));
+        }
+    }
+}
+
+/// Returns whether the limits allow another large broadcast of `len` bytes. A single broadcast is always allowed.
+fn has_room(in_flight: &[Arc<BroadcastFanout>], len: usize, max_bytes: usize) -> bool {
+    if in_flight.is_empty() {
+        return true;
+    }
+    let bytes_in_flight: usize = in_flight.iter().map(|fanout| fanout.len).sum();
+    in_flight.len() < MAX_LARGE_BROADCASTS && bytes_in_flight + len <= max_bytes
 }

@@ -3,10 +3,17 @@
 //! It receives membership updates from NodeState and broadcasts from the application, and sends them in
 //! gossip rounds. Other actors send their packets directly, but piggyback messages from this actor's queue on
 //! those packets.
+//!
+//! An application's broadcast takes one of these paths:
+//!
+//! - It is [relayed](relays) along a tree of members if possible, and gossiped otherwise.
+//! - If it is too [large] for a packet, it is sent over the link to each member.
+//! - If the node has no peer yet, it is [held] until one joins.
 
 use std::cell::RefCell;
+use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::{Actor, Context, StreamHandler};
@@ -14,8 +21,8 @@ use bytes::Bytes;
 use memberlist_protocol::gossip;
 use memberlist_protocol::gossip::queue::{BroadcastOutcome, TooLarge};
 use memberlist_protocol::gossip::stream_fallback::StreamFallback;
-use memberlist_protocol::gossip::{Gossip, MembershipUpdate, Ticket};
-use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::gossip::{MembershipUpdate, Ticket};
+use memberlist_protocol::membership::{Member, NodeId, View};
 use memberlist_protocol::wire::message::{Message, UserBroadcast};
 use memberlist_protocol::wire::packet::packing::{PART_OVERHEAD, Packer};
 use rand::RngExt;
@@ -23,7 +30,7 @@ use tokio::time::timeout_at;
 
 use crate::context::NodeLocal;
 use crate::context::actor_messages::{BroadcastRequest, ToQueue};
-use crate::context::delivery::{BroadcastFanout, QueuedBroadcast};
+use crate::context::delivery::QueuedBroadcast;
 use crate::membership::context::MembershipNode;
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::QUEUE;
@@ -36,6 +43,7 @@ mod relays;
 mod stream_fallback;
 
 use held::HeldBroadcasts;
+use large::LargeBroadcast;
 
 /// Number of members to which a leaving node sends its leave message directly. If the gossip retransmit limit
 /// is higher, that limit is used instead. In a cluster with fewer members than this, every member receives
@@ -46,45 +54,55 @@ const LEAVE_RECIPIENTS: usize = 128;
 /// more packets per round because it has time for only a few rounds.
 const PACKETS_PER_FLUSH_ROUND: usize = 16;
 
+/// Maximum number of early gossip rounds per gossip interval.
+const MAX_EARLY_ROUNDS: u32 = 8;
+
+/// The bytes that a packet body with one message needs besides that message: the message count, and the message's
+/// framing.
+const BODY_OVERHEAD: usize = 1 + PART_OVERHEAD;
+
 /// The state of BroadcastQueue, which survives a restart of the actor.
 pub(crate) struct QueueState {
-    /// The broadcasts that are too large for gossip and are being sent over streams, each with its optional
-    /// name.
-    large: Vec<(Option<Arc<str>>, Weak<BroadcastFanout>)>,
+    /// The broadcasts that are too large for gossip and are being sent over streams.
+    large: Vec<LargeBroadcast>,
     held: HeldBroadcasts,
     /// The members that gossip does not reach, and the recent broadcasts, which they receive over streams.
     stream_fallback: StreamFallback<UserBroadcast>,
     /// The time of the first gossip round. Later rounds follow at multiples of the gossip interval.
-    first_tick: Instant,
-    next_tick: Option<Instant>,
+    first_round: Instant,
+    /// `None` while there is nothing to gossip.
+    next_round: Option<Instant>,
     last_round: Instant,
     /// Whether a newly queued update should be gossiped early, before the next regular gossip round.
-    fresh: bool,
+    needs_early_round: bool,
     /// The reply channel of a pending flush request. The node requests a flush while it is leaving. The reply
     /// is sent once all of this node's own broadcasts have been sent.
-    flushing: Option<Reply<()>>,
+    pending_flush: Option<Reply<()>>,
 }
 
 impl QueueState {
     pub(crate) fn new(node: &NodeLocal, now: Instant) -> Self {
-        let phase = node.core.config.gossip_interval.mul_f64(node.rng.borrow_mut().random::<f64>());
+        let random_fraction = node.rng.borrow_mut().random::<f64>();
+        let first_delay = node.core.config.gossip_interval.mul_f64(random_fraction);
         Self {
             large: Vec::new(),
             held: HeldBroadcasts::default(),
             stream_fallback: StreamFallback::new(&node.core.config),
-            first_tick: now + phase,
-            next_tick: None,
+            first_round: now + first_delay,
+            next_round: None,
             last_round: now,
-            fresh: false,
-            flushing: None,
+            needs_early_round: false,
+            pending_flush: None,
         }
     }
 
-    /// Returns the time of the first scheduled gossip round after `now`.
-    fn tick_after(&self, now: Instant, interval: Duration) -> Instant {
-        let (passed, tick) = (now.saturating_duration_since(self.first_tick).as_nanos(), interval.as_nanos());
-        let left = tick - passed.checked_rem(tick).unwrap_or(0);
-        now.max(self.first_tick) + Duration::from_nanos(left as u64)
+    /// Returns the time of the first regular gossip round after `now`.
+    fn regular_round_after(&self, now: Instant, interval: Duration) -> Instant {
+        let interval_nanos = interval.as_nanos();
+        let elapsed_nanos = now.saturating_duration_since(self.first_round).as_nanos();
+        let nanos_into_interval = elapsed_nanos.checked_rem(interval_nanos).unwrap_or(0);
+        let remaining = Duration::from_nanos((interval_nanos - nanos_into_interval) as u64);
+        now.max(self.first_round) + remaining
     }
 }
 
@@ -100,129 +118,156 @@ impl BroadcastQueue {
         Self { node, state, timer: Timer::default() }
     }
 
-    fn on_message(&self, item: ToQueue) {
-        let node = &self.node;
-        match item {
+    fn on_message(&self, message: ToQueue) {
+        match message {
             ToQueue::Record(member) => {
-                self.membership_update(&member.id.clone(), MembershipUpdate::Record(member))
+                let id = member.id.clone();
+                self.queue_membership_update(&id, MembershipUpdate::Record(member));
             }
             ToQueue::Written(update) => {
-                self.membership_update(&update.0, MembershipUpdate::Written(update.1));
+                let (id, bytes) = *update;
+                self.queue_membership_update(&id, MembershipUpdate::Written(bytes));
             }
             ToQueue::Broadcast(request) if self.must_hold(&request) => self.hold(*request),
             ToQueue::Broadcast(request) => self.broadcast(*request),
             ToQueue::Forward(message) => self.forward(*message),
-            ToQueue::Relay { relayed, is_new } => self.on_relay(relayed.0, relayed.1, is_new),
+            ToQueue::Relay { relayed, is_new } => {
+                let (broadcast, header) = *relayed;
+                self.on_relay(broadcast, header, is_new);
+            }
             ToQueue::Adopt(message) => self.adopt(*message),
-            ToQueue::Relayed(waiting) => {
-                let ticket = Ticket::User(Some(*waiting));
-                QueuedBroadcast::sent(&node.core.counters, ticket, BroadcastOutcome::Sent);
+            ToQueue::Relayed(queued) => {
+                let ticket = Ticket::User(Some(*queued));
+                QueuedBroadcast::sent(&self.node.core.counters, ticket, BroadcastOutcome::Sent);
             }
             ToQueue::StreamOnly(member) => self.add_stream_only(*member),
             ToQueue::Missing(missing) => {
                 let (announcer, ids) = *missing;
-                let mut relays = node.relays.borrow_mut();
-                ids.into_iter().for_each(|id| relays.missing.note(id, &announcer, now()));
+                self.note_missing(&announcer, ids);
             }
-            ToQueue::Graft(graft) => self.on_graft(&graft.0, graft.1),
-            ToQueue::Flush(reply) => self.state.borrow_mut().flushing = Some(reply),
-            ToQueue::SendLeave(leave_message) => {
-                let (bytes, reply) = *leave_message;
-                self.send_leave(&bytes, reply);
+            ToQueue::Graft(request) => {
+                let (requester, ids) = *request;
+                self.resend_missing(&requester, ids);
+            }
+            ToQueue::Flush(reply) => self.state.borrow_mut().pending_flush = Some(reply),
+            ToQueue::SendLeave(request) => {
+                let (leave_message, reply) = *request;
+                self.send_leave(&leave_message, reply);
             }
         }
     }
 
-    /// Starts to send a broadcast that this node created.
+    /// Queues a membership update about the node `id` for gossip.
+    fn queue_membership_update(&self, id: &NodeId, update: MembershipUpdate) {
+        let result = self.node.local.gossip.borrow_mut().news(id, update, now());
+        match result {
+            Ok(pruned) => self.count_pruned(pruned),
+            Err(TooLarge { .. }) => self.node.local.no_room(),
+        }
+        self.state.borrow_mut().needs_early_round = self.node.core.config.gossip_at_once;
+    }
+
+    /// Starts to send a broadcast that this node created. It cancels the older broadcasts whose name equals its
+    /// `name`, or appears in its `replaces`.
     fn broadcast(&self, request: BroadcastRequest) {
         let node = &self.node;
-        let BroadcastRequest { name, replaces, message, gossiped, spread, own, .. } = request;
-        let old = self.state.borrow_mut().stream_fallback.invalidate(name.as_deref(), &replaces);
-        node.relays.borrow_mut().replace(&old, |old, end| QueuedBroadcast::ended(Some(old), end));
+        let BroadcastRequest {
+            name, replaces, message, gossiped: fits_into_packet, spread: reply, own, ..
+        } = request;
 
-        if gossiped {
-            self.invalidate_large(name.as_deref(), &replaces);
-            let waiting = QueuedBroadcast { at: now(), spread, _own: own };
-            if self.relays(&message) {
-                let mut gossip = node.local.gossip.borrow_mut();
-                gossip.invalidate(name.as_deref(), &replaces, QueuedBroadcast::ended);
-                drop(gossip);
-                return self.relay_own(name, message, waiting);
-            }
-            self.user(name.clone(), message, |gossip, bytes, ended| {
-                gossip.user(name, &replaces, bytes, Some(waiting), ended)
-            });
+        let replaced_ids = self.state.borrow_mut().stream_fallback.invalidate(name.as_deref(), &replaces);
+        node.relays.borrow_mut().replace(&replaced_ids, |queued, outcome| {
+            QueuedBroadcast::ended(Some(queued), outcome);
+        });
+
+        if !fits_into_packet {
+            self.send_large(name, &replaces, message, reply);
+            return;
+        }
+
+        self.invalidate_large(name.as_deref(), &replaces);
+        let queued = QueuedBroadcast { at: now(), spread: reply, _own: own };
+        let is_relayed = self.can_relay(&message) && self.take_relay_token();
+        if is_relayed {
+            node.local.gossip.borrow_mut().invalidate(name.as_deref(), &replaces, QueuedBroadcast::ended);
+            self.relay_own(name, message, queued);
         } else {
-            self.fan_out(name, &replaces, message, spread);
+            self.gossip_own(name, &replaces, message, queued);
         }
     }
 
-    /// Queues a membership update about the node `about` for gossip.
-    fn membership_update(&self, about: &NodeId, update: MembershipUpdate) {
-        let node = &self.node;
-        match node.local.gossip.borrow_mut().news(about, update, now()) {
-            Ok(pruned) => self.count_pruned(pruned),
-            Err(_) => node.local.no_room(),
-        }
-        self.state.borrow_mut().fresh = node.core.config.gossip_at_once;
-    }
-
-    /// Encodes a user broadcast and calls `put` to add it to the gossip queue. Broadcasts that are evicted
-    /// from the queue to make room are counted in the metrics. Members that gossip does not reach receive the
-    /// broadcast over a stream instead.
-    fn user(
+    /// Queues a broadcast that this node created for gossip.
+    fn gossip_own(
         &self,
         name: Option<Arc<str>>,
+        replaces: &[String],
         message: UserBroadcast,
-        put: impl FnOnce(
-            &mut Gossip<QueuedBroadcast>,
-            Bytes,
-            &mut dyn FnMut(Option<QueuedBroadcast>, BroadcastOutcome),
-        ) -> Result<(), TooLarge>,
+        queued: QueuedBroadcast,
     ) {
-        let message = Message::User(message);
-        let encoded = self.node.core.config.wire.encoded(&message, usize::MAX);
-        let (Ok(bytes), Message::User(message)) = (encoded, message) else { return };
+        let Some((bytes, message)) = self.encode_broadcast(message) else { return };
+
         let mut pruned = 0;
-        let queued = put(&mut self.node.local.gossip.borrow_mut(), bytes, &mut |ticket, end| {
-            pruned += usize::from(end == BroadcastOutcome::Pruned);
-            QueuedBroadcast::ended(ticket, end);
-        });
+        let mut gossip = self.node.local.gossip.borrow_mut();
+        let result = gossip.user(name.clone(), replaces, bytes, Some(queued), report_removals(&mut pruned));
+        drop(gossip);
+
         self.count_pruned(pruned);
-        match queued {
+        match result {
             Ok(()) => self.keep_for_streams(name, message),
-            Err(_) => self.node.local.no_room(),
+            Err(TooLarge { .. }) => self.node.local.no_room(),
         }
     }
 
     /// Queues a broadcast that was received from another node, so that this node gossips it further.
     fn forward(&self, message: UserBroadcast) {
-        self.user(None, message, |gossip, bytes, ended| {
-            if bytes.len() > gossip.max_len() {
-                return self.forward_in_own_packets(&bytes);
-            }
-            gossip.forward(bytes, ended)
-        });
+        let Some((bytes, message)) = self.encode_broadcast(message) else { return };
+
+        let mut pruned = 0;
+        let mut gossip = self.node.local.gossip.borrow_mut();
+        let result = if bytes.len() > gossip.max_len() {
+            self.forward_in_own_packets(&bytes)
+        } else {
+            gossip.forward(bytes, report_removals(&mut pruned))
+        };
+        drop(gossip);
+
+        self.count_pruned(pruned);
+        match result {
+            Ok(()) => self.keep_for_streams(None, message),
+            Err(TooLarge { .. }) => self.node.local.no_room(),
+        }
+    }
+
+    /// Encodes a broadcast. The encoder needs an owned [`Message`], so the broadcast is moved in and returned again.
+    fn encode_broadcast(&self, broadcast: UserBroadcast) -> Option<(Bytes, UserBroadcast)> {
+        let message = Message::User(broadcast);
+        let bytes = self.node.core.config.wire.encoded(&message, usize::MAX).ok()?;
+        let Message::User(broadcast) = message else { return None };
+        Some((bytes, broadcast))
     }
 
     /// Forwards a broadcast immediately in dedicated packets. The node that created the broadcast may use a
     /// larger packet size than this node. In that case, the broadcast may not fit into this node's regular
     /// packets.
     fn forward_in_own_packets(&self, bytes: &[u8]) -> Result<(), TooLarge> {
-        let (node, max) = (&self.node, self.node.shared.longest_datagram());
+        let node = &self.node;
+        let max = node.shared.longest_datagram();
         if bytes.len() > max {
             return Err(TooLarge { len: bytes.len(), max });
         }
-        let mut body = vec![0; 1 + PART_OVERHEAD + bytes.len()];
+
+        let mut body = vec![0; BODY_OVERHEAD + bytes.len()];
         Packer::body(&mut body).push_encoded(bytes);
-        for member in
-            node.core.random_peers(node.core.retransmit_limit() as usize, &mut node.local.rng.borrow_mut())
-        {
+
+        let recipient_count = node.core.retransmit_limit() as usize;
+        let recipients = node.core.random_peers(recipient_count, &mut node.local.rng.borrow_mut());
+        for member in recipients {
             node.local.send(member.addr, member.id.run(), &body, None);
         }
         Ok(())
     }
 
+    /// Counts and logs the messages that were evicted from a full queue.
     fn count_pruned(&self, pruned: usize) {
         let node = &self.node;
         if pruned > 0 {
@@ -238,114 +283,191 @@ impl BroadcastQueue {
 
     /// Sends the leave message to random members, and replies with the number of recipients. The message is
     /// sent immediately, because the node may stop before the next gossip round.
-    fn send_leave(&self, bytes: &[u8], reply: Reply<usize>) {
-        let (node, limit) = (&self.node, self.node.core.retransmit_limit());
-        let members =
-            node.core.random_peers((limit as usize).max(LEAVE_RECIPIENTS), &mut node.local.rng.borrow_mut());
+    fn send_leave(&self, leave_message: &[u8], reply: Reply<usize>) {
+        let node = &self.node;
+        let retransmit_limit = node.core.retransmit_limit();
+        let member_count = LEAVE_RECIPIENTS.max(retransmit_limit as usize);
+        let members = node.core.random_peers(member_count, &mut node.local.rng.borrow_mut());
+
         let mut gossip = node.local.gossip.borrow_mut();
-        let ended = |ticket, end| QueuedBroadcast::sent(&node.core.counters, ticket, end);
-        let mut send = |member: &Arc<Member>| {
-            let packet = gossip.packet_of(bytes, limit, ended);
-            packet.is_some_and(|body| node.local.send_now(member.addr, member.id.run(), body))
-        };
-        let (streamed, direct): (Vec<_>, Vec<_>) = members
-            .iter()
-            .filter(|member| send(member))
-            .partition(|member| node.local.uses_stream(member.addr));
-        let mut recipients = direct.len();
-        if streamed.is_empty() {
-            let _ = reply.send(recipients);
-            return;
+        let report_outcome = |ticket, outcome| QueuedBroadcast::sent(&node.core.counters, ticket, outcome);
+        let mut udp_recipients = 0;
+        let mut stream_addrs = Vec::new();
+        for member in &members {
+            let Some(body) = gossip.packet_of(leave_message, retransmit_limit, report_outcome) else {
+                continue;
+            };
+            let is_sent = node.local.send_now(member.addr, member.id.run(), body);
+            if !is_sent {
+                continue;
+            }
+            if node.local.uses_stream(member.addr) {
+                stream_addrs.push(member.addr);
+            } else {
+                udp_recipients += 1;
+            }
         }
-        // A packet stream may still have to be dialled, and its queue is lost when the node stops.
+
+        if stream_addrs.is_empty() {
+            let _ = reply.send(udp_recipients);
+        } else {
+            self.reply_when_written(&stream_addrs, udp_recipients, reply);
+        }
+    }
+
+    /// Replies with the number of recipients once the packet streams to `addrs` have written the leave message. A
+    /// packet stream may still have to be dialled, and its queue is lost when the node stops.
+    fn reply_when_written(&self, addrs: &[SocketAddr], udp_recipients: usize, reply: Reply<usize>) {
+        let node = &self.node;
         let streams = node.local.packet_streams.borrow();
         let writes: Vec<_> =
-            streamed.iter().filter_map(|m| Some(streams.get(m.addr)?.when_written())).collect();
+            addrs.iter().filter_map(|addr| streams.get(*addr)).map(|stream| stream.when_written()).collect();
         let deadline = (now() + node.core.config.probe_timeout).into();
+
         node.local.spawn("leave", async move {
-            for written in writes {
-                recipients += usize::from(matches!(timeout_at(deadline, written).await, Ok(Ok(()))));
+            let mut recipients = udp_recipients;
+            for write in writes {
+                if let Ok(Ok(())) = timeout_at(deadline, write).await {
+                    recipients += 1;
+                }
             }
             let _ = reply.send(recipients);
         });
     }
 
-    /// Runs a gossip round if one is due. Each randomly chosen target gets one packet, or several packets if
-    /// the node is leaving.
+    /// Runs a gossip round if one is due.
     fn on_timer(&self) {
-        let (node, now) = (&self.node, now());
-        self.state.borrow_mut().stream_fallback.expire(now);
-        if self.state.borrow().next_tick.is_none_or(|at| at > now) {
+        let now = now();
+        let mut state = self.state.borrow_mut();
+        state.stream_fallback.expire(now);
+        if state.next_round.is_none_or(|due| now < due) {
             return;
         }
-        {
-            let mut state = self.state.borrow_mut();
-            (state.next_tick, state.last_round, state.fresh) = (None, now, false);
-            state.held.confirm();
-        }
-        let view = node.core.view.borrow().clone();
-        let limit = node.core.retransmit_limit();
-        let packets = if self.state.borrow().flushing.is_some() { PACKETS_PER_FLUSH_ROUND } else { 1 };
-        let targets = gossip::targets(&view, &node.core.config, now, &mut *node.local.rng.borrow_mut());
+
+        state.next_round = None;
+        state.last_round = now;
+        state.needs_early_round = false;
+        state.held.confirm();
+        drop(state);
+
+        self.run_round(now);
+    }
+
+    fn run_round(&self, start: Instant) {
+        let node = &self.node;
+        let view = node.core.view();
+        let targets = gossip::targets(&view, &node.core.config, start, &mut *node.local.rng.borrow_mut());
         if targets.is_empty() {
             // There are no gossip targets, so empty the queue. Nodes that join later receive the full state
             // instead.
             node.local.gossip.borrow_mut().finish(QueuedBroadcast::ended);
+        } else {
+            self.send_gossip(&targets, &view);
         }
-        // If a round reaches all members, send them all the same packet. With different packets, parts of a
-        // long queue could miss some members, because a small cluster has few nodes to forward them.
-        let (to_each, limit) = match targets.len() {
-            several @ 2.. if view.alive_count() <= several + 1 => (several, limit.div_ceil(several as u32)),
-            _ => (1, limit),
-        };
-        for same in std::iter::repeat_n(&targets, packets).flat_map(|targets| targets.chunks(to_each)) {
-            let ended = |ticket, end| QueuedBroadcast::sent(&node.core.counters, ticket, end);
-            let mut gossip = node.local.gossip.borrow_mut();
-            let Some(body) = gossip.packet(limit, ended) else { break };
-            for target in same {
-                node.local.send(target.addr, target.id.run(), body, None);
-            }
-        }
-        node.core.counters.gossip.observe(self::now().saturating_duration_since(now));
+        node.core.counters.gossip.observe(now().saturating_duration_since(start));
+
         // Update the relay ring here, because every membership change is followed by gossip rounds.
         node.relays.borrow_mut().keep_ready(&view, &node.core.config);
     }
 
-    /// Schedules the next gossip round, unless the gossip queue is empty.
-    fn set_timer(&self) {
-        let (mut state, mut gossip) = (self.state.borrow_mut(), self.node.local.gossip.borrow_mut());
-        let interval = self.node.core.config.gossip_interval;
-        let off = interval.is_zero() || self.node.core.config.gossip_nodes == 0;
-        if (off || !self.node.messaging.has_queued_broadcasts())
-            && let Some(reply) = state.flushing.take()
-        {
+    /// Sends each target one gossip packet, or several packets if the node is leaving.
+    fn send_gossip(&self, targets: &[Arc<Member>], view: &View) {
+        let node = &self.node;
+        let is_flushing = self.state.borrow().pending_flush.is_some();
+        let packets_per_target = if is_flushing { PACKETS_PER_FLUSH_ROUND } else { 1 };
+
+        // If a round reaches all members, send them all the same packet. With different packets, parts of a
+        // long queue could miss some members, because a small cluster has few nodes to forward them.
+        let reaches_all_members = view.alive_count() <= targets.len() + 1;
+        let targets_per_packet = if reaches_all_members { targets.len() } else { 1 };
+        let retransmit_limit = node.core.retransmit_limit().div_ceil(targets_per_packet as u32);
+
+        let mut gossip = node.local.gossip.borrow_mut();
+        let report_outcome = |ticket, outcome| QueuedBroadcast::sent(&node.core.counters, ticket, outcome);
+        for _ in 0..packets_per_target {
+            for group in targets.chunks(targets_per_packet) {
+                let Some(body) = gossip.packet(retransmit_limit, report_outcome) else { return };
+                for target in group {
+                    node.local.send(target.addr, target.id.run(), body, None);
+                }
+            }
+        }
+    }
+
+    /// Answers the callers that need not wait any longer, and schedules the next wake-up.
+    fn end_turn(&self) {
+        let config = &self.node.core.config;
+        let is_gossip_enabled = !config.gossip_interval.is_zero() && config.gossip_nodes > 0;
+
+        if !is_gossip_enabled || !self.node.messaging.has_queued_broadcasts() {
+            self.finish_flush();
+        }
+        if !is_gossip_enabled {
+            self.confirm_without_rounds();
+        }
+
+        self.schedule_round(is_gossip_enabled);
+        self.node.local.update_queue_metrics(&self.node.local.gossip.borrow());
+        self.set_timer();
+    }
+
+    fn finish_flush(&self) {
+        if let Some(reply) = self.state.borrow_mut().pending_flush.take() {
             let _ = reply.send(());
         }
-        if off && self.node.core.view.borrow().alive_count() == 1 {
-            // This node is alone, so empty the queue. Nodes that join later receive the full state instead.
-            gossip.finish(QueuedBroadcast::ended);
+    }
+
+    /// Reports the outcomes that a gossip round would otherwise report.
+    fn confirm_without_rounds(&self) {
+        let is_alone = self.node.core.view.borrow().alive_count() == 1;
+        if is_alone {
+            // Empty the queue, because nodes that join later receive the full state instead.
+            self.node.local.gossip.borrow_mut().finish(QueuedBroadcast::ended);
         }
-        if off {
-            state.held.confirm();
+        self.state.borrow_mut().held.confirm();
+    }
+
+    /// Chooses the time of the next gossip round, unless there is nothing to gossip.
+    fn schedule_round(&self, is_gossip_enabled: bool) {
+        let mut state = self.state.borrow_mut();
+        let interval = self.node.core.config.gossip_interval;
+
+        let has_work = !self.node.local.gossip.borrow().is_empty() || state.held.has_waiting_callers();
+        if !is_gossip_enabled || !has_work {
+            state.next_round = None;
+        } else if state.next_round.is_none() {
+            state.next_round = Some(state.regular_round_after(now(), interval));
         }
-        state.next_tick = match state.next_tick {
-            _ if off || (gossip.is_empty() && !state.held.has_waiting_callers()) => None,
-            None => Some(state.tick_after(now(), interval)),
-            some => some,
-        };
-        if state.fresh || state.flushing.is_some() {
-            let soon = now().max(state.last_round + interval / 8);
-            state.next_tick = state.next_tick.map(|at| at.min(soon));
+
+        let is_flushing = state.pending_flush.is_some();
+        if state.needs_early_round || is_flushing {
+            let early_round = now().max(state.last_round + interval / MAX_EARLY_ROUNDS);
+            state.next_round = state.next_round.map(|round| round.min(early_round));
         }
+
         // Slow down if round trips take longer than a round, because the peers are already overloaded.
-        let usual = self.node.detector.borrow().usual_round_trip();
-        if usual > interval && state.flushing.is_none() {
-            state.next_tick = state.next_tick.map(|at| at.max(state.last_round + usual));
+        let round_trip = self.node.detector.borrow().usual_round_trip();
+        if round_trip > interval && !is_flushing {
+            state.next_round = state.next_round.map(|round| round.max(state.last_round + round_trip));
         }
-        self.node.local.update_queue_metrics(&gossip);
-        let relays = self.node.relays.borrow().next_due();
-        let kept = state.stream_fallback.next_due();
-        self.timer.set([state.next_tick, relays, kept].into_iter().flatten().min());
+    }
+
+    fn set_timer(&self) {
+        let state = self.state.borrow();
+        let deadlines =
+            [state.next_round, self.node.relays.borrow().next_due(), state.stream_fallback.next_due()];
+        self.timer.set(deadlines.into_iter().flatten().min());
+    }
+}
+
+/// Returns the callback for the broadcasts that leave the gossip queue when another is added. It reports each outcome
+/// to the broadcast's caller, and counts the evicted broadcasts in `pruned`.
+fn report_removals(pruned: &mut usize) -> impl FnMut(Option<QueuedBroadcast>, BroadcastOutcome) {
+    move |queued, outcome| {
+        if outcome == BroadcastOutcome::Pruned {
+            *pruned += 1;
+        }
+        QueuedBroadcast::ended(queued, outcome);
     }
 }
 
@@ -357,11 +479,11 @@ impl actix::Supervised for BroadcastQueue {}
 
 impl Child for BroadcastQueue {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        self.set_timer();
-        Self::add_stream(
-            Wakeups::new(self.node.shared.mailboxes.queue.clone(), self.timer.clone(), None),
-            ctx,
-        );
+        self.end_turn();
+
+        let inbox = self.node.shared.mailboxes.queue.clone();
+        let wakeups = Wakeups::new(inbox, self.timer.clone(), None);
+        Self::add_stream(wakeups, ctx);
     }
 }
 
@@ -369,10 +491,13 @@ impl StreamHandler<Wakeup> for BroadcastQueue {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
         // Every new member causes a membership update, which wakes this actor.
         self.release_held();
-        self.node.core.turn(QUEUE, &self.node.shared.mailboxes.queue, |item| self.on_message(item));
+
+        let inbox = &self.node.shared.mailboxes.queue;
+        self.node.core.turn(QUEUE, inbox, |message| self.on_message(message));
+
         self.node.core.hooks.fail_point(QUEUE, "tick");
         self.on_timer();
         self.send_relays();
-        self.set_timer();
+        self.end_turn();
     }
 }

@@ -1,76 +1,95 @@
-//! Relayed broadcasts. A broadcast is sent immediately to a few members, which relay it further. The rules
-//! are in [`memberlist_protocol::gossip::relay`].
+//! Relayed broadcasts. The rules are in [`memberlist_protocol::gossip::relay`].
+//!
+//! All members are ordered in a ring. A node sends a broadcast immediately to a few members, and makes each of them
+//! responsible for one *segment* of that ring. These members relay the broadcast further in the same way.
+//!
+//! To repair losses, nodes also *announce* the IDs of the broadcasts that they have received. A node that lacks an
+//! announced broadcast requests it.
 
 use std::sync::Arc;
 
 use memberlist_protocol::gossip::Ticket;
 use memberlist_protocol::gossip::relay::Surroundings;
-use memberlist_protocol::membership::Member;
+use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::wire::message::{Message, UserBroadcast};
 use memberlist_protocol::wire::native::RELAY_OVERHEAD;
-use memberlist_protocol::wire::packet::packing::PART_OVERHEAD;
 use memberlist_protocol::wire::relay::BroadcastId;
+use rand::rngs::Xoshiro256PlusPlus;
 
-use super::BroadcastQueue;
+use super::{BODY_OVERHEAD, BroadcastQueue};
 use crate::context::actor_messages::RelayHeader;
 use crate::context::delivery::QueuedBroadcast;
 use crate::metrics::up;
 use crate::runtime::now;
 
-impl BroadcastQueue {
-    /// Returns whether a broadcast that this node created should be relayed rather than gossiped.
-    pub(super) fn relays(&self, message: &UserBroadcast) -> bool {
-        self.can_relay(message) && self.has_room()
-    }
+/// The sequence number of a relay message that answers this node's own request for a missing broadcast.
+const REQUESTED_SEQ: u32 = 0;
 
+impl BroadcastQueue {
     /// Returns whether a broadcast can be relayed. All members must support relaying, and the broadcast must
     /// fit into one packet.
-    fn can_relay(&self, message: &UserBroadcast) -> bool {
-        let (node, max) =
-            (&self.node, self.node.local.gossip.borrow().max_len().saturating_sub(RELAY_OVERHEAD));
-        node.relays.borrow_mut().are_on(&node.core.view(), &node.core.config)
-            && node.core.config.wire.encoded(&Message::User(message.clone()), max).is_ok()
+    pub(super) fn can_relay(&self, broadcast: &UserBroadcast) -> bool {
+        let node = &self.node;
+        let is_supported = node.relays.borrow_mut().are_on(&node.core.view(), &node.core.config);
+        if !is_supported {
+            return false;
+        }
+
+        let max_size = node.local.gossip.borrow().max_len().saturating_sub(RELAY_OVERHEAD);
+        let message = Message::User(broadcast.clone());
+        node.core.config.wire.encoded(&message, max_size).is_ok()
     }
 
-    /// Returns whether this node can relay another broadcast without exceeding its per-second rate limit.
-    fn has_room(&self) -> bool {
-        let has_room = self.node.relays.borrow_mut().has_room(now());
-        if !has_room {
+    /// Counts a broadcast against this node's rate limit for relaying. Returns false if the limit has been reached.
+    pub(super) fn take_relay_token(&self) -> bool {
+        let has_token = self.node.relays.borrow_mut().has_room(now());
+        if !has_token {
             up(&self.node.core.counters.broadcasts_held_back);
         }
-        has_room
+        has_token
     }
 
     /// Starts relaying a broadcast that this node created.
-    pub(super) fn relay_own(&self, name: Option<Arc<str>>, message: UserBroadcast, waiting: QueuedBroadcast) {
-        let id = BroadcastId::of(&message);
-        self.keep_for_streams(name, message);
-        self.state.borrow_mut().stream_fallback.take_on(&id);
-        self.node.relays.borrow_mut().begin(id.clone(), waiting);
+    pub(super) fn relay_own(
+        &self,
+        name: Option<Arc<str>>,
+        broadcast: UserBroadcast,
+        queued: QueuedBroadcast,
+    ) {
+        let id = BroadcastId::of(&broadcast);
+        self.keep_for_streams(name, broadcast);
+        self.claim_segment(&id);
+        self.node.relays.borrow_mut().begin(id.clone(), queued);
         self.announce(id);
     }
 
-    /// Handles a relayed broadcast from a peer, and relays it to the next members. All members are ordered in
-    /// a ring, and `relay_header` specifies the segment of that ring that this node must cover. `is_new` is
-    /// false if this node has received the broadcast before.
-    pub(super) fn on_relay(&self, broadcast: UserBroadcast, relay_header: RelayHeader, is_new: bool) {
-        let (node, id, RelayHeader { seq, segment, sender }) =
-            (&self.node, BroadcastId::of(&broadcast), relay_header);
-        node.relays.borrow_mut().acknowledge(seq, sender);
+    /// Handles a relayed broadcast from a peer, and relays it to the segment of the ring that `header` specifies.
+    /// `is_new` is false if this node has received the broadcast before.
+    pub(super) fn on_relay(&self, broadcast: UserBroadcast, header: RelayHeader, is_new: bool) {
+        let node = &self.node;
+        let id = BroadcastId::of(&broadcast);
+        node.relays.borrow_mut().acknowledge(header.seq, header.sender);
+
+        // The rate limit applies only if the segment has members to relay to.
         let can_relay = self.can_relay(&broadcast);
-        let has_others = can_relay && node.relays.borrow().has_members(segment);
-        let is_relayed = can_relay && (!has_others || self.has_room());
+        let has_recipients = can_relay && node.relays.borrow().has_members(header.segment);
+        let is_relayed = if has_recipients { self.take_relay_token() } else { can_relay };
+        let was_requested = header.seq == REQUESTED_SEQ;
+
         if is_new {
-            // Sequence number 0 means that this node requested the broadcast.
-            if is_relayed && seq == 0 {
-                node.relays.borrow_mut().adopt(id.clone(), now(), &mut *node.local.rng.borrow_mut());
+            if is_relayed && was_requested {
+                self.expect_relay(id.clone());
             }
             self.store_and_announce(broadcast, is_relayed);
         }
-        let takes_on = is_relayed && seq != 0 && self.state.borrow_mut().stream_fallback.take_on(&id);
-        if takes_on && has_others {
+
+        if !is_relayed || was_requested {
+            return;
+        }
+        let is_first_segment = self.claim_segment(&id);
+        if is_first_segment && has_recipients {
             up(&node.core.counters.broadcasts_relayed);
-            node.relays.borrow_mut().look_after(segment, id);
+            node.relays.borrow_mut().look_after(header.segment, id);
         }
     }
 
@@ -78,12 +97,25 @@ impl BroadcastQueue {
     /// the broadcast may be unable to reach any member by datagram, so this node spreads the broadcast on its
     /// behalf.
     pub(super) fn adopt(&self, broadcast: UserBroadcast) {
-        let (node, id) = (&self.node, BroadcastId::of(&broadcast));
+        let id = BroadcastId::of(&broadcast);
         let is_relayed = self.can_relay(&broadcast);
         if is_relayed {
-            node.relays.borrow_mut().adopt(id, now(), &mut *node.local.rng.borrow_mut());
+            self.expect_relay(id);
         }
         self.store_and_announce(broadcast, is_relayed);
+    }
+
+    /// Makes this node responsible for relaying the broadcast `id`. Returns false if it already is, or if the
+    /// broadcast is not stored. A node accepts only one segment per broadcast, so that duplicates do not multiply.
+    fn claim_segment(&self, id: &BroadcastId) -> bool {
+        self.state.borrow_mut().stream_fallback.take_on(id)
+    }
+
+    /// Records a broadcast that has arrived outside the relay tree. If no relay message for it follows soon, this
+    /// node relays the broadcast itself.
+    fn expect_relay(&self, id: BroadcastId) {
+        let rng = &mut *self.node.local.rng.borrow_mut();
+        self.node.relays.borrow_mut().adopt(id, now(), rng);
     }
 
     /// Stores a received broadcast and announces its ID to peers.
@@ -91,57 +123,76 @@ impl BroadcastQueue {
     /// If `is_relayed` is false, the broadcast is also queued for gossip. A broadcast is not relayed if any
     /// member lacks relay support, or if this node has reached its relay rate limit.
     fn store_and_announce(&self, broadcast: UserBroadcast, is_relayed: bool) {
-        let (node, id) = (&self.node, BroadcastId::of(&broadcast));
+        let id = BroadcastId::of(&broadcast);
         if is_relayed {
             self.keep_for_streams(None, broadcast);
         } else {
             self.forward(broadcast);
         }
-        node.relays.borrow_mut().tell(id.clone(), now());
+
+        // A few random members get an announcement of their own, and many more get a piggybacked one.
+        self.node.relays.borrow_mut().tell(id.clone(), now());
         self.announce(id);
     }
 
     /// Announces a broadcast by piggybacking its ID on outgoing packets. Does so only if all members support
     /// announcements.
     fn announce(&self, id: BroadcastId) {
-        let (node, view) = (&self.node, self.node.core.view());
+        let node = &self.node;
+        let view = node.core.view();
+        let is_supported = node.relays.borrow_mut().are_on(&view, &node.core.config);
+
         let mut gossip = node.local.gossip.borrow_mut();
-        if node.relays.borrow_mut().are_on(&view, &node.core.config) {
+        if is_supported {
             gossip.announce(&view.local().id, id);
         } else {
             gossip.forget_announcements();
         }
     }
 
+    /// Records that a member has announced broadcasts that this node has not received.
+    pub(super) fn note_missing(&self, announcer: &NodeId, ids: Vec<BroadcastId>) {
+        let mut relays = self.node.relays.borrow_mut();
+        for id in ids {
+            relays.missing.note(id, announcer, now());
+        }
+    }
+
     /// Answers a member's request for missing broadcasts.
-    pub(super) fn on_graft(&self, asker: &Member, ids: Vec<BroadcastId>) {
-        let size = self.packet_size();
-        self.with_surroundings(|around| self.node.relays.borrow_mut().answer(asker, ids, size, around));
+    pub(super) fn resend_missing(&self, requester: &Member, ids: Vec<BroadcastId>) {
+        let max_size = self.max_body_size();
+        self.with_surroundings(|surroundings| {
+            self.node.relays.borrow_mut().answer(requester, ids, max_size, surroundings);
+        });
     }
 
     /// Sends the relay traffic that was queued while the actor processed its inbox: relayed broadcasts,
     /// acknowledgements, announcements and requests for missing broadcasts.
     pub(super) fn send_relays(&self) {
-        let (node, size) = (&self.node, self.packet_size());
-        self.with_surroundings(|around| {
-            node.relays.borrow_mut().send(
-                size,
-                around,
-                |id| node.seen_broadcasts.has(&node.core, id),
-                |waiting, end| QueuedBroadcast::sent(&node.core.counters, Ticket::User(Some(waiting)), end),
-                |to, run, body| node.local.send(to, run, body, None),
-            );
-        });
-        node.local.gossip.borrow_mut().set_relayed(node.relays.borrow().own());
-    }
-
-    fn packet_size(&self) -> usize {
-        self.node.local.gossip.borrow().max_len() + 1 + PART_OVERHEAD
-    }
-
-    fn with_surroundings(&self, relay: impl FnOnce(&mut Surroundings<'_, rand::rngs::Xoshiro256PlusPlus>)) {
         let node = &self.node;
-        relay(&mut Surroundings {
+        let max_size = self.max_body_size();
+        let is_received = |id: &BroadcastId| node.seen_broadcasts.has(&node.core, id);
+        let report_outcome = |queued, outcome| {
+            let ticket = Ticket::User(Some(queued));
+            QueuedBroadcast::sent(&node.core.counters, ticket, outcome);
+        };
+        let send_packet = |addr, run, body: &[u8]| node.local.send(addr, run, body, None);
+        self.with_surroundings(|surroundings| {
+            node.relays.borrow_mut().send(max_size, surroundings, is_received, report_outcome, send_packet);
+        });
+
+        let own_unacknowledged = node.relays.borrow().own();
+        node.local.gossip.borrow_mut().set_relayed(own_unacknowledged);
+    }
+
+    fn max_body_size(&self) -> usize {
+        self.node.local.gossip.borrow().max_len() + BODY_OVERHEAD
+    }
+
+    /// Calls `operation` with the parts of the node's state that the relay rules need.
+    fn with_surroundings(&self, operation: impl FnOnce(&mut Surroundings<'_, Xoshiro256PlusPlus>)) {
+        let node = &self.node;
+        operation(&mut Surroundings {
             view: &node.core.view(),
             config: &node.core.config,
             recent: &self.state.borrow().stream_fallback,

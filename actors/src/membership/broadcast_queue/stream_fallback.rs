@@ -12,6 +12,7 @@ use super::BroadcastQueue;
 use crate::context::delivery::DeliveryReport;
 use crate::messaging::broadcasts::addressed;
 use crate::messaging::send_queues::{MessageKind, OutboundMessage, losses};
+use crate::public_types::SendError;
 use crate::runtime::now;
 
 impl BroadcastQueue {
@@ -32,20 +33,21 @@ impl BroadcastQueue {
     /// Sends the stored broadcasts over a stream to each member that gossip does not reach. A broadcast is not
     /// sent to the same member twice.
     fn send_missing(&self) {
-        let node = &self.node;
-        self.state.borrow_mut().stream_fallback.send_missing(now(), |to, message| {
-            if message.origin == *to {
+        self.state.borrow_mut().stream_fallback.send_missing(now(), |member, message| {
+            if message.origin == *member {
                 return;
             }
             // A failure is only logged. The application is told the outcome of gossip, not of this fallback.
-            let outbound =
-                OutboundMessage::new(MessageKind::Broadcast, addressed(message).into(), DeliveryReport::Log);
-            let link = node.messaging.link_to(to);
-            let sent =
-                link.and_then(|link| link.send(&node.core, Lane::Bulk, outbound).map_err(|(error, _)| error));
-            if let Err(error) = sent {
-                losses::not_queued(&node.core, to, &error);
+            if let Err(error) = self.send_over_link(member, message) {
+                losses::not_queued(&self.node.core, member, &error);
             }
         });
+    }
+
+    fn send_over_link(&self, member: &NodeId, message: &UserBroadcast) -> Result<(), SendError> {
+        let bytes = addressed(message);
+        let outbound = OutboundMessage::new(MessageKind::Broadcast, bytes.into(), DeliveryReport::Log);
+        let link = self.node.messaging.link_to(member)?;
+        link.send(&self.node.core, Lane::Bulk, outbound).map_err(|(error, _report)| error)
     }
 }
