@@ -2,8 +2,9 @@
 //!
 //! It owns the application's subscriptions. It receives membership events from NodeState, and broadcasts
 //! from Transport and from links. It puts the events and broadcasts into a bounded queue for each subscriber,
-//! so no application code runs in this actor. It also asks the application for admission decisions and shared
-//! states.
+//! so no application code runs in this actor. A task called a *pump* delivers each queue to its subscriber.
+//!
+//! Delegates also asks the application for admission decisions and shared states.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,13 +16,13 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
-use crate::context::actor_messages::{SharedStateRegistration, ToDelegates, ToQueue};
+use crate::context::actor_messages::{RelayHeader, SharedStateRegistration, ToDelegates, ToQueue};
 use crate::membership::context::MembershipNode;
 use crate::messaging::broadcasts::is_gossiped;
 use crate::messaging::handlers::UnlinkedMessage;
 use crate::metrics::DropReason;
 use crate::public_types::{Admit, MemberEvent, Sender};
-use crate::runtime::{LogLine, NewSubscription, Pump, Reply, SubscriberQueue, Timer, Wakeup, Wakeups, log};
+use crate::runtime::{LogLine, NewSubscription, Reply, SubscriberQueue, Timer, Wakeup, Wakeups, log};
 use crate::supervisor::Child;
 
 mod admission;
@@ -33,14 +34,20 @@ pub(crate) mod shared_states;
 /// broadcasts that it sent before rejoining. Broadcasts from older instances have stopped circulating.
 const MAX_FORMER_INSTANCES: usize = 16;
 
+/// The bytes that a membership event charges against the memory limit of a subscriber's queue. Only the number of
+/// these events is limited.
+const EVENT_BYTES: usize = 0;
+
 /// The state of Delegates, which survives a restart of the actor.
 pub(crate) struct DelegatesState {
+    /// The queue of each subscriber to membership events, with the number of its subscription.
     subscribers: Vec<(u64, Arc<SubscriberQueue<MemberEvent>>)>,
     /// The application's actor that admits or refuses joining nodes.
-    gate: Option<Recipient<Admit>>,
+    admission_handler: Option<Recipient<Admit>>,
     /// Counts the pending admission requests. Each request holds a clone of this `Rc`.
     pending_admissions: Rc<()>,
-    shares: Vec<SharedStateRegistration>,
+    /// The application's actors whose states are exchanged in every push/pull.
+    shared_states: Vec<SharedStateRegistration>,
     /// Whether the application registered a shared state after the node joined. If so, a push/pull is needed
     /// to fetch the peers' copies of that state.
     needs_catch_up: bool,
@@ -52,12 +59,12 @@ pub(crate) struct DelegatesState {
 }
 
 impl DelegatesState {
-    pub(crate) fn new(view: View, gate: Option<Recipient<Admit>>) -> Self {
+    pub(crate) fn new(view: View, admission_handler: Option<Recipient<Admit>>) -> Self {
         Self {
             subscribers: Vec::new(),
-            gate,
+            admission_handler,
             pending_admissions: Rc::default(),
-            shares: Vec::new(),
+            shared_states: Vec::new(),
             needs_catch_up: false,
             view,
             former_instances: VecDeque::new(),
@@ -69,21 +76,24 @@ impl DelegatesState {
         for (_, queue) in self.subscribers.drain(..) {
             queue.close();
         }
-        self.shares.clear();
+        self.shared_states.clear();
     }
 
     /// Records `view` as the latest membership view that was published to subscribers.
     fn record_view(&mut self, view: View) {
-        let before = std::mem::replace(&mut self.view, view);
-        if before.local().id != self.view.local().id {
+        let previous_view = std::mem::replace(&mut self.view, view);
+        let previous_id = &previous_view.local().id;
+
+        let has_rejoined = *previous_id != self.view.local().id;
+        if has_rejoined {
             if self.former_instances.len() == MAX_FORMER_INSTANCES {
                 self.former_instances.pop_front();
             }
-            self.former_instances.push_back(before.local().id.clone());
+            self.former_instances.push_back(previous_id.clone());
         }
     }
 
-    fn is_own(&self, origin: &NodeId) -> bool {
+    fn is_own_instance(&self, origin: &NodeId) -> bool {
         *origin == self.view.local().id || self.former_instances.contains(origin)
     }
 }
@@ -99,89 +109,110 @@ impl Delegates {
         Self { node, state }
     }
 
-    fn on_message(&self, item: ToDelegates) {
-        match item {
+    fn on_message(&self, message: ToDelegates) {
+        match message {
             ToDelegates::Events { changes, view } => self.publish(&changes, view),
-            ToDelegates::User { message, relay_header } => {
-                let is_new = self.is_new(&message);
-                if is_new {
-                    self.broadcast(&message, None);
-                }
-                match relay_header {
-                    // Pass on duplicates too, because the relaying peer expects an acknowledgement.
-                    Some(relay_header) => {
-                        self.node.shared.push_update(ToQueue::Relay {
-                            relayed: Box::new((message, relay_header)),
-                            is_new,
-                        });
-                    }
-                    None if is_new => self.node.shared.push_update(ToQueue::Forward(Box::new(message))),
-                    None => {}
-                }
-            }
-            ToDelegates::Deliver { broadcast, reply } => self.deliver(broadcast, reply),
-            ToDelegates::Admit { question, asker } => self.admit(question, asker),
-            ToDelegates::Export { joining, reply } => self.export(joining, reply),
-            ToDelegates::MergeShared { from, joining, shared } => self.merge(&from, joining, shared),
-            ToDelegates::Share(sharing) => self.share(sharing),
-            ToDelegates::Subscribe(subscribing) => self.subscribe(subscribing),
+            ToDelegates::User { message, relay_header } => self.on_packet_broadcast(message, relay_header),
+            ToDelegates::Deliver { broadcast, reply } => self.on_link_broadcast(broadcast, reply),
+            ToDelegates::Admit { question, asker } => self.request_admission(question, asker),
+            ToDelegates::Export { joining, reply } => self.export_states(joining, reply),
+            ToDelegates::MergeShared { from, joining, shared } => self.merge_states(&from, joining, shared),
+            ToDelegates::Share(registration) => self.add_shared_state(registration),
+            ToDelegates::Subscribe(subscription) => self.subscribe(subscription),
             ToDelegates::Serve(registration) => self.node.local_messaging.register(registration),
-            ToDelegates::Run(pump) => self.run(Some(pump)),
+            ToDelegates::Run(pump) => self.node.local.spawn_pump(pump),
             ToDelegates::Work(work) => self.node.local.spawn("work", work),
-            // `prepare` has removed the subscription.
+            // `registrations::prepare` runs before this method, and has already removed the subscription.
             ToDelegates::Unsubscribe { .. } => {}
         }
     }
 
-    /// Queues a batch of membership changes as events for each subscriber.
+    /// Queues a batch of membership changes, each with its revision, as events for each subscriber. `view` is the
+    /// result of the changes.
     fn publish(&self, changes: &[(u64, Change)], view: View) {
-        let (node, mut state) = (&self.node, self.state.borrow_mut());
+        let mut state = self.state.borrow_mut();
         // Subscribers have already received a snapshot that includes these changes.
         if view.rev() <= state.view.rev() {
             return;
         }
+
         state.subscribers.retain(|(_, queue)| !queue.is_closed());
-        // If events were lost, send each subscriber a snapshot instead.
-        let complete = changes.first().is_some_and(|(rev, _)| *rev == state.view.rev() + 1);
-        let lagged = || {
-            node.core.counters.drop(DropReason::SubscriberLagged);
-            log!(
-                node.core,
-                LogLine::Lagged,
-                warn,
-                "subscriber is too slow; replacing its queued events with a snapshot"
-            );
-        };
+
+        let next_rev = state.view.rev() + 1;
+        let has_lost_events = changes.first().is_none_or(|(rev, _)| *rev != next_rev);
         for (_, queue) in &state.subscribers {
-            if !complete {
-                queue.push(MemberEvent::Snapshot(view.clone()), 0);
-                continue;
-            }
-            for (rev, change) in changes {
-                if !queue.push(MemberEvent::new(*rev, change), 0) {
-                    lagged();
-                }
+            if has_lost_events {
+                queue.push(MemberEvent::Snapshot(view.clone()), EVENT_BYTES);
+            } else {
+                self.queue_events(queue, changes);
             }
         }
+
         state.record_view(view);
     }
 
-    fn subscribe(&self, mut subscribing: NewSubscription<MemberEvent>) {
-        let Some(queue) = subscribing.queue.take() else { return };
-        self.state.borrow_mut().subscribers.push((subscribing.number, queue));
-        self.run(subscribing.pump.take());
+    fn queue_events(&self, queue: &SubscriberQueue<MemberEvent>, changes: &[(u64, Change)]) {
+        for (rev, change) in changes {
+            let had_room = queue.push(MemberEvent::new(*rev, change), EVENT_BYTES);
+            if !had_room {
+                self.node.core.counters.drop(DropReason::SubscriberLagged);
+                log!(
+                    self.node.core,
+                    LogLine::Lagged,
+                    warn,
+                    "subscriber is too slow; replacing its queued events with a snapshot"
+                );
+            }
+        }
     }
 
-    fn run(&self, pump: Option<Pump>) {
-        if let Some(pump) = pump {
+    fn subscribe(&self, mut subscription: NewSubscription<MemberEvent>) {
+        let Some(queue) = subscription.queue.take() else { return };
+        self.state.borrow_mut().subscribers.push((subscription.number, queue));
+
+        if let Some(pump) = subscription.pump.take() {
             self.node.local.spawn_pump(pump);
         }
     }
 
-    /// Returns whether a broadcast is new, meaning that it is neither a duplicate nor one of this node's own
-    /// broadcasts.
-    fn is_new(&self, message: &UserBroadcast) -> bool {
-        let is_own = self.state.borrow().is_own(&message.origin);
+    /// Handles a broadcast that arrived in a packet, by gossip or in a relay message. BroadcastQueue then spreads
+    /// the broadcast further.
+    fn on_packet_broadcast(&self, message: UserBroadcast, relay_header: Option<RelayHeader>) {
+        let is_new = self.record_broadcast(&message);
+        if is_new {
+            self.deliver_broadcast(&message, None);
+        }
+
+        if let Some(relay_header) = relay_header {
+            // Pass on duplicates too, because the relaying peer expects an acknowledgement.
+            let relayed = Box::new((message, relay_header));
+            self.node.shared.push_update(ToQueue::Relay { relayed, is_new });
+        } else if is_new {
+            self.node.shared.push_update(ToQueue::Forward(Box::new(message)));
+        }
+    }
+
+    /// Handles a broadcast that arrived over a link.
+    fn on_link_broadcast(&self, message: UserBroadcast, reply: Reply<Receipt>) {
+        let is_new = self.record_broadcast(&message);
+        if !is_new {
+            let _ = reply.send(Receipt::Taken);
+            return;
+        }
+
+        self.deliver_broadcast(&message, Some(reply));
+
+        // The origin sends a large broadcast to every member itself. A small broadcast arrives over a stream
+        // only if datagrams do not get through, so other members may depend on this node to spread it.
+        if is_gossiped(&self.node.shared, &message) {
+            self.node.shared.push_update(ToQueue::Adopt(Box::new(message)));
+        }
+    }
+
+    /// Records the arrival of a broadcast. Returns whether the broadcast is new, meaning that it is neither a
+    /// duplicate nor one of this node's own broadcasts.
+    fn record_broadcast(&self, message: &UserBroadcast) -> bool {
+        let is_own = self.state.borrow().is_own_instance(&message.origin);
         let is_new = !is_own && self.node.seen_broadcasts.is_new(&self.node.core, message);
         if !is_new {
             self.node.core.counters.drop(DropReason::SeenBroadcast);
@@ -192,27 +223,14 @@ impl Delegates {
     /// Delivers a broadcast to its handlers. The handlers see the node that created the broadcast as its
     /// sender, even if other nodes forwarded it. `reply` is set only for a broadcast that arrived over a
     /// link.
-    fn broadcast(&self, message: &UserBroadcast, reply: Option<Reply<Receipt>>) {
+    fn deliver_broadcast(&self, message: &UserBroadcast, reply: Option<Reply<Receipt>>) {
         let origin = message.origin.clone();
-        let member =
+        let is_member =
             self.node.core.view.borrow().get(origin.name()).is_some_and(|member| member.id == origin);
-        let from = if member { Sender::Member(origin) } else { Sender::Stranger(origin) };
-        let arrived = UnlinkedMessage { bytes: message.bytes.clone(), reliable: reply.is_some(), reply };
-        self.node.local_messaging.deliver_unlinked(&from, &message.kind, arrived);
-    }
+        let sender = if is_member { Sender::Member(origin) } else { Sender::Stranger(origin) };
 
-    /// Handles a broadcast that arrived over a link.
-    fn deliver(&self, message: UserBroadcast, reply: Reply<Receipt>) {
-        if !self.is_new(&message) {
-            let _ = reply.send(Receipt::Taken);
-            return;
-        }
-        self.broadcast(&message, Some(reply));
-        // The origin sends a large broadcast to every member itself. A small broadcast arrives over a stream
-        // only if datagrams do not get through, so other members may depend on this node to spread it.
-        if is_gossiped(&self.node.shared, &message) {
-            self.node.shared.push_update(ToQueue::Adopt(Box::new(message)));
-        }
+        let incoming = UnlinkedMessage { bytes: message.bytes.clone(), reliable: reply.is_some(), reply };
+        self.node.local_messaging.deliver_unlinked(&sender, &message.kind, incoming);
     }
 }
 
@@ -226,16 +244,16 @@ impl Child for Delegates {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         // Send a snapshot to replace any events that were lost when this actor restarted.
         self.publish(&[], self.node.core.view());
-        Self::add_stream(
-            Wakeups::new(self.node.shared.mailboxes.delegates.clone(), Timer::default(), None),
-            ctx,
-        );
+
+        let inbox = self.node.shared.mailboxes.delegates.clone();
+        let wakeups = Wakeups::new(inbox, Timer::default(), None);
+        Self::add_stream(wakeups, ctx);
     }
 }
 
 impl StreamHandler<Wakeup> for Delegates {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
-        self.turn();
-        self.catch_up_on_shares();
+        self.handle_inbox();
+        self.catch_up_on_shared_states();
     }
 }

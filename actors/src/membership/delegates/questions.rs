@@ -7,26 +7,27 @@ use crate::metrics::DropReason;
 use crate::runtime::{Core, LogLine, log};
 
 /// Sends a request to an application actor and returns the response. If the actor fails or times out, this
-/// function counts and logs the failure, and returns `None`. `what` describes the request in the log.
+/// function counts and logs the failure, and returns `None`. `description` names the request in the log.
 pub(super) async fn ask<M>(
     core: &Core,
-    what: impl std::fmt::Display,
-    to: &Recipient<M>,
-    question: M,
+    description: impl std::fmt::Display,
+    recipient: &Recipient<M>,
+    request: M,
 ) -> Option<M::Result>
 where
     M: Message + Send + 'static,
     M::Result: Send,
 {
     let limit = core.config.question_limit();
-    let (reason, why) = match timeout(limit, to.send(question)).await {
-        Ok(Ok(answer)) => return Some(answer),
-        Ok(Err(_)) => {
+    let (drop_reason, explanation) = match timeout(limit, recipient.send(request)).await {
+        Ok(Ok(response)) => return Some(response),
+        Ok(Err(_mailbox_error)) => {
             (DropReason::QuestionFailed, "the application's actor has stopped or panicked".to_owned())
         }
-        Err(_) => (DropReason::QuestionLate, format!("timed out after {limit:?}")),
+        Err(_elapsed) => (DropReason::QuestionLate, format!("timed out after {limit:?}")),
     };
-    core.counters.drop(reason);
-    log!(core, LogLine::Unanswered, warn, "{what}: {why}");
+
+    core.counters.drop(drop_reason);
+    log!(core, LogLine::Unanswered, warn, "{description}: {explanation}");
     None
 }

@@ -1,14 +1,13 @@
 //! Keeps the application's registrations through a panic of Delegates.
 //!
 //! Calls such as `serve` return before Delegates handles them, so their callers cannot be notified of a panic.
-//! Each command is therefore handled in two steps. The first step only borrows the command, and is repeated after
-//! a panic. The second step moves the command's contents into the node.
+//! Each command is therefore handled in two steps. The first step, `prepare`, only borrows the command, and is
+//! repeated after a panic. The second step, `on_message`, moves the command's contents into the node.
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::Delegates;
-use crate::context::actor_messages::Backlog;
-use crate::context::actor_messages::ToDelegates;
+use super::{Delegates, EVENT_BYTES};
+use crate::context::actor_messages::{Backlog, ToDelegates};
 use crate::metrics::actor_names::DELEGATES;
 use crate::public_types::{MemberEvent, Replay};
 use crate::runtime::inbox::{BATCH, Named};
@@ -55,7 +54,7 @@ impl Delegates {
     }
 
     /// Handles up to [`BATCH`] messages from the inbox.
-    pub(super) fn turn(&self) {
+    pub(super) fn handle_inbox(&self) {
         let inbox = &self.node.shared.mailboxes.delegates;
         for _ in 0..BATCH {
             let mut guard = RetryGuard { inbox, message: inbox.take() };
@@ -63,6 +62,7 @@ impl Delegates {
             self.node.core.hooks.fail_point(DELEGATES, message.kind());
             self.prepare(message);
 
+            // Taking the message disarms the guard.
             if let Some(message) = guard.message.take() {
                 self.on_message(message);
             }
@@ -72,33 +72,39 @@ impl Delegates {
     /// Performs the part of a command that can be repeated.
     fn prepare(&self, message: &ToDelegates) {
         match message {
-            ToDelegates::Subscribe(subscribing) => self.replay(subscribing),
-            ToDelegates::Share(sharing) => self.remove_share(sharing.key),
+            ToDelegates::Subscribe(subscription) => self.replay(subscription),
+            ToDelegates::Share(registration) => self.remove_shared_state(registration.key),
             ToDelegates::Unsubscribe { number, backlog } => self.unsubscribe(*number, *backlog),
             _ => {}
         }
     }
 
     /// Queues the current members for a new subscriber, in the form that it has requested.
-    fn replay(&self, subscribing: &NewSubscription<MemberEvent>) {
-        let Some(queue) = &subscribing.queue else { return };
+    fn replay(&self, subscription: &NewSubscription<MemberEvent>) {
+        let Some(queue) = &subscription.queue else { return };
         let view = &self.state.borrow().view;
-        match subscribing.replay {
-            Replay::Snapshot => drop(queue.push(MemberEvent::Snapshot(view.clone()), 0)),
+
+        match subscription.replay {
+            Replay::Snapshot => {
+                queue.push(MemberEvent::Snapshot(view.clone()), EVENT_BYTES);
+            }
             Replay::Events => {
                 for member in view.alive() {
-                    queue.push(MemberEvent::Joined { rev: view.rev(), member: member.clone() }, 0);
+                    let event = MemberEvent::Joined { rev: view.rev(), member: member.clone() };
+                    queue.push(event, EVENT_BYTES);
                 }
             }
             Replay::None => {}
         }
     }
 
+    /// Removes the subscription `number`. The number does not reveal the kind of subscription, so it is removed from
+    /// every list.
     fn unsubscribe(&self, number: u64, backlog: Backlog) {
         let mut state = self.state.borrow_mut();
         unsubscribe(&mut state.subscribers, number);
-        state.shares.retain(|share| share.number != number);
-        self.node.shares.store(state.shares.len(), Relaxed);
+        state.shared_states.retain(|registration| registration.number != number);
+        self.node.shares.store(state.shared_states.len(), Relaxed);
         drop(state);
 
         self.node.local_messaging.handlers.remove(number, backlog);

@@ -1,186 +1,273 @@
 //! The states that the application shares with its peers in every push/pull.
+//!
+//! The application registers one actor for each state, under a key. Delegates asks these actors to export their
+//! states for a peer, and passes the peer's states to them for merging. A typed state travels with a *schema*, a
+//! description of its type, so that a node can refuse a state whose type has different fields.
 
-use bytes::Bytes;
-use memberlist_protocol::membership::NodeId;
-use memberlist_protocol::wire::shared_state;
+use std::mem;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::Delegates;
-use super::questions;
+use actix::Recipient;
+use bytes::Bytes;
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::{WireError, shared_state};
+
+use super::{Delegates, questions};
 use crate::context::NodeShared;
 use crate::context::actor_messages::SharedStateRegistration;
 use crate::joining::push_pull_now::push_pull_now;
+use crate::membership::context::MembershipNode;
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, NodeEvent};
-use crate::runtime::{LogLine, Reply, Subject, join_all, log, logs};
+use crate::runtime::{Core, LogLine, Reply, Subject, join_all, log, logs};
 
 /// The reserved shared-state key under which schemas are sent during a push/pull. Its value is a map with one
 /// entry per typed shared state. Each entry contains the state's key and the state's schema.
 pub(crate) const SCHEMAS: &str = "memberlist.schemas/1";
 
+/// The schemas may use `max_state_size` divided by this number.
+const SCHEMAS_SIZE_DIVISOR: usize = 8;
+
+/// The key of a shared state, and the actor that exports the state.
+type Exporter = (&'static str, Recipient<Export>);
+
+/// The key of a shared state, and the bytes that its actor has exported.
+type ExportedState = (&'static str, Bytes);
+
+/// The shared states of a peer and their schemas, each with its key.
+struct ReceivedStates {
+    states: Vec<(String, Bytes)>,
+    schemas: Vec<(String, Bytes)>,
+}
+
 impl Delegates {
-    /// Collects all shared states from the application, concurrently.
-    pub(super) fn export(&self, joining: bool, reply: Reply<Bytes>) {
-        let mut asked: Vec<_> =
-            self.state.borrow().shares.iter().map(|share| (share.key, share.export.clone())).collect();
-        let wire = self.node.core.config.wire;
-        if !wire.has_keyed_states() {
-            // This wire protocol carries only one state, without a key.
-            asked.truncate(1);
+    /// Registers an application actor whose state is shared with peers.
+    pub(super) fn add_shared_state(&self, mut registration: SharedStateRegistration) {
+        let pump = registration.pump.take();
+
+        let mut state = self.state.borrow_mut();
+        state.shared_states.push(registration);
+        self.node.shares.store(state.shared_states.len(), Relaxed);
+        state.needs_catch_up = state.view.alive_count() > 1;
+        drop(state);
+
+        if let Some(pump) = pump {
+            self.node.local.spawn_pump(pump);
         }
-        if asked.is_empty() {
+    }
+
+    /// Removes the actor that shares its state under `key`, because another actor replaces it.
+    pub(super) fn remove_shared_state(&self, key: &str) {
+        let registrations = &mut self.state.borrow_mut().shared_states;
+        registrations.retain(|registration| !registration.merges.is_closed());
+
+        if registrations.iter().any(|registration| registration.key == key) {
+            registrations.retain(|registration| registration.key != key);
+            tracing::info!(key, "replacing the actor that previously shared this state");
+        }
+    }
+
+    /// Fetches the peers' copies of any shared states that were registered after the node joined. To do so,
+    /// this starts one push/pull, which covers all states registered since the last call.
+    pub(super) fn catch_up_on_shared_states(&self) {
+        let needs_catch_up = mem::take(&mut self.state.borrow_mut().needs_catch_up);
+        if needs_catch_up {
+            let shared = self.node.shared.clone();
+            self.node.local.spawn("states", async move { push_pull_now(&shared).await });
+        }
+    }
+
+    /// Collects all shared states from the application, and replies with their encoding.
+    pub(super) fn export_states(&self, is_join: bool, reply: Reply<Bytes>) {
+        let exporters = self.exporters();
+        if exporters.is_empty() {
             let _ = reply.send(Bytes::new());
             return;
         }
-        let (node, state) = (self.node.clone(), self.state.clone());
+
+        let node = self.node.clone();
+        let state = self.state.clone();
         self.node.local.spawn("question", async move {
-            let states = join_all(asked.into_iter().map(|(key, to)| {
-                let node = node.clone();
-                async move {
-                    let what = format_args!("Export of {key:?}");
-                    (key, questions::ask(&node.core, what, &to, Export { joining }).await.unwrap_or_default())
-                }
-            }));
-            let mut states = states.await;
-            states.retain(|(_, state)| !state.is_empty());
-            let max = node.shared.max_shares();
-            let sizes: Vec<_> = states.iter().map(|(key, state)| (*key, state.len())).collect();
-            let (bytes, left) = if wire.has_keyed_states() {
-                let (bytes, left) = shared_state::encode(&states, max);
-                let has_room = states.len() - left.len() < shared_state::MAX_KEYS;
-                (
-                    if has_room { with_schemas(&node.shared, bytes, &state.borrow().shares) } else { bytes },
-                    left,
-                )
-            } else {
-                shared_state::bare(states, max)
-            };
-            for (key, len) in sizes {
-                let (is_left, mut state) = (left.contains(&key), state.borrow_mut());
-                let share = state.shares.iter_mut().find(|share| share.key == key);
-                let was_left = share.is_some_and(|share| std::mem::replace(&mut share.left_out, is_left));
-                if is_left {
-                    node.core.counters.drop(DropReason::Unshared);
-                    log!(
-                        node.core,
-                        LogLine::Unshared,
-                        warn,
-                        key,
-                        len,
-                        max,
-                        "shared state not sent: size limit exceeded"
-                    );
-                }
-                if is_left && !was_left {
-                    node.core.node_events.publish(&NodeEvent::NotShared { key, len, max });
-                }
-            }
+            let exported = collect_states(&node.core, exporters, is_join).await;
+            let bytes = encode_states(&node, exported, &mut state.borrow_mut().shared_states);
             let _ = reply.send(bytes);
         });
     }
 
+    fn exporters(&self) -> Vec<Exporter> {
+        let registrations = &self.state.borrow().shared_states;
+        let mut exporters: Vec<_> = registrations
+            .iter()
+            .map(|registration| (registration.key, registration.export.clone()))
+            .collect();
+
+        if !self.node.core.config.wire.has_keyed_states() {
+            // This wire protocol carries only one state, without a key.
+            exporters.truncate(1);
+        }
+        exporters
+    }
+
     /// Passes the shared states received from a peer to local actors. Each state goes to the actor that is
     /// registered under the state's key.
-    pub(super) fn merge(&self, from: &NodeId, joining: bool, shared: Bytes) {
+    pub(super) fn merge_states(&self, from: &NodeId, is_join: bool, encoded: Bytes) {
+        let registrations = &self.state.borrow().shared_states;
         if !self.node.core.config.wire.has_keyed_states() {
-            if let Some(share) = self.state.borrow().shares.first() {
-                self.queue_merge(share, from, joining, shared);
+            if let Some(registration) = registrations.first() {
+                self.queue_merge(registration, from, is_join, encoded);
             }
             return;
         }
-        let decoded = shared_state::decode(shared).and_then(|mut states| {
-            let schemas = states.pop_if(|(key, _)| key == SCHEMAS).map(|(_, schemas)| schemas);
-            Ok((states, shared_state::decode(schemas.unwrap_or_default())?))
-        });
-        let (states, schemas) = match decoded {
-            Ok(decoded) => decoded,
-            Err(error) => return self.node.core.counters.drop(error),
+
+        let ReceivedStates { states, schemas } = match decode_states(encoded) {
+            Ok(received) => received,
+            Err(error) => {
+                self.node.core.counters.drop(error);
+                return;
+            }
         };
-        let state = self.state.borrow();
+
         for (key, bytes) in states {
-            let Some(share) = state.shares.iter().find(|share| *share.key == *key) else {
+            let Some(registration) = registrations.iter().find(|registration| registration.key == key) else {
                 self.node.core.counters.drop(DropReason::Unshared);
                 continue;
             };
+
             // Nodes without version 4 of the wire protocol send no schemas.
-            let schema = schemas.iter().find(|(described, _)| *described == key);
-            if schema.is_none_or(|(_, schema)| self.accepts_type(share, from, schema)) {
-                self.queue_merge(share, from, joining, bytes);
+            let schema = schemas.iter().find(|(schema_key, _)| *schema_key == key);
+            let is_compatible = match schema {
+                Some((_, schema)) => self.check_schema(registration, from, schema),
+                None => true,
+            };
+            if is_compatible {
+                self.queue_merge(registration, from, is_join, bytes);
             }
         }
     }
 
     /// Returns whether a peer's state with the given `schema` is compatible with the locally registered type.
     /// A mismatch is counted and logged.
-    fn accepts_type(&self, share: &SharedStateRegistration, from: &NodeId, schema: &[u8]) -> bool {
-        let Some(Err(why)) = share.of.as_ref().map(|of| of.check_written_as(schema)) else { return true };
+    fn check_schema(&self, registration: &SharedStateRegistration, from: &NodeId, schema: &[u8]) -> bool {
+        let Some(local_type) = &registration.of else { return true };
+        let Err(mismatch) = local_type.check_written_as(schema) else { return true };
+
         self.node.core.counters.drop(DropReason::Undecodable);
+        let subject = Subject::Messages(registration.key, from.shared_name().clone());
         log!(
             self.node.core,
-            LogLine::TypesDiffer.of(Subject::Messages(share.key, from.shared_name().clone())),
+            LogLine::TypesDiffer.of(subject),
             warn,
-            key = share.key,
+            key = registration.key,
             from = %logs::node(from),
-            why = %logs::text(why),
+            why = %logs::text(mismatch),
             "shared value refused: its type has different fields"
         );
         false
     }
 
     /// Queues a shared state received from a peer for the application actor that merges it.
-    fn queue_merge(&self, share: &SharedStateRegistration, from: &NodeId, joining: bool, state: Bytes) {
+    fn queue_merge(
+        &self,
+        registration: &SharedStateRegistration,
+        from: &NodeId,
+        is_join: bool,
+        state: Bytes,
+    ) {
         let len = state.len();
-        if !share.merges.push(Merge { from: from.clone(), joining, state }, len) {
+        let merge = Merge { from: from.clone(), joining: is_join, state };
+        let had_room = registration.merges.push(merge, len);
+        if !had_room {
             self.node.core.counters.drop(DropReason::HandlerBusy);
         }
     }
+}
 
-    /// Removes the actor that shares its state under `key`, because another actor replaces it.
-    pub(super) fn remove_share(&self, key: &str) {
-        let mut state = self.state.borrow_mut();
-        state.shares.retain(|share| !share.merges.is_closed());
-        if state.shares.iter().any(|share| share.key == key) {
-            state.shares.retain(|share| share.key != key);
-            tracing::info!(key, "replacing the actor that previously shared this state");
-        }
+/// Asks all exporters concurrently. Omits the states that are empty, or whose actors do not respond.
+async fn collect_states(core: &Core, exporters: Vec<Exporter>, is_join: bool) -> Vec<ExportedState> {
+    let requests = exporters.into_iter().map(|(key, recipient)| async move {
+        let description = format_args!("Export of {key:?}");
+        let response = questions::ask(core, description, &recipient, Export { joining: is_join }).await;
+        (key, response.unwrap_or_default())
+    });
+
+    let mut states = join_all(requests).await;
+    states.retain(|(_, bytes)| !bytes.is_empty());
+    states
+}
+
+/// Encodes as many states as the size limit allows, and reports the states that are left out.
+fn encode_states(
+    node: &MembershipNode,
+    states: Vec<ExportedState>,
+    registrations: &mut [SharedStateRegistration],
+) -> Bytes {
+    let max = node.shared.max_shares();
+    let sizes: Vec<_> = states.iter().map(|(key, bytes)| (*key, bytes.len())).collect();
+
+    let has_keys = node.core.config.wire.has_keyed_states();
+    let (mut encoded, left_out_keys) =
+        if has_keys { shared_state::encode(&states, max) } else { shared_state::bare(states, max) };
+
+    // The schemas need a key of their own.
+    if has_keys && sizes.len() - left_out_keys.len() < shared_state::MAX_KEYS {
+        encoded = append_schemas(&node.shared, encoded, registrations);
     }
 
-    /// Registers an application actor whose state is shared with peers.
-    pub(super) fn share(&self, mut sharing: SharedStateRegistration) {
-        let mut state = self.state.borrow_mut();
-        let pump = sharing.pump.take();
-        state.shares.push(sharing);
-        self.node.shares.store(state.shares.len(), Relaxed);
-        state.needs_catch_up = state.view.alive_count() > 1;
-        drop(state);
-        self.run(pump);
-    }
-
-    /// Fetches the peers' copies of any shared states that were registered after the node joined. To do so,
-    /// this starts one push/pull, which covers all states registered since the last call.
-    pub(super) fn catch_up_on_shares(&self) {
-        if std::mem::take(&mut self.state.borrow_mut().needs_catch_up) {
-            let node = self.node.shared.clone();
-            self.node.local.spawn("states", async move { push_pull_now(&node).await });
+    for (key, len) in sizes {
+        let is_left_out = left_out_keys.contains(&key);
+        let was_left_out = replace_left_out(registrations, key, is_left_out);
+        if !is_left_out {
+            continue;
         }
+
+        node.core.counters.drop(DropReason::Unshared);
+        log!(node.core, LogLine::Unshared, warn, key, len, max, "shared state not sent: size limit exceeded");
+        if !was_left_out {
+            node.core.node_events.publish(&NodeEvent::NotShared { key, len, max });
+        }
+    }
+    encoded
+}
+
+/// Records whether the state `key` is left out of this push/pull. Returns whether it was left out of the last one.
+fn replace_left_out(registrations: &mut [SharedStateRegistration], key: &str, is_left_out: bool) -> bool {
+    match registrations.iter_mut().find(|registration| registration.key == key) {
+        Some(registration) => mem::replace(&mut registration.left_out, is_left_out),
+        None => false,
     }
 }
 
 /// Appends the schemas of the typed states to the encoded `states`. The schemas do not count towards
 /// `max_shared_state`, so they never cause a state to be left out.
-fn with_schemas(shared: &NodeShared, states: Bytes, shares: &[SharedStateRegistration]) -> Bytes {
-    let schema = |share: &SharedStateRegistration| {
-        Some((share.key, Bytes::copy_from_slice(share.of.as_ref()?.description())))
-    };
-    let schemas: Vec<_> = shares.iter().filter_map(schema).collect();
+fn append_schemas(shared: &NodeShared, states: Bytes, registrations: &[SharedStateRegistration]) -> Bytes {
+    let mut schemas = Vec::new();
+    for registration in registrations {
+        if let Some(state_type) = &registration.of {
+            let schema = Bytes::copy_from_slice(state_type.description());
+            schemas.push((registration.key, schema));
+        }
+    }
     // A node without version 4 would count the unknown key as a dropped state in every push/pull.
     if schemas.is_empty() || !shared.all_have_version_4() {
         return states;
     }
-    let (schemas, _) = shared_state::encode(&schemas, shared.core.config.max_state_size / 8);
-    let (entry, _) = shared_state::encode(&[(SCHEMAS, schemas)], usize::MAX);
+
+    let max_size = shared.core.config.max_state_size / SCHEMAS_SIZE_DIVISOR;
+    let (encoded_schemas, _) = shared_state::encode(&schemas, max_size);
+    let (entry, _) = shared_state::encode(&[(SCHEMAS, encoded_schemas)], usize::MAX);
+
     // Reuse the states' buffer, which can be several megabytes.
-    let mut all = Vec::from(states);
-    all.extend_from_slice(&entry);
-    all.into()
+    let mut buffer = Vec::from(states);
+    buffer.extend_from_slice(&entry);
+    buffer.into()
+}
+
+/// Decodes a peer's states, and separates the schemas, which are the last entry if there are any.
+fn decode_states(encoded: Bytes) -> Result<ReceivedStates, WireError> {
+    let mut states = shared_state::decode(encoded)?;
+    let schemas = match states.pop_if(|(key, _)| key == SCHEMAS) {
+        Some((_, encoded_schemas)) => shared_state::decode(encoded_schemas)?,
+        None => Vec::new(),
+    };
+    Ok(ReceivedStates { states, schemas })
 }
