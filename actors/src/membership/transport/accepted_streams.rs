@@ -1,4 +1,6 @@
 //! Serves incoming streams according to their kind, and sends an error to peers whose streams are rejected.
+//!
+//! A stream begins with a handshake that names its kind, such as a push/pull, a link or a ping.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -33,63 +35,18 @@ pub(crate) async fn serve(
     from: SocketAddr,
 ) {
     let mut stream = FramedStream::new(&node.local, connection);
-    stream.source_memory = permit.0.sources.borrow().stream_memory(from);
-    let served = serve_kind(&node, &permit, &mut stream, from).await;
-    if let Err(failure) = served
+    let limits = &permit.0;
+    stream.source_memory = limits.sources.borrow().stream_memory(from);
+
+    let result = serve_kind(&node, &permit, &mut stream, from).await;
+    if let Err(failure) = result
         && !stream.was_port_check()
     {
-        count(&node.local.core, &failure);
-        match failure {
-            StreamError::Wire(WireError::WireVersion | WireError::Tls) if !stream.is_hashicorp() => {
-                stream.refuse(&OTHER_WIRE).await
-            }
-            // HashiCorp's memberlist does not answer a stream with the wrong label either.
-            StreamError::Wire(WireError::Label) if stream.is_hashicorp() => {}
-            StreamError::Wire(error) if stream.is_hashicorp() => {
-                let _ = stream.write(&[&hashicorp::error(&error.to_string())]).await;
-            }
-            StreamError::Wire(error) => {
-                if let Some(rejection) = StreamRejection::of(error) {
-                    stream.refuse(&rejection.answer()).await;
-                }
-            }
-            // The TLS alert carries the reason, and needs time to arrive.
-            StreamError::Tls(ref fault) if fault.linger => stream.refuse(&[]).await,
-            _ => {}
-        }
+        count(&node.core, &failure);
+        send_rejection(&mut stream, &failure).await;
         log_failure(&node, &stream, failure, from);
     }
     drop(permit);
-}
-
-fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamError, from: SocketAddr) {
-    match failure {
-        StreamError::OtherWire | StreamError::Refused(_) | StreamError::Tls(_) | StreamError::Revoked(_) => {}
-        StreamError::Timeout => {
-            log!(node.core, LogLine::StreamTimeout, debug, %from, "stream dropped: timed out")
-        }
-        StreamError::Broken(error) => {
-            log!(node.core, LogLine::StreamBroken, debug, %from, %error, "stream dropped: I/O error")
-        }
-        StreamError::Unserved => {
-            log!(node.core, LogLine::StreamUnserved, debug, %from, "stream dropped: node is busy or stopping")
-        }
-        // This is not a warning, because the peer has probably just timed out or stopped.
-        StreamError::Wire(WireError::Truncated) if stream.ended => log!(
-            node.core, LogLine::StreamEnded, debug, %from,
-            "stream dropped: closed prematurely by the peer, which may have timed out"
-        ),
-        StreamError::Wire(error) => {
-            let who = Subject::Host(from.ip());
-            node.core.refused.note(&who, || explained(&node.shared.credentials, error, stream.claims()));
-            log!(
-                node.core, LogLine::Stream(error).of(who.clone()), warn[RefusedPeer], %from,
-                member = node.core.logs.member(&who),
-                hint = %compared(&node.shared.credentials, error, stream.claims()),
-                "stream dropped: {error}"
-            );
-        }
-    }
 }
 
 async fn serve_kind(
@@ -98,7 +55,6 @@ async fn serve_kind(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
-    let wire = node.core.config.wire;
     match stream.kind(permit).await? {
         StreamKind::PushPull => serve_push_pull(node, permit, stream, from).await,
         // Boxing keeps the future small for the other kinds of stream.
@@ -106,37 +62,27 @@ async fn serve_kind(
         StreamKind::Upload => uploads::serve(&node.local_messaging, permit, stream, from).await,
         StreamKind::Order => key_commands::serve(node, stream, from).await,
         StreamKind::Ping => {
-            let bytes = stream.frame(MAX_PING).await?;
-            if Greeting::starts(&bytes) && wire.has_version_4(node.core.view.borrow().local().versions) {
-                return packet_streams::serve(node, permit, stream, &bytes, from).await;
+            // A packet stream begins like a ping stream, but its first frame is a greeting.
+            let frame = stream.frame(MAX_PING).await?;
+            if Greeting::starts(&frame) && supports_packet_streams(node) {
+                packet_streams::serve(node, permit, stream, &frame, from).await
+            } else {
+                answer_ping(node, stream, &frame, from).await
             }
-            let Message::Ping(ping) = wire.decode(&bytes)? else { return Err(WireError::Kind.into()) };
-            stream.await_member_faults(from, &ping.from).await?;
-            if !node.core.view.borrow().local().id.answers_to(&ping.target) {
-                return Ok(());
-            }
-            node.local.note_probe(&ping.target);
-            let ack = Message::Ack(Ack { seq: ping.seq, payload: Bytes::new(), digest: None });
-            let bytes = wire.encoded(&ack, MAX_PING).map_err(|_| WireError::TooLong)?;
-            stream.write(&[&bytes]).await?;
-            // A peer pings over a stream if its UDP pings were not answered, or if a connection has closed. The
-            // ping of a join check says nothing about UDP.
-            if !node.joining.attempts.awaits_report() {
-                node.shared.push_update(ToDetector::StreamOnly(Box::new(ping.from)));
-            }
-            Ok(())
         }
-        StreamKind::User => {
-            let bytes = stream.frame(node.core.config.max_message_size + MAX_PING).await?;
-            let payload = UserMessage::read(&bytes[1..])?.bytes;
-            let from = Sender::Address(from);
-            let arrived = IncomingMessage::new(&from, "", Payload::Own(bytes.slice_ref(payload)));
-            node.local_messaging.deliver(arrived);
-            Ok(())
-        }
+        StreamKind::User => receive_user_message(node, stream, from).await,
     }
 }
 
+fn supports_packet_streams(node: &TransportNode) -> bool {
+    node.core.config.wire.has_version_4(node.core.view.borrow().local().versions)
+}
+
+fn supports_join_checks(node: &TransportNode) -> bool {
+    node.core.config.wire.has_version_5(node.core.view.borrow().local().versions)
+}
+
+/// Serves a push/pull. If it was a join, also updates the joining node's key or label, and answers its join check.
 async fn serve_push_pull(
     node: &Rc<TransportNode>,
     permit: &StreamPermit,
@@ -146,14 +92,113 @@ async fn serve_push_pull(
     let Some(Joiner { id, addr, credentials }) = push_pull::serve(node, stream, from).await? else {
         return Ok(());
     };
+
     if let Some(credentials) = credentials {
-        key_commands::hand_over(node, &permit.0, id.clone(), addr, credentials);
+        let limits = &permit.0;
+        key_commands::hand_over(node, limits, id.clone(), addr, credentials);
     }
 
-    let has_checks = node.core.config.wire.has_version_5(node.core.view.borrow().local().versions);
-    if has_checks {
+    if supports_join_checks(node) {
         // The join has succeeded, and the joiner may close the stream at any time.
         let _ = join_check::serve(node, permit, stream, id, addr).await;
     }
     Ok(())
+}
+
+/// Answers the ping in `frame`, unless it is addressed to another node.
+async fn answer_ping(
+    node: &TransportNode,
+    stream: &mut FramedStream<'_>,
+    frame: &[u8],
+    from: SocketAddr,
+) -> Result<(), StreamError> {
+    let wire = node.core.config.wire;
+    let Message::Ping(ping) = wire.decode(frame)? else { return Err(WireError::Kind.into()) };
+    stream.await_member_faults(from, &ping.from).await?;
+    if !node.core.view.borrow().local().id.answers_to(&ping.target) {
+        return Ok(());
+    }
+    node.local.note_probe(&ping.target);
+
+    let ack = Message::Ack(Ack { seq: ping.seq, payload: Bytes::new(), digest: None });
+    let bytes = wire.encoded(&ack, MAX_PING).map_err(|_| WireError::TooLong)?;
+    stream.write(&[&bytes]).await?;
+
+    // A peer pings over a stream if its UDP pings were not answered, or if a connection has closed. The ping of a
+    // join check says nothing about UDP.
+    let may_be_join_check = node.joining.attempts.awaits_report();
+    if !may_be_join_check {
+        node.shared.push_update(ToDetector::StreamOnly(Box::new(ping.from)));
+    }
+    Ok(())
+}
+
+/// Delivers a user message in the format of HashiCorp's memberlist, which has neither a type nor a sender's name.
+async fn receive_user_message(
+    node: &TransportNode,
+    stream: &mut FramedStream<'_>,
+    from: SocketAddr,
+) -> Result<(), StreamError> {
+    let max_size = node.core.config.max_message_size + MAX_PING;
+    let frame = stream.frame(max_size).await?;
+    // The first byte is the kind of the message.
+    let user_message = UserMessage::read(&frame[1..])?;
+    let payload = Payload::Own(frame.slice_ref(user_message.bytes));
+
+    let sender = Sender::Address(from);
+    let untyped_kind = "";
+    node.local_messaging.deliver(IncomingMessage::new(&sender, untyped_kind, payload));
+    Ok(())
+}
+
+/// Tells the peer why its stream has failed, if the peer's protocol has a message for that failure.
+async fn send_rejection(stream: &mut FramedStream<'_>, failure: &StreamError) {
+    match *failure {
+        // HashiCorp's memberlist does not answer a stream with the wrong label either.
+        StreamError::Wire(WireError::Label) if stream.is_hashicorp() => {}
+        StreamError::Wire(error) if stream.is_hashicorp() => {
+            let rejection = hashicorp::error(&error.to_string());
+            let _ = stream.write(&[&rejection]).await;
+        }
+        StreamError::Wire(WireError::WireVersion | WireError::Tls) => stream.refuse(&OTHER_WIRE).await,
+        StreamError::Wire(error) => {
+            if let Some(rejection) = StreamRejection::of(error) {
+                stream.refuse(&rejection.answer()).await;
+            }
+        }
+        // The TLS alert carries the reason, and needs time to arrive.
+        StreamError::Tls(ref fault) if fault.linger => stream.refuse(&[]).await,
+        _ => {}
+    }
+}
+
+fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamError, from: SocketAddr) {
+    match failure {
+        StreamError::OtherWire | StreamError::Refused(_) | StreamError::Tls(_) | StreamError::Revoked(_) => {}
+        StreamError::Timeout => {
+            log!(node.core, LogLine::StreamTimeout, debug, %from, "stream dropped: timed out");
+        }
+        StreamError::Broken(error) => {
+            log!(node.core, LogLine::StreamBroken, debug, %from, %error, "stream dropped: I/O error");
+        }
+        StreamError::Unserved => {
+            log!(node.core, LogLine::StreamUnserved, debug, %from, "stream dropped: node is busy or stopping");
+        }
+        // This is not a warning, because the peer has probably just timed out or stopped.
+        StreamError::Wire(WireError::Truncated) if stream.ended => log!(
+            node.core, LogLine::StreamEnded, debug, %from,
+            "stream dropped: closed prematurely by the peer, which may have timed out"
+        ),
+        StreamError::Wire(error) => {
+            let sender = Subject::Host(from.ip());
+            let credentials = &node.shared.credentials;
+            node.core.refused.note(&sender, || explained(credentials, error, stream.claims()));
+            log!(
+                node.core, LogLine::Stream(error).of(sender.clone()), warn[RefusedPeer], %from,
+                member = node.core.logs.member(&sender),
+                hint = %compared(credentials, error, stream.claims()),
+                "stream dropped: {error}"
+            );
+        }
+    }
 }

@@ -58,15 +58,61 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// without verification. The handlers of those packets see only the sender's address instead of its name.
 const MAX_UNVERIFIED: usize = 64;
 
-/// Two representations of a message's sender. The first is passed to handlers of untyped messages, and the
-/// second to handlers of typed messages.
-type SenderPair = (Sender, Sender);
+/// The sender of a packet, as it is shown to the handlers of untyped and of typed messages.
+struct Senders {
+    untyped: Sender,
+    typed: Sender,
+}
+
+impl Senders {
+    /// For a packet that verifiably came from `member`.
+    fn verified(member: &Member) -> Self {
+        Self { untyped: Sender::Member(member.id.clone()), typed: Sender::Member(member.id.clone()) }
+    }
+
+    /// For a packet that names a member as its sender, but may be forged.
+    fn unverified(addr: SocketAddr) -> Self {
+        Self { untyped: Sender::Address(addr), typed: Sender::Address(addr) }
+    }
+
+    /// For a packet that names `id`, which is not a member, as its sender.
+    fn non_member(addr: SocketAddr, id: &NodeId) -> Self {
+        Self { untyped: Sender::Address(addr), typed: Sender::Stranger(id.clone()) }
+    }
+}
 
 /// A received packet of user messages that is waiting to be delivered to handlers.
 struct WaitingPacket {
-    message: Direct,
-    senders: SenderPair,
-    count: usize,
+    content: Direct,
+    senders: Senders,
+    message_count: usize,
+}
+
+/// The retries for a packet whose handlers have no capacity.
+#[derive(Default)]
+struct Retry {
+    /// The time of the next attempt. `None` if the packet has not had to wait.
+    due: Option<Instant>,
+    /// The number of retries that remain after that attempt.
+    remaining: u8,
+}
+
+impl Retry {
+    /// Records a failed attempt. Returns whether the packet should wait longer, or false if all retries are used up.
+    fn on_failure(&mut self, now: Instant) -> bool {
+        match self.due {
+            None => self.remaining = RETRIES,
+            Some(due) if now < due => return true,
+            Some(_) => {}
+        }
+        if self.remaining == 0 {
+            return false;
+        }
+
+        self.remaining -= 1;
+        self.due = Some(now + RETRY_INTERVAL);
+        true
+    }
 }
 
 /// The queue of received user datagrams that are waiting to be delivered to handlers. It survives a restart
@@ -74,58 +120,50 @@ struct WaitingPacket {
 #[derive(Default)]
 pub(crate) struct Backlog {
     packets: VecDeque<WaitingPacket>,
+    /// The total size of the packets.
     bytes: usize,
-    /// The time of the next attempt to deliver the packet at the front of the backlog. The field `retries`
-    /// holds the number of retries that remain after that attempt.
-    pub(super) until: Option<Instant>,
-    retries: u8,
+    /// The retries for the packet at the front.
+    retry: Retry,
+    /// Wakes Transport when a handler has capacity again, or when a sender has been verified.
     pub(super) waker: Option<Waker>,
     /// The time at which each member was last asked to pause sending user datagrams.
-    asked: SortedMap<NodeId, Instant>,
+    last_pause_requests: SortedMap<NodeId, Instant>,
     /// The members to which a pause request is about to be sent.
-    asking: Vec<Arc<Member>>,
+    members_to_pause: Vec<Arc<Member>>,
     /// A lock that ensures that only one sender is verified at a time. This keeps packets in order, and lets
     /// a single ping verify all packets from one member.
     ///
     /// Each packet that is waiting for verification holds a clone of this `Rc`, so the reference count tracks
     /// the number of waiting packets.
-    proofs: Rc<Mutex<()>>,
+    verification_lock: Rc<Mutex<()>>,
 }
 
 impl Backlog {
+    /// Returns the time of the next attempt to deliver the packet at the front of the backlog.
+    pub(super) fn next_retry(&self) -> Option<Instant> {
+        self.retry.due
+    }
+
     /// Returns true if the packet at the front of the backlog can be delivered. Also returns true if a
     /// delivery retry is due.
     pub(super) fn is_ready(&self, local_messaging: &MessagingLocal) -> bool {
-        let Some(WaitingPacket { message, count, .. }) = self.packets.front() else { return false };
-        self.has_room(local_messaging, message, *count)
-            || self.until.is_some_and(|until| until <= Instant::now())
+        let Some(packet) = self.packets.front() else { return false };
+        self.handlers_have_room(local_messaging, packet)
+            || self.retry.due.is_some_and(|due| due <= Instant::now())
     }
 
-    fn has_room(&self, local_messaging: &MessagingLocal, message: &Direct, count: usize) -> bool {
+    fn handlers_have_room(&self, local_messaging: &MessagingLocal, packet: &WaitingPacket) -> bool {
+        let handlers = &local_messaging.handlers.table;
         let waker = self.waker.as_ref().unwrap_or(Waker::noop());
-        message.parts.kinds().all(|kind| local_messaging.handlers.table.takes(kind, count, waker))
-    }
-
-    /// If the backlog is too large, schedules a request that asks the member `from` to pause sending.
-    fn ask(&mut self, core: &Core, from: &NodeId) {
-        if self.bytes < PAUSE_THRESHOLD {
-            self.asked.clear();
-            return;
-        }
-        let now = Instant::now();
-        if self.asked.get(from).is_none_or(|asked| now >= *asked + PAUSE_REQUEST_INTERVAL)
-            && let Some(member) = core.present(from)
-        {
-            self.asked.insert(from.clone(), now);
-            self.asking.push(member);
-        }
+        packet.content.parts.kinds().all(|kind| handlers.takes(kind, packet.message_count, waker))
     }
 
     /// Adds a packet. If the backlog is full, the packet is dropped and counted.
-    fn put(&mut self, core: &Core, message: Direct, senders: SenderPair) {
-        let (count, size) = (message.parts.count(), message.parts.as_bytes().len() + PACKET_OVERHEAD);
+    fn push(&mut self, core: &Core, content: Direct, senders: Senders) {
+        let message_count = content.parts.count();
+        let size = memory_size(&content);
         if self.bytes + size > MAX_BYTES {
-            core.counters.drop_many(DropReason::HandlerBusy, count);
+            core.counters.drop_many(DropReason::HandlerBusy, message_count);
             log!(
                 core,
                 LogLine::HandlerBusy,
@@ -134,116 +172,140 @@ impl Backlog {
             );
             return;
         }
+
         self.bytes += size;
-        self.ask(core, &message.from);
-        self.packets.push_back(WaitingPacket { message, senders, count });
+        self.schedule_pause_request(core, &content.from);
+        self.packets.push_back(WaitingPacket { content, senders, message_count });
     }
 
-    /// Takes the next packet that is ready for delivery.
-    fn next(&mut self, local_messaging: &MessagingLocal) -> Option<WaitingPacket> {
-        let WaitingPacket { message, count, .. } = self.packets.front()?;
-        if !self.has_room(local_messaging, message, *count) {
-            let now = Instant::now();
-            if self.until.is_none() {
-                self.retries = RETRIES;
-            }
-            if self.until.is_none_or(|until| until <= now) && self.retries > 0 {
-                self.retries -= 1;
-                self.until = Some(now + RETRY_INTERVAL);
-            }
-            if self.until.is_some_and(|until| now < until) {
+    /// If the backlog is too large, schedules a request that asks the member `from` to pause sending.
+    fn schedule_pause_request(&mut self, core: &Core, from: &NodeId) {
+        if self.bytes < PAUSE_THRESHOLD {
+            self.last_pause_requests.clear();
+            return;
+        }
+
+        let now = Instant::now();
+        let last_request = self.last_pause_requests.get(from);
+        let may_request = last_request.is_none_or(|last| now >= *last + PAUSE_REQUEST_INTERVAL);
+        if may_request && let Some(member) = core.present(from) {
+            self.last_pause_requests.insert(from.clone(), now);
+            self.members_to_pause.push(member);
+        }
+    }
+
+    /// Takes the packet at the front if its handlers have capacity, or if it has used up its retries.
+    fn pop_ready(&mut self, local_messaging: &MessagingLocal) -> Option<WaitingPacket> {
+        let packet = self.packets.front()?;
+        if !self.handlers_have_room(local_messaging, packet) {
+            let should_wait = self.retry.on_failure(Instant::now());
+            if should_wait {
                 return None;
             }
-            message.parts.kinds().for_each(|kind| local_messaging.handlers.table.stop_waiting(kind, *count));
+            for kind in packet.content.parts.kinds() {
+                local_messaging.handlers.table.stop_waiting(kind, packet.message_count);
+            }
         }
-        self.until = None;
-        let next = self.packets.pop_front()?;
-        self.bytes -= next.message.parts.as_bytes().len() + PACKET_OVERHEAD;
-        Some(next)
+
+        self.retry.due = None;
+        let packet = self.packets.pop_front()?;
+        self.bytes -= memory_size(&packet.content);
+        Some(packet)
     }
 }
 
+fn memory_size(content: &Direct) -> usize {
+    content.parts.as_bytes().len() + PACKET_OVERHEAD
+}
+
 impl Transport {
-    /// Queues a user message for its handlers. `by` is the instance number of the node that encrypted the
-    /// packet, if known.
+    /// Queues a packet of user messages for its handlers. `sender_run` is the instance number of the node that
+    /// encrypted the packet, if known.
     ///
     /// If the sender is not a verified member, handlers of untyped messages see only the sender's address.
     /// Handlers of typed messages see the sender name given in the packet, unless that name belongs to a
     /// member.
-    pub(super) fn queue_user_message(&self, message: Direct, addr: SocketAddr, by: u64) {
+    pub(super) fn queue_user_message(&self, content: Direct, addr: SocketAddr, sender_run: u64) {
         let node = &self.node;
-        if message.to.as_ref().is_some_and(|to| node.core.view.borrow().local().id != *to) {
+        let is_for_other_node =
+            content.to.as_ref().is_some_and(|to| node.core.view.borrow().local().id != *to);
+        if is_for_other_node {
             node.core.counters.drop(DropReason::NotForUs);
             return;
         }
+
         let TransportState { backlog, non_member_limit, .. } = &mut *self.state.borrow_mut();
-        let sealed = by != NodeId::ANY_RUN && by == message.from.run();
-        let senders = match node.core.present(&message.from) {
-            None => (Sender::Address(addr), Sender::Stranger(message.from.clone())),
-            Some(member) if sealed || node.local_messaging.senders.is_known_address(&member, addr.ip()) => {
-                named(&member)
-            }
+        let is_encrypted_by_sender = sender_run != NodeId::ANY_RUN && sender_run == content.from.run();
+        let source_addresses = &node.local_messaging.senders;
+        let senders = match node.core.present(&content.from) {
+            None => Senders::non_member(addr, &content.from),
             Some(member)
-                if Rc::strong_count(&backlog.proofs) <= MAX_UNVERIFIED && non_member_limit.take(now()) =>
+                if is_encrypted_by_sender || source_addresses.is_known_address(&member, addr.ip()) =>
             {
-                return self.verify_sender(backlog.proofs.clone(), member, message, addr);
+                Senders::verified(&member)
             }
-            Some(_) => unverified_senders(addr),
+            Some(member) => {
+                let has_room_to_wait = Rc::strong_count(&backlog.verification_lock) <= MAX_UNVERIFIED;
+                let may_verify = has_room_to_wait && non_member_limit.take(now());
+                if may_verify {
+                    self.verify_and_queue(backlog.verification_lock.clone(), member, content, addr);
+                    return;
+                }
+                Senders::unverified(addr)
+            }
         };
-        backlog.put(&node.core, message, senders);
+        backlog.push(&node.core, content, senders);
     }
 
     /// Pings `member` to verify that the packet's source address `addr` belongs to that member, and then
     /// queues the packet.
-    fn verify_sender(&self, proofs: Rc<Mutex<()>>, member: Arc<Member>, message: Direct, addr: SocketAddr) {
-        let (node, state) = (self.node.clone(), self.state.clone());
+    fn verify_and_queue(&self, lock: Rc<Mutex<()>>, member: Arc<Member>, content: Direct, addr: SocketAddr) {
+        let node = self.node.clone();
+        let state = self.state.clone();
         self.node.local.spawn("sender", async move {
-            let turn = proofs.lock().await;
-            let proven = node.local_messaging.senders.proves(&node.shared, &member, addr.ip()).await;
+            let guard = lock.lock().await;
+            let is_verified = node.local_messaging.senders.proves(&node.shared, &member, addr.ip()).await;
+            let senders = if is_verified { Senders::verified(&member) } else { Senders::unverified(addr) };
+
             let backlog = &mut state.borrow_mut().backlog;
-            backlog.put(&node.core, message, if proven { named(&member) } else { unverified_senders(addr) });
-            backlog.waker.iter().for_each(Waker::wake_by_ref);
-            drop(turn);
+            backlog.push(&node.core, content, senders);
+            if let Some(waker) = &backlog.waker {
+                waker.wake_by_ref();
+            }
+            drop(guard);
         });
     }
 
-    /// Delivers one batch of queued messages to their handlers.
-    pub(super) fn deliver_some(&self) {
-        let (asking, bytes) = {
-            let backlog = &mut self.state.borrow_mut().backlog;
-            (std::mem::take(&mut backlog.asking), backlog.bytes)
-        };
-        let millis = PAUSE_MILLIS.saturating_mul(u8::try_from(bytes / PAUSE_THRESHOLD).unwrap_or(u8::MAX));
-        for member in asking {
+    /// Sends the scheduled pause requests. The pause grows with the size of the backlog.
+    pub(super) fn request_pauses(&self) {
+        let mut state = self.state.borrow_mut();
+        let members = std::mem::take(&mut state.backlog.members_to_pause);
+        let threshold_multiple = u8::try_from(state.backlog.bytes / PAUSE_THRESHOLD).unwrap_or(u8::MAX);
+        drop(state);
+
+        let millis = PAUSE_MILLIS.saturating_mul(threshold_multiple);
+        for member in members {
             self.request_pause(&member.id, member.addr, millis);
         }
-        let mut given = 0;
-        while given < MESSAGES_PER_TURN {
-            let next = self.state.borrow_mut().backlog.next(&self.node.local_messaging);
+    }
+
+    /// Delivers one batch of queued messages to their handlers.
+    pub(super) fn deliver_backlog(&self) {
+        let mut delivered = 0;
+        while delivered < MESSAGES_PER_TURN {
+            let next = self.state.borrow_mut().backlog.pop_ready(&self.node.local_messaging);
             let Some(packet) = next else { return };
-            self.deliver(&packet);
-            given += packet.count;
+            self.deliver_packet(&packet);
+            delivered += packet.message_count;
         }
     }
 
     /// Delivers each message in a packet to its handler.
-    fn deliver(&self, WaitingPacket { message, senders: (untyped, typed), .. }: &WaitingPacket) {
-        let node = &self.node;
-        for (kind, bytes) in message.parts.parts() {
-            let from = if kind.is_empty() { untyped } else { typed };
-            node.local_messaging.deliver_unlinked(
-                from,
-                kind,
-                UnlinkedMessage { bytes, reliable: false, reply: None },
-            );
+    fn deliver_packet(&self, packet: &WaitingPacket) {
+        for (kind, bytes) in packet.content.parts.parts() {
+            let sender = if kind.is_empty() { &packet.senders.untyped } else { &packet.senders.typed };
+            let message = UnlinkedMessage { bytes, reliable: false, reply: None };
+            self.node.local_messaging.deliver_unlinked(sender, kind, message);
         }
     }
-}
-
-fn named(member: &Member) -> SenderPair {
-    (Sender::Member(member.id.clone()), Sender::Member(member.id.clone()))
-}
-
-fn unverified_senders(addr: SocketAddr) -> SenderPair {
-    (Sender::Address(addr), Sender::Address(addr))
 }

@@ -42,7 +42,7 @@ impl ErrorBackoff {
     }
 
     /// Resets the backoff after a success.
-    pub(super) fn end(&mut self) {
+    pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 }

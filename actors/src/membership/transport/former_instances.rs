@@ -30,31 +30,44 @@ pub(crate) enum Addressee {
     Nobody,
 }
 
-/// This node's previous instances, that is, its earlier starts. Each is stored with the time at which this
-/// node learned of it.
+/// This node's previous instances, that is, its earlier starts.
 pub(crate) struct FormerInstances {
+    /// The time at which this node started.
     start: Instant,
-    runs: Vec<(u64, Instant)>,
+    /// Oldest first.
+    instances: Vec<FormerInstance>,
+}
+
+struct FormerInstance {
+    /// The instance number.
+    run: u64,
+    /// The time at which this node learned of the instance.
+    learned_at: Instant,
 }
 
 impl FormerInstances {
     pub(crate) fn new(start: Instant) -> Self {
-        Self { start, runs: Vec::new() }
+        Self { start, instances: Vec::new() }
     }
 
+    /// Records that `run` is the number of a previous instance.
     pub(crate) fn note(&mut self, run: u64, now: Instant) {
-        if self.runs.iter().all(|(known, _)| *known != run) {
-            if self.runs.len() == MAX_INSTANCES {
-                self.runs.remove(0);
-            }
-            self.runs.push((run, now));
+        if self.instances.iter().any(|instance| instance.run == run) {
+            return;
         }
+
+        if self.instances.len() == MAX_INSTANCES {
+            self.instances.remove(0);
+        }
+        self.instances.push(FormerInstance { run, learned_at: now });
     }
 
     /// Returns the intended recipient of a packet that cannot be decrypted.
     pub(crate) fn addressee(&mut self, codec: &PacketCodec, packet: &mut [u8], now: Instant) -> Addressee {
-        self.runs.retain(|(_, since)| now.saturating_duration_since(*since) < PROPAGATION_PERIOD);
-        if self.runs.iter().any(|(run, _)| codec.is_for(*run, packet)) {
+        self.instances
+            .retain(|instance| now.saturating_duration_since(instance.learned_at) < PROPAGATION_PERIOD);
+
+        if self.instances.iter().any(|instance| codec.is_for(instance.run, packet)) {
             Addressee::Former
         } else if now.saturating_duration_since(self.start) < STARTUP_PERIOD {
             Addressee::PossiblyFormer

@@ -1,5 +1,8 @@
-//! The join check, in which a searching node asks a peer whether that peer was ever ready, and whether it can dial
-//! the node. The check continues the stream of the join, so its only new connection is that dial.
+//! The join check, which helps a starting node to decide whether it has found its cluster. Until then, the node is
+//! *searching*.
+//!
+//! After each join, a searching node asks the peer whether that peer was ever ready, and whether it can dial the
+//! node. The check continues the stream of the join, so its only new connection is that dial.
 //!
 //! ```text
 //! joiner -> peer:  an empty frame
@@ -39,7 +42,8 @@ const MAX_DIAL_SHARE: f64 = 0.9;
 /// The round trips of a dial: the TCP, TLS and stream handshakes, and the ping.
 const DIAL_ROUND_TRIPS: u32 = 4;
 
-/// Lets one peer open a connection at a time, because one success usually spares all others.
+/// Lets only one peer dial this node at a time, because one successful dial usually makes the others unnecessary.
+/// Peers that were ever ready take turns separately from other peers.
 #[derive(Default)]
 pub(crate) struct CheckTurns {
     ready_peers: Mutex<()>,
@@ -51,7 +55,8 @@ pub(super) struct JoinCheck<'a> {
     node: &'a TransportNode,
     stream: FramedStream<'a>,
     peer: NodeId,
-    due: DueReport<'a>,
+    /// Receives the result of the check.
+    due_report: DueReport<'a>,
     _permit: StreamPermit,
 }
 
@@ -65,11 +70,16 @@ impl<'a> JoinCheck<'a> {
         addr: SocketAddr,
     ) -> Option<Self> {
         let view = node.core.view();
-        // HashiCorp's memberlist does not send its name.
-        let can_be_asked =
-            node.core.config.wire.has_instances() && node.shared.both_have_version_5(view.get(peer.name())?);
-        let due = DueReport::new(&node.joining, addr)?;
-        let check = Self { node, stream, peer: peer.clone(), due, _permit: permit };
+        let can_be_asked = if node.core.config.wire.has_instances() {
+            let member = view.get(peer.name())?;
+            node.shared.both_have_version_5(member)
+        } else {
+            // HashiCorp's memberlist does not send its name, so the peer cannot be looked up.
+            false
+        };
+
+        let due_report = DueReport::new(&node.joining, addr)?;
+        let check = Self { node, stream, peer: peer.clone(), due_report, _permit: permit };
         if can_be_asked {
             return Some(check);
         }
@@ -81,24 +91,28 @@ impl<'a> JoinCheck<'a> {
 
     /// Asks the peer, and records its report. If that fails, the next search repeats the check.
     pub(super) async fn run(mut self) {
-        let began = Instant::now();
+        let start = Instant::now();
         match self.ask(&[]).await {
-            Ok(code) => self.ask_for_dial(decode_status(code), began.elapsed()).await,
+            Ok(code) => self.ask_for_dial(decode_status(code), start.elapsed()).await,
             Err(StreamError::Timeout) => {}
+            // The peer may have version 0.1.4, which closes the stream after the push/pull.
             Err(_) => self.ask_over_link().await,
         }
     }
 
+    /// Asks the peer to dial this node, unless the result could not change this node's decision.
     async fn ask_for_dial(mut self, status: PeerStatus, round_trip: Duration) {
         let node = self.node;
         let _turn = take_turn(node, status, round_trip).await;
         if !node.joining.attempts.needs_dial(status) {
-            return self.finish(PeerReport { status, dial: Dial::Succeeded });
+            self.finish(PeerReport { status, dial: Dial::Succeeded });
+            return;
         }
 
         let tcp_timeout = node.core.config.tcp_timeout;
         let limit = tcp_timeout.mul_f64(DIAL_SHARE) + round_trip * DIAL_ROUND_TRIPS;
-        let millis = limit.min(tcp_timeout.mul_f64(MAX_DIAL_SHARE)).as_millis() as u32;
+        let max_limit = tcp_timeout.mul_f64(MAX_DIAL_SHARE);
+        let millis = limit.min(max_limit).as_millis() as u32;
         if let Ok(code) = self.ask(&millis.to_be_bytes()).await {
             self.finish(PeerReport { status, dial: decode_dial(code) });
         }
@@ -112,23 +126,24 @@ impl<'a> JoinCheck<'a> {
             return;
         }
 
-        if let Ok(was_ready) =
-            node.messaging.ask(&self.peer, &IsEstablished, node.core.config.tcp_timeout).await
-        {
+        let response = node.messaging.ask(&self.peer, &IsEstablished, node.core.config.tcp_timeout).await;
+        if let Ok(was_ready) = response {
             let status = if was_ready { PeerStatus::WasReady } else { PeerStatus::Searching };
             self.finish(PeerReport { status, dial: Dial::Unknown });
         }
     }
 
+    /// Sends one frame, and returns the first byte of the response.
     async fn ask(&mut self, question: &[u8]) -> Result<u8, StreamError> {
         self.stream.write(&[question]).await?;
         let response = self.stream.answer(MAX_FRAME).await?;
-        Ok(*response.first().ok_or(WireError::Truncated)?)
+        let code = response.first().ok_or(WireError::Truncated)?;
+        Ok(*code)
     }
 
     fn finish(self, report: PeerReport) {
         let port = self.node.local.endpoint.local_addr().port();
-        self.due.receive(self.peer, report, || self.node.joining.unreachable_address(port));
+        self.due_report.receive(self.peer, report, || self.node.joining.unreachable_address(port));
     }
 }
 
@@ -140,7 +155,8 @@ async fn take_turn(
 ) -> Option<MutexGuard<'_, ()>> {
     let turns = &node.check_turns;
     let turn = if status == PeerStatus::WasReady { &turns.ready_peers } else { &turns.other_peers };
-    timeout(node.core.config.probe_timeout + round_trip * DIAL_ROUND_TRIPS, turn.lock()).await.ok()
+    let max_wait = node.core.config.probe_timeout + round_trip * DIAL_ROUND_TRIPS;
+    timeout(max_wait, turn.lock()).await.ok()
 }
 
 /// Responds to the check of a node that has just joined with the advertised address `addr`. An error usually means
@@ -153,20 +169,24 @@ pub(super) async fn serve(
     addr: SocketAddr,
 ) -> Result<(), StreamError> {
     stream.frame(MAX_FRAME).await?;
-    stream.write(&[&[node.joining.attempts.own_status() as u8]]).await?;
+    let status_code = node.joining.attempts.own_status() as u8;
+    stream.write(&[&[status_code]]).await?;
 
     let question = stream.frame(MAX_FRAME).await?;
-    let millis = u32::from_be_bytes(*question.first_chunk().ok_or(WireError::Truncated)?);
-    let deadline = Instant::now() + Duration::from_millis(millis.into()).min(node.core.config.tcp_timeout);
+    let millis_bytes = question.first_chunk().ok_or(WireError::Truncated)?;
+    let requested_limit = Duration::from_millis(u32::from_be_bytes(*millis_bytes).into());
+    let deadline = Instant::now() + requested_limit.min(node.core.config.tcp_timeout);
 
     let seq = node.local.rng.borrow_mut().random();
-    let dial = match permit.0.permit(StreamUse::Own, None) {
-        Some(permit) => match streams::ping(&node.local, &permit, seq, joiner, addr, deadline).await {
-            DialOutcome::Answered => Dial::Succeeded,
-            _ => Dial::Failed,
-        },
+    let limits = &permit.0;
+    let dial = match limits.permit(StreamUse::Own, None) {
+        Some(dial_permit) => {
+            let outcome = streams::ping(&node.local, &dial_permit, seq, joiner, addr, deadline).await;
+            if outcome == DialOutcome::Answered { Dial::Succeeded } else { Dial::Failed }
+        }
         None => Dial::Unknown,
     };
+
     if dial == Dial::Failed {
         node.joining.attempts.note_undialable_caller(addr);
     }

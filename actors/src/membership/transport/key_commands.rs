@@ -1,5 +1,8 @@
 //! Sends and executes key rotation commands, which tell another node to change its keys, labels or encryption
 //! mode.
+//!
+//! Each command uses an encrypted stream of its own, on which the receiver responds with its status. A node sends
+//! commands during a cluster-wide rotation, and to update a node that has joined with an outdated key or label.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -12,11 +15,12 @@ use memberlist_protocol::wire::key_rotation::{
 };
 use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_protocol::wire::{WireError, native};
+use zeroize::Zeroize;
 
 use crate::context::actor_messages::{Answer, MemberCommand};
 use crate::context::streams::limits::{StreamLimits, StreamPermit, StreamUse};
-use crate::context::streams::{FramedStream, StreamCredentials, StreamError, count, dial};
-use crate::membership::transport::{TransportNode, answer, push_pull};
+use crate::context::streams::{FramedStream, StreamCredentials, StreamError, count};
+use crate::membership::transport::{TransportNode, other_keys, push_pull, reply_with};
 use crate::metrics::{DropReason, up};
 use crate::runtime::{LogLine, log, logs};
 
@@ -30,48 +34,63 @@ pub(crate) async fn run(
 ) {
     match request {
         MemberCommand::Rotation(command, reply) => {
-            answer(reply, send(&node, &permit, member.id.clone(), member.addr, command, None)).await;
+            let status = send(&node, &permit, member.id.clone(), member.addr, command, None);
+            reply_with(reply, status).await;
         }
         MemberCommand::Dead(reply) => {
-            let dead = push_pull::unknown_dead(&node, &permit, member.addr);
-            answer(reply, async { dead.await.map_err(|failure| failure.to_string()) }).await;
+            let dead_members = async {
+                let result = push_pull::fetch_unknown_dead(&node, &permit, member.addr).await;
+                result.map_err(|failure| failure.to_string())
+            };
+            reply_with(reply, dead_members).await;
         }
     }
 }
 
-/// Sends a key rotation command to the node at `addr`, and returns that node's rotation status.
-pub(crate) async fn send(
-    node: &Rc<TransportNode>,
+/// Sends a key rotation command to the node `to` at `addr`, and returns that node's rotation status. Without
+/// `credentials`, the stream uses this node's current key and label.
+async fn send(
+    node: &TransportNode,
     _permit: &StreamPermit,
     to: NodeId,
     addr: SocketAddr,
     command: RotationCommand,
     credentials: Option<StreamCredentials>,
 ) -> Answer<RotationStatus> {
-    let sent = async {
-        let (key, label) = match &credentials {
-            Some(credentials) => (credentials.key, credentials.label.as_ref()),
-            None => (node.local.codec().seals().primary().ok_or(WireError::Unsealed)?, None),
-        };
-        let from = node.core.view.borrow().local().id.clone();
-        let mut stream =
-            FramedStream::new(&node.local, dial(&node.local, addr, node.core.config.tcp_timeout).await?);
-        stream.open_sealed(StreamKind::Order, key, label).await?;
-        let bytes = native::encode_order(&AddressedCommand { from, to: to.clone(), order: command });
-        stream.write(&[&bytes]).await?;
-        let status = native::decode_standing(&stream.answer(MAX_STANDING).await?)?;
-        Ok::<_, StreamError>(status)
-    };
-    match sent.await {
+    match exchange(node, &to, addr, command, credentials.as_ref()).await {
         Ok(status) if status.id == to => Ok(status),
         Ok(status) => Err(format!("a different node answered: {}", logs::node(&status.id))),
         Err(failure) => {
             if matches!(failure, StreamError::Tls(_)) {
-                count(&node.local.core, &failure);
+                count(&node.core, &failure);
             }
             Err(failure.to_string())
         }
     }
+}
+
+/// Opens a stream, writes `command`, and reads the response.
+async fn exchange(
+    node: &TransportNode,
+    to: &NodeId,
+    addr: SocketAddr,
+    command: RotationCommand,
+    credentials: Option<&StreamCredentials>,
+) -> Result<RotationStatus, StreamError> {
+    let key = match credentials {
+        Some(credentials) => credentials.key,
+        None => other_keys::primary_key(node).ok_or(WireError::Unsealed)?,
+    };
+    let label = credentials.and_then(|credentials| credentials.label.as_ref());
+    let from = node.core.view.borrow().local().id.clone();
+
+    let mut stream = node.connect(addr).await?;
+    stream.open_sealed(StreamKind::Order, key, label).await?;
+    let request = native::encode_order(&AddressedCommand { from, to: to.clone(), order: command });
+    stream.write(&[&request]).await?;
+
+    let response = stream.answer(MAX_STANDING).await?;
+    Ok(native::decode_standing(&response)?)
 }
 
 /// Receives a key rotation command from a peer and executes it.
@@ -80,87 +99,132 @@ pub(crate) async fn serve(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
+    let AddressedCommand { from: sender, to, order: command } = read_command(stream).await?;
+    stream.await_member_faults(from, &sender).await?;
+
+    let credentials = &node.shared.credentials;
+    let local_id = node.core.view.borrow().local().id.clone();
+    let is_hand_over = is_hand_over(&command, stream);
+    let refusal = if to != local_id {
+        Some("the command is addressed to a different node".into())
+    } else if is_hand_over && credentials.is_ahead_of(&command) {
+        // The command would undo steps of a manual rotation, so it is ignored.
+        None
+    } else {
+        credentials.apply(&command).await.err()
+    };
+    if is_hand_over {
+        // The commands so far were not part of a cluster-wide rotation.
+        credentials.rotations().forget();
+    }
+
+    let is_status_query = command == RotationCommand::Tell;
+    if !is_status_query {
+        up(&node.core.counters.orders);
+        let by = logs::node(&sender);
+        let what = command.name();
+        let refused = refusal.as_deref().unwrap_or("no");
+        log!(node.core, LogLine::Order, info, %by, %from, what, refused, "received a key, label or encryption command");
+    }
+
+    let status = RotationStatus { refused: refusal, ..credentials.status(local_id) };
+    stream.write(&[&native::encode_standing(&status)]).await
+}
+
+/// Reads a command, provided that the stream is encrypted.
+async fn read_command(stream: &mut FramedStream<'_>) -> Result<AddressedCommand, StreamError> {
     if stream.key().is_none() {
         return Err(WireError::Unsealed.into());
     }
+
     let bytes = stream.frame(MAX_ORDER).await?;
     let decoded = native::decode_order(&bytes);
     // The command may contain a key.
     if let Ok(mut bytes) = bytes.try_into_mut() {
-        zeroize::Zeroize::zeroize(&mut bytes[..]);
+        bytes[..].zeroize();
     }
-    let AddressedCommand { from: sender, to, order: command } = decoded?;
-    stream.await_member_faults(from, &sender).await?;
-    let id = node.core.view.borrow().local().id.clone();
-    // Detect whether the command comes from a peer that is updating a newly joined node. Such a peer may open
-    // this stream with the old key or label. In contrast, a peer that runs a cluster-wide rotation already
-    // uses the new one.
-    let handed_over = match &command {
+    Ok(decoded?)
+}
+
+/// Returns whether `command` comes from a peer that is [updating](hand_over) this newly joined node. Such a peer
+/// opens the stream with the old key or label. In contrast, a peer that runs a cluster-wide rotation already uses the
+/// new one.
+fn is_hand_over(command: &RotationCommand, stream: &FramedStream<'_>) -> bool {
+    match command {
         RotationCommand::Use(key) => stream.key() != Some(*key),
         RotationCommand::Say(label) => stream.label() != label.as_bytes(),
         _ => false,
-    };
-    let refused = if to != id {
-        Some("the command is addressed to a different node".into())
-    } else if handed_over && node.shared.credentials.is_ahead_of(&command) {
-        None
-    } else {
-        node.shared.credentials.apply(&command).await.err()
-    };
-    if handed_over {
-        node.shared.credentials.rotations().forget();
     }
-    if command != RotationCommand::Tell {
-        up(&node.core.counters.orders);
-        let (by, refused) = (logs::node(&sender), refused.as_deref().unwrap_or("no"));
-        let what = command.name();
-        log!(node.core, LogLine::Order, info, %by, %from, what, refused, "received a key, label or encryption command");
-    }
-    let status = RotationStatus { refused, ..node.shared.credentials.status(id) };
-    stream.write(&[&native::encode_standing(&status)]).await
 }
 
 /// Updates a node that joined with an outdated encryption key or cluster label, by sending it the current
-/// values. Other members would reject the outdated values.
+/// values. Other members would reject the outdated values. `credentials` are the values that the node used.
 ///
 /// During a manual rotation, the operator configures both the old and the new value. A joining node that has
 /// both values configured keeps its setting.
 pub(crate) fn hand_over(
     node: &Rc<TransportNode>,
-    open: &Rc<StreamLimits>,
-    to: NodeId,
+    limits: &Rc<StreamLimits>,
+    joiner: NodeId,
     addr: SocketAddr,
     credentials: StreamCredentials,
 ) {
-    let admitted = node.shared.credentials.read();
+    let current = node.shared.credentials.read();
     let mut commands = Vec::new();
-    if let Some(primary) = admitted.keys.first().filter(|key| key.id() != credentials.key) {
+
+    if let Some(primary) = current.keys.first()
+        && primary.id() != credentials.key
+    {
         // Never send a manually installed key under a key that may be compromised.
         if !node.shared.credentials.may_be_sent(primary.id()) {
-            return warn_if_key_is_missing(node, open, to, addr, credentials, primary.id());
+            warn_if_key_is_missing(node, limits, joiner, addr, credentials, primary.id());
+            return;
         }
-        commands.extend([RotationCommand::Install(primary.clone()), RotationCommand::Use(primary.id())]);
+        commands.push(RotationCommand::Install(primary.clone()));
+        commands.push(RotationCommand::Use(primary.id()));
     }
-    if credentials.label.as_ref().is_some_and(|label| label.label() != admitted.labels.own.as_bytes()) {
-        commands.extend([
-            RotationCommand::Hear(admitted.labels.own.clone()),
-            RotationCommand::Say(admitted.labels.own),
-        ]);
+
+    let current_label = current.labels.own;
+    if credentials.label.as_ref().is_some_and(|used| used.label() != current_label.as_bytes()) {
+        // The node must first accept the label, and then send it.
+        commands.push(RotationCommand::Hear(current_label.clone()));
+        commands.push(RotationCommand::Say(current_label));
     }
-    if commands.is_empty() {
+
+    if !commands.is_empty() {
+        start_hand_over(node, limits, joiner, addr, credentials, commands);
+    }
+}
+
+/// Spawns a task that sends `commands` to a joining node, until one of them fails.
+fn start_hand_over(
+    node: &Rc<TransportNode>,
+    limits: &Rc<StreamLimits>,
+    joiner: NodeId,
+    addr: SocketAddr,
+    credentials: StreamCredentials,
+    commands: Vec<RotationCommand>,
+) {
+    let Some(permit) = limits.permit(StreamUse::Own, None) else {
+        node.core.counters.drop(DropReason::TooManyStreams);
         return;
-    }
-    let Some(permit) = open.permit(StreamUse::Own, None) else {
-        return node.core.counters.drop(DropReason::TooManyStreams);
     };
-    let (node, task) = (node.clone(), node.clone());
-    task.local.spawn("hand over", async move {
+
+    let local = &node.local;
+    let node = node.clone();
+    local.spawn("hand over", async move {
         for command in commands {
             let what = command.name();
-            let answer = send(&node, &permit, to.clone(), addr, command, Some(credentials.clone())).await;
-            let refused = answer.and_then(|status| status.refused.map_or(Ok(()), Err));
-            if let Err(error) = refused {
-                let (to, error) = (logs::node(&to), logs::text(error));
+            let response =
+                send(&node, &permit, joiner.clone(), addr, command, Some(credentials.clone())).await;
+            let failure = match response {
+                Ok(status) => status.refused,
+                Err(error) => Some(error),
+            };
+
+            if let Some(failure) = failure {
+                let to = logs::node(&joiner);
+                let error = logs::text(failure);
                 log!(
                     node.core, LogLine::Order, warn, %to, what, %error,
                     "failed to send the current key or label to a joining node"
@@ -177,24 +241,28 @@ pub(crate) fn hand_over(
 /// During a rotation by rollouts, both nodes have both keys, and neither node can tell which key is the newer one.
 fn warn_if_key_is_missing(
     node: &Rc<TransportNode>,
-    open: &Rc<StreamLimits>,
-    to: NodeId,
+    limits: &Rc<StreamLimits>,
+    joiner: NodeId,
     addr: SocketAddr,
     credentials: StreamCredentials,
     key: KeyId,
 ) {
-    let Some(permit) = open.permit(StreamUse::Own, None) else {
-        return node.core.counters.drop(DropReason::TooManyStreams);
+    let Some(permit) = limits.permit(StreamUse::Own, None) else {
+        node.core.counters.drop(DropReason::TooManyStreams);
+        return;
     };
 
-    let asking = node.clone();
-    node.local.spawn("hand over", async move {
-        let status = send(&asking, &permit, to.clone(), addr, RotationCommand::Tell, Some(credentials)).await;
+    let local = &node.local;
+    let node = node.clone();
+    local.spawn("hand over", async move {
+        let response =
+            send(&node, &permit, joiner.clone(), addr, RotationCommand::Tell, Some(credentials)).await;
         // Without a response, nothing is known. A node that lacks the key also logs the packets that it drops.
-        if status.is_ok_and(|status| !status.keys.contains(&key)) {
-            let to = logs::node(&to);
+        let lacks_key = response.is_ok_and(|status| !status.keys.contains(&key));
+        if lacks_key {
+            let to = logs::node(&joiner);
             log!(
-                asking.core, LogLine::Order, warn, %to, %key,
+                node.core, LogLine::Order, warn, %to, %key,
                 "joining node lacks this node's primary key, which was installed manually and is never sent; \
                     check whether one of the two nodes has missed a step of a key rotation"
             );

@@ -2,6 +2,8 @@
 //!
 //! It receives datagrams, dispatches their messages to the responsible actors, and sends user datagrams. It
 //! also opens and accepts streams, each of which runs as a separate task (see [`streams`](crate::context::streams)).
+//!
+//! Besides its inbox and its timer, the sockets wake this actor: see [`TransportState::has_network_work`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -9,20 +11,22 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::Context as Cx;
+use std::task;
 
 use actix::{Actor, Context, StreamHandler};
 use memberlist_protocol::detector::probe::DialOutcome;
-use memberlist_protocol::membership::{Name, NodeId};
+use memberlist_protocol::membership::{Member, Name, NodeId};
 use memberlist_protocol::util::rate_limit::TokenBucket;
 use rand::RngExt;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use crate::context::actor_messages::{JoinFailure, PushPull, ToDetector, ToTransport};
-use crate::context::streams;
+use crate::context::actor_messages::{
+    JoinFailure, MemberCommand, OutboundUpload, PushPull, ToDetector, ToTransport,
+};
 use crate::context::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::context::streams::sources::Accepted;
+use crate::context::streams::{self, FramedStream, StreamError};
 use crate::context::{NodeLocal, NodeShared};
 use crate::joining::JoiningNode;
 use crate::membership::context::MembershipNode;
@@ -57,18 +61,23 @@ use former_instances::FormerInstances;
 use join_check::{CheckTurns, JoinCheck};
 use packet_streams::{ReceivedPackets, StreamPacket};
 
+/// The number of bytes that one permit of [`TransportNode::state_reply_memory`] represents.
+const BYTES_PER_MEMORY_PERMIT: usize = 1024;
+
 /// The state of Transport, which survives a restart of the actor.
 pub(crate) struct TransportState {
     /// Accepted streams that are not being served yet.
     accepted: VecDeque<Accepted>,
     /// Counts the open streams and enforces the limits on their number.
-    open: Rc<StreamLimits>,
+    limits: Rc<StreamLimits>,
+    /// The received user messages that wait for their handlers.
     backlog: Backlog,
+    /// The packets that have arrived over TCP instead of UDP.
     stream_packets: ReceivedPackets,
     /// The backoff after errors in reading datagrams.
-    reading: ErrorBackoff,
+    read_backoff: ErrorBackoff,
     /// The backoff after errors in accepting streams. Datagrams are still read during this backoff.
-    accepting: ErrorBackoff,
+    accept_backoff: ErrorBackoff,
     /// Limits the rate at which this node replies to senders that are not members.
     non_member_limit: TokenBucket,
 }
@@ -77,13 +86,37 @@ impl TransportState {
     pub(crate) fn new(node: &NodeLocal, stream_packets: ReceivedPackets) -> Self {
         Self {
             accepted: VecDeque::new(),
-            open: StreamLimits::new(&node.core.config, node.source_memory()),
+            limits: StreamLimits::new(&node.core.config, node.source_memory()),
             backlog: Backlog::default(),
             stream_packets,
-            reading: ErrorBackoff::default(),
-            accepting: ErrorBackoff::default(),
+            read_backoff: ErrorBackoff::default(),
+            accept_backoff: ErrorBackoff::default(),
             non_member_limit: TokenBucket::new(node.core.config.max_stranger_answers),
         }
+    }
+
+    /// Accepts waiting connections, and returns whether any input is ready or any pending output can be written. If
+    /// not, the task of `cx` is woken when that changes.
+    fn has_network_work(&mut self, node: &TransportNode, cx: &mut task::Context<'_>) -> bool {
+        let endpoint = &*node.local.endpoint;
+        let is_readable = self.read_backoff.is_over() && endpoint.poll_readable(cx).is_ready();
+
+        let accept_result = self.accept_streams(node, cx);
+        if accept_result.is_err() {
+            // The actor must run to set its backoff timer.
+            return true;
+        }
+
+        keep_waker(&mut self.limits.waker.borrow_mut(), cx.waker());
+        keep_waker(&mut self.backlog.waker, cx.waker());
+        let can_deliver = self.backlog.is_ready(&node.local_messaging);
+
+        let mut held_packets = node.local.held_packets.borrow_mut();
+        let is_writable = held_packets.is_open(endpoint, cx);
+        let can_send =
+            is_writable && (held_packets.holds() || node.shared.datagrams.is_ready(now(), cx.waker()));
+
+        is_readable || self.stream_packets.is_ready(cx) || can_deliver || can_send || self.can_serve_stream()
     }
 }
 
@@ -100,7 +133,7 @@ pub(crate) struct TransportNode {
     peer_links: Rc<LinkNode>,
     /// This node's previous instances, from before it restarted or rejoined.
     former_instances: RefCell<FormerInstances>,
-    /// Limits the memory used by push/pull replies that are being sent. Each permit represents 1 KiB.
+    /// Limits the memory used by push/pull replies that are being sent.
     state_reply_memory: Semaphore,
     check_turns: CheckTurns,
     /// Passes the packets that arrive on packet streams to the actor.
@@ -114,6 +147,7 @@ impl TransportNode {
         former_instances: FormerInstances,
         stream_packets: mpsc::Sender<StreamPacket>,
     ) -> Self {
+        let memory_permits = membership.core.config.max_state_size.div_ceil(BYTES_PER_MEMORY_PERMIT);
         Self {
             core: membership.core.clone(),
             shared: membership.shared.clone(),
@@ -123,11 +157,17 @@ impl TransportNode {
             local_messaging: membership.local_messaging.clone(),
             peer_links: Rc::new(peer_links),
             former_instances: RefCell::new(former_instances),
-            state_reply_memory: Semaphore::new(membership.core.config.max_state_size.div_ceil(1024)),
+            state_reply_memory: Semaphore::new(memory_permits),
             check_turns: CheckTurns::default(),
             stream_packets,
             membership,
         }
+    }
+
+    /// Dials `addr`. The caller then performs the handshake for its kind of stream.
+    async fn connect(&self, addr: SocketAddr) -> Result<FramedStream<'_>, StreamError> {
+        let connection = streams::dial(&self.local, addr, self.core.config.tcp_timeout).await?;
+        Ok(FramedStream::new(&self.local, connection))
     }
 }
 
@@ -145,181 +185,206 @@ impl Transport {
         Self { node, state, timer: Timer::default(), is_datagram: Cell::new(true) }
     }
 
-    fn on_message(&self, item: ToTransport) {
-        match item {
+    fn on_message(&self, message: ToTransport) {
+        match message {
             ToTransport::StreamPing { seq, target, addr, deadline } => {
-                self.stream_ping(seq, target, addr, deadline);
+                self.start_stream_ping(seq, target, addr, deadline);
             }
             ToTransport::Link { peer } => {
                 if let Some(link) = self.node.messaging.links.get(&peer) {
                     self.node.peer_links.start(link);
                 }
             }
-            ToTransport::Upload(upload) => match self.state.borrow().open.permit(StreamUse::Upload, None) {
-                Some(permit) => self
-                    .node
-                    .local
-                    .spawn("upload", uploads::send(self.node.local_messaging.clone(), permit, upload)),
-                None => {
-                    uploads::report_too_many(&self.node.core);
-                    let _ = upload.reply.send(Err(AskError::NotSent(NotSent::Never(Cause::Busy))));
-                }
-            },
-            ToTransport::PushPull { addr, why } => {
-                let Some(permit) = self.permit() else { return };
-                let node = self.node.clone();
-                self.node.local.spawn("push/pull", async move {
-                    if let Err(failure) = push_pull::push_pull(&node, permit, addr, why).await {
-                        let error = logs::text(failure.error);
-                        log!(
-                            node.core, LogLine::PushPullFailed.of(Subject::At(addr)), debug, %addr, %error,
-                            "push/pull failed"
-                        );
-                    }
-                });
-            }
+            ToTransport::Upload(upload) => self.start_upload(upload),
+            ToTransport::PushPull { addr, why } => self.start_push_pull(addr, why),
             ToTransport::FormerRun(run) => self.node.former_instances.borrow_mut().note(run, now()),
-            ToTransport::Command { member, command } => match self.permit() {
-                Some(permit) => {
-                    self.node
-                        .local
-                        .spawn("order", key_commands::run(self.node.clone(), permit, member, command));
-                }
-                None => command.fail("this node has reached max_streams"),
-            },
-            ToTransport::Join { addr, whom, why, reply } => {
-                let Some(permit) = self.permit() else {
-                    return drop(reply.send(Err(JoinError::Busy.into())));
-                };
-                let node = self.node.clone();
-                self.node.local.spawn("join", async move {
-                    let mut check = None;
-                    answer(reply, async {
-                        let (peer, due) = join(&node, permit, whom, addr, why).await?;
-                        check = due;
-                        Ok(peer)
-                    })
-                    .await;
-
-                    // The check runs after the reply, so that the deadline of the join does not cancel it.
-                    if let Some(check) = check {
-                        check.run().await;
-                    }
-                });
-            }
+            ToTransport::Command { member, command } => self.start_command(member, command),
+            ToTransport::Join { addr, whom, why, reply } => self.start_join(addr, whom, why, reply),
         }
     }
 
-    /// Pings a node over a stream. If the stream limit has been reached, no ping is sent. In that case, this
-    /// immediately reports the ping to FailureDetector as unanswered.
-    fn stream_ping(&self, seq: u32, target: NodeId, addr: SocketAddr, deadline: Instant) {
+    /// Pings a node over a stream, and reports the outcome to FailureDetector. If the stream limit has been
+    /// reached, the ping is not sent, and counts as unanswered.
+    fn start_stream_ping(&self, seq: u32, target: NodeId, addr: SocketAddr, deadline: Instant) {
         let route = self.node.local.route(addr);
-        let report = move |node: &TransportNode, outcome| {
-            node.shared.command(ToDetector::StreamPinged { seq, outcome, route });
+        let Some(permit) = self.outbound_permit() else {
+            self.node.shared.command(ToDetector::StreamPinged {
+                seq,
+                outcome: DialOutcome::Unanswered,
+                route,
+            });
+            return;
         };
-        let Some(permit) = self.permit() else {
-            return report(&self.node, DialOutcome::Unanswered);
-        };
+
         let node = self.node.clone();
         self.node.local.spawn("stream ping", async move {
             let outcome = streams::ping(&node.local, &permit, seq, target, addr, deadline).await;
-            report(&node, outcome);
+            node.shared.command(ToDetector::StreamPinged { seq, outcome, route });
         });
+    }
+
+    fn start_upload(&self, upload: OutboundUpload) {
+        let permit = self.state.borrow().limits.permit(StreamUse::Upload, None);
+        let Some(permit) = permit else {
+            uploads::report_too_many(&self.node.core);
+            let error = AskError::NotSent(NotSent::Never(Cause::Busy));
+            let _ = upload.reply.send(Err(error));
+            return;
+        };
+
+        let task = uploads::send(self.node.local_messaging.clone(), permit, upload);
+        self.node.local.spawn("upload", task);
+    }
+
+    fn start_push_pull(&self, addr: SocketAddr, reason: PushPull) {
+        let Some(permit) = self.outbound_permit() else { return };
+
+        let node = self.node.clone();
+        self.node.local.spawn("push/pull", async move {
+            if let Err(failure) = push_pull::run(&node, permit, addr, reason).await {
+                let error = logs::text(failure.error);
+                log!(
+                    node.core, LogLine::PushPullFailed.of(Subject::At(addr)), debug, %addr, %error,
+                    "push/pull failed"
+                );
+            }
+        });
+    }
+
+    fn start_command(&self, member: Arc<Member>, command: MemberCommand) {
+        let Some(permit) = self.outbound_permit() else {
+            command.fail("this node has reached max_streams");
+            return;
+        };
+
+        let task = key_commands::run(self.node.clone(), permit, member, command);
+        self.node.local.spawn("order", task);
+    }
+
+    fn start_join(
+        &self,
+        addr: SocketAddr,
+        expected_name: Option<Name>,
+        reason: PushPull,
+        reply: Reply<Result<NodeId, JoinFailure>>,
+    ) {
+        let Some(permit) = self.outbound_permit() else {
+            let _ = reply.send(Err(JoinError::Busy.into()));
+            return;
+        };
+
+        let node = self.node.clone();
+        self.node.local.spawn("join", async move {
+            let mut pending_check = None;
+            reply_with(reply, async {
+                let (peer, check) = join(&node, permit, expected_name, addr, reason).await?;
+                pending_check = check;
+                Ok(peer)
+            })
+            .await;
+
+            // The check runs after the reply, so that the deadline of the join does not cancel it.
+            if let Some(check) = pending_check {
+                check.run().await;
+            }
+        });
+    }
+
+    /// Returns a permit for an outbound stream. If the stream limit has been reached, counts and logs the
+    /// failure and returns `None`.
+    fn outbound_permit(&self) -> Option<StreamPermit> {
+        let permit = self.state.borrow().limits.permit(StreamUse::Own, None);
+        if permit.is_none() {
+            let core = &self.node.core;
+            core.counters.drop(DropReason::TooManyStreams);
+            let max = core.config.max_streams;
+            log!(core, LogLine::TooManyStreams, warn, max, "cannot open a stream: max_streams reached");
+        }
+        permit
     }
 
     /// Starts a task for each packet stream that the node has decided to open.
     fn dial_packet_streams(&self) {
         loop {
-            let Some(stream) = self.node.local.packet_streams.borrow_mut().next_undialled() else { return };
-            self.node.local.spawn("packet stream", packet_streams::dial(self.node.clone(), stream));
+            let next = self.node.local.packet_streams.borrow_mut().next_undialled();
+            let Some(stream) = next else { return };
+            let task = packet_streams::dial(self.node.clone(), stream);
+            self.node.local.spawn("packet stream", task);
         }
     }
 
-    /// Returns a permit for an outbound stream. If the stream limit has been reached, counts and logs the
-    /// failure and returns `None`.
-    fn permit(&self) -> Option<StreamPermit> {
-        let (node, permit) = (&self.node, self.state.borrow().open.permit(StreamUse::Own, None));
-        if permit.is_none() {
-            node.core.counters.drop(DropReason::TooManyStreams);
-            let max = node.core.config.max_streams;
-            log!(node.core, LogLine::TooManyStreams, warn, max, "cannot open a stream: max_streams reached");
-        }
-        permit
+    fn clear_expired_backoffs(&self) {
+        let mut state = self.state.borrow_mut();
+        state.read_backoff.clear_expired();
+        state.accept_backoff.clear_expired();
+    }
+
+    fn update_stream_metrics(&self) {
+        let limits = &self.state.borrow().limits;
+        let open_streams = limits.all() + limits.uploads();
+        self.node.core.counters.streams_open.store(open_streams as u64, Relaxed);
     }
 
     fn set_timer(&self) {
         let state = self.state.borrow();
-        self.node.core.counters.streams_open.store((state.open.all() + state.open.uploads()) as u64, Relaxed);
-        let until =
-            [state.reading.until, state.accepting.until, state.backlog.until].into_iter().flatten().min();
-        let until = until.map(Instant::into_std);
-        self.timer.set(until.into_iter().chain(self.node.shared.datagrams.held_until()).min());
+        let retries = [state.read_backoff.until, state.accept_backoff.until, state.backlog.next_retry()];
+        let next_retry = retries.into_iter().flatten().min().map(Instant::into_std);
+        let pause_end = self.node.shared.datagrams.held_until();
+        self.timer.set(next_retry.into_iter().chain(pause_end).min());
     }
 
-    /// Returns a closure that checks whether the actor has network work to do. There is work if input is
-    /// ready, or if pending output can be written.
-    fn readiness(&self) -> ReadyCheck {
-        let (endpoint, state, node) =
-            (self.node.local.endpoint.clone(), self.state.clone(), self.node.clone());
-        Box::new(move |cx: &mut Cx<'_>| {
-            let state = &mut *state.borrow_mut();
-            let readable = state.reading.is_over() && endpoint.poll_readable(cx).is_ready();
-            if state.accept_some(&node, cx) {
-                return true;
-            }
-            keep_waker(&mut state.open.waker.borrow_mut(), cx.waker());
-            keep_waker(&mut state.backlog.waker, cx.waker());
-            let backlog = state.backlog.is_ready(&node.local_messaging);
-            let mut outgoing = node.local.held_packets.borrow_mut();
-            let open = outgoing.is_open(&*endpoint, cx);
-            let datagrams = open && (outgoing.holds() || node.shared.datagrams.is_ready(now(), cx.waker()));
-            readable
-                || state.stream_packets.is_ready(cx)
-                || backlog
-                || datagrams
-                || (!state.accepted.is_empty() && state.open.has_room(StreamUse::Served, 0))
-        })
+    /// Returns a closure that checks whether the actor has network work to do.
+    fn network_check(&self) -> ReadyCheck {
+        let state = self.state.clone();
+        let node = self.node.clone();
+        Box::new(move |cx: &mut task::Context<'_>| state.borrow_mut().has_network_work(&node, cx))
     }
 }
 
 /// Runs `work` and sends its result to `reply`. The work is cancelled if the receiver of `reply` is dropped.
-async fn answer<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
+async fn reply_with<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
     tokio::select! {
         biased;
         () = reply.closed() => {}
-        done = work => drop(reply.send(done)),
+        result = work => {
+            let _ = reply.send(result);
+        }
     }
 }
 
 /// Runs a push/pull with the node at `addr`.
 ///
-/// A node from another cluster may have taken over a dead member's address. So if `whom` is given, this first
-/// pings the member with that name.
+/// A node from another cluster may have taken over a dead member's address. So if `expected_name` is given, this
+/// first pings the member with that name.
 ///
 /// A rejoin skips this ping, because it may go through any node of this node's former cluster. Instead, a
 /// rejoin checks the peer's membership state before confirming the join.
 async fn join(
     node: &Rc<TransportNode>,
     permit: StreamPermit,
-    whom: Option<Name>,
+    expected_name: Option<Name>,
     addr: SocketAddr,
-    why: PushPull,
+    mut reason: PushPull,
 ) -> Result<(NodeId, Option<JoinCheck<'_>>), JoinFailure> {
-    let why = match why {
-        PushPull::Rejoin if !node.core.config.wire.has_tentative_joins() => PushPull::Join,
-        why => why,
-    };
-    if let Some(name) = whom.filter(|_| why != PushPull::Rejoin) {
-        let (target, seq) =
-            (NodeId::new(name.clone(), NodeId::ANY_RUN), node.local.rng.borrow_mut().random());
+    // A rejoin needs a wire protocol in which joins can be confirmed.
+    if reason == PushPull::Rejoin && !node.core.config.wire.has_tentative_joins() {
+        reason = PushPull::Join;
+    }
+
+    if reason != PushPull::Rejoin
+        && let Some(name) = expected_name
+    {
+        let target = NodeId::new(name.clone(), NodeId::ANY_RUN);
+        let seq = node.local.rng.borrow_mut().random();
         let deadline = Instant::now() + node.core.config.tcp_timeout;
-        if streams::ping(&node.local, &permit, seq, target, addr, deadline).await != DialOutcome::Answered {
-            return Err(
-                JoinError::Unreachable(addr, format!("{name} does not answer at this address")).into()
-            );
+        let outcome = streams::ping(&node.local, &permit, seq, target, addr, deadline).await;
+        if outcome != DialOutcome::Answered {
+            let error = JoinError::Unreachable(addr, format!("{name} does not answer at this address"));
+            return Err(error.into());
         }
     }
-    push_pull::push_pull(node, permit, addr, why).await
+
+    push_pull::run(node, permit, addr, reason).await
 }
 
 impl Actor for Transport {
@@ -335,12 +400,11 @@ impl Child for Transport {
             self.node.peer_links.start(link);
         }
         self.dial_packet_streams();
+        self.update_stream_metrics();
         self.set_timer();
-        let wakeups = Wakeups::new(
-            self.node.shared.mailboxes.transport.clone(),
-            self.timer.clone(),
-            Some(self.readiness()),
-        );
+
+        let inbox = self.node.shared.mailboxes.transport.clone();
+        let wakeups = Wakeups::new(inbox, self.timer.clone(), Some(self.network_check()));
         Self::add_stream(wakeups, ctx);
     }
 }
@@ -348,21 +412,24 @@ impl Child for Transport {
 impl StreamHandler<Wakeup> for Transport {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
         self.node.local.send_held();
-        self.node.core.turn(TRANSPORT, &self.node.shared.mailboxes.transport, |item| self.on_message(item));
+        let inbox = &self.node.shared.mailboxes.transport;
+        self.node.core.turn(TRANSPORT, inbox, |message| self.on_message(message));
+
         self.node.core.hooks.fail_point(TRANSPORT, "outbox");
         self.send_user_datagrams();
         self.serve_accepted();
-        let mut state = self.state.borrow_mut();
-        state.reading.clear_expired();
-        state.accepting.clear_expired();
-        let readable = state.reading.until.is_none();
-        drop(state);
-        if readable {
-            self.receive_some();
+
+        self.clear_expired_backoffs();
+        let is_backing_off = self.state.borrow().read_backoff.until.is_some();
+        if !is_backing_off {
+            self.receive_datagrams();
         }
         self.receive_from_streams();
-        self.deliver_some();
+        self.request_pauses();
+        self.deliver_backlog();
+
         self.dial_packet_streams();
+        self.update_stream_metrics();
         self.set_timer();
     }
 }

@@ -20,49 +20,61 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::stream::StreamKind;
 
 use crate::context::streams::limits::StreamPermit;
-use crate::context::streams::{FramedStream, StreamError, answers_ping, dial};
+use crate::context::streams::{StreamError, answers_ping};
 use crate::membership::transport::TransportNode;
 use crate::runtime::{LogLine, Subject, log, logs};
-use crate::security::Keyring;
 
 /// Returns the keys to try after a peer has rejected this node's current key. Returns no keys if this node
 /// has live peers, because the current key must then be correct.
 pub(crate) fn candidate_keys(node: &TransportNode) -> Vec<Key> {
-    let ring = node.shared.credentials.keyring.as_ref();
-    let ring =
-        ring.filter(|_| node.shared.credentials.encrypts() && node.core.view.borrow().alive_count() == 1);
-    ring.map(Keyring::others).unwrap_or_default()
+    let credentials = &node.shared.credentials;
+    match &credentials.keyring {
+        Some(keyring) if credentials.encrypts() && is_alone(node) => keyring.others(),
+        _ => Vec::new(),
+    }
 }
 
-/// Tries this node's remaining encryption keys after the node at `addr` has rejected the key `refused`.
+/// Tries this node's remaining encryption keys after the node at `addr` has rejected `refused_key`.
 /// Switches to the first key that the peer accepts. Returns true if the primary key has changed, in which
 /// case the rejected operation should be retried.
 pub(crate) async fn try_other_keys(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,
     addr: SocketAddr,
-    refused: Option<KeyId>,
+    refused_key: Option<KeyId>,
 ) -> bool {
     for key in candidate_keys(node) {
-        let is_there = matches!(ping_under(node, addr, &key).await, Ok(true));
+        let is_accepted = ping_with_key(node, addr, &key).await.unwrap_or(false);
+
         // A concurrent attempt may already have found the right key.
-        let is_refused =
-            node.local.codec().seals().primary() == refused && node.core.view.borrow().alive_count() == 1;
-        if is_there && is_refused {
-            use_key(node, addr, key).await;
+        let still_needs_key = primary_key(node) == refused_key && is_alone(node);
+        if !still_needs_key {
+            break;
         }
-        if is_there || !is_refused {
+        if is_accepted {
+            switch_to_key(node, addr, key).await;
             break;
         }
     }
-    node.local.codec().seals().primary() != refused
+    primary_key(node) != refused_key
+}
+
+/// Returns the ID of the key with which this node currently encrypts.
+pub(super) fn primary_key(node: &TransportNode) -> Option<KeyId> {
+    node.local.codec().seals().primary()
+}
+
+fn is_alone(node: &TransportNode) -> bool {
+    node.core.view.borrow().alive_count() == 1
 }
 
 /// Switches to the key that the node at `addr` accepts.
-async fn use_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
-    let Some(ring) = &node.shared.credentials.keyring else { return };
-    let (line, id) = (LogLine::OtherKey.of(Subject::At(addr)), key.id());
-    match ring.replace_all(key).await {
+async fn switch_to_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
+    let Some(keyring) = &node.shared.credentials.keyring else { return };
+    let line = LogLine::OtherKey.of(Subject::At(addr));
+    let id = key.id();
+
+    match keyring.replace_all(key).await {
         Ok(()) => log!(
             node.core, line, warn[KeyInUse], %addr, key = %id,
             "peer refused the primary key but accepts another installed key; switched to that key \
@@ -80,9 +92,9 @@ async fn use_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
 
 /// Sends a ping encrypted with `key` to whichever node is listening at `addr`. Returns true if the ping is
 /// answered.
-async fn ping_under(node: &Rc<TransportNode>, addr: SocketAddr, key: &Key) -> Result<bool, StreamError> {
-    let mut stream =
-        FramedStream::new(&node.local, dial(&node.local, addr, node.core.config.tcp_timeout).await?);
+async fn ping_with_key(node: &Rc<TransportNode>, addr: SocketAddr, key: &Key) -> Result<bool, StreamError> {
+    let mut stream = node.connect(addr).await?;
     stream.open_under(StreamKind::Ping, key).await?;
-    answers_ping(&mut stream, 0, NodeId::anybody()).await
+    let seq = 0;
+    answers_ping(&mut stream, seq, NodeId::anybody()).await
 }

@@ -14,51 +14,57 @@ use crate::context::actor_messages::{RelayHeader, ToDelegates, ToQueue};
 impl Transport {
     /// Sends a relay message to the responsible actor. Only members may announce or request broadcasts,
     /// because unknown senders could use these messages for amplification.
+    ///
+    /// `sender_run` is the instance number of the node that encrypted the packet, or [`NodeId::ANY_RUN`].
     pub(super) fn dispatch_relay(
         &self,
         message: RelayMessage,
         from: SocketAddr,
-        by: u64,
+        sender_run: u64,
     ) -> Result<(), ProbeDropReason> {
         let node = &self.node;
         match message {
-            RelayMessage::Relay(Relay { seq, segment, broadcast: message }) => {
+            RelayMessage::Relay(Relay { seq, segment, broadcast }) => {
                 node.core.counters.received_relay();
-                let relay_header = Some(RelayHeader { seq, segment, sender: (from, by) });
-                node.shared.push_update(ToDelegates::User { message, relay_header });
+                let header = RelayHeader { seq, segment, sender: (from, sender_run) };
+                node.shared.push_update(ToDelegates::User { message: broadcast, relay_header: Some(header) });
             }
+            // An announcement of the broadcasts that the sender has.
             RelayMessage::IHave(BroadcastIds { from: announcer, mut ids }) => {
-                self.verified_sender(&announcer, from, by)?;
+                self.verified_sender(&announcer, from, sender_run)?;
                 ids.retain(|id| !node.membership.seen_broadcasts.has(&node.core, id));
                 if !ids.is_empty() {
                     node.shared.push_update(ToQueue::Missing(Box::new((announcer, ids))));
                 }
             }
-            RelayMessage::Graft(BroadcastIds { from: asker, ids }) => {
-                let asker = self.verified_sender(&asker, from, by)?;
-                node.shared.push_update(ToQueue::Graft(Box::new((asker, ids))));
+            // A request for the broadcasts that the sender lacks.
+            RelayMessage::Graft(BroadcastIds { from: requester_id, ids }) => {
+                let requester = self.verified_sender(&requester_id, from, sender_run)?;
+                node.shared.push_update(ToQueue::Graft(Box::new((requester, ids))));
             }
         }
         Ok(())
     }
 
-    /// Returns the member with the ID `claimed` if the packet verifiably came from that member. The member
+    /// Returns the member with the ID `claimed_id` if the packet verifiably came from that member. The member
     /// need not be alive. A packet is verified in either of these cases:
     ///
     /// - That member's instance encrypted the packet.
     /// - The packet came from one of the member's known addresses.
     fn verified_sender(
         &self,
-        claimed: &NodeId,
+        claimed_id: &NodeId,
         from: SocketAddr,
-        by: u64,
+        sender_run: u64,
     ) -> Result<Arc<Member>, ProbeDropReason> {
         let node = &self.node;
-        let member =
-            node.core.view.borrow().get(claimed.name()).filter(|member| member.id == *claimed).cloned();
-        let speaks = |member: &Arc<Member>| {
-            by == claimed.run() || node.local_messaging.senders.is_known_address(member, from.ip())
+        let member = match node.core.view.borrow().get(claimed_id.name()) {
+            Some(member) if member.id == *claimed_id => member.clone(),
+            _ => return Err(ProbeDropReason::UnknownAsker),
         };
-        member.filter(speaks).ok_or(ProbeDropReason::UnknownAsker)
+
+        let is_verified = sender_run == claimed_id.run()
+            || node.local_messaging.senders.is_known_address(&member, from.ip());
+        if is_verified { Ok(member) } else { Err(ProbeDropReason::UnknownAsker) }
     }
 }

@@ -34,123 +34,166 @@ const MAX_PAUSE_DURATION: Duration = Duration::from_millis(20);
 impl Transport {
     /// Asks a member to pause its user datagrams for `millis` milliseconds.
     pub(super) fn request_pause(&self, to: &NodeId, addr: SocketAddr, millis: u8) {
-        let from = self.node.core.view.borrow().local().id.clone();
+        let node = &self.node;
+        let from = node.core.view.borrow().local().id.clone();
         let message = Message::Wait(Wait { from, to: to.clone(), millis });
-        let mut body = vec![0; self.node.core.config.udp_buffer_size];
-        let mut packer = Packer::body(&mut body).speaking(self.node.core.config.wire);
-        if packer.push(&message) {
+
+        let mut body = vec![0; node.core.config.udp_buffer_size];
+        let mut packer = Packer::body(&mut body).speaking(node.core.config.wire);
+        let fits = packer.push(&message);
+        if fits {
             let len = packer.len();
-            self.node.core.counters.sent(&message);
-            self.node.local.send(addr, to.run(), &body[..len], None);
+            node.core.counters.sent(&message);
+            node.local.send(addr, to.run(), &body[..len], None);
         }
     }
 
     /// Pauses user datagrams to a member that has requested a pause.
-    pub(super) fn hold(&self, message: &Wait, from: SocketAddr) -> Result<(), ProbeDropReason> {
-        let node = &self.node;
-        let view = node.core.view.borrow();
-        if view.local().id != message.to {
+    pub(super) fn on_pause_request(&self, request: &Wait, from: SocketAddr) -> Result<(), ProbeDropReason> {
+        let view = self.node.core.view.borrow();
+        if view.local().id != request.to {
             return Err(ProbeDropReason::NotForMe);
         }
-        let member = probe::member_at(&view, &message.from, from).ok_or(ProbeDropReason::UnknownAsker)?;
-        let wait = Duration::from_millis(message.millis.into()).min(MAX_PAUSE_DURATION);
-        node.shared.datagrams.hold(member.addr, member.id.run(), now() + wait);
+        let member = probe::member_at(&view, &request.from, from).ok_or(ProbeDropReason::UnknownAsker)?;
+
+        let pause = Duration::from_millis(request.millis.into()).min(MAX_PAUSE_DURATION);
+        self.node.shared.datagrams.hold(member.addr, member.id.run(), now() + pause);
         Ok(())
     }
 
-    /// Sends one batch of user datagrams, stopping early if the socket would block.
+    /// Sends up to [`SENT_PER_TURN`] user datagrams, stopping early if the socket would block.
     pub(super) fn send_user_datagrams(&self) {
-        let (node, mut left) = (&self.node, SENT_PER_TURN);
-        let (mut body, mut written) = (Vec::new(), PacketBatch::default());
-        while left > 0 && !node.local.held_packets.borrow().is_blocked() {
-            let packets = node.shared.datagrams.next_some(left.min(MAX_BATCH_PACKETS));
-            if packets.is_empty() {
-                return;
+        let node = &self.node;
+        let mut body_buffer = Vec::new();
+        let mut batch = PacketBatch::default();
+
+        let mut budget = SENT_PER_TURN;
+        while budget > 0 && !node.local.held_packets.borrow().is_blocked() {
+            // All of these packets go to the same node.
+            let packets = node.shared.datagrams.next_some(budget.min(MAX_BATCH_PACKETS));
+            let Some(first) = packets.front() else { return };
+
+            let Target { addr, run, .. } = first.to;
+            if self.is_stream_busy(addr, run) {
+                // The stream ends this pause early when it has room again.
+                node.shared.datagrams.hold(addr, run, now() + node.core.config.probe_timeout);
+                self.put_back(packets.into_iter());
+                continue;
             }
-            let Some(packets) = self.unless_deferred(packets) else { continue };
-            if body.is_empty() {
-                body.resize(
-                    node.core.config.udp_buffer_size.saturating_sub(node.local.codec().overhead()).max(1),
-                    0,
-                );
+
+            // The buffer is allocated on first use, because most turns send nothing.
+            if body_buffer.is_empty() {
+                body_buffer.resize(self.max_body_size(), 0);
             }
-            left -= packets.len();
-            self.send_to_one(packets, &mut body, &mut written);
+            budget -= packets.len();
+            self.send_to_peer(packets, &mut body_buffer, &mut batch);
         }
     }
 
-    /// Returns the packets for one node, unless that node's packet stream is busy. In that case, the packets
-    /// go back to their queue, which is paused until the stream has room.
-    fn unless_deferred(&self, packets: VecDeque<DatagramPacket>) -> Option<VecDeque<DatagramPacket>> {
-        let (node, &Target { addr, run, .. }) = (&self.node, &packets.front()?.to);
-        if !node.local.packet_streams.borrow().get(addr).is_some_and(|stream| stream.defers(run)) {
-            return Some(packets);
-        }
-        node.shared.datagrams.hold(addr, run, now() + node.core.config.probe_timeout);
-        packets.into_iter().rev().for_each(|packet| node.shared.datagrams.put_back(packet));
-        None
+    /// Returns whether a packet stream, which replaces UDP, leads to `addr` and has no room for user datagrams. If
+    /// so, the stream remembers that the datagrams for the instance `run` are waiting.
+    fn is_stream_busy(&self, addr: SocketAddr, run: u64) -> bool {
+        self.node.local.packet_streams.borrow().get(addr).is_some_and(|stream| stream.defers(run))
+    }
+
+    fn max_body_size(&self) -> usize {
+        let overhead = self.node.local.codec().overhead();
+        self.node.core.config.udp_buffer_size.saturating_sub(overhead).max(1)
     }
 
     /// Sends packets to one node. If the socket would block, the unsent packets are returned to their queue.
-    fn send_to_one(&self, mut packets: VecDeque<DatagramPacket>, body: &mut [u8], written: &mut PacketBatch) {
+    fn send_to_peer(
+        &self,
+        mut packets: VecDeque<DatagramPacket>,
+        body_buffer: &mut [u8],
+        batch: &mut PacketBatch,
+    ) {
+        OUT.with_borrow_mut(|packet_buffer| {
+            self.encode_packets(&mut packets, body_buffer, packet_buffer, batch);
+        });
+
+        let is_flushed = self.flush_batch(batch);
+        if !is_flushed {
+            let unsent = batch.packets.drain(..).chain(packets);
+            self.put_back(unsent);
+        }
+    }
+
+    /// Encodes `packets`, and moves them to their node's packet stream or into `batch`. A full batch is written to
+    /// the socket. If the socket would block, the remaining packets stay in `packets`.
+    fn encode_packets(
+        &self,
+        packets: &mut VecDeque<DatagramPacket>,
+        body_buffer: &mut [u8],
+        packet_buffer: &mut Vec<u8>,
+        batch: &mut PacketBatch,
+    ) {
         let node = &self.node;
         let from = node.core.view.borrow().local().id.clone();
         let uses_stream = packets.front().is_some_and(|packet| node.local.uses_stream(packet.to.addr));
+
         while let Some(packet) = packets.pop_front() {
-            let mut packer = Packer::body(body).speaking(node.core.config.wire);
-            if !packer.push_direct(&from, packet.to.id.as_ref(), packet.parts.as_bytes()) {
+            let mut packer = Packer::body(body_buffer).speaking(node.core.config.wire);
+            let fits = packer.push_direct(&from, packet.to.id.as_ref(), packet.parts.as_bytes());
+            if !fits {
                 node.core.counters.drop_many(DropReason::NoRoom, packet.parts.parts());
                 continue;
             }
+
+            // Add the label, encryption and checksum.
             let len = packer.len();
-            let blocked = OUT.with_borrow_mut(|out| {
-                if !node.local.wrap(packet.to.run, &body[..len], out) {
-                    node.shared.datagrams.done(packet);
-                    return false;
-                }
-                if uses_stream {
-                    node.local.send_on_stream(packet.to.addr, out);
-                    node.shared.datagrams.done(packet);
-                    return false;
-                }
-                if !written.has_room(out.len()) && !self.send_written(written) {
-                    packets.push_front(packet);
-                    return true;
-                }
-                written.add(packet, out);
-                false
-            });
-            if blocked {
-                break;
+            let is_wrapped = node.local.wrap(packet.to.run, &body_buffer[..len], packet_buffer);
+            if !is_wrapped {
+                node.shared.datagrams.done(packet);
+                continue;
             }
-        }
-        if !self.send_written(written) {
-            written
-                .packets
-                .drain(..)
-                .chain(packets)
-                .rev()
-                .for_each(|packet| node.shared.datagrams.put_back(packet));
+
+            if uses_stream {
+                node.local.send_on_stream(packet.to.addr, packet_buffer);
+                node.shared.datagrams.done(packet);
+                continue;
+            }
+
+            if !batch.has_room(packet_buffer.len()) {
+                let is_flushed = self.flush_batch(batch);
+                if !is_flushed {
+                    packets.push_front(packet);
+                    return;
+                }
+            }
+            batch.add(packet, packet_buffer);
         }
     }
 
     /// Writes the batch to the socket. Returns false if the socket would block before all packets are sent.
-    fn send_written(&self, written: &mut PacketBatch) -> bool {
+    fn flush_batch(&self, batch: &mut PacketBatch) -> bool {
         let node = &self.node;
-        while let Some(first) = written.packets.front() {
+        while let Some(first) = batch.packets.front() {
             let to = first.to.addr;
-            match node.local.write_packets(to, written.unsent(), written.len) {
-                Ok(taken) => written.sent(taken).for_each(|packet| node.shared.datagrams.done(packet)),
+            let finished_count = match node.local.write_packets(to, batch.unsent(), batch.packet_len) {
+                Ok(sent_count) => sent_count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
                 Err(error) => {
                     node.core.counters.drop(DropReason::SendFailed);
-                    let len = written.len;
+                    let len = batch.packet_len;
                     log!(node.core, LogLine::NotSent, warn[DatagramNotSent], %to, %error, len, "failed to send packet");
-                    written.sent(1).for_each(|packet| node.shared.datagrams.done(packet));
+                    // Give up on the first packet only.
+                    1
                 }
+            };
+
+            for packet in batch.remove_front(finished_count) {
+                node.shared.datagrams.done(packet);
             }
         }
         true
+    }
+
+    /// Returns unsent packets to the front of their queue, in their original order.
+    fn put_back(&self, packets: impl DoubleEndedIterator<Item = DatagramPacket>) {
+        for packet in packets.rev() {
+            self.node.shared.datagrams.put_back(packet);
+        }
     }
 }
 
@@ -158,21 +201,27 @@ impl Transport {
 /// packets have the same length, but the last may be shorter.
 #[derive(Default)]
 struct PacketBatch {
+    /// The encoded packets, including those that have already been sent.
     bytes: Vec<u8>,
-    len: usize,
+    packet_len: usize,
+    /// The packets that have not been sent yet.
     packets: VecDeque<DatagramPacket>,
 }
 
 impl PacketBatch {
+    /// Returns whether a packet of `len` bytes can be added.
     fn has_room(&self, len: usize) -> bool {
-        let whole = self.bytes.len() == self.packets.len() * self.len;
-        self.packets.is_empty() || whole && len <= self.len && self.bytes.len() + len <= MAX_BATCH_BYTES
+        if self.packets.is_empty() {
+            return true;
+        }
+        let has_only_full_packets = self.bytes.len() == self.packets.len() * self.packet_len;
+        has_only_full_packets && len <= self.packet_len && self.bytes.len() + len <= MAX_BATCH_BYTES
     }
 
     fn add(&mut self, packet: DatagramPacket, bytes: &[u8]) {
         if self.packets.is_empty() {
             self.bytes.clear();
-            self.len = bytes.len();
+            self.packet_len = bytes.len();
         }
         self.bytes.extend_from_slice(bytes);
         self.packets.push_back(packet);
@@ -180,13 +229,14 @@ impl PacketBatch {
 
     /// Returns the bytes of the unsent packets.
     fn unsent(&self) -> &[u8] {
-        let all = self.bytes.len().div_ceil(self.len.max(1));
-        self.bytes.get((all - self.packets.len()) * self.len..).unwrap_or_default()
+        let total_count = self.bytes.len().div_ceil(self.packet_len.max(1));
+        let sent_count = total_count - self.packets.len();
+        self.bytes.get(sent_count * self.packet_len..).unwrap_or_default()
     }
 
-    /// Removes packets from the front after they have been sent.
-    fn sent(&mut self, packets: usize) -> impl Iterator<Item = DatagramPacket> {
-        self.packets.drain(..packets.min(self.packets.len()))
+    /// Removes up to `count` packets from the front.
+    fn remove_front(&mut self, count: usize) -> impl Iterator<Item = DatagramPacket> {
+        self.packets.drain(..count.min(self.packets.len()))
     }
 }
 
@@ -203,21 +253,21 @@ mod tests {
 
     #[test]
     fn batch_holds_equal_length_packets_and_ends_with_a_shorter_packet() {
-        let mut written = PacketBatch::default();
+        let mut batch = PacketBatch::default();
         for len in [30, 30, 30, 20] {
-            assert!(written.has_room(len));
-            written.add(packet(), &vec![len as u8; len]);
+            assert!(batch.has_room(len));
+            batch.add(packet(), &vec![len as u8; len]);
         }
-        assert!(!written.has_room(20), "a short packet must end the batch");
-        assert_eq!((written.unsent().len(), written.len), (110, 30));
-        assert_eq!((written.sent(3).count(), written.unsent()), (3, &[20; 20][..]));
-        assert_eq!((written.sent(1).count(), written.unsent().len()), (1, 0));
-        written.add(packet(), &[7; 50]);
-        assert_eq!(written.unsent(), [7; 50]);
-        assert!(!written.has_room(51) && written.has_room(50));
+        assert!(!batch.has_room(20), "a short packet must end the batch");
+        assert_eq!((batch.unsent().len(), batch.packet_len), (110, 30));
+        assert_eq!((batch.remove_front(3).count(), batch.unsent()), (3, &[20; 20][..]));
+        assert_eq!((batch.remove_front(1).count(), batch.unsent().len()), (1, 0));
+        batch.add(packet(), &[7; 50]);
+        assert_eq!(batch.unsent(), [7; 50]);
+        assert!(!batch.has_room(51) && batch.has_room(50));
         for _ in 1..MAX_BATCH_BYTES / 50 {
-            written.add(packet(), &[7; 50]);
+            batch.add(packet(), &[7; 50]);
         }
-        assert!(!written.has_room(50), "a batch must not exceed the maximum datagram size");
+        assert!(!batch.has_room(50), "a batch must not exceed the maximum datagram size");
     }
 }

@@ -1,5 +1,9 @@
 //! Runs [packet streams](crate::context::packet_streams), each in its own task.
 //!
+//! A packet stream is a persistent TCP connection that carries packets if UDP is unavailable. Each node also keeps
+//! one idle stream, the *watched* stream, because its end reveals a peer's crash. A stream carries three kinds of
+//! *records*: packets, status records that serve as keepalives, and a goodbye.
+//!
 //! A node that closes a stream on purpose sends a goodbye record first. Any other end of a stream is reported
 //! to FailureDetector, because the peer may have crashed.
 
@@ -22,7 +26,7 @@ mod handshake;
 
 use super::TransportNode;
 use crate::context::actor_messages::{ClosedStream, ToDetector};
-use crate::context::packet_streams::PacketStream;
+use crate::context::packet_streams::{PacketStream, Remote};
 use crate::context::streams::limits::StreamPermit;
 use crate::context::streams::{FramedStream, StreamError, count};
 use crate::metrics::{DropReason, up};
@@ -45,8 +49,12 @@ const REVOKED_GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of received packets that wait for Transport. The streams are not read while this many wait.
 const MAX_WAITING: usize = 64;
 
-/// The room for one read from a quiet stream, and from a busy stream, in bytes.
-const READ_SIZES: [usize; 2] = [512, 32 * 1024];
+/// The buffer capacity for one read from a quiet stream, in bytes. A stream is busy if its last read returned at
+/// least this many bytes.
+const QUIET_READ_SIZE: usize = 512;
+
+/// The buffer capacity for one read from a busy stream, in bytes.
+const BUSY_READ_SIZE: usize = 32 * 1024;
 
 /// A packet from a stream, with the address of its sender.
 pub(crate) type StreamPacket = (BytesMut, SocketAddr);
@@ -63,6 +71,7 @@ impl ReceivedPackets {
         (sender, Self { receiver, peeked: None })
     }
 
+    /// Returns whether a packet is waiting. If not, the task of `cx` is woken when a packet arrives.
     pub(super) fn is_ready(&mut self, cx: &mut Context<'_>) -> bool {
         if self.peeked.is_none()
             && let Poll::Ready(packet) = self.receiver.poll_recv(cx)
@@ -79,15 +88,16 @@ impl ReceivedPackets {
 
 /// Dials a packet stream, and runs it until it ends.
 pub(super) async fn dial(node: Rc<TransportNode>, stream: Rc<PacketStream>) {
-    let running = Running::new(&node, stream);
-    match handshake::dial(&node, &running.stream).await {
-        Ok(mut connection) => running.run(&mut connection).await,
+    let task = StreamTask::new(&node, stream);
+    match handshake::dial(&node, &task.stream).await {
+        Ok(mut connection) => task.run(&mut connection).await,
         Err(error) => {
-            let addr = running.stream.addr;
+            let addr = task.stream.addr;
             log!(
                 node.core, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, %error,
                 "cannot open a packet stream"
             );
+            // The stream stays in the table until `task` is dropped, which delays the next dial.
             sleep(REDIAL_DELAY).await;
         }
     }
@@ -102,7 +112,7 @@ pub(super) async fn serve(
     from: SocketAddr,
 ) -> Result<(), StreamError> {
     if let Some(stream) = handshake::accept(node, permit, connection, greeting, from).await? {
-        Running::new(node, stream).run(connection).await;
+        StreamTask::new(node, stream).run(connection).await;
     }
     Ok(())
 }
@@ -117,71 +127,113 @@ enum End {
 }
 
 /// A stream's task. Dropping it removes the stream from the table, even after a panic.
-struct Running<'a> {
+struct StreamTask<'a> {
     node: &'a TransportNode,
     stream: Rc<PacketStream>,
     /// Whether the stream has carried a record since the last [`KEEPALIVE`] tick.
     is_active: Cell<bool>,
     /// Number of packets in the batch that is being written.
-    writing: Cell<usize>,
+    packets_being_written: Cell<usize>,
+    /// When this node last queued a keepalive.
     sent_keepalive: Cell<Option<Instant>>,
     /// When the peer's last keepalive arrived, or its greeting.
     received_keepalive: Cell<Instant>,
 }
 
-impl<'a> Running<'a> {
+impl<'a> StreamTask<'a> {
     fn new(node: &'a TransportNode, stream: Rc<PacketStream>) -> Self {
         Self {
             node,
             stream,
             is_active: Cell::new(false),
-            writing: Cell::new(0),
+            packets_being_written: Cell::new(0),
             sent_keepalive: Cell::new(None),
             received_keepalive: Cell::new(Instant::now()),
         }
     }
 
     async fn run(&self, connection: &mut FramedStream<'_>) {
-        let (node, Some(remote)) = (self.node, self.stream.remote()) else { return };
+        let node = self.node;
+        let Some(remote) = self.stream.remote() else { return };
         self.received_keepalive.set(Instant::now());
         up(&node.core.counters.packet_streams);
-        node.core.counters.proxied_streams.fetch_add(remote.is_proxied.into(), Relaxed);
-        // An abrupt end would look like a crash during every key rotation, so a revoked stream may still send
-        // its goodbye. This is safe, because each packet is also encrypted and checked by itself.
+        if remote.is_proxied {
+            up(&node.core.counters.proxied_streams);
+        }
+
+        // A stream is revoked when its key is removed. An abrupt end would look like a crash during every key
+        // rotation, so a revoked stream may still send its goodbye. This is safe, because each packet is also
+        // encrypted and checked by itself.
         let revocation = std::mem::take(&mut connection.channel().revocation);
-        let revoked = async {
-            count(&node.local.core, &revocation.await.into());
-            node.local.packet_streams.borrow_mut().close(&self.stream);
+        let close_when_revoked = async {
+            let reason = revocation.await;
+            count(&node.core, &reason.into());
+            self.begin_close();
             sleep(REVOKED_GOODBYE_TIMEOUT).await;
         };
         let end = tokio::select! {
             biased;
-            () = revoked => End::Broken,
+            () = close_when_revoked => End::Broken,
             end = self.exchange_records(connection) => end,
         };
-        let route = node.local.route(self.stream.addr);
-        let was_current = node.local.packet_streams.borrow_mut().remove(&self.stream);
-        let member = node.core.present(&remote.id).filter(|member| member.addr == self.stream.addr);
-        if let Some(member) = member.filter(|_| was_current) {
-            let is_fin = end == End::Fin && !(remote.is_proxied && self.is_near_keepalive());
-            let closed = ClosedStream { member, is_fin, route };
-            node.shared.push_update(ToDetector::StreamClosed(closed));
-        }
+
+        self.report_end(remote, end);
     }
 
+    /// Removes the stream from the table. Notifies FailureDetector if the stream was not closed on purpose, and led
+    /// to a member.
+    fn report_end(&self, remote: &Remote, end: End) {
+        let node = self.node;
+        // The route depends on this stream, so it must be read before the stream is removed.
+        let route = node.local.route(self.stream.addr);
+        let was_in_use = node.local.packet_streams.borrow_mut().remove(&self.stream);
+        let Some(member) = node.core.present(&remote.id) else { return };
+        if !was_in_use || member.addr != self.stream.addr {
+            return;
+        }
+
+        let is_fin = end == End::Fin && !self.may_be_firewall_reset(remote);
+        node.shared.push_update(ToDetector::StreamClosed(ClosedStream { member, is_fin, route }));
+    }
+
+    /// Returns whether a FIN may stem from a firewall instead of a process exit. A firewall may answer a keepalive
+    /// of either node with a reset, which a proxy passes on as a FIN.
+    fn may_be_firewall_reset(&self, remote: &Remote) -> bool {
+        if !remote.is_proxied {
+            return false;
+        }
+
+        let margin = self.node.core.config.probe_timeout;
+        let has_just_sent_keepalive = self.sent_keepalive.get().is_some_and(|sent| sent.elapsed() < margin);
+        if has_just_sent_keepalive {
+            return true;
+        }
+        // The peer sends its next keepalive one interval after its last.
+        let since_peer_keepalive = self.received_keepalive.get().elapsed();
+        since_peer_keepalive.abs_diff(KEEPALIVE) < margin
+    }
+
+    /// Takes the stream out of use, and queues its goodbye record.
+    fn begin_close(&self) {
+        self.node.local.packet_streams.borrow_mut().close(&self.stream);
+    }
+
+    /// Reads and writes concurrently, until the stream has ended.
     async fn exchange_records(&self, connection: &mut FramedStream<'_>) -> End {
         let (reader, writer) = tokio::io::split(connection.channel());
-        let (mut reading, mut writing) = (pin!(self.read(reader)), pin!(self.write(writer)));
+        let mut reading = pin!(self.read_records(reader));
+        let mut writing = pin!(self.write_records(writer));
+
         tokio::select! {
             biased;
             end = &mut reading => {
                 if end == End::Goodbye {
-                    self.node.local.packet_streams.borrow_mut().close(&self.stream);
+                    self.begin_close();
                     let _ = writing.await;
                 }
                 end
             }
-            written = &mut writing => match written {
+            write_result = &mut writing => match write_result {
                 // The peer's last packets may still be on their way.
                 Ok(()) => timeout(self.node.core.config.tcp_timeout, reading).await.unwrap_or(End::Broken),
                 Err(_) => End::Broken,
@@ -189,17 +241,10 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// Returns whether either node has just sent a keepalive. A firewall may have answered it with a reset,
-    /// which a proxy passes on as a FIN.
-    fn is_near_keepalive(&self) -> bool {
-        let margin = self.node.core.config.probe_timeout;
-        self.sent_keepalive.get().is_some_and(|at| at.elapsed() < margin)
-            || self.received_keepalive.get().elapsed().abs_diff(KEEPALIVE) < margin
-    }
-
     /// Passes the peer's packets to Transport until the stream ends.
-    async fn read(&self, mut reader: impl AsyncRead + Unpin) -> End {
-        let (mut input, mut is_busy) = (BytesMut::new(), false);
+    async fn read_records(&self, mut reader: impl AsyncRead + Unpin) -> End {
+        let mut input = BytesMut::new();
+        let mut is_busy = false;
         loop {
             while let Some(record) = Record::split_from(&mut input) {
                 match record {
@@ -214,11 +259,12 @@ impl<'a> Running<'a> {
                     _ => return End::Goodbye,
                 }
             }
-            input.reserve(READ_SIZES[usize::from(is_busy)]);
+
+            input.reserve(if is_busy { BUSY_READ_SIZE } else { QUIET_READ_SIZE });
             match reader.read_buf(&mut input).await {
                 Ok(0) if input.is_empty() => return End::Fin,
                 Ok(0) => return End::Broken,
-                Ok(len) => is_busy = len >= READ_SIZES[0],
+                Ok(len) => is_busy = len >= QUIET_READ_SIZE,
                 // A process that is killed sends no TLS close_notify.
                 Err(error) if TlsFault::of(&error).is_some_and(|fault| fault.kind == TlsFaultKind::Cut) => {
                     return End::Fin;
@@ -230,36 +276,43 @@ impl<'a> Running<'a> {
     }
 
     /// Writes the queued records until the goodbye record has been written.
-    async fn write(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
-        let (mut tick, mut idle, mut spare) = (pin!(sleep(KEEPALIVE)), 0, Vec::new());
+    async fn write_records(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
+        let mut tick = pin!(sleep(KEEPALIVE));
+        let mut idle_intervals = 0;
+        let mut spare_buffer = Vec::new();
         loop {
             tokio::select! {
                 biased;
                 () = self.stream.queued() => {}
                 () = &mut tick => {
                     tick.as_mut().reset(Instant::now() + KEEPALIVE);
-                    idle = if self.is_active.take() { 0 } else { idle + 1 };
-                    self.keep_or_close(idle);
+                    let was_active = self.is_active.replace(false);
+                    idle_intervals = if was_active { 0 } else { idle_intervals + 1 };
+                    self.keep_or_close(idle_intervals);
                     continue;
                 }
             }
-            let batch = self.stream.take(spare);
+
+            // The queue continues in the spare buffer while this batch is written.
+            let batch = self.stream.take(spare_buffer);
             self.resume_datagrams(batch.deferred);
-            self.writing.set(batch.packets);
+
+            self.packets_being_written.set(batch.packets);
             let write = async {
                 writer.write_all(&batch.bytes).await?;
                 writer.flush().await
             };
             timeout(self.node.core.config.tcp_timeout, write).await??;
-            self.writing.set(0);
+            self.packets_being_written.set(0);
             self.is_active.set(true);
-            if let Some(written) = batch.written {
-                let _ = written.send(());
+
+            if let Some(waiter) = batch.written {
+                let _ = waiter.send(());
             }
             if batch.is_last {
                 return Ok(());
             }
-            spare = batch.bytes;
+            spare_buffer = batch.bytes;
         }
     }
 
@@ -274,27 +327,33 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// Resumes the user datagrams to the instance `deferred`, which were waiting for room in the queue.
-    fn resume_datagrams(&self, deferred: Option<u64>) {
-        if let Some(run) = deferred {
+    /// Resumes the user datagrams to the instance `deferred_run`, which were waiting for room in the queue.
+    fn resume_datagrams(&self, deferred_run: Option<u64>) {
+        if let Some(run) = deferred_run {
+            // A pause until now replaces the current pause.
             self.node.shared.datagrams.hold(self.stream.addr, run, now());
             self.node.shared.mailboxes.transport.nudge();
         }
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for StreamTask<'_> {
     fn drop(&mut self) {
-        let (node, addr) = (self.node, self.stream.addr);
+        let node = self.node;
         node.local.packet_streams.borrow_mut().remove(&self.stream);
         if let Some(remote) = self.stream.remote() {
             node.core.counters.packet_streams.fetch_sub(1, Relaxed);
-            node.core.counters.proxied_streams.fetch_sub(remote.is_proxied.into(), Relaxed);
+            if remote.is_proxied {
+                node.core.counters.proxied_streams.fetch_sub(1, Relaxed);
+            }
         }
+
         let unsent = self.stream.take(Vec::new());
         self.resume_datagrams(unsent.deferred);
-        let packets = unsent.packets + self.writing.get();
+
+        let packets = unsent.packets + self.packets_being_written.get();
         if packets > 0 {
+            let addr = self.stream.addr;
             node.core.counters.drop_many(DropReason::PacketStreamLost, packets);
             log!(
                 node.core, LogLine::PacketStreamLost.of(Subject::At(addr)), debug, %addr, packets,

@@ -2,12 +2,11 @@
 //! restart rejects peers from a different cluster.
 
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use memberlist_protocol::membership::{Member, canonical};
-use memberlist_protocol::wire::message::Remembered;
+use memberlist_protocol::membership::{Member, View, canonical};
+use memberlist_protocol::wire::message::{Alive, Remembered};
 use memberlist_protocol::wire::state::{Refusal, State};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
@@ -25,18 +24,21 @@ use crate::runtime::now;
 ///
 /// The peer passes the check if this node knew the peer before the restart. It also passes if this node knew
 /// any live member that the peer lists.
-pub(super) async fn is_of_former_cluster(joining: &JoiningNode, peer: &State) -> bool {
-    let Some(known) = joining.last_run.get() else { return false };
-    if known.contains(peer.header.from.name()) {
+pub(super) async fn is_of_former_cluster(joining: &JoiningNode, peer_state: &State) -> bool {
+    let Some(former_members) = joining.last_run.get() else { return false };
+    if former_members.contains(peer_state.header.from.name()) {
         return true;
     }
-    let (mut rest, mut read) = (peer.clone(), 0_usize);
-    while let Some(Remembered { alive, state }) = rest.next_member() {
-        if state.is_present() && known.contains(alive.id.name()) {
+
+    // Reading consumes the records, so read from a copy.
+    let mut unread = peer_state.clone();
+    let mut read_count = 0_usize;
+    while let Some(record) = unread.next_member() {
+        if record.state.is_present() && former_members.contains(record.alive.id.name()) {
             return true;
         }
-        read += 1;
-        if read.is_multiple_of(READ_PER_TURN) {
+        read_count += 1;
+        if read_count.is_multiple_of(READ_PER_TURN) {
             yield_now().await;
         }
     }
@@ -45,48 +47,69 @@ pub(super) async fn is_of_former_cluster(joining: &JoiningNode, peer: &State) ->
 
 /// Asks the application to approve a join. If the peer is not yet a member, also asks the application to
 /// admit the peer. Returns true only if the application was asked to admit the peer and agreed.
-pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAddr) -> Result<bool, Refusal> {
-    if !node.membership.gated {
+pub(super) async fn admit(
+    node: &TransportNode,
+    peer_state: &State,
+    addr: SocketAddr,
+) -> Result<bool, Refusal> {
+    let has_admission_control = node.membership.gated;
+    if !has_admission_control {
         return Ok(false);
     }
-    if peer.header.join {
-        let (mut rest, mut members) = (peer.clone(), Vec::new());
-        while members.len() < node.core.config.max_members
-            && let Some(remembered) = rest.next_member()
-        {
-            members.push(Arc::new(member(remembered, now())));
-            if members.len().is_multiple_of(READ_PER_TURN) {
-                yield_now().await;
-            }
-        }
-        veto(&node.shared, Admit::Merge { from: addr, members }).await?;
+
+    let is_join = peer_state.header.join;
+    if is_join {
+        let members = list_members(peer_state, node.core.config.max_members).await;
+        ask_application(&node.shared, Admit::Merge { from: addr, members }).await?;
     }
-    let Some(sender) = peer.sender().map_err(|_| Refusal::Wire)? else { return Ok(false) };
-    let known = {
-        let view = node.core.view.borrow();
-        let held = view.get(sender.alive.id.name());
-        held.is_some_and(|held| {
-            held.id == sender.alive.id && held.addr == canonical(sender.alive.addr) && held.state.is_present()
-        })
-    };
+
+    let sender = peer_state.sender().map_err(|_| Refusal::Wire)?;
+    let Some(sender) = sender else { return Ok(false) };
     // Outside a join, NodeState asks about the peer as it does for any new member.
-    if known || !peer.header.join {
+    if !is_join || is_member(&node.core.view.borrow(), &sender.alive) {
         return Ok(false);
     }
-    veto(&node.shared, Admit::Member(Arc::new(member(sender, now())))).await?;
+
+    let member = to_member(sender, now());
+    ask_application(&node.shared, Admit::Member(member)).await?;
     Ok(true)
 }
 
-/// Converts a record from a peer's state into a member.
-pub(super) fn member(Remembered { alive, state }: Remembered, now: Instant) -> Member {
-    let mut member = alive.into_member(now);
-    member.state = state;
-    member
+/// Returns up to `max_count` of the members in a peer's state.
+async fn list_members(peer_state: &State, max_count: usize) -> Vec<Arc<Member>> {
+    let mut unread = peer_state.clone();
+    let mut members = Vec::new();
+    while members.len() < max_count
+        && let Some(record) = unread.next_member()
+    {
+        members.push(to_member(record, now()));
+        if members.len().is_multiple_of(READ_PER_TURN) {
+            yield_now().await;
+        }
+    }
+    members
 }
 
-async fn veto(shared: &NodeShared, question: Admit) -> Result<(), Refusal> {
-    let (reply, verdict) = oneshot::channel();
-    shared.command(ToDelegates::Admit { question, asker: AdmissionOrigin::Stream(reply) });
-    let lost = || Err("the admission request was lost".to_owned());
-    verdict.await.unwrap_or_else(|_| lost()).map_err(Refusal::Vetoed)
+/// Returns whether the same instance is already an alive or suspect member, at the same address.
+fn is_member(view: &View, peer: &Alive) -> bool {
+    let Some(member) = view.get(peer.id.name()) else { return false };
+    member.id == peer.id && member.addr == canonical(peer.addr) && member.state.is_present()
+}
+
+/// Converts a record from a peer's state into a member.
+pub(super) fn to_member(record: Remembered, now: Instant) -> Arc<Member> {
+    let mut member = record.alive.into_member(now);
+    member.state = record.state;
+    Arc::new(member)
+}
+
+/// Sends an admission request to the application, and returns an error unless the application agrees.
+async fn ask_application(shared: &NodeShared, request: Admit) -> Result<(), Refusal> {
+    let (reply, response) = oneshot::channel();
+    shared.command(ToDelegates::Admit { question: request, asker: AdmissionOrigin::Stream(reply) });
+    match response.await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(reason)) => Err(Refusal::Vetoed(reason)),
+        Err(_) => Err(Refusal::Vetoed("the admission request was lost".to_owned())),
+    }
 }

@@ -7,9 +7,9 @@
 //! dialler  -> acceptor:  confirmation (empty), or a refusal   (only for a tentative join)
 //! ```
 //!
-//! Both sides must consent to a join. The accepting side therefore waits for the joining node's confirmation
-//! before it merges that node's state. Otherwise, the cluster would list the joining node as a member even if
-//! that node's application had refused the join.
+//! Both sides must consent to a join. A join that the joining node may still refuse is *tentative*, and the accepting
+//! side waits for the confirmation before it merges that node's state. Otherwise, the cluster would list the joining
+//! node as a member even if that node's application had refused the join.
 //!
 //! A push/pull that exchanges only the [`differences`] between two membership tables takes two round trips on
 //! one stream.
@@ -27,7 +27,7 @@ use memberlist_protocol::membership::{Member, MemberState, NodeId, Versions};
 use memberlist_protocol::sync::{differences, push_pull};
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::message::{Alive, Remembered};
-use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State, StateHeader};
+use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State, StateHeader, Unchecked};
 use memberlist_protocol::wire::stream::StreamKind;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
@@ -36,12 +36,11 @@ use tokio::time::Instant;
 mod admission;
 mod serving;
 
-use self::admission::{admit, is_of_former_cluster, member};
+use self::admission::{admit, is_of_former_cluster, to_member};
 pub(crate) use self::serving::{Joiner, serve};
-use crate::context::NodeLocal;
 use crate::context::actor_messages::{JoinFailure, PushPull, ToDelegates, ToState};
 use crate::context::streams::limits::StreamPermit;
-use crate::context::streams::{FramedStream, StreamError, count, dial};
+use crate::context::streams::{FramedStream, StreamError, count};
 use crate::joining::advertise::route;
 use crate::membership::transport::TransportNode;
 use crate::membership::transport::join_check::JoinCheck;
@@ -58,229 +57,445 @@ const READ_PER_TURN: usize = 1024;
 /// Maximum number of previously unknown dead members that are collected from one peer's state.
 const MAX_UNKNOWN_DEAD: usize = 256;
 
+/// A request of this node, in buffers that are written in order: a header, member records, and a final part such as
+/// the application's states.
+type Request = [Bytes; 3];
+
+/// The peer's state, or its reason for refusing the push/pull.
+type Response = Result<State, Refusal>;
+
 /// Runs a push/pull with the node at `addr`, and returns that node's ID once its state is merged. If the peer
-/// rejects this node's current encryption key, this node tries its [other keys](other_keys). A searching node must run
-/// the returned check.
-pub(super) async fn push_pull(
+/// rejects this node's current encryption key, this node tries its [other keys](other_keys).
+///
+/// A node that is still searching for its cluster also gets a [`JoinCheck`], which it must run.
+pub(super) async fn run(
     node: &Rc<TransportNode>,
     permit: StreamPermit,
     addr: SocketAddr,
-    why: PushPull,
+    reason: PushPull,
 ) -> Result<(NodeId, Option<JoinCheck<'_>>), JoinFailure> {
-    let (join, start) = (matches!(why, PushPull::Join | PushPull::Rejoin), Instant::now());
+    let is_join = is_join(reason);
+    let start = Instant::now();
     up(&node.core.counters.states_dialled);
-    let connection = dial(&node.local, addr, node.core.config.tcp_timeout).await;
-    let mut stream =
-        FramedStream::new(&node.local, connection.map_err(|failure| dial_error(&node.local, addr, failure))?);
-    // Choose the address only after connecting, so that an unreachable seed has no influence.
-    let mut chosen = route::follow(&node.joining, addr, join).await;
+    let mut stream = node.connect(addr).await.map_err(|failure| dial_error(&node.core, addr, failure))?;
+
+    // Choose the advertised address only after connecting, so that an unreachable seed has no influence.
+    let mut own_route = route::follow(&node.joining, addr, is_join).await;
     // Take the state only after connecting. A busy peer may be slow to accept, and the state would be stale
     // by then.
-    let (own, tentative) = own_part(node, why, join).await?;
-    let key = node.local.codec().seals().primary();
-    let answer = exchange(node, &mut stream, addr, own, why).await;
-    if matches!(answer, Err(StreamError::Refused(Refusal::Key)))
-        && other_keys::try_other_keys(node, &permit, addr, key).await
-    {
-        drop(stream);
-        return Box::pin(push_pull(node, permit, addr, why)).await;
-    }
-    let peer = answer.map_err(|failure| exchange_error(node, addr, failure))?.map_err(JoinError::Refused)?;
-    if peer.header.members as usize <= peer.namesakes().len()
-        && node.core.config.wire.answers_while_starting()
-    {
-        // HashiCorp's memberlist listens before it has its own record. Its state is then empty, or lists only
-        // this node from an earlier attempt.
-        return Err(JoinError::Unreachable(addr, "the peer is still starting".into()).into());
-    }
-    if peer.header.from == node.core.view.borrow().local().id {
-        return Err(JoinError::Oneself.into());
-    }
-    let (id, user, versions) = (named(&peer, addr), peer.user.clone(), peer.header.versions);
-    let advertised = peer.sender().ok().flatten().map(|sender| sender.alive.addr);
+    let request = build_request(node, reason).await?;
+    let used_key = other_keys::primary_key(node);
+    let result = exchange(node, &mut stream, addr, request, reason).await;
 
-    // Keep the stream open only if a confirmation or a check must follow.
-    let needs_check = join && node.joining.attempts.is_searching();
-    let mut open = (tentative || needs_check).then_some((stream, permit));
-    let merged = merge(node, peer, addr, why, start).await?;
-    node.core.counters.push_pull.observe(start.elapsed());
-    if tentative && let Some((stream, _)) = &mut open {
-        confirm(stream, merged.as_ref().err()).await;
-    }
-    merged.map_err(|refusal| refusal_error(&node.core, refusal, &id, addr, versions))?;
-    merge_shared(node, id.clone(), join, user);
-    if join && chosen.is_none() {
-        route::warn_of_ipv6_seed(&node.joining, addr).await;
-        // A seed that was reached over loopback shows by its advertised address which network its peers use.
-        if let Some(advertised) = advertised {
-            chosen = route::follow(&node.joining, advertised, false).await;
+    if matches!(result, Err(StreamError::Refused(Refusal::Key))) {
+        let has_switched_key = other_keys::try_other_keys(node, &permit, addr, used_key).await;
+        if has_switched_key {
+            drop(stream);
+            return Box::pin(run(node, permit, addr, reason)).await;
         }
     }
-    route::settle(&node.joining, chosen).await;
 
-    let check = open.and_then(|(stream, permit)| JoinCheck::begin(node, stream, permit, &id, addr));
-    Ok((id, check))
+    let peer_state = accept_response(node, addr, result)?;
+    let peer_id = sender_id(&peer_state, addr);
+    let peer_versions = peer_state.header.versions;
+    let peer_advertised_addr = peer_state.sender().ok().flatten().map(|sender| sender.alive.addr);
+    let shared_states = peer_state.user.clone();
+
+    // Keep the stream open only if a confirmation or a check must follow.
+    let is_tentative = is_tentative(node, reason);
+    let needs_check = is_join && node.joining.attempts.is_searching();
+    let mut open_stream = Some((stream, permit));
+    if !is_tentative && !needs_check {
+        open_stream = None;
+    }
+
+    let merge_result = merge(node, peer_state, addr, reason, start).await?;
+    node.core.counters.push_pull.observe(start.elapsed());
+    if is_tentative && let Some((stream, _)) = &mut open_stream {
+        confirm(stream, merge_result.as_ref().err()).await;
+    }
+    if let Err(refusal) = merge_result {
+        report_own_refusal(&node.core, &refusal, &peer_id, addr, peer_versions);
+        return Err(JoinError::Refused(refusal).into());
+    }
+    merge_shared_states(node, peer_id.clone(), is_join, shared_states);
+
+    if is_join && own_route.is_none() {
+        route::warn_of_ipv6_seed(&node.joining, addr).await;
+        // A seed that was reached over loopback shows by its advertised address which network its peers use.
+        if let Some(advertised_addr) = peer_advertised_addr {
+            let is_seed = false;
+            own_route = route::follow(&node.joining, advertised_addr, is_seed).await;
+        }
+    }
+    route::settle(&node.joining, own_route).await;
+
+    let check =
+        open_stream.and_then(|(stream, permit)| JoinCheck::begin(node, stream, permit, &peer_id, addr));
+    Ok((peer_id, check))
 }
 
-/// Confirms a tentative join, or sends the reason why this node refuses it.
+fn is_join(reason: PushPull) -> bool {
+    matches!(reason, PushPull::Join | PushPull::Rejoin)
+}
+
+/// Returns whether this node must confirm the join after the peer has replied.
+fn is_tentative(node: &TransportNode, reason: PushPull) -> bool {
+    let has_admission_control = node.membership.gated;
+    let may_refuse = reason == PushPull::Rejoin || (reason == PushPull::Join && has_admission_control);
+    may_refuse && node.core.config.wire.has_tentative_joins()
+}
+
+/// Builds the first message that this node sends in a push/pull.
+async fn build_request(node: &TransportNode, reason: PushPull) -> Result<Request, JoinError> {
+    let is_join = is_join(reason);
+    let is_alone = !node.core.view.borrow().has_met_peers();
+    let mut own_state = match reason {
+        // The peer already knows all or nearly all members.
+        PushPull::FollowUp { .. } | PushPull::Differences => own_record_only(&node.core, is_join),
+        // Send the first frame without delay, because a busy seed drops slow streams.
+        PushPull::Join | PushPull::Rejoin if is_alone => own_record_only(&node.core, is_join),
+        _ => {
+            let result = ask_node_state(node, |reply| ToState::OwnState { join: is_join, reply }).await;
+            result.map_err(|_| JoinError::Lost)?
+        }
+    };
+    own_state.header.tentative = is_tentative(node, reason);
+
+    match reason {
+        PushPull::FollowUp { lists: true } => {
+            let known_members = push_pull::known(&node.core.view.borrow());
+            Ok(State::asking(own_state, Question::Known(known_members), &[]))
+        }
+        PushPull::Differences => {
+            let summary = differences::summary(node.core.view.borrow().members());
+            Ok(State::asking(own_state, Question::Summary(summary), &[]))
+        }
+        _ => {
+            let shared_states = export_shared_states(node, is_join).await;
+            let header = State::head_on(node.core.config.wire, &own_state.header, shared_states.len());
+            Ok([header.into(), own_state.members, shared_states])
+        }
+    }
+}
+
+/// Returns a membership state that contains only this node's own member record. Used for push/pulls in which
+/// this node only needs to receive the peer's state.
+fn own_record_only(core: &Core, is_join: bool) -> OwnBytes {
+    let local = core.view.borrow().local().clone();
+    let header = StateHeader {
+        from: local.id.clone(),
+        versions: local.versions,
+        join: is_join,
+        tentative: false,
+        members: 1,
+        user_len: 0,
+    };
+
+    let record = Remembered { alive: Alive::of(&local), state: local.state };
+    let mut members = Vec::new();
+    core.config.wire.append_remembered(&record, &mut members);
+    OwnBytes { header, members: members.into() }
+}
+
+/// Performs the stream handshake, sends `request`, and returns the peer's final response.
+async fn exchange(
+    node: &TransportNode,
+    stream: &mut FramedStream<'_>,
+    addr: SocketAddr,
+    request: Request,
+    reason: PushPull,
+) -> Result<Response, StreamError> {
+    stream.open(StreamKind::PushPull).await?;
+    let comparison = match send_and_receive(node, stream, addr, request).await? {
+        Ok(comparison) if reason == PushPull::Differences => comparison,
+        response => return Ok(response),
+    };
+
+    // The peer has compared the two tables. The second round trip exchanges the records that differ.
+    let (own_records, wanted) = {
+        let view = node.core.view.borrow();
+        differences::find(&view, &comparison.user, &mut *node.local.rng.borrow_mut())?
+    };
+    drop(comparison);
+
+    let is_join = false;
+    let shared_states = export_shared_states(node, is_join).await;
+    let request = State::asking(own_records, Question::Wanted(wanted), &shared_states);
+    drop(shared_states);
+    send_and_receive(node, stream, addr, request).await
+}
+
+/// Sends a request to the dialled peer, and reads the peer's response.
+async fn send_and_receive(
+    node: &TransportNode,
+    stream: &mut FramedStream<'_>,
+    addr: SocketAddr,
+    request: Request,
+) -> Result<Response, StreamError> {
+    let write_result = stream.write(&[&request[0], &request[1], &request[2]]).await;
+    // Free the state before waiting. The answer can be slow when many nodes start together and use one seed.
+    drop(request);
+    match write_result {
+        Ok(()) => {}
+        Err(broken @ StreamError::Broken(_)) => return Err(read_rejection(stream).await.unwrap_or(broken)),
+        Err(failure) => return Err(failure),
+    }
+
+    let bytes = stream.answer(node.core.config.max_state_size).await?;
+    let len = bytes.len() as u64;
+    let response = parse_state(node, bytes, addr).await?;
+    if let Ok(peer_state) = &response {
+        node.core.counters.size_remote.observe_value(len);
+        // This fails if the state does not start with its sender's record.
+        peer_state.sender()?;
+    }
+    Ok(response)
+}
+
+/// Returns the peer's rejection of a stream on which a write has failed, if it has sent one. A peer that rejects the
+/// first byte may answer and close before the write completes.
+async fn read_rejection(stream: &mut FramedStream<'_>) -> Option<StreamError> {
+    let max_size = 0;
+    let failure = stream.answer(max_size).await.err()?;
+    match failure {
+        StreamError::OtherWire
+        | StreamError::Refused(_)
+        | StreamError::Tls(_)
+        | StreamError::Wire(WireError::Tls) => Some(failure),
+        _ => None,
+    }
+}
+
+/// Returns the peer's state, unless the exchange has failed or has not reached another running node.
+fn accept_response(
+    node: &TransportNode,
+    addr: SocketAddr,
+    result: Result<Response, StreamError>,
+) -> Result<State, JoinError> {
+    let peer_state = match result {
+        Ok(Ok(peer_state)) => peer_state,
+        Ok(Err(refusal)) => return Err(JoinError::Refused(refusal)),
+        Err(failure) => return Err(exchange_error(node, addr, failure)),
+    };
+
+    // HashiCorp's memberlist listens before it has its own record. Its state is then empty, or lists only
+    // this node from an earlier attempt.
+    let lists_no_other_node = peer_state.header.members as usize <= peer_state.namesakes().len();
+    if lists_no_other_node && node.core.config.wire.answers_while_starting() {
+        return Err(JoinError::Unreachable(addr, "the peer is still starting".into()));
+    }
+    if peer_state.header.from == node.core.view.borrow().local().id {
+        return Err(JoinError::Oneself);
+    }
+    Ok(peer_state)
+}
+
+/// Merges a peer's state into the membership table. Returns a refusal if the application rejects the peer, or if the
+/// peer fails this node's own checks. The outer error means that NodeState has not responded.
+async fn merge(
+    node: &TransportNode,
+    peer_state: State,
+    addr: SocketAddr,
+    reason: PushPull,
+    start: Instant,
+) -> Result<Result<NodeId, Refusal>, JoinError> {
+    if reason == PushPull::Rejoin && !is_of_former_cluster(&node.joining, &peer_state).await {
+        return Ok(Err(Refusal::NotMe));
+    }
+    let admitted = match admit(node, &peer_state, addr).await {
+        Ok(is_admitted) => is_admitted,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+
+    let peer = Box::new(peer_state);
+    let millis = start.elapsed().as_millis() as u32;
+    let result =
+        ask_node_state(node, |reply| ToState::Merge { peer, admitted, why: reason, millis, reply }).await;
+    result.map_err(|_| JoinError::Lost)
+}
+
+/// Confirms a tentative join with an empty frame, or sends the reason why this node refuses it.
 async fn confirm(stream: &mut FramedStream<'_>, refusal: Option<&Refusal>) {
-    let confirmation = refusal.map(|refusal| State::refuse(refusal.clone()));
-    let sent = stream.write(&[confirmation.as_deref().unwrap_or_default()]).await;
-    if let Err(failure) = sent {
+    let frame = match refusal {
+        Some(refusal) => State::refuse(refusal.clone()),
+        None => Bytes::new(),
+    };
+    if let Err(failure) = stream.write(&[&frame]).await {
         count(&stream.local.core, &failure);
     }
 }
 
-/// Builds the first message that this node sends in a push/pull, as three byte buffers. The returned flag is
-/// true if this node must confirm the join after the peer has replied.
-async fn own_part(
-    node: &Rc<TransportNode>,
-    why: PushPull,
-    join: bool,
-) -> Result<([Bytes; 3], bool), JoinError> {
-    let is_alone = !node.core.view.borrow().has_met_peers();
-    let mut own = match why {
-        // The peer already knows all or nearly all members.
-        PushPull::FollowUp { .. } | PushPull::Differences => introduction(&node.core, join),
-        // Send the first frame without delay, because a busy seed drops slow streams.
-        PushPull::Join | PushPull::Rejoin if is_alone => introduction(&node.core, join),
-        _ => ask(node, |reply| ToState::OwnState { join, reply }).await.map_err(|_| JoinError::Lost)?,
-    };
-    let tentative = (join && node.membership.gated || why == PushPull::Rejoin)
-        && node.core.config.wire.has_tentative_joins();
-    own.header.tentative = tentative;
-    let question = match why {
-        PushPull::FollowUp { lists: true } => Question::Known(push_pull::known(&node.core.view.borrow())),
-        PushPull::Differences => Question::Summary(differences::summary(node.core.view.borrow().members())),
-        _ => {
-            let shared = export(node, join).await;
-            let head = State::head_on(node.core.config.wire, &own.header, shared.len());
-            return Ok(([head.into(), own.members, shared], tentative));
-        }
-    };
-    Ok((State::asking(own, question, &[]), tentative))
-}
-
-/// Performs the stream handshake and sends this node's state, `own`. Returns the peer's state, or the peer's
-/// reason for refusing the push/pull.
-async fn exchange(
-    node: &Rc<TransportNode>,
-    stream: &mut FramedStream<'_>,
+/// Returns the dead members that are known to the node at `addr` but unknown to this node.
+///
+/// Gossip about a death does not reach nodes that join later. So this function reads the dead members from
+/// the peer's full membership state. It does not merge that state.
+pub(crate) async fn fetch_unknown_dead(
+    node: &TransportNode,
+    _permit: &StreamPermit,
     addr: SocketAddr,
-    own: [Bytes; 3],
-    why: PushPull,
-) -> Result<Result<State, Refusal>, StreamError> {
+) -> Result<Vec<Arc<Member>>, StreamError> {
+    let is_join = false;
+    let own_state = own_record_only(&node.core, is_join);
+    let mut stream = node.connect(addr).await?;
     stream.open(StreamKind::PushPull).await?;
-    match send_and_receive(node, stream, addr, own).await? {
-        Ok(compared) if why == PushPull::Differences => {
-            let (own, wanted) = differences::find(
-                &node.core.view.borrow(),
-                &compared.user,
-                &mut *node.local.rng.borrow_mut(),
-            )?;
-            drop(compared);
-            let own = State::asking(own, Question::Wanted(wanted), &export(node, false).await);
-            send_and_receive(node, stream, addr, own).await
-        }
-        answer => Ok(answer),
-    }
-}
+    let header = State::head_on(node.core.config.wire, &own_state.header, 0);
+    stream.write(&[&header, &own_state.members]).await?;
 
-/// Sends this node's state to the dialled peer, and reads the peer's state or refusal.
-async fn send_and_receive(
-    node: &Rc<TransportNode>,
-    stream: &mut FramedStream<'_>,
-    addr: SocketAddr,
-    own: [Bytes; 3],
-) -> Result<Result<State, Refusal>, StreamError> {
-    let written = stream.write(&own.each_ref().map(|part| &part[..])).await;
-    // Free the state before waiting. The answer can be slow when many nodes start together and use one seed.
-    drop(own);
-    if let Err(StreamError::Broken(error)) = written {
-        // A peer that rejects the first byte may answer and close before the write completes.
-        return match stream.answer(0).await {
-            Err(refused @ (StreamError::OtherWire | StreamError::Refused(_) | StreamError::Tls(_))) => {
-                Err(refused)
-            }
-            Err(tls @ StreamError::Wire(WireError::Tls)) => Err(tls),
-            _ => Err(StreamError::Broken(error)),
-        };
-    }
-    written?;
     let bytes = stream.answer(node.core.config.max_state_size).await?;
-    let len = bytes.len() as u64;
-    let answer = read(node, bytes, addr).await?;
-    if let Ok(peer) = &answer {
-        node.core.counters.size_remote.observe_value(len);
-        peer.sender()?;
-    }
-    Ok(answer)
-}
+    let response = parse_state(node, bytes, addr).await?;
+    let mut peer_state = response.map_err(StreamError::Refused)?;
 
-/// Merges a peer's state into the membership table. The state is not merged if the application rejects the
-/// peer, or if the peer fails this node's own checks.
-async fn merge(
-    node: &Rc<TransportNode>,
-    peer: State,
-    addr: SocketAddr,
-    why: PushPull,
-    start: Instant,
-) -> Result<Result<NodeId, Refusal>, JoinError> {
-    let admitted = match why {
-        PushPull::Rejoin if !is_of_former_cluster(&node.joining, &peer).await => Err(Refusal::NotMe),
-        _ => admit(node, &peer, addr).await,
-    };
-    match admitted {
-        Ok(admitted) => {
-            let (peer, millis) = (Box::new(peer), start.elapsed().as_millis() as u32);
-            let merged = ask(node, |reply| ToState::Merge { peer, admitted, why, millis, reply }).await;
-            merged.map_err(|_| JoinError::Lost)
+    let view = node.core.view();
+    let mut unknown_dead = Vec::new();
+    while unknown_dead.len() < MAX_UNKNOWN_DEAD
+        && let Some(record) = peer_state.next_member()
+    {
+        if record.state == MemberState::Dead && view.get(record.alive.id.name()).is_none() {
+            unknown_dead.push(to_member(record, now()));
         }
-        Err(refusal) => Ok(Err(refusal)),
+    }
+    Ok(unknown_dead)
+}
+
+/// Parses the state or the refusal of the peer at `addr`, yielding between batches so that a large state does not
+/// block other tasks.
+async fn parse_state(node: &TransportNode, bytes: Bytes, addr: SocketAddr) -> Result<Response, WireError> {
+    let local_id = node.core.view.borrow().local().id.clone();
+    let mut unchecked = match State::begin_on(node.core.config.wire, bytes, addr)? {
+        Ok(unchecked) => unchecked,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+
+    loop {
+        match check_batch(node, unchecked, &local_id)? {
+            Ok(state) => {
+                note_former_instances(node, &state, &local_id);
+                return Ok(Ok(state));
+            }
+            Err(remainder) => unchecked = remainder,
+        }
+        yield_now().await;
     }
 }
 
-/// Records that this node has refused the state of the dialled `peer`, and returns the join error.
-fn refusal_error(
-    core: &Core,
-    refusal: Refusal,
-    peer: &NodeId,
-    addr: SocketAddr,
-    versions: Versions,
-) -> JoinError {
-    // A lone seed with this node's name has already recorded the refusal; see `serving::encode_refusal`.
-    let is_namesake = refusal == Refusal::NameTaken && peer.name() == core.view.borrow().local().name();
-    if !(is_namesake && core.config.wire.has_instances()) {
-        refused(core, &refusal, peer, addr, Some(versions));
+/// Validates one batch of member records. Returns the state if no records remain, and otherwise the remainder as the
+/// inner error.
+///
+/// Member records that this node already has are normally skipped. During a join they are kept, because the
+/// application may want to see all records.
+fn check_batch(
+    node: &TransportNode,
+    unchecked: Unchecked,
+    local_id: &NodeId,
+) -> Result<Result<State, Unchecked>, WireError> {
+    let is_join = unchecked.header().join;
+    let view = node.core.view.borrow();
+
+    let mut skipped = 0;
+    let progress = unchecked.check_unknown(READ_PER_TURN, local_id.name(), |record| {
+        let is_known = !is_join && record.state == MemberState::Alive && view.is_echo(&record.alive);
+        if is_known {
+            node.core.hooks.count_update("told-alive", || "alive");
+            skipped += 1;
+        }
+        is_known
+    })?;
+    drop(view);
+
+    node.core.counters.drop_many(UpdateDropReason::Stale, skipped);
+    Ok(progress)
+}
+
+/// Records the earlier instances of this node that a peer still lists under this node's name.
+fn note_former_instances(node: &TransportNode, peer_state: &State, local_id: &NodeId) {
+    let mut former_instances = node.former_instances.borrow_mut();
+    for record in peer_state.namesakes() {
+        let run = record.alive.id.run();
+        if run != local_id.run() {
+            former_instances.note(run, now());
+        }
     }
-    JoinError::Refused(refusal)
+}
+
+/// Returns the ID of the node that sent `peer_state`. If the state does not include the sender's name, the sender's
+/// address is used as the name.
+fn sender_id(peer_state: &State, addr: SocketAddr) -> NodeId {
+    let id = &peer_state.header.from;
+    if id.is_anybody() { NodeId::new(addr.to_string(), NodeId::ANY_RUN) } else { id.clone() }
+}
+
+/// Sends a request to NodeState and waits for the response.
+async fn ask_node_state<T>(
+    node: &TransportNode,
+    make_request: impl FnOnce(oneshot::Sender<T>) -> ToState,
+) -> Result<T, StreamError> {
+    let (reply, response) = oneshot::channel();
+    if let Err(refusal) = node.shared.mailboxes.state.command(make_request(reply)) {
+        if refusal == InboxRefusal::Busy {
+            node.core.counters.drop(DropReason::InboxControl);
+        }
+        return Err(StreamError::Unserved);
+    }
+    response.await.map_err(|_| StreamError::Unserved)
+}
+
+/// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if no state
+/// is shared. Also returns an empty buffer if the actor does not reply.
+async fn export_shared_states(node: &TransportNode, is_join: bool) -> Bytes {
+    let shared_state_count = node.membership.shares.load(Relaxed);
+    if shared_state_count == 0 {
+        return Bytes::new();
+    }
+
+    let (reply, response) = oneshot::channel();
+    node.shared.command(ToDelegates::Export { joining: is_join, reply });
+    response.await.unwrap_or_default()
+}
+
+/// Passes a peer's encoded shared states to the Delegates actor.
+fn merge_shared_states(node: &TransportNode, from: NodeId, is_join: bool, states: Bytes) {
+    if !states.is_empty() {
+        node.shared.command(ToDelegates::MergeShared { from, joining: is_join, shared: states });
+    }
+}
+
+/// Records that this node has refused the state of the dialled `peer`.
+fn report_own_refusal(core: &Core, refusal: &Refusal, peer: &NodeId, addr: SocketAddr, versions: Versions) {
+    // A lone seed with this node's name has already recorded the refusal; see `serving::encode_refusal`.
+    let has_same_name = *refusal == Refusal::NameTaken && peer.name() == core.view.borrow().local().name();
+    let is_already_recorded = has_same_name && core.config.wire.has_instances();
+    if !is_already_recorded {
+        refused(core, refusal, peer, addr, Some(versions));
+    }
 }
 
 /// Converts a failure to connect into a join error.
-fn dial_error(local: &NodeLocal, addr: SocketAddr, failure: StreamError) -> JoinFailure {
-    let is_absent =
-        matches!(&failure, StreamError::Broken(error) if error.kind() == ErrorKind::ConnectionRefused);
-    let error = match failure {
-        _ if is_absent => JoinError::Unreachable(addr, "connection refused".to_owned()),
+fn dial_error(core: &Core, addr: SocketAddr, failure: StreamError) -> JoinFailure {
+    let error = match &failure {
+        StreamError::Broken(error) if error.kind() == ErrorKind::ConnectionRefused => {
+            let error = JoinError::Unreachable(addr, "connection refused".to_owned());
+            return JoinFailure { error, is_absent: true };
+        }
         StreamError::Timeout => JoinError::Timeout,
-        StreamError::Tls(ref fault) => {
-            count(&local.core, &failure);
+        StreamError::Tls(fault) => {
+            count(core, &failure);
             tls_error(addr, fault)
         }
-        failure => JoinError::Unreachable(addr, failure.to_string()),
+        _ => JoinError::Unreachable(addr, failure.to_string()),
     };
-    JoinFailure { error, is_absent }
+    JoinFailure { error, is_absent: false }
 }
 
-/// Converts a failure on an established connection into a join error.
-fn exchange_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinError {
-    count(&node.local.core, &failure);
-    if let StreamError::Refused(refusal) = &failure {
-        log_refused_by_peer(node, addr, refusal);
-    }
+/// Counts a failure on an established connection, and converts it into a join error.
+fn exchange_error(node: &TransportNode, addr: SocketAddr, failure: StreamError) -> JoinError {
+    count(&node.core, &failure);
     match failure {
         StreamError::OtherWire => JoinError::Refused(Refusal::Wire),
-        StreamError::Refused(refusal) => JoinError::Refused(refusal),
+        StreamError::Refused(refusal) => {
+            log_refused_by_peer(node, addr, &refusal);
+            JoinError::Refused(refusal)
+        }
         StreamError::Timeout => JoinError::Timeout,
         StreamError::Tls(fault) => tls_error(addr, &fault),
         StreamError::Wire(WireError::Tls) => {
@@ -301,158 +516,46 @@ fn tls_error(addr: SocketAddr, fault: &TlsFault) -> JoinError {
     }
 }
 
-/// Returns a membership state that contains only this node's own member record. Used for push/pulls in which
-/// this node only needs to receive the peer's state.
-fn introduction(core: &Core, join: bool) -> OwnBytes {
-    let local = core.view.borrow().local().clone();
-    let (from, versions) = (local.id.clone(), local.versions);
-    let header = StateHeader { from, versions, join, tentative: false, members: 1, user_len: 0 };
-    let mut members = Vec::new();
-    let own = Remembered { alive: Alive::of(&local), state: local.state };
-    core.config.wire.append_remembered(&own, &mut members);
-    OwnBytes { header, members: members.into() }
-}
-
-/// Returns the dead members that are known to the node at `addr` but unknown to this node.
-///
-/// Gossip about a death does not reach nodes that join later. So this function reads the dead members from
-/// the peer's full membership state. It does not merge that state.
-pub(crate) async fn unknown_dead(
-    node: &Rc<TransportNode>,
-    _permit: &StreamPermit,
-    addr: SocketAddr,
-) -> Result<Vec<Arc<Member>>, StreamError> {
-    let own = introduction(&node.core, false);
-    let mut stream =
-        FramedStream::new(&node.local, dial(&node.local, addr, node.core.config.tcp_timeout).await?);
-    stream.open(StreamKind::PushPull).await?;
-    stream.write(&[&State::head_on(node.core.config.wire, &own.header, 0), &own.members]).await?;
-    let answer = stream.answer(node.core.config.max_state_size).await?;
-    let mut state = read(node, answer, addr).await?.map_err(StreamError::Refused)?;
-    let (mut unknown, view) = (Vec::new(), node.core.view.borrow().clone());
-    while unknown.len() < MAX_UNKNOWN_DEAD
-        && let Some(remembered) = state.next_member()
-    {
-        if remembered.state == MemberState::Dead && view.get(remembered.alive.id.name()).is_none() {
-            unknown.push(Arc::new(member(remembered, now())));
-        }
-    }
-    Ok(unknown)
-}
-
 /// Logs that a peer has rejected this node. The peer's rejection message does not say which label or key this
 /// node used, so the log line adds that information.
-fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Refusal) {
-    let (own, who) = (node.shared.credentials.read(), Subject::At(addr));
-    let used = match refusal {
-        Refusal::Label => labelled(own.labels.own.as_bytes()),
-        _ if own.sealing == EncryptionMode::Off => "no encryption".to_owned(),
-        _ => own.keys.first().map_or("no encryption".to_owned(), |key| {
-            let candidate_keys = other_keys::candidate_keys(node)
-                .iter()
-                .map(|key| format!(" or {}", key.id()))
-                .collect::<String>();
-            format!("key {}{candidate_keys}", key.id())
-        }),
-    };
-    let advice = if node.core.view.borrow().alive_count() > 1 && node.core.is_established.load(Relaxed) {
+fn log_refused_by_peer(node: &TransportNode, addr: SocketAddr, refusal: &Refusal) {
+    let used = describe_own_credentials(node, refusal);
+
+    let is_established = node.core.is_established.load(Relaxed);
+    let has_peers = node.core.view.borrow().alive_count() > 1;
+    let advice = if is_established && has_peers {
         "the other members accept this node, so correct the key or label of that peer"
-    } else if node.core.is_established.load(Relaxed) {
+    } else if is_established {
         "correct the key or label of the node whose settings were changed last, or that has missed a rotation"
     } else {
         "`memberlist doctor` shows which side differs; never return to a leaked key"
     };
+
+    let peer = Subject::At(addr);
     log!(
         node.core,
-        LogLine::RefusedBy.of(who.clone()),
+        LogLine::RefusedBy.of(peer.clone()),
         warn[RefusedPeer],
         %addr,
-        member = node.core.logs.member(&who),
+        member = node.core.logs.member(&peer),
         why = %refusal,
         "peer refused this node, which uses {used}; {advice}"
     );
 }
 
-/// Returns the ID of the node that sent the membership state `peer`. If the state does not include the
-/// sender's name, the sender's address is used as the name.
-fn named(peer: &State, addr: SocketAddr) -> NodeId {
-    match &peer.header.from {
-        id if id.is_anybody() => NodeId::new(addr.to_string(), NodeId::ANY_RUN),
-        id => id.clone(),
+/// Describes this node's label if the peer has refused that label, and otherwise its keys.
+fn describe_own_credentials(node: &TransportNode, refusal: &Refusal) -> String {
+    let credentials = node.shared.credentials.read();
+    if *refusal == Refusal::Label {
+        return labelled(credentials.labels.own.as_bytes());
     }
-}
 
-/// Parses a peer's full membership state, yielding between batches so that a large state does not block other
-/// tasks.
-///
-/// Member records that this node already has are normally skipped. During a join they are kept, because the
-/// application may want to see all records.
-async fn read(
-    node: &Rc<TransportNode>,
-    bytes: Bytes,
-    at: SocketAddr,
-) -> Result<Result<State, Refusal>, WireError> {
-    let own = node.core.view.borrow().local().id.clone();
-    let mut unchecked = match State::begin_on(node.core.config.wire, bytes, at)? {
-        Ok(unchecked) => unchecked,
-        Err(refusal) => return Ok(Err(refusal)),
-    };
-    let joining = unchecked.header().join;
-    loop {
-        let mut known = 0;
-        let checked = {
-            let view = node.core.view.borrow();
-            unchecked.check_unknown(READ_PER_TURN, own.name(), |member| {
-                let is_known = !joining && member.state == MemberState::Alive && view.is_echo(&member.alive);
-                if is_known {
-                    node.core.hooks.count_update("told-alive", || "alive");
-                    known += 1;
-                }
-                is_known
-            })?
-        };
-        node.core.counters.drop_many(UpdateDropReason::Stale, known);
-        match checked {
-            Ok(state) => {
-                let mut former_instances = node.former_instances.borrow_mut();
-                let namesakes = state.namesakes().iter().map(|held| held.alive.id.run());
-                namesakes.filter(|run| *run != own.run()).for_each(|run| former_instances.note(run, now()));
-                return Ok(Ok(state));
-            }
-            Err(rest) => unchecked = rest,
+    match credentials.keys.first() {
+        Some(primary) if credentials.sealing != EncryptionMode::Off => {
+            let candidate_keys: String =
+                other_keys::candidate_keys(node).iter().map(|key| format!(" or {}", key.id())).collect();
+            format!("key {}{candidate_keys}", primary.id())
         }
-        yield_now().await;
-    }
-}
-
-/// Sends a request to NodeState and waits for the answer.
-async fn ask<T>(
-    node: &Rc<TransportNode>,
-    question: impl FnOnce(oneshot::Sender<T>) -> ToState,
-) -> Result<T, StreamError> {
-    let (reply, answer) = oneshot::channel();
-    node.shared.mailboxes.state.command(question(reply)).map_err(|refused| {
-        if refused == InboxRefusal::Busy {
-            node.core.counters.drop(DropReason::InboxControl);
-        }
-        StreamError::Unserved
-    })?;
-    answer.await.map_err(|_| StreamError::Unserved)
-}
-
-/// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if no state
-/// is shared. Also returns an empty buffer if the actor does not reply.
-async fn export(node: &Rc<TransportNode>, joining: bool) -> Bytes {
-    if node.membership.shares.load(Relaxed) == 0 {
-        return Bytes::new();
-    }
-    let (reply, shared) = oneshot::channel();
-    node.shared.command(ToDelegates::Export { joining, reply });
-    shared.await.unwrap_or_default()
-}
-
-fn merge_shared(node: &Rc<TransportNode>, from: NodeId, joining: bool, shared: Bytes) {
-    if !shared.is_empty() {
-        node.shared.command(ToDelegates::MergeShared { from, joining, shared });
+        _ => "no encryption".to_owned(),
     }
 }

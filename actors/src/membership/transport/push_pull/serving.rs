@@ -1,23 +1,30 @@
-//! The accepting side of a push/pull.
+//! The accepting side of a push/pull, in which two nodes exchange their member tables and application states.
+//!
+//! This node reads the peer's state, and replies with its own state or with a refusal. Two cases need a further step:
+//!
+//! - If the peer sends only a *summary* of its table, this node replies with a comparison of the two tables. A second
+//!   round trip then exchanges the records that differ.
+//! - If the peer's join is *tentative*, this node merges the peer's state only after the peer has confirmed the join.
 
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use memberlist_protocol::membership::{NodeId, canonical};
 use memberlist_protocol::sync::differences;
 use memberlist_protocol::wire::WireError;
-use memberlist_protocol::wire::state::{Question, Refusal, State};
+use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
 use super::admission::admit;
-use super::{ask, export, introduction, merge_shared, named, read};
+use super::{
+    ask_node_state, export_shared_states, merge_shared_states, own_record_only, parse_state, sender_id,
+};
 use crate::context::actor_messages::ToState;
 use crate::context::streams::{FramedStream, StreamCredentials, StreamError};
 use crate::joining::advertise::route::{self, Route};
-use crate::membership::transport::TransportNode;
+use crate::membership::transport::{BYTES_PER_MEMORY_PERMIT, TransportNode};
 use crate::metrics::DropReason;
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::security::mismatch::refused;
@@ -28,7 +35,7 @@ const MAX_REFUSAL: usize = 1024;
 
 /// Size threshold for push/pull replies that list only the differences between two membership tables, in
 /// bytes. Up to this size, such a reply needs no reservation from the memory budget for replies.
-const SHORT_ANSWER: usize = 64 << 10;
+const MAX_UNRESERVED_REPLY: usize = 64 << 10;
 
 /// Approximate size of a member record with a short name and no tags, in bytes.
 const SHORT_RECORD: usize = 40;
@@ -41,135 +48,211 @@ pub(crate) struct Joiner {
     pub(crate) credentials: Option<StreamCredentials>,
 }
 
-/// The membership state that a peer sent in a push/pull, after this node has replied to it.
-struct Answered {
-    peer: State,
+/// A peer's request to which this node has replied with its own state.
+struct AnsweredRequest {
+    peer_state: State,
     /// The peer's advertised address.
-    at: SocketAddr,
+    peer_addr: SocketAddr,
     /// Whether the application has admitted the peer as a member.
-    admitted: bool,
-    /// The address that this node has chosen for the peer, if its address is not settled yet.
-    chosen: Option<Route>,
+    is_admitted: bool,
+    /// The address that this node has chosen to advertise to the peer, if its own address is not settled yet.
+    own_route: Option<Route>,
 }
 
 /// Serves a push/pull that a peer has initiated. If the peer joined the cluster, returns its identity and
 /// the credentials of an encrypted stream.
 pub(crate) async fn serve(
-    node: &Rc<TransportNode>,
+    node: &TransportNode,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<Option<Joiner>, StreamError> {
-    let mut answered = answer(node, stream, from).await?;
-    if answered.take_if(|first| matches!(first.peer.question(), Some(Question::Summary(_)))).is_some() {
-        answered = answer(node, stream, from).await?;
+    let mut request = answer_request(node, stream, from).await?;
+    let was_summary = request
+        .as_ref()
+        .is_some_and(|first| matches!(first.peer_state.question(), Some(Question::Summary(_))));
+    if was_summary {
+        drop(request);
+        request = answer_request(node, stream, from).await?;
     }
-    let Some(Answered { peer, at, admitted, chosen }) = answered else { return Ok(None) };
-    let (joining, user, id) = (peer.header.join, peer.user.clone(), named(&peer, from));
-    if peer.header.tentative {
-        let confirmation = stream.frame(MAX_REFUSAL).await?;
-        if !confirmation.is_empty() {
-            let refusal = State::begin(confirmation)?.err().ok_or(WireError::Kind)?;
+    let Some(AnsweredRequest { peer_state, peer_addr, is_admitted, own_route }) = request else {
+        return Ok(None);
+    };
+
+    let is_join = peer_state.header.join;
+    let shared_states = peer_state.user.clone();
+    let id = sender_id(&peer_state, from);
+
+    if peer_state.header.tentative {
+        if let Some(refusal) = read_confirmation(stream).await? {
             node.core.counters.drop(DropReason::JoinRefused);
-            let (peer, why) = (logs::node(&id), logs::text(refusal));
-            let who = Subject::node(&id, at);
-            log!(node.core, LogLine::Refused.of(who), warn, %peer, %from, %why, "joining node refused this node");
+            let subject = Subject::node(&id, peer_addr);
+            let peer = logs::node(&id);
+            let why = logs::text(refusal);
+            log!(node.core, LogLine::Refused.of(subject), warn, %peer, %from, %why, "joining node refused this node");
             return Ok(None);
         }
-        node.shared.command(ToState::MergeJoiner { peer: Box::new(peer), admitted });
+        node.shared.command(ToState::MergeJoiner { peer: Box::new(peer_state), admitted: is_admitted });
     }
-    let joiner = joining.then(|| Joiner { id: id.clone(), addr: at, credentials: stream.credentials() });
-    merge_shared(node, id, joining, user);
-    route::settle(&node.joining, chosen).await;
+
+    let joiner =
+        is_join.then(|| Joiner { id: id.clone(), addr: peer_addr, credentials: stream.credentials() });
+    merge_shared_states(node, id, is_join, shared_states);
+    route::settle(&node.joining, own_route).await;
     Ok(joiner)
+}
+
+/// Reads the peer's decision on its tentative join. Returns the peer's refusal, or `None` if it confirms the join.
+async fn read_confirmation(stream: &mut FramedStream<'_>) -> Result<Option<Refusal>, StreamError> {
+    let frame = stream.frame(MAX_REFUSAL).await?;
+    if frame.is_empty() {
+        return Ok(None);
+    }
+    match State::begin(frame)? {
+        Err(refusal) => Ok(Some(refusal)),
+        Ok(_unexpected_state) => Err(WireError::Kind.into()),
+    }
 }
 
 /// Reads a peer's membership state from the stream and sends this node's reply. Returns `None` if this node
 /// rejected the push/pull.
-async fn answer(
-    node: &Rc<TransportNode>,
+async fn answer_request(
+    node: &TransportNode,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
-) -> Result<Option<Answered>, StreamError> {
-    let bytes = stream.frame(node.core.config.max_state_size).await?;
-    let len = bytes.len() as u64;
-    let Ok(peer) = read(node, bytes, (from.ip(), 0).into()).await? else {
-        return Err(WireError::Kind.into());
-    };
-    let at = peer.sender()?.map_or(from, |sender| canonical(sender.alive.addr));
-    stream.met(from, at).await?;
-    node.core.counters.size_remote.observe_value(len);
-    // A differences reply is usually small, so it does not queue behind full states.
-    let is_whole = matches!(peer.question(), None | Some(Question::Known(_)));
-    let (mut room, mut chosen) = (None, None);
-    let answer = match admit(node, &peer, from).await {
-        Ok(admitted) => {
-            // This precedes the check for name conflicts, because after a restart the peer lists the previous
-            // instance at the address that this node is about to choose.
-            if peer.header.from.name() != node.core.view.borrow().local().name() {
-                chosen = route::follow_caller(&node.joining, at, from).await;
-            }
-            if is_whole {
-                room = Some(reserve_memory(node, state_size(&node.core)).await?);
-            }
-            let peer = Box::new(peer.clone());
-            ask(node, |reply| ToState::PushPull { peer, admitted, reply }).await?.map(|own| (own, admitted))
-        }
-        Err(refusal) => Err(refusal),
-    };
-    let (own, admitted) = match answer {
-        Ok(answer) => answer,
+) -> Result<Option<AnsweredRequest>, StreamError> {
+    let (peer_state, peer_addr) = read_request(node, stream, from).await?;
+    let is_admitted = match admit(node, &peer_state, from).await {
+        Ok(is_admitted) => is_admitted,
         Err(refusal) => {
-            refused(&node.core, &refusal, &named(&peer, from), at, Some(peer.header.versions));
-            stream.write(&[&encode_refusal(&node.core, refusal, &peer)]).await?;
+            refuse(&node.core, stream, refusal, &peer_state, from, peer_addr).await?;
             return Ok(None);
         }
     };
-    let (rest, len) = match peer.question() {
-        Some(Question::Summary(summary)) => {
-            let comparison = differences::compare(node.core.view.borrow().members(), summary)?;
-            let len = comparison.len();
-            (comparison, len)
-        }
-        _ => (export(node, peer.header.join).await, own.members.len()),
-    };
-    if room.is_none() && len > SHORT_ANSWER {
-        room = Some(
-            node.state_reply_memory
-                .try_acquire_many(kib(&node.core, len))
-                .map_err(|_| no_room(&node.core))?,
-        );
+
+    // This precedes the check for name conflicts, because after a restart the peer lists the previous instance at
+    // the address that this node is about to choose.
+    let has_same_name = peer_state.header.from.name() == node.core.view.borrow().local().name();
+    let own_route =
+        if has_same_name { None } else { route::follow_caller(&node.joining, peer_addr, from).await };
+
+    // A differences reply is usually small, so it does not queue behind full states.
+    let may_be_full_state = matches!(peer_state.question(), None | Some(Question::Known(_)));
+    let mut reservation = None;
+    if may_be_full_state {
+        let len = estimate_state_size(&node.core);
+        reservation = Some(reserve_memory(node, len).await?);
     }
-    stream
-        .write(&[&State::head_on(node.core.config.wire, &own.header, rest.len()), &own.members, &rest])
-        .await?;
-    drop(room);
-    Ok(Some(Answered { peer, at, admitted, chosen }))
+
+    let peer = Box::new(peer_state.clone());
+    let response =
+        ask_node_state(node, |reply| ToState::PushPull { peer, admitted: is_admitted, reply }).await?;
+    match response {
+        Ok(own_state) => {
+            send_state(node, stream, &own_state, &peer_state, reservation).await?;
+            Ok(Some(AnsweredRequest { peer_state, peer_addr, is_admitted, own_route }))
+        }
+        Err(refusal) => {
+            refuse(&node.core, stream, refusal, &peer_state, from, peer_addr).await?;
+            Ok(None)
+        }
+    }
+}
+
+/// Reads a peer's state, and returns it with the peer's advertised address.
+async fn read_request(
+    node: &TransportNode,
+    stream: &mut FramedStream<'_>,
+    from: SocketAddr,
+) -> Result<(State, SocketAddr), StreamError> {
+    let bytes = stream.frame(node.core.config.max_state_size).await?;
+    let len = bytes.len() as u64;
+    // Only the peer's host is known so far, which port 0 expresses.
+    let peer_host = SocketAddr::new(from.ip(), 0);
+    let Ok(peer_state) = parse_state(node, bytes, peer_host).await? else {
+        return Err(WireError::Kind.into());
+    };
+
+    let peer_addr = match peer_state.sender()? {
+        Some(sender) => canonical(sender.alive.addr),
+        None => from,
+    };
+    // This waits while a test has injected a fault for the peer.
+    stream.met(from, peer_addr).await?;
+    node.core.counters.size_remote.observe_value(len);
+    Ok((peer_state, peer_addr))
+}
+
+/// Sends this node's member records. They are followed by the application's states, or by the comparison that a
+/// summary asks for. `reservation` is the memory that has already been reserved for the reply.
+async fn send_state<'a>(
+    node: &'a TransportNode,
+    stream: &mut FramedStream<'_>,
+    own_state: &OwnBytes,
+    peer_state: &State,
+    mut reservation: Option<SemaphorePermit<'a>>,
+) -> Result<(), StreamError> {
+    let (final_part, len_to_reserve) = if let Some(Question::Summary(summary)) = peer_state.question() {
+        let comparison = differences::compare(node.core.view.borrow().members(), summary)?;
+        let len = comparison.len();
+        (comparison, len)
+    } else {
+        let shared_states = export_shared_states(node, peer_state.header.join).await;
+        (shared_states, own_state.members.len())
+    };
+
+    if reservation.is_none() && len_to_reserve > MAX_UNRESERVED_REPLY {
+        reservation = Some(try_reserve_memory(node, len_to_reserve)?);
+    }
+
+    let header = State::head_on(node.core.config.wire, &own_state.header, final_part.len());
+    stream.write(&[&header, &own_state.members, &final_part]).await?;
+    drop(reservation);
+    Ok(())
+}
+
+/// Records that this node refuses a push/pull, and sends the refusal.
+async fn refuse(
+    core: &Core,
+    stream: &mut FramedStream<'_>,
+    refusal: Refusal,
+    peer_state: &State,
+    from: SocketAddr,
+    peer_addr: SocketAddr,
+) -> Result<(), StreamError> {
+    refused(core, &refusal, &sender_id(peer_state, from), peer_addr, Some(peer_state.header.versions));
+    let reply = encode_refusal(core, refusal, peer_state);
+    stream.write(&[&reply]).await
 }
 
 /// Encodes the reply to a push/pull that this node refuses.
 ///
-/// If a lone node is joined by its namesake, neither has the better right to the name, so both should report the
-/// conflict. A refusal does not identify the name's holder. The lone node therefore replies with its own record,
-/// which the joining node refuses for the same reason.
-fn encode_refusal(core: &Core, refusal: Refusal, peer: &State) -> Bytes {
+/// If a lone node is joined by a node with the same name, neither has the better right to the name, so both should
+/// report the conflict. A refusal does not identify the name's holder. The lone node therefore replies with its own
+/// record, which the joining node refuses for the same reason.
+fn encode_refusal(core: &Core, refusal: Refusal, peer_state: &State) -> Bytes {
     let view = core.view();
     let wire = core.config.wire;
+    let peer_header = &peer_state.header;
+
     let is_alone = !view.has_met_peers() && view.local().state.is_present();
-    let is_namesake = refusal == Refusal::NameTaken && peer.header.from.name() == view.local().name();
+    let has_same_name = refusal == Refusal::NameTaken && peer_header.from.name() == view.local().name();
     // In a tentative join, the peer applies other checks first, and could report another reason.
-    let is_plain_join = peer.header.join && !peer.header.tentative && wire.has_instances();
-    if !(is_alone && is_namesake && is_plain_join) {
+    let is_plain_join = peer_header.join && !peer_header.tentative && wire.has_instances();
+    if !(is_alone && has_same_name && is_plain_join) {
         return State::refuse_on(wire, refusal);
     }
 
-    let own = introduction(core, true);
-    [&State::head_on(wire, &own.header, 0)[..], &own.members].concat().into()
+    let own_state = own_record_only(core, peer_header.join);
+    let header = State::head_on(wire, &own_state.header, 0);
+    [&header[..], &own_state.members].concat().into()
 }
 
 /// Estimates the size of this node's full state, in bytes.
-fn state_size(core: &Core) -> usize {
+fn estimate_state_size(core: &Core) -> usize {
+    let last_encoded_size = core.counters.size_local.load(Relaxed) as usize;
     // The table may have grown since the state was last encoded, for example through a join.
-    (core.counters.size_local.load(Relaxed) as usize).max(SHORT_RECORD * core.view.borrow().members().len())
+    let min_size = SHORT_RECORD * core.view.borrow().members().len();
+    last_encoded_size.max(min_size)
 }
 
 /// Waits until `len` bytes can be reserved from the memory budget for push/pull replies.
@@ -177,20 +260,29 @@ fn state_size(core: &Core) -> usize {
 /// Each join changes the membership table, so each joining node needs a separately encoded reply. Without the
 /// budget, a seed would keep hundreds of replies in memory when thousands of nodes join through it.
 async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
+    let permits = memory_permits(&node.core, len);
     // Time out before the peer does.
-    let room =
-        timeout(node.core.config.tcp_timeout / 2, node.state_reply_memory.acquire_many(kib(&node.core, len)))
-            .await;
-    room.ok().and_then(Result::ok).ok_or_else(|| no_room(&node.core))
+    let max_wait = node.core.config.tcp_timeout / 2;
+    match timeout(max_wait, node.state_reply_memory.acquire_many(permits)).await {
+        Ok(Ok(reservation)) => Ok(reservation),
+        Ok(Err(_)) | Err(_) => Err(out_of_memory(&node.core)),
+    }
 }
 
-/// Returns how many KiB to reserve from the memory budget for a reply of `len` bytes. The result is capped so
+/// Like [`reserve_memory`], but fails instead of waiting.
+fn try_reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
+    let permits = memory_permits(&node.core, len);
+    node.state_reply_memory.try_acquire_many(permits).map_err(|_| out_of_memory(&node.core))
+}
+
+/// Returns how many permits to reserve from the memory budget for a reply of `len` bytes. The result is capped so
 /// that any single reply fits into the budget.
-fn kib(core: &Core, len: usize) -> u32 {
-    len.min(core.config.max_state_size).div_ceil(1024) as u32
+fn memory_permits(core: &Core, len: usize) -> u32 {
+    len.min(core.config.max_state_size).div_ceil(BYTES_PER_MEMORY_PERMIT) as u32
 }
 
-fn no_room(core: &Core) -> StreamError {
+/// Counts a reply for which the memory budget has no room, and returns the error for its stream.
+fn out_of_memory(core: &Core) -> StreamError {
     core.counters.drop(DropReason::TooManyStates);
     StreamError::Unserved
 }
