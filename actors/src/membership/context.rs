@@ -1,4 +1,5 @@
-//! The context of the five actors.
+//! The state that the five membership actors share: Transport, NodeState, FailureDetector, BroadcastQueue and
+//! Delegates. Each of them reaches this state through its field `node`.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -30,6 +31,7 @@ pub(crate) struct MembershipNode {
     pub(crate) detector: RefCell<Detector>,
     /// The broadcasts that BroadcastQueue relays or has missed. Transport reports their acks.
     pub(crate) relays: RefCell<Relays<QueuedBroadcast>>,
+    /// The IDs of the received broadcasts, by which duplicates are recognized.
     pub(crate) seen_broadcasts: SeenBroadcasts,
     /// The number of shared states that Delegates has registered. Without any, a push/pull does not ask Delegates for
     /// them, and a leave needs no final push/pull.
