@@ -56,6 +56,7 @@ async fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
     run(builder, options).await.unwrap_or_else(|error| {
         eprintln!("{error}");
         ExitCode::FAILURE
@@ -66,13 +67,14 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     let mut signals = StopSignals::listen()?;
     let out = Output { json: options.json };
     let node = builder.start().await?;
-    let (name, addr) = (node.view().local().name().to_owned(), node.view().local().addr.to_string());
+    let name = node.view().local().name().to_owned();
+    let addr = node.view().local().addr.to_string();
     out.emit(
         &format!("{name} listens on {addr}"),
         || json!({ "event": "started", "name": name, "addr": addr }),
     );
 
-    let (gave_up, mut end) = mpsc::channel(1);
+    let (gave_up, mut has_given_up) = mpsc::channel(1);
     let printer = Printer { out, gave_up, watched: options.observe.then(|| node.clone()) }.start();
     let _subscriptions = (
         node.subscribe(printer.clone().recipient(), Replay::None)?,
@@ -81,22 +83,23 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     );
 
     let seeds: Vec<_> = options.join.into_iter().flat_map(|Seeds(seeds)| seeds).collect();
-    let mut joined = seeds.is_empty();
+    let mut has_joined = seeds.is_empty();
     let mut joining = std::pin::pin!(join(&node, &seeds, out));
-    let mut lists = interval_at(tokio::time::Instant::now() + LIST_INTERVAL, LIST_INTERVAL);
-    let mut lines = if options.observe { mpsc::channel(1).1 } else { read_lines(<[u8]>::to_vec)? };
+    let mut list_timer = interval_at(tokio::time::Instant::now() + LIST_INTERVAL, LIST_INTERVAL);
+    let mut lines = if options.observe { no_lines() } else { read_lines(<[u8]>::to_vec)? };
     loop {
         tokio::select! {
             () = signals.next() => break,
-            _ = end.recv() => return Ok(ExitCode::FAILURE),
-            () = &mut joining, if !joined => joined = true,
-            _ = lists.tick() => list(&node, out),
+            _ = has_given_up.recv() => return Ok(ExitCode::FAILURE),
+            () = &mut joining, if !has_joined => has_joined = true,
+            _ = list_timer.tick() => list(&node, out),
             Some(line) = lines.recv() => handle_line(&node, line, out).await,
         }
     }
 
     let leave = async {
-        if !node.leave(LEAVE_TIMEOUT).await.is_ok_and(|report| report.announced) {
+        let result = node.leave(LEAVE_TIMEOUT).await;
+        if !result.is_ok_and(|report| report.announced) {
             out.emit("the leave message reached no peer", || json!({ "event": "not_announced" }));
         }
         node.shutdown().await;
@@ -107,21 +110,28 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     }
 }
 
+/// Returns a channel that is already closed.
+fn no_lines() -> mpsc::Receiver<Vec<u8>> {
+    let (_, lines) = mpsc::channel(1);
+    lines
+}
+
 /// Joins through the seeds, retrying until the join succeeds. `ClusterBuilder::seeds` retries too, but this
 /// example prints the result of each attempt.
 async fn join(node: &Cluster, seeds: &[Seed], out: Output) {
     let seeds: Vec<_> = seeds.iter().map(Seed::to_string).collect();
     let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();
+
     loop {
-        let failed = match node.join(&seeds).await {
+        let why = match node.join(&seeds).await {
             Ok(joined) => {
                 let reached: Vec<_> = joined.reached.iter().map(|id| id.name()).collect();
                 out.emit(&joined.to_string(), || json!({ "event": "reached", "members": reached }));
                 return;
             }
-            Err(failed) => failed.to_string(),
+            Err(error) => error.to_string(),
         };
-        out.emit(&format!("cannot join: {failed}"), || json!({ "event": "join_failed", "why": failed }));
+        out.emit(&format!("cannot join: {why}"), || json!({ "event": "join_failed", "why": why }));
         sleep(JOIN_RETRY_DELAY).await;
     }
 }

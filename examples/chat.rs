@@ -50,7 +50,7 @@ struct Tell {
 
 /// Prints received lines and membership changes.
 struct Screen {
-    own: String,
+    local_name: String,
 }
 
 impl Actor for Screen {
@@ -59,24 +59,25 @@ impl Actor for Screen {
 
 impl Handler<FromPeer<Say>> for Screen {
     type Result = ();
-    fn handle(&mut self, m: FromPeer<Say>, _: &mut Context<Self>) {
-        println!("{}: {}", m.from.name(), printable(&m.msg.text));
+    fn handle(&mut self, say: FromPeer<Say>, _: &mut Context<Self>) {
+        println!("{}: {}", say.from.name(), printable(&say.msg.text));
     }
 }
 
 impl Handler<FromPeer<Tell>> for Screen {
     type Result = ();
-    fn handle(&mut self, m: FromPeer<Tell>, _: &mut Context<Self>) {
-        println!("{} tells you: {}", m.from.name(), printable(&m.msg.text));
+    fn handle(&mut self, tell: FromPeer<Tell>, _: &mut Context<Self>) {
+        println!("{} tells you: {}", tell.from.name(), printable(&tell.msg.text));
     }
 }
 
 impl Handler<MemberEvent> for Screen {
     type Result = ();
     fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
-        let own = event.member().is_some_and(|member| member.name() == self.own);
+        if event.member().is_some_and(|member| member.name() == self.local_name) {
+            return;
+        }
         match event {
-            _ if own => {}
             MemberEvent::Joined { .. }
             | MemberEvent::Left { .. }
             | MemberEvent::Dead { .. }
@@ -97,11 +98,11 @@ struct PendingDelivery {
 
 impl Handler<PendingDelivery> for Screen {
     type Result = ();
-    fn handle(&mut self, m: PendingDelivery, ctx: &mut Context<Self>) {
+    fn handle(&mut self, PendingDelivery { to, delivery }: PendingDelivery, ctx: &mut Context<Self>) {
         // The actor keeps handling messages while the delivery is pending.
-        let report = m.delivery.into_actor(self).map(move |delivery, _, _| match delivery {
-            Ok(()) => println!("* {} has it", m.to),
-            Err(error) => println!("* to {}: {error}", m.to),
+        let report = delivery.into_actor(self).map(move |result, _, _| match result {
+            Ok(()) => println!("* {to} has it"),
+            Err(error) => println!("* to {to}: {error}"),
         });
         ctx.spawn(report);
     }
@@ -110,13 +111,15 @@ impl Handler<PendingDelivery> for Screen {
 #[actix::main]
 async fn main() -> ExitCode {
     common::logs("error");
-    common::exit_code(chat(Options::read("chat", |_, _| Ok(false))).await)
+    let options = Options::read("chat");
+    common::exit_code(chat(options).await)
 }
 
 async fn chat(options: Options) -> Result<(), Error> {
     let node = options.builder().start().await?;
     println!("{} listens on {}", options.name, node.view().local().addr);
-    let screen = Screen { own: options.name.clone() }.start();
+
+    let screen = Screen { local_name: options.name.clone() }.start();
     let _subscriptions = (
         node.subscribe(screen.clone().recipient(), Replay::None)?,
         // Unlike `serve`, this passes the sender, whose name the screen prints.
@@ -127,7 +130,7 @@ async fn chat(options: Options) -> Result<(), Error> {
 
     let mut signals = StopSignals::listen()?;
     let mut lines = read_lines(text)?;
-    let mut spread = None;
+    let mut last_broadcast = None;
     loop {
         let line = tokio::select! {
             line = lines.recv() => line,
@@ -137,50 +140,53 @@ async fn chat(options: Options) -> Result<(), Error> {
         match line.split_whitespace().next() {
             None => {}
             Some("/quit") => break,
-            Some("/who") => who(&node),
+            Some("/who") => list_members(&node),
             Some("/tell") => tell(&node, &screen, &line),
             Some(word) if word.starts_with('/') => println!("* /who, /tell NAME text, /quit"),
-            Some(_) => spread = say(&node, line).or(spread),
+            Some(_) => match node.broadcast(&Say { text: line }) {
+                Ok(broadcast) => last_broadcast = Some(broadcast),
+                Err(error) => println!("* not sent: {error}"),
+            },
         }
     }
+
     // Gossip retransmits each line several times to tolerate packet loss, so wait until the last line has
     // spread before leaving.
-    if let Some(spread) = spread {
-        let _ = timeout(LEAVE_TIMEOUT, spread).await;
+    if let Some(broadcast) = last_broadcast {
+        let _ = timeout(LEAVE_TIMEOUT, broadcast).await;
     }
     node.leave(LEAVE_TIMEOUT).await?;
     node.shutdown().await;
     Ok(())
 }
 
-fn say(node: &Cluster, text: String) -> Option<BroadcastSent> {
-    let said = node.broadcast(&Say { text });
-    said.inspect_err(|error| println!("* not sent: {error}")).ok()
-}
-
 fn tell(node: &Cluster, screen: &Addr<Screen>, line: &str) {
-    let mut words = line.trim_start().splitn(3, char::is_whitespace).skip(1);
-    let (Some(name), Some(text)) = (words.next(), words.next()) else {
+    let words: Vec<_> = line.trim_start().splitn(3, char::is_whitespace).collect();
+    let [_command, name, text] = words[..] else {
         println!("* /tell NAME text");
         return;
     };
+
     let view = node.view();
     let Some(peer) = view.get(name).and_then(|member| node.peer(&member.id)) else {
         println!("* {name:?} is not here");
         return;
     };
+
     match peer.send(&Tell { text: text.trim().into() }) {
         Ok(delivery) => screen.do_send(PendingDelivery { to: name.into(), delivery }),
         Err(error) => println!("* to {name}: {error}"),
     }
 }
 
-fn who(node: &Cluster) {
+fn list_members(node: &Cluster) {
     let view = node.view();
     let mut members: Vec<_> = view.alive().collect();
     members.sort_by_key(|member| member.name());
+
     for member in members {
-        let (name, addr) = (member.name(), member.addr);
+        let name = member.name();
+        let addr = member.addr;
         // The round-trip time is known once a direct message has opened a link to the member.
         let rtt = node.peer(&member.id).and_then(|peer| peer.status().rtt);
         match (rtt, member.state) {

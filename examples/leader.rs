@@ -50,7 +50,9 @@ struct Conditions {
 }
 
 /// Prints leader changes.
-struct Screen(Cluster);
+struct Screen {
+    node: Cluster,
+}
 
 impl Actor for Screen {
     type Context = Context<Self>;
@@ -60,8 +62,10 @@ impl Handler<ServiceEvent> for Screen {
     type Result = ();
     fn handle(&mut self, event: ServiceEvent, _: &mut Context<Self>) {
         match event {
-            ServiceEvent::Snapshot(all) => {
-                all.iter().for_each(|leader| println!("{} leads", self.display_name(leader.node())));
+            ServiceEvent::Snapshot(leaders) => {
+                for leader in leaders.iter() {
+                    println!("{} leads", self.display_name(leader.node()));
+                }
             }
             ServiceEvent::Up(leader) => println!("{} leads", self.display_name(leader.node())),
             ServiceEvent::Down(leader, _) => println!("{} leads no more", self.display_name(leader.node())),
@@ -72,17 +76,18 @@ impl Handler<ServiceEvent> for Screen {
 
 impl Screen {
     fn display_name(&self, id: &NodeId) -> String {
-        let own = *id == self.0.view().local().id;
-        format!("{}{}", id.name(), if own { " (this node)" } else { "" })
+        let is_local = *id == self.node.view().local().id;
+        if is_local { format!("{} (this node)", id.name()) } else { id.name().to_owned() }
     }
 }
 
 #[actix::main]
 async fn main() -> ExitCode {
     common::logs("error");
+
     let mut conditions = Conditions { majority: false, quorum: 1, stable_after: Duration::ZERO };
     let usage = "leader [--majority] [--quorum N (default 1)] [--stable-after SECONDS (default 0)]";
-    let options = Options::read(usage, |option, args| {
+    let options = Options::read_with(usage, |option, args| {
         match option {
             "majority" => conditions.majority = true,
             "quorum" => conditions.quorum = args.value()?.parse()?,
@@ -91,15 +96,19 @@ async fn main() -> ExitCode {
         }
         Ok(true)
     });
+
     common::exit_code(lead(options, conditions).await)
 }
 
 async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
     let node = options.searching().start().await?;
     println!("{} listens on {}", options.name, node.view().local().addr);
+
     let services = Services::start(&node).await?;
-    services.watch(LEADER, Screen(node.clone()).start())?.detach();
+    let screen = Screen { node: node.clone() }.start();
+    services.watch(LEADER, screen)?.detach();
     let services = if conditions.majority { services.by_majority() } else { services };
+
     let singleton = async || {
         sleep(conditions.stable_after).await;
         loop {
@@ -111,13 +120,14 @@ async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
         match services.while_claimed(LEADER, singleton).await {
             // The node has stopped, so the other branch of the `select!` is about to finish.
             Err(ServicesError::Stopped(_)) => std::future::pending().await,
-            ended => ended,
+            result => result,
         }
     };
+
     tokio::select! {
-        ended = leading => ended?,
-        left = node.shutdown_on_signal(LEAVE_TIMEOUT, async || {}) => {
-            left?;
+        result = leading => result?,
+        result = node.shutdown_on_signal(LEAVE_TIMEOUT, async || {}) => {
+            result?;
         }
     }
     Ok(())
@@ -125,8 +135,10 @@ async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
 
 /// Performs the leader's work if enough members are alive.
 fn work(node: &Cluster, quorum: usize) {
-    match node.view().count(MemberState::Alive) {
-        alive if alive < quorum => println!("no work: {alive} of {quorum} members that are needed"),
-        _ => println!("working"),
+    let alive = node.view().count(MemberState::Alive);
+    if alive < quorum {
+        println!("no work: {alive} of {quorum} members that are needed");
+    } else {
+        println!("working");
     }
 }

@@ -60,8 +60,10 @@ impl Handler<ServiceEvent> for Screen {
     type Result = ();
     fn handle(&mut self, event: ServiceEvent, _: &mut Context<Self>) {
         match event {
-            ServiceEvent::Snapshot(all) => {
-                all.iter().for_each(|entry| println!("* {} is here", printable(entry.label())));
+            ServiceEvent::Snapshot(entries) => {
+                for entry in entries.iter() {
+                    println!("* {} is here", printable(entry.label()));
+                }
             }
             ServiceEvent::Up(entry) => println!("* {} is here", printable(entry.label())),
             ServiceEvent::Down(entry, why) => println!("* {} is gone: {why:?}", printable(entry.label())),
@@ -75,31 +77,34 @@ impl Handler<ServiceEvent> for Screen {
 /// The user's presence in a room. Dropping it leaves the room.
 struct Room {
     topic: Topic<Say>,
-    _here: Registration,
+    _presence: Registration,
     _watch: Watch,
 }
 
 impl Room {
-    fn enter(services: &Services, name: &str, who: &str, screen: &Addr<Screen>) -> Result<Self, Error> {
+    fn enter(services: &Services, name: &str, user: &str, screen: &Addr<Screen>) -> Result<Self, Error> {
         let name = format!("room/{name}");
         let topic = services.topic(&name).keep_last(20);
-        let here = topic.subscribe_as(who, screen.clone())?;
+        let presence = topic.subscribe_as(user, screen.clone())?;
         let watch = services.watch(&name, screen.clone())?;
-        Ok(Self { topic, _here: here, _watch: watch })
+        Ok(Self { topic, _presence: presence, _watch: watch })
     }
 }
 
 #[actix::main]
 async fn main() -> ExitCode {
     common::logs("error");
-    common::exit_code(chat(Options::read("rooms", |_, _| Ok(false))).await)
+    let options = Options::read("rooms");
+    common::exit_code(chat(options).await)
 }
 
 async fn chat(options: Options) -> Result<(), Error> {
     let node = options.builder().start().await?;
     println!("{} listens on {}", options.name, node.view().local().addr);
     options.join(&node).await?;
-    let (services, screen) = (Services::start(&node).await?, Screen.start());
+
+    let services = Services::start(&node).await?;
+    let screen = Screen.start();
     let mut room = Room::enter(&services, "lobby", &options.name, &screen)?;
 
     let mut lines = read_lines(text)?;
@@ -119,12 +124,14 @@ async fn chat(options: Options) -> Result<(), Error> {
             },
             _ => {
                 let say = Say { by: options.name.clone(), text: line };
-                for (node, why) in room.topic.publish(&say)?.await.missed {
+                let reach = room.topic.publish(&say)?.await;
+                for (node, why) in reach.missed {
                     println!("* not delivered to {}: {why}", node.name());
                 }
             }
         }
     }
+
     drop(room);
     node.leave(Duration::from_secs(5)).await?;
     node.shutdown().await;

@@ -38,7 +38,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 struct DigitSum(u64);
 
 /// An actor that handles requests one at a time.
-struct Worker(String);
+struct Worker {
+    name: String,
+}
 
 impl Actor for Worker {
     type Context = Context<Self>;
@@ -46,8 +48,8 @@ impl Actor for Worker {
 
 impl Handler<DigitSum> for Worker {
     type Result = AtomicResponse<Self, (String, u64)>;
-    fn handle(&mut self, request: DigitSum, _: &mut Context<Self>) -> Self::Result {
-        let result = (self.0.clone(), digits_of_factorial(request.0));
+    fn handle(&mut self, DigitSum(number): DigitSum, _: &mut Context<Self>) -> Self::Result {
+        let result = (self.name.clone(), digit_sum_of_factorial(number));
         // This simulates a longer computation.
         let done = async move {
             actix::clock::sleep(Duration::from_millis(50)).await;
@@ -57,9 +59,10 @@ impl Handler<DigitSum> for Worker {
     }
 }
 
-fn digits_of_factorial(n: u64) -> u64 {
+fn digit_sum_of_factorial(number: u64) -> u64 {
+    // The decimal digits of the product, with the lowest first.
     let mut digits = vec![1];
-    for factor in 2..=n {
+    for factor in 2..=number {
         let mut carry = 0;
         for digit in &mut digits {
             carry += *digit * factor;
@@ -71,16 +74,20 @@ fn digits_of_factorial(n: u64) -> u64 {
             carry /= 10;
         }
     }
+
     digits.iter().sum()
 }
 
-/// Sends a request to the least loaded worker, retrying until a worker responds.
-async fn ask(services: &Services, request: DigitSum) -> (u64, String, u64) {
+/// Sends a request to the least loaded worker, retrying until a worker responds. Prints the result.
+async fn compute(services: &Services, number: u64) {
     loop {
         if let Ok(worker) = services.find_by::<DigitSum>("worker", Choice::LeastLoaded) {
-            match worker.ask(&request, REQUEST_TIMEOUT).await {
-                Ok((by, sum)) => return (request.0, by, sum),
-                Err(error) => println!("* retrying request {}: {error}", request.0),
+            match worker.ask(&DigitSum(number), REQUEST_TIMEOUT).await {
+                Ok((worker_name, sum)) => {
+                    println!("{number}! has the digit sum {sum}, says {worker_name}");
+                    return;
+                }
+                Err(error) => println!("* retrying request {number}: {error}"),
             }
         }
         // This node may not know yet that the worker is gone.
@@ -92,7 +99,7 @@ async fn ask(services: &Services, request: DigitSum) -> (u64, String, u64) {
 async fn main() -> ExitCode {
     common::logs("error");
     let mut count = 0;
-    let options = Options::read("work [--jobs N]", |option, args| {
+    let options = Options::read_with("work [--jobs N]", |option, args| {
         if option == "jobs" {
             count = args.value()?.parse()?;
         }
@@ -105,21 +112,22 @@ async fn work(options: Options, count: u64) -> Result<(), Error> {
     let node = options.builder().start().await?;
     println!("{} listens on {}", options.name, node.view().local().addr);
     options.join(&node).await?;
+
     let services = Services::start(&node).await?;
-    let worker = services.register::<DigitSum>("worker", Worker(options.name.clone()).start())?;
+    let worker = Worker { name: options.name.clone() }.start();
+    let registration = services.register::<DigitSum>("worker", worker)?;
     if count == 0 {
         // A worker has no HTTP server to drain, so it needs no `GracefulShutdown`.
         node.shutdown_on_signal(Duration::from_secs(5), || async {}).await?;
         return Ok(());
     }
+
     let dispatch = async || {
-        let mut results = stream::iter(1..=count).map(|n| ask(&services, DigitSum(n))).buffer_unordered(8);
-        while let Some((n, by, sum)) = results.next().await {
-            println!("{n}! has the digit sum {sum}, says {by}");
-        }
+        stream::iter(1..=count).for_each_concurrent(8, |number| compute(&services, number)).await;
     };
     services.while_claimed("foreman", dispatch).await?;
-    drop(worker);
+
+    drop(registration);
     node.leave(Duration::from_secs(5)).await?;
     node.shutdown().await;
     Ok(())

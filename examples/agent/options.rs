@@ -80,29 +80,44 @@ impl Options {
     pub(crate) fn builder(&self) -> Result<ClusterBuilder, Box<dyn std::error::Error>> {
         let mut config = common::settings(self.config.as_deref(), self.profile)?;
         config.wire = self.wire.unwrap_or(config.wire);
-        let mut builder = Cluster::builder(&self.name).config(config).bind_addr(self.bind.clone());
-        builder = builder.label(&self.label).accept_labels(self.accept_label.clone());
-        builder = builder.tcp_only(self.tcp_only);
+
+        let mut builder = Cluster::builder(&self.name).config(config);
+        builder = builder.bind_addr(self.bind.clone()).tcp_only(self.tcp_only);
         if let Some(advertise) = &self.advertise {
             builder = builder.advertise_addr(advertise.clone());
         }
-        let from_file = self.key_file.as_ref().map(|path| {
-            std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
-        });
-        if let Some(key) = from_file.transpose()?.as_ref().or(self.key.as_ref()) {
+
+        builder = builder.label(&self.label).accept_labels(self.accept_label.clone());
+        if let Some(key) = self.key_text()? {
             builder = builder.key(key.parse().map_err(|error| format!("--key: {error}"))?);
         }
         if self.plaintext {
             builder = builder.plaintext();
         }
+
         if let Some(path) = &self.rejoin_file {
             builder = builder.rejoin_file(path);
         }
         if let Some(path) = &self.keyring_file {
             builder = builder.keyring_file(path);
         }
-        builder = self.seeds_file.iter().fold(builder, |builder, path| builder.seeds(FromFile::new(path)));
-        builder = self.seeds_dns.iter().fold(builder, |builder, name| builder.seeds(FromDns::new(name)));
-        Ok(self.tag.iter().fold(builder, |builder, (name, value)| builder.tag(name, value)))
+
+        for path in &self.seeds_file {
+            builder = builder.seeds(FromFile::new(path));
+        }
+        for name in &self.seeds_dns {
+            builder = builder.seeds(FromDns::new(name));
+        }
+        for (name, value) in &self.tag {
+            builder = builder.tag(name, value);
+        }
+        Ok(builder)
+    }
+
+    /// Returns the key from `--key-file` or `--key`.
+    fn key_text(&self) -> Result<Option<String>, String> {
+        let Some(path) = &self.key_file else { return Ok(self.key.clone()) };
+        let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        Ok(Some(text))
     }
 }

@@ -64,6 +64,7 @@ impl Handler<NodeEvent> for Printer {
             }
             line
         });
+
         if let NodeEvent::GaveUp { .. } = event {
             let _ = self.gave_up.try_send(());
         }
@@ -90,6 +91,7 @@ pub(crate) fn list(node: &Cluster, out: Output) {
     let view = node.view();
     let mut members: Vec<_> = view.all().collect();
     members.sort_by(|a, b| a.name().cmp(b.name()));
+
     let mut text = format!("{} members, local health {}", view.alive_count(), node.health());
     for member in &members {
         text += &format!("\n  {:<20} {:<24} {}", member.name(), member.addr.to_string(), member.state);

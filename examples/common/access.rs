@@ -28,7 +28,7 @@ impl Access {
     }
 
     /// Applies the key and the labels to a builder.
-    pub fn grant(&self, builder: ClusterBuilder) -> ClusterBuilder {
+    pub fn apply_credentials(&self, builder: ClusterBuilder) -> ClusterBuilder {
         let builder = builder.label(self.label.as_str()).accept_labels(self.accepted.clone());
         match &self.key {
             Some(key) => builder.key(key.clone()),
@@ -36,16 +36,15 @@ impl Access {
         }
     }
 
-    /// Applies the rejoin file and the keyring file to a builder. `part` is appended to each path, so that
+    /// Applies the rejoin file and the keyring file to a builder. `suffix` is appended to each path, so that
     /// nodes in one process use separate files.
-    pub fn remember(&self, builder: ClusterBuilder, part: &str) -> ClusterBuilder {
-        let builder = match &self.rejoin_file {
-            Some(path) => builder.rejoin_file(format!("{path}{part}")),
-            None => builder,
-        };
-        match &self.keyring_file {
-            Some(path) => builder.keyring_file(format!("{path}{part}")),
-            None => builder,
+    pub fn apply_files(&self, mut builder: ClusterBuilder, suffix: &str) -> ClusterBuilder {
+        if let Some(path) = &self.rejoin_file {
+            builder = builder.rejoin_file(format!("{path}{suffix}"));
         }
+        if let Some(path) = &self.keyring_file {
+            builder = builder.keyring_file(format!("{path}{suffix}"));
+        }
+        builder
     }
 }

@@ -38,12 +38,16 @@ pub fn settings(path: Option<&Path>, preset: Option<Preset>) -> Result<Config, S
     let Some(path) = path else { return Ok(preset.unwrap_or_default().into()) };
     let with_path = |why: String| format!("{}: {why}", path.display());
     let text = std::fs::read_to_string(path).map_err(|error| with_path(error.to_string()))?;
+
     let parse_error = |error: toml::de::Error| {
-        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-        with_path(format!("line {}: {}", before.matches('\n').count() + 1, error.message()))
+        let text_before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+        let line = text_before.matches('\n').count() + 1;
+        with_path(format!("line {line}: {}", error.message()))
     };
+    // Only the errors of this call have line numbers, so it runs even if the preset is then replaced.
     let config = toml::from_str(&text).map_err(parse_error)?;
     let Some(preset) = preset else { return Ok(config) };
+
     let mut table: toml::Table = text.parse().map_err(parse_error)?;
     table.insert("preset".into(), format!("{preset:?}").to_lowercase().into());
     table.try_into().map_err(parse_error)
@@ -58,8 +62,8 @@ pub fn or_usage<T>(options: Result<T, lexopt::Error>, usage: &str) -> T {
 }
 
 /// Converts a result to an exit status, printing the error if there is one.
-pub fn exit_code(ended: Result<(), Box<dyn std::error::Error>>) -> ExitCode {
-    match ended {
+pub fn exit_code(result: Result<(), Box<dyn std::error::Error>>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");
@@ -76,11 +80,14 @@ pub fn tag(text: &str) -> Result<(String, String), &'static str> {
 
 /// Prints the library's log to standard error. `RUST_LOG` sets the levels.
 pub fn logs(default: &str) {
-    // Without this, `warning` or `INFO` would be parsed as a module name and disable all other logging.
-    let wanted = std::env::var("RUST_LOG").map(|wanted| wanted.to_lowercase().replace("warning", "warn"));
-    let wanted = wanted.ok().and_then(|wanted| wanted.parse().ok());
-    let filter: Targets = wanted.or_else(|| default.parse().ok()).unwrap_or_default();
-    let colours = std::io::stderr().is_terminal();
-    let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(colours);
+    let filter = filter_from_environment().or_else(|| default.parse().ok()).unwrap_or_default();
+    let has_colours = std::io::stderr().is_terminal();
+    let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(has_colours);
     tracing_subscriber::registry().with(lines).with(filter).init();
+}
+
+fn filter_from_environment() -> Option<Targets> {
+    let levels = std::env::var("RUST_LOG").ok()?;
+    // Without this, `warning` or `INFO` would be parsed as a module name and disable all other logging.
+    levels.to_lowercase().replace("warning", "warn").parse().ok()
 }

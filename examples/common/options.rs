@@ -28,9 +28,13 @@ impl Options {
     const USAGE: &str = "--name NAME [--bind ADDR (default 127.0.0.1:7946)] [--join SEED[,SEED..]].. \
                          [--profile lan|wan|local (default local)] [--key KEY] [--label NAME]";
 
-    /// Parses the command line. Unknown options are passed to `other`, which returns whether it recognized
-    /// them. On an error or `--help`, prints `usage` and exits.
-    pub fn read(
+    /// Parses the command line. On an error or `--help`, prints `usage` and exits.
+    pub fn read(usage: &str) -> Self {
+        Self::read_with(usage, |_, _| Ok(false))
+    }
+
+    /// Works like [`read`](Self::read), but passes unknown options to `other`, which returns whether it recognized them.
+    pub fn read_with(
         usage: &str,
         other: impl FnMut(&str, &mut lexopt::Parser) -> Result<bool, lexopt::Error>,
     ) -> Self {
@@ -48,6 +52,7 @@ impl Options {
             config: Config::local(),
             access: Access::default(),
         };
+
         let mut args = lexopt::Parser::from_env();
         while let Some(arg) = args.next()? {
             let Long(option) = arg else { return Err(arg.unexpected()) };
@@ -66,6 +71,7 @@ impl Options {
                 option => return Err(format!("unknown option --{option}").into()),
             }
         }
+
         if options.name.is_empty() {
             return Err("--name is required and must be unique within the cluster".into());
         }
@@ -75,7 +81,7 @@ impl Options {
     /// Returns a node builder configured with these options, without the seeds.
     pub fn builder(&self) -> ClusterBuilder {
         let builder = Cluster::builder(&self.name).config(self.config.clone()).bind_addr(self.bind.clone());
-        self.access.grant(builder)
+        self.access.apply_credentials(builder)
     }
 
     /// Returns a builder for a node that keeps retrying its seeds, so that it may start before them.
@@ -95,6 +101,8 @@ impl Options {
             return Ok(());
         }
         let seeds: Vec<_> = self.seeds.iter().map(Seed::to_string).collect();
-        node.join(&seeds.iter().map(String::as_str).collect::<Vec<_>>()).await.map(drop)
+        let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();
+        node.join(&seeds).await?;
+        Ok(())
     }
 }

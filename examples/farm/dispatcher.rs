@@ -82,7 +82,9 @@ async fn dispatch(
     spec: Spec,
     client: mpsc::Sender<String>,
 ) -> Result<String, Box<dyn Error>> {
-    let to_client = handler_fn(async move |Progress(line)| _ = client.send(line).await);
+    let to_client = handler_fn(async move |Progress(line)| {
+        let _ = client.send(line).await;
+    });
 
     loop {
         let worker = services.find_by::<Build>(&spec.platform, Choice::LeastLoaded)?;
@@ -98,7 +100,7 @@ async fn dispatch(
             Err(error) if !error.is_outcome_unknown() => {}
             // The client has not cancelled this build, so the two replicas have lost contact.
             Ok(Err(BuildError::Cancelled)) | Err(AskError::NotSent(_)) => {
-                to_client.send(Progress("requeued".into())).await?
+                to_client.send(Progress("requeued".into())).await?;
             }
             Err(error) => return Err(error.into()),
         }

@@ -50,7 +50,8 @@ impl Handler<AddItem> for Cart {
     type Result = Option<Vec<String>>;
 
     fn handle(&mut self, AddItem(item): AddItem, _: &mut Context<Self>) -> Self::Result {
-        if self.items.iter().map(String::len).sum::<usize>() + item.len() > MAX_BYTES {
+        let size: usize = self.items.iter().map(String::len).sum();
+        if size + item.len() > MAX_BYTES {
             return None;
         }
         self.items.push(item);

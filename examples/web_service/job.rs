@@ -15,6 +15,7 @@ pub(crate) async fn schedule(services: &Services, settings: &Settings) -> Result
         println!("job finished {}", run.scheduled_for().duration_since(UNIX_EPOCH)?.as_secs());
         Ok(())
     };
+
     let mut job = services.schedule("report", Schedule::every(settings.job_period));
     if let Some(dir) = &settings.data_dir {
         job = job.progress_file(dir.join("report"));

@@ -18,10 +18,12 @@ impl Settings {
         if job_period.is_zero() {
             return Err("JOB_PERIOD_SECS must be more than 0".into());
         }
+
         let data_dir = variable("DATA_DIR")?.map(PathBuf::from);
         if let Some(dir) = &data_dir {
             std::fs::create_dir_all(dir).map_err(|error| format!("DATA_DIR: {}: {error}", dir.display()))?;
         }
+
         Ok(Self {
             http_addr: variable("HTTP_ADDR")?.unwrap_or_else(|| "127.0.0.1:8080".into()),
             data_dir,
@@ -31,12 +33,15 @@ impl Settings {
     }
 }
 
+/// Returns `None` if the variable is unset or empty.
 fn variable(name: &str) -> Result<Option<String>, String> {
-    match env::var(name) {
-        Ok(value) => Ok(Some(unquoted(value.trim()).to_owned()).filter(|value| !value.is_empty())),
-        Err(VarError::NotPresent) => Ok(None),
-        Err(error) => Err(format!("{name}: {error}")),
-    }
+    let value = match env::var(name) {
+        Ok(value) => value,
+        Err(VarError::NotPresent) => return Ok(None),
+        Err(error) => return Err(format!("{name}: {error}")),
+    };
+    let value = unquoted(value.trim());
+    Ok((!value.is_empty()).then(|| value.to_owned()))
 }
 
 /// Removes the quotes around a value, which `docker run --env-file` passes on.

@@ -38,6 +38,7 @@ impl Shop {
             Flags::open(node, data_dir),
             job::schedule(&services, settings),
         )?;
+
         Ok(Self {
             sessions: Data::new(sessions),
             flags: Data::new(flags),

@@ -17,7 +17,7 @@ pub(crate) async fn run(options: &Options) -> Result<bool, Error> {
     for i in 0..options.nodes {
         let mut builder =
             Cluster::builder(format!("node-{i}")).config(options.config.clone()).bind("127.0.0.1:0".parse()?);
-        builder = options.access.grant(builder);
+        builder = options.access.apply_credentials(builder);
         if !arbiters.is_empty() {
             builder = builder.arbiter(arbiters[i % arbiters.len()].handle());
         }

@@ -125,7 +125,7 @@ async fn compare(
 
 async fn start_node(options: &Options, name: &str) -> Result<Cluster, Error> {
     let builder = Cluster::builder(name).config(options.config.clone()).bind_addr("127.0.0.1:0");
-    Ok(options.access.grant(builder).start().await?)
+    Ok(options.access.apply_credentials(builder).start().await?)
 }
 
 /// Sends requests at a fixed rate, without waiting for their responses.

@@ -78,7 +78,7 @@ async fn join(
 ) -> Result<(Cluster, Services), Error> {
     let builder =
         Cluster::builder(format!("node-{i}")).config(options.config.clone()).bind("127.0.0.1:0".parse()?);
-    let node = options.access.grant(builder).start().await?;
+    let node = options.access.apply_credentials(builder).start().await?;
     if let Some(seed) = seed {
         node.join(&[&seed.to_string()]).await?;
         node.ready(Until::Members(i + 1), TIMEOUT).await?;

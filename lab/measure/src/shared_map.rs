@@ -35,7 +35,7 @@ async fn start_node(options: &Options, name: &str, seed: &str) -> Result<Cluster
     let max_shared_state = options.config.max_shared_state.max((options.entries + 1) * ENTRY);
     let config = Config { max_shared_state, ..options.config.clone() };
     let builder = Cluster::builder(name).config(config).bind_addr("127.0.0.1:0");
-    Ok(options.access.grant(builder).seeds(seed.to_owned()).start().await?)
+    Ok(options.access.apply_credentials(builder).seeds(seed.to_owned()).start().await?)
 }
 
 async fn start_next(options: &Options, nodes: &[Cluster]) -> Result<Cluster, Error> {

@@ -110,7 +110,11 @@ impl Bench {
     async fn add_node(&mut self, options: &Options) -> Result<Cluster, Error> {
         let builder = Cluster::builder(format!("node-{}", self.nodes.len())).config(options.config.clone());
         let seed = self.nodes.first().map(|node| node.view().local().addr.to_string());
-        let builder = options.access.grant(builder).bind_addr("127.0.0.1:0").seeds(seed.unwrap_or_default());
+        let builder = options
+            .access
+            .apply_credentials(builder)
+            .bind_addr("127.0.0.1:0")
+            .seeds(seed.unwrap_or_default());
         let node = builder.start().await?;
         if let Some(longest) = self.longest_stall.clone() {
             node.spawn(async move {

@@ -72,7 +72,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Error> {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let (seed, start, heard) = (lines.next_line().await?.ok_or("no seed")?, Instant::now(), Rc::default());
     let builder = Cluster::builder(NAME).config(options.config.clone()).bind_addr("127.0.0.1:0");
-    let builder = options.access.grant(builder);
+    let builder = options.access.apply_credentials(builder);
     let node = builder.serve_bytes(Listener(Rc::clone(&heard)).start().recipient()).start().await?;
     node.join(&[&seed]).await?;
     if !node.ready(Until::Members(options.members), TIMEOUT).await? {
