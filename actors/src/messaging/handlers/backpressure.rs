@@ -1,12 +1,13 @@
 //! Per-kind flow control on the receiving side. If a peer sends messages faster than their handler can
 //! process them, this node asks the peer to pause that kind of message. Other kinds are unaffected.
 //!
-//! A sender gives up a pause after `link_window`, so the pause is repeated while the handler makes progress. Versions up
-//! to 0.1.5 ignore the repetition.
+//! A sender gives up a pause after `link_window`, so the pause is repeated while the handler makes progress. Versions
+//! up to 0.1.5 ignore the repetition.
 //!
-//! The main connection carries every pause and every resume. The bulk connection also carries pauses, so that they
-//! precede the acknowledgement that lets the peer send its next large message. A resume can overtake such a pause.
-//! Versions up to 0.1.4 would then stay paused forever, so that resume is repeated.
+//! A link has a main connection, and a bulk connection for large messages. The main connection carries every pause
+//! and every resume. The bulk connection also carries pauses, so that they precede the acknowledgement that lets the
+//! peer send its next large message. A resume can overtake such a pause. Versions up to 0.1.4 would then stay paused
+//! forever, so that resume is repeated.
 
 use std::cell::RefCell;
 use std::task::Waker;
@@ -32,10 +33,10 @@ const MAX_REPEAT_DELAY: Duration = Duration::from_secs(60);
 /// The message kinds that one peer must stop sending until the local handlers have caught up.
 #[derive(Default)]
 pub(crate) struct PausedKinds {
-    paused: RefCell<Vec<Pause>>,
+    pauses: RefCell<Vec<Pause>>,
     repeats: RefCell<Vec<RepeatedResume>>,
     /// Wakes the task that serves the link's main connection. That task sends the pause and resume frames.
-    task: RefCell<Option<Waker>>,
+    connection_waker: RefCell<Option<Waker>>,
 }
 
 struct Pause {
@@ -44,25 +45,28 @@ struct Pause {
     is_sent: bool,
     /// Whether a pause frame for this kind may be in flight on the bulk connection.
     is_sent_over_bulk: bool,
-    /// The handler's progress at the last check, and the time of the next check.
+    /// The handler's progress at the last check.
     progress: u64,
-    check_due: Instant,
+    next_check: Instant,
 }
 
 impl Pause {
-    /// Returns whether a check was due, and the handler has made progress since the previous check.
-    fn has_progressed(&mut self, handlers: &HandlerTable, waker: &Waker) -> bool {
+    /// Checks the handler's progress if a check is due. Returns whether the handler has made progress since the
+    /// previous check.
+    fn check_progress(&mut self, handlers: &HandlerTable, waker: &Waker) -> bool {
         let now = now();
-        if now < self.check_due {
+        if now < self.next_check {
             return false;
         }
+        self.next_check = now + PROGRESS_INTERVAL;
 
-        self.check_due = now + PROGRESS_INTERVAL;
-        let progress = handlers.progress(self.kind, waker);
-        std::mem::replace(&mut self.progress, progress) != progress
+        let previous_progress = self.progress;
+        self.progress = handlers.progress(self.kind, waker);
+        self.progress != previous_progress
     }
 }
 
+/// A resume frame that is sent repeatedly, because it may overtake a pause frame on the bulk connection.
 struct RepeatedResume {
     kind: HandlerName<'static>,
     due: Instant,
@@ -74,29 +78,34 @@ impl PausedKinds {
     /// Schedules a pause frame that asks the peer to stop sending `kind`. Called when the handler's queue is
     /// full.
     pub(crate) fn add(&self, kind: HandlerName<'static>) {
-        let mut paused = self.paused.borrow_mut();
-        if paused.iter().any(|pause| pause.kind == kind) {
+        let mut pauses = self.pauses.borrow_mut();
+        if pauses.iter().any(|pause| pause.kind == kind) {
             return;
         }
 
+        // While a resume is still being repeated, an earlier pause may be in flight on the bulk connection.
         let mut repeats = self.repeats.borrow_mut();
         let is_sent_over_bulk = repeats.iter().any(|repeat| repeat.kind == kind);
         repeats.retain(|repeat| repeat.kind != kind);
 
-        paused.push(Pause { kind, is_sent: false, is_sent_over_bulk, progress: 0, check_due: now() });
-        self.task.borrow().iter().for_each(Waker::wake_by_ref);
+        pauses.push(Pause { kind, is_sent: false, is_sent_over_bulk, progress: 0, next_check: now() });
+        if let Some(waker) = &*self.connection_waker.borrow() {
+            waker.wake_by_ref();
+        }
     }
 
     /// Marks all pause frames as unsent, so that they are sent again. A pause applies only to the connection
     /// on which it was sent, so this is called whenever the link's main connection is re-established.
-    pub(crate) fn begin(&self) {
-        self.paused.borrow_mut().iter_mut().for_each(|pause| pause.is_sent = false);
+    pub(crate) fn mark_unsent(&self) {
+        for pause in self.pauses.borrow_mut().iter_mut() {
+            pause.is_sent = false;
+        }
     }
 
     /// Returns the kinds for which the bulk connection must send a pause frame, because the main connection has not.
     pub(crate) fn for_bulk_connection(&self) -> Vec<HandlerName<'static>> {
         let mut kinds = Vec::new();
-        for pause in self.paused.borrow_mut().iter_mut().filter(|pause| !pause.is_sent) {
+        for pause in self.pauses.borrow_mut().iter_mut().filter(|pause| !pause.is_sent) {
             pause.is_sent_over_bulk = true;
             kinds.push(pause.kind);
         }
@@ -111,36 +120,50 @@ impl PausedKinds {
         waker: &Waker,
         mut send: impl FnMut(FlowControl<'_>),
     ) -> Option<Instant> {
-        keep_waker(&mut self.task.borrow_mut(), waker);
+        keep_waker(&mut self.connection_waker.borrow_mut(), waker);
         let mut repeats = self.repeats.borrow_mut();
+        let mut pauses = self.pauses.borrow_mut();
 
-        let mut paused = self.paused.borrow_mut();
-        paused.retain_mut(|pause| {
+        pauses.retain_mut(|pause| {
             let kind = pause.kind;
             let was_sent = std::mem::replace(&mut pause.is_sent, true);
-            if !handlers.is_half_free(kind, waker) {
-                if pause.has_progressed(handlers, waker) || !was_sent {
-                    send(FlowControl::Pause(kind.write(&mut [0; MAX_KIND])));
-                }
-                return true;
-            }
 
-            if pause.is_sent_over_bulk {
+            let stays_paused = !handlers.is_half_free(kind, waker);
+            if stays_paused {
+                let has_progressed = pause.check_progress(handlers, waker);
+                if has_progressed || !was_sent {
+                    send_pause(kind, &mut send);
+                }
+            } else if pause.is_sent_over_bulk {
                 repeats.push(RepeatedResume { kind, due: now(), delay: FIRST_REPEAT_DELAY });
             } else if was_sent {
-                send(FlowControl::Resume(kind.write(&mut [0; MAX_KIND])));
+                send_resume(kind, &mut send);
             }
-            false
+            stays_paused
         });
 
         for repeat in repeats.iter_mut().filter(|repeat| repeat.due <= now()) {
-            send(FlowControl::Resume(repeat.kind.write(&mut [0; MAX_KIND])));
+            send_resume(repeat.kind, &mut send);
             repeat.due = now() + repeat.delay;
             repeat.delay *= 2;
         }
+        // Each delay has been doubled since it was last used.
         repeats.retain(|repeat| repeat.delay <= 2 * MAX_REPEAT_DELAY);
-        repeats.iter().map(|repeat| repeat.due).chain(paused.iter().map(|pause| pause.check_due)).min()
+
+        let repeat_times = repeats.iter().map(|repeat| repeat.due);
+        let check_times = pauses.iter().map(|pause| pause.next_check);
+        repeat_times.chain(check_times).min()
     }
+}
+
+fn send_pause(kind: HandlerName<'_>, send: &mut impl FnMut(FlowControl<'_>)) {
+    let mut name_buffer = [0; MAX_KIND];
+    send(FlowControl::Pause(kind.write(&mut name_buffer)));
+}
+
+fn send_resume(kind: HandlerName<'_>, send: &mut impl FnMut(FlowControl<'_>)) {
+    let mut name_buffer = [0; MAX_KIND];
+    send(FlowControl::Resume(kind.write(&mut name_buffer)));
 }
 
 #[cfg(test)]
@@ -157,7 +180,7 @@ mod tests {
             assert_eq!(kinds.for_bulk_connection(), [HandlerName::of("blob/1")]);
         }
         // The pause may still be in flight when a new main connection begins.
-        kinds.begin();
+        kinds.mark_unsent();
 
         let start = now();
         let mut times = Vec::new();

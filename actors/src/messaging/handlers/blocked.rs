@@ -26,8 +26,8 @@ const SLICES: u32 = 10;
 ///
 /// A handler that is merely slow, for example with an `AtomicResponse`, does not block its thread and is not
 /// reported.
-pub(super) async fn warn(
-    about: HandlerLabel,
+pub(super) async fn watch(
+    label: HandlerLabel,
     core: Arc<Core>,
     arbiter: ArbiterHandle,
     is_busy: Box<dyn Fn() -> bool + Send>,
@@ -37,24 +37,37 @@ pub(super) async fn warn(
         if !is_busy() {
             continue;
         }
-        let (turn, mut had_turn) = oneshot::channel();
-        if !arbiter.spawn_fn(move || _ = turn.send(())) {
+
+        // The probe is a task that responds as soon as the handler's thread runs it.
+        let (probe_sender, mut probe) = oneshot::channel();
+        let is_arbiter_running = arbiter.spawn_fn(move || {
+            let _ = probe_sender.send(());
+        });
+        if !is_arbiter_running {
             return;
         }
-        let mut slices = 0;
-        while slices < SLICES && timeout(BLOCKED_THRESHOLD / SLICES, &mut had_turn).await.is_err() {
-            slices += 1;
+        if responds_in_time(&mut probe).await {
+            continue;
         }
-        if slices == SLICES {
-            about.warn(
-                &core,
-                LogLine::HandlerBlocks,
-                format_args!(
-                    "handler's thread has been blocked for {BLOCKED_THRESHOLD:?}; check for blocking calls in \
-                        this actor and in other actors on the thread"
-                ),
-            );
-            let _ = had_turn.await;
+
+        label.warn(
+            &core,
+            LogLine::HandlerBlocks,
+            format_args!(
+                "handler's thread has been blocked for {BLOCKED_THRESHOLD:?}; check for blocking calls in \
+                    this actor and in other actors on the thread"
+            ),
+        );
+        // Wait until the thread runs again, so that each blockage is logged once.
+        let _ = probe.await;
+    }
+}
+
+async fn responds_in_time(probe: &mut oneshot::Receiver<()>) -> bool {
+    for _ in 0..SLICES {
+        if timeout(BLOCKED_THRESHOLD / SLICES, &mut *probe).await.is_ok() {
+            return true;
         }
     }
+    false
 }

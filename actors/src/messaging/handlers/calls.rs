@@ -2,8 +2,11 @@
 //! a host of keyed actors.
 //!
 //! ```text
-//!   feed ──► batch ──► mailbox ──► the handler's loop ──► result ──► the message's place in the window
+//!   feed ──► batch ──► mailbox ──► the handler's loop ──► result ──► the message's slot in the window
 //! ```
+//!
+//! The [feed](super::feed) takes messages from the handler's queue, and its [window](super::window) tracks them until
+//! they have a result. A message in a batch is a *call*.
 //!
 //! A request to a mailbox costs three allocations, which is more than all other work for a short message. The feed
 //! must not call the handler itself, because the feed may run on the node's thread.
@@ -17,29 +20,31 @@ use std::time::Instant;
 use actix::{Message, Recipient, WeakRecipient};
 use memberlist_protocol::internal::{SortedMap, lock};
 
+use super::deadline::is_late;
 use super::pumps::ActorId;
-use super::queue::drop_all;
-use super::window::is_late;
 use crate::public_types::handler_span::HandlerSpan;
+use crate::supervisor::catch;
 
 /// The `WeakRecipient<Batch<M>>` of each running function in this process, because a `Recipient` does not reveal what
 /// is behind it. An entry keeps its mailbox allocated, so no other actor can get the same ID.
 static FUNCTIONS: Mutex<SortedMap<ActorId, Box<dyn Any + Send>>> = Mutex::new(SortedMap::new());
 
 /// Lists a mailbox as one that takes batches, until this value is dropped.
-pub(crate) struct FunctionEntry(ActorId);
+pub(crate) struct FunctionEntry {
+    id: ActorId,
+}
 
 impl FunctionEntry {
     pub(crate) fn new<M: Message<Result: Send> + Send + 'static>(batches: &Recipient<Batch<M>>) -> Self {
         let id = ActorId::of(batches, None);
         lock(&FUNCTIONS).insert(id, Box::new(batches.downgrade()));
-        Self(id)
+        Self { id }
     }
 }
 
 impl Drop for FunctionEntry {
     fn drop(&mut self) {
-        lock(&FUNCTIONS).remove(&self.0);
+        lock(&FUNCTIONS).remove(&self.id);
     }
 }
 
@@ -52,36 +57,42 @@ pub(super) enum Target<M: Message<Result: Send> + Send> {
 impl<M: Message<Result: Send> + Send + 'static> Target<M> {
     /// Chooses batches if `recipient` belongs to a running function.
     pub(super) fn of(recipient: Recipient<M>) -> Self {
-        let functions = lock(&FUNCTIONS);
-        let entry = functions.get(&ActorId::of(&recipient, None));
-        let batches = entry.and_then(|entry| entry.downcast_ref::<WeakRecipient<Batch<M>>>()?.upgrade());
-        drop(functions);
-
-        match batches {
+        match find_function(&recipient) {
             Some(batches) => Self::Batches(batches),
             None => Self::Requests(recipient),
         }
     }
 
-    pub(super) fn actor(&self, unordered_kind: Option<&str>) -> ActorId {
+    /// Returns the ID of the handler's actor. See [`ActorId::of`] for `unordered_kind`.
+    pub(super) fn actor_id(&self, unordered_kind: Option<&str>) -> ActorId {
         match self {
-            Self::Requests(to) => ActorId::of(to, unordered_kind),
-            Self::Batches(to) => ActorId::of(to, unordered_kind),
+            Self::Requests(recipient) => ActorId::of(recipient, unordered_kind),
+            Self::Batches(recipient) => ActorId::of(recipient, unordered_kind),
         }
     }
 
     pub(super) fn connected(&self) -> bool {
         match self {
-            Self::Requests(to) => to.connected(),
-            Self::Batches(to) => to.connected(),
+            Self::Requests(recipient) => recipient.connected(),
+            Self::Batches(recipient) => recipient.connected(),
         }
     }
 }
 
-/// Identifies a call within its window. A place is reused once its call is cancelled, even if that call still runs.
+/// Returns the recipient for batches, if `recipient` belongs to a running function.
+fn find_function<M: Message<Result: Send> + Send + 'static>(
+    recipient: &Recipient<M>,
+) -> Option<Recipient<Batch<M>>> {
+    let functions = lock(&FUNCTIONS);
+    let entry = functions.get(&ActorId::of(recipient, None))?;
+    entry.downcast_ref::<WeakRecipient<Batch<M>>>()?.upgrade()
+}
+
+/// Identifies a call within its window. A slot is reused once its call is cancelled, even if that call still runs. The
+/// number tells the calls of one slot apart.
 #[derive(Clone, Copy)]
 pub(super) struct CallId {
-    pub(super) place: usize,
+    pub(super) slot: usize,
     pub(super) number: u64,
 }
 
@@ -142,14 +153,16 @@ impl<M: Message> BatchBuilder<M> {
         self.calls.is_empty()
     }
 
-    /// Adds a call for a `place` in the window, and returns the call's number.
+    /// Adds a call for a `slot` of the window, and returns the call's number.
     #[inline]
-    pub(super) fn push(&mut self, place: usize, msg: M, start_by: Option<Instant>, span: HandlerSpan) -> u64 {
+    pub(super) fn push(&mut self, slot: usize, msg: M, start_by: Option<Instant>, span: HandlerSpan) -> u64 {
         self.last_number += 1;
-        self.calls.push_back(Call { msg, start_by, span, id: CallId { place, number: self.last_number } });
+        let id = CallId { slot, number: self.last_number };
+        self.calls.push_back(Call { msg, start_by, span, id });
         self.last_number
     }
 
+    /// Returns the collected calls as a batch, which reports its results to `window`.
     pub(super) fn take(&mut self, window: Arc<dyn CallResults<M::Result>>) -> Batch<M> {
         let spare = lock(&self.spare_lists).pop().unwrap_or_default();
         let calls = std::mem::replace(&mut self.calls, spare);
@@ -176,7 +189,11 @@ impl<M: Message> Batch<M> {
 
 impl<M: Message> Drop for Batch<M> {
     fn drop(&mut self) {
-        drop_all(self.calls.drain(..).inspect(|call| self.window.end(call.id, None)));
+        for call in self.calls.drain(..) {
+            self.window.end(call.id, None);
+            // The message's `Drop` is application code, which may panic.
+            let _ = catch(|| drop(call));
+        }
 
         let mut spare_lists = lock(&self.spare_lists);
         if spare_lists.len() < MAX_SPARE_LISTS {
@@ -187,7 +204,7 @@ impl<M: Message> Drop for Batch<M> {
 
 /// Ends a call when it is dropped, so that a panic or a stopping runtime ends the call too.
 pub struct CallReply<'a, R: 'static> {
-    /// `None` once the call has ended, or has a new reply.
+    /// `None` once the call has ended, or [`into_owned`](Self::into_owned) has moved it to another reply.
     window: Option<Cow<'a, Arc<dyn CallResults<R>>>>,
     id: CallId,
 }

@@ -12,16 +12,19 @@ use crate::runtime::overload::RequestTimes;
 /// Every message moves this value several times, so its fields are compact.
 pub(super) struct MessageContext {
     size: u32,
-    /// The low bits of the node's clock at the arrival of a request.
-    arrived: u32,
+    /// The low 32 bits of the node's clock at the arrival of a request, in milliseconds.
+    arrival_clock: u32,
     /// The request's deadline.
-    pub(super) until: Option<Instant>,
+    pub(super) deadline: Option<Instant>,
+    /// The handle for sending the response, if the message is a request.
     pub(super) answer: Option<Answer>,
     pub(super) span: HandlerSpan,
+    /// A guard that counts the request as unfinished, if a leaving node has sent it to itself.
     nested: Option<NestedRequest>,
 }
 
 impl MessageContext {
+    /// Creates the context of `message`, and takes over its handle for the response.
     #[inline]
     pub(super) fn new(
         core: &Core,
@@ -29,12 +32,16 @@ impl MessageContext {
         span: HandlerSpan,
         nested: Option<NestedRequest>,
     ) -> Self {
-        let until = message.until;
-        let arrived = until.map_or(0, |_| *message.at.get_or_insert_with(|| core.clock.read()));
+        let deadline = message.deadline;
+        let arrival_clock = match deadline {
+            Some(_) => *message.arrival_clock.get_or_insert_with(|| core.clock.read()),
+            None => 0,
+        };
+
         Self {
             size: message.bytes.len() as u32,
-            arrived: arrived as u32,
-            until,
+            arrival_clock: arrival_clock as u32,
+            deadline,
             answer: message.answer.take(),
             span,
             nested,
@@ -47,15 +54,15 @@ impl MessageContext {
         self.size as usize
     }
 
-    /// Returns `None` for a one-way message.
+    /// Returns the arrival time and the deadline of a request, or `None` for a one-way message.
     #[cold]
     pub(super) fn times(&self, core: &Core) -> Option<RequestTimes> {
-        let reading = core.clock.read();
-        let age = (reading as u32).wrapping_sub(self.arrived);
-        Some(RequestTimes {
-            since: core.clock.instant_of(reading.saturating_sub(age.into())),
-            until: self.until?,
-        })
+        // Only the low bits of the arrival time are stored, so compute that time from the request's age.
+        let clock = core.clock.read();
+        let age_millis = (clock as u32).wrapping_sub(self.arrival_clock);
+        let arrival_clock = clock.saturating_sub(age_millis.into());
+
+        Some(RequestTimes { since: core.clock.instant_of(arrival_clock), until: self.deadline? })
     }
 
     /// Returns whether something must be sent or released after the message has been handled.

@@ -1,5 +1,5 @@
-//! Passes a request's deadline to the library's own handlers. These handlers check the deadline immediately
-//! before they process the request.
+//! Decides whether a request is late, and passes its deadline to the library's own handlers. These handlers check the
+//! deadline immediately before they process the request.
 //!
 //! A timer normally cancels expired requests. After a process pause, however, the handler may run before that
 //! timer fires.
@@ -8,13 +8,27 @@
 //! because `send` builds the message envelope on the calling thread.
 
 use std::cell::Cell;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::window::is_late;
 use crate::runtime::now;
 
+/// The resolution of the timer. A request is cancelled this long before its deadline, so that the
+/// cancellation is never late.
+pub(super) const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
+
+/// Returns whether it is too late to start a request with this deadline.
+pub(super) fn is_late(deadline: Instant, now: Instant) -> bool {
+    deadline <= last_late_deadline(now)
+}
+
+/// Returns the latest deadline for which a request must not start any more.
+pub(super) fn last_late_deadline(now: Instant) -> Instant {
+    now + TIMER_RESOLUTION
+}
+
 thread_local! {
-    static SENDING: Cell<Option<Deadline>> = const { Cell::new(None) };
+    /// The deadline of the request that this thread is sending to a mailbox.
+    static CURRENT_DEADLINE: Cell<Option<Deadline>> = const { Cell::new(None) };
 }
 
 /// A request's deadline. The handler must not start processing the request after this time.
@@ -25,18 +39,19 @@ impl Deadline {
     /// Takes the deadline out of the thread-local storage. The deadline belongs to the request that the
     /// current thread is sending to an actor's mailbox. Returns `None` if no deadline is stored.
     pub(crate) fn take() -> Option<Self> {
-        SENDING.take()
+        CURRENT_DEADLINE.take()
     }
 
     pub(crate) fn has_passed(self) -> bool {
-        is_late(self.0, now())
+        let Self(deadline) = self;
+        is_late(deadline, now())
     }
 }
 
 /// Makes a deadline available to [`Deadline::take`] until the returned guard is dropped.
 #[inline]
-pub(super) fn announce(until: Instant) -> DeadlineGuard {
-    SENDING.set(Some(Deadline(until)));
+pub(super) fn announce(deadline: Instant) -> DeadlineGuard {
+    CURRENT_DEADLINE.set(Some(Deadline(deadline)));
     DeadlineGuard
 }
 
@@ -47,6 +62,6 @@ pub(super) struct DeadlineGuard;
 impl Drop for DeadlineGuard {
     #[inline]
     fn drop(&mut self) {
-        SENDING.set(None);
+        CURRENT_DEADLINE.set(None);
     }
 }

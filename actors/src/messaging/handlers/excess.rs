@@ -8,15 +8,17 @@ use std::sync::atomic::Ordering::Relaxed;
 pub(super) const PAUSE_BYTES: usize = 4 << 20;
 
 /// The limit for one queue, as a multiple of `total_queue_bytes`. Every sender can have its largest message in flight.
-const FACTOR_FOR_ONE: usize = 4;
+const FACTOR_FOR_ONE_QUEUE: usize = 4;
 
 /// The limit for all queues. It is higher, so that a stuck handler leaves room for the other handlers.
-const FACTOR_FOR_ALL: usize = 6;
+const FACTOR_FOR_ALL_QUEUES: usize = 6;
 
 /// Tracks the excess bytes in all of a node's handler queues, and limits their total. A queue's excess is the
 /// number of bytes that it holds beyond [`PAUSE_BYTES`].
 pub(super) struct ExcessBytes {
+    /// The excess of all queues together.
     used: AtomicUsize,
+    /// The value of the setting of this name.
     total_queue_bytes: usize,
 }
 
@@ -29,19 +31,26 @@ impl ExcessBytes {
     #[inline]
     pub(super) fn note(&self, before: usize, after: usize) {
         if before > PAUSE_BYTES || after > PAUSE_BYTES {
-            let before = before.saturating_sub(PAUSE_BYTES);
-            let after = after.saturating_sub(PAUSE_BYTES);
-            self.used.fetch_add(after.wrapping_sub(before), Relaxed);
+            // If the queue has shrunk, both the difference and the addition wrap around, which subtracts.
+            let change = excess_of(after).wrapping_sub(excess_of(before));
+            self.used.fetch_add(change, Relaxed);
         }
     }
 
-    /// Returns whether a queue that holds `bytes` may grow by `more` bytes.
-    pub(super) fn has_room(&self, bytes: usize, more: usize) -> bool {
-        let of_queue = (bytes + more).saturating_sub(PAUSE_BYTES);
-        let of_all = self.used.load(Relaxed) + of_queue - bytes.saturating_sub(PAUSE_BYTES);
-        of_queue <= self.total_queue_bytes.saturating_mul(FACTOR_FOR_ONE)
-            && of_all <= self.total_queue_bytes.saturating_mul(FACTOR_FOR_ALL)
+    /// Returns whether a queue that holds `queued_bytes` may grow by `len` bytes.
+    pub(super) fn has_room(&self, queued_bytes: usize, len: usize) -> bool {
+        let queue_excess = excess_of(queued_bytes + len);
+        let total_excess = self.used.load(Relaxed) + queue_excess - excess_of(queued_bytes);
+
+        let max_queue_excess = self.total_queue_bytes.saturating_mul(FACTOR_FOR_ONE_QUEUE);
+        let max_total_excess = self.total_queue_bytes.saturating_mul(FACTOR_FOR_ALL_QUEUES);
+        queue_excess <= max_queue_excess && total_excess <= max_total_excess
     }
+}
+
+#[inline]
+fn excess_of(queued_bytes: usize) -> usize {
+    queued_bytes.saturating_sub(PAUSE_BYTES)
 }
 
 #[cfg(test)]

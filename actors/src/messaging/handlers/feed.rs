@@ -1,4 +1,12 @@
-//! A feed moves messages from one handler's queue into the actor's mailbox.
+//! A feed moves messages from one handler's queue into the actor's mailbox, and collects their results.
+//!
+//! ```text
+//!   queue ──► taken ──► window: at most 64 messages in flight ──► results ──► responses to the callers
+//! ```
+//!
+//! The actor's [pump](super::pump) drives the feed in passes. A pass first collects results, and then forwards
+//! messages. Each message has a node-wide arrival number, by which the pump keeps the messages of several feeds in
+//! order.
 
 use std::mem::needs_drop;
 use std::sync::Arc;
@@ -11,11 +19,12 @@ use tokio::task::JoinSet;
 
 use super::blocked;
 use super::context::MessageContext;
-use super::queue::{HandlerItem, HandlerQueue, MessageQueue, NotTaken, drop_all};
+use super::queue::{HandlerQueue, MessageQueue, NotTaken, QueuedMessage, drop_all};
 use super::request_policy::BatchSize;
 use super::results::Results;
+use super::slots::ActorThread;
 use super::ticker::Ticker;
-use super::window::{ActorThread, RequestWindow};
+use super::window::RequestWindow;
 use crate::messaging::answers::Handled;
 use crate::runtime::overload::Overload;
 use crate::runtime::restarts::report_panic;
@@ -31,8 +40,8 @@ pub(super) trait Feed: Send {
     /// Sends the results of completed requests to the requesters. Each pass of the pump begins with this call.
     fn collect(&mut self);
 
-    /// Passes messages to the actor, as long as their arrival numbers do not exceed `up_to`.
-    fn forward(&mut self, up_to: u64) -> FeedStatus;
+    /// Passes messages to the actor, as long as their arrival numbers do not exceed `max_arrival`.
+    fn forward(&mut self, max_arrival: u64) -> FeedStatus;
 
     /// Returns the actor's thread, which is known once the actor has woken this feed.
     fn actor_thread(&self) -> Option<&ActorThread>;
@@ -55,7 +64,7 @@ pub(super) enum FeedStatus {
     AtLimit {
         arrival: u64,
         /// Whether the feed has forwarded messages in this pass. The actor has had no time for those messages yet.
-        is_new: bool,
+        has_forwarded: bool,
     },
     /// The actor must get a turn before any further message is forwarded.
     EndOfBatch,
@@ -64,17 +73,28 @@ pub(super) enum FeedStatus {
     Finished,
 }
 
+/// The decision whether a request with a deadline is sent to the handler.
+enum Admission {
+    /// The request may start until its deadline. So may each following request whose deadline is after this time.
+    AllAfter(Instant),
+    /// The request must start by this time, and the next request needs its own decision.
+    StartBy(Instant),
+    /// The request must be dropped.
+    Expired,
+}
+
 pub(super) struct HandlerFeed<T: Handled> {
     queue: Arc<HandlerQueue<T>>,
     waker: Waker,
     /// Messages that have been taken from the handler's queue but not yet sent to the handler's mailbox.
-    taken: BoundedQueue<HandlerItem<T>>,
+    taken: BoundedQueue<QueuedMessage<T>>,
     window: RequestWindow<T>,
     results: Results<T>,
     /// Total size of `taken` and of the requests in flight, in bytes.
-    bytes: usize,
+    held_bytes: usize,
     /// The number of messages that have been taken from the queue, and not yet reported as finished.
     unreported: usize,
+    /// Whether the current pass has forwarded a message.
     has_forwarded: bool,
     /// Whether a request has failed since the last check that the actor is running.
     has_failed: bool,
@@ -85,62 +105,68 @@ pub(super) struct HandlerFeed<T: Handled> {
     /// The handler's progress at the last check of a full window.
     checked_progress: Option<u64>,
     /// The task that cancels expired requests, while the pump runs on the node's thread.
-    expiry: Option<SendTask>,
+    expiry_task: Option<SendTask>,
+    /// The tasks that cancel expired requests and detect a blocked thread, after the pump has left the node's thread.
     watchdogs: Option<[JoinSet<()>; 2]>,
 }
 
 impl<T: Handled> Feed for HandlerFeed<T> {
     fn collect(&mut self) {
-        let Self { window, results, bytes, has_failed, .. } = self;
+        let Self { window, results, held_bytes, has_failed, .. } = self;
+
         let mut has_succeeded = false;
-        let ended = window.poll_woken(|request, result| {
-            *bytes -= request.size();
+        let ended = window.take_ended(|context, result| {
+            *held_bytes -= context.size();
             *has_failed |= result.is_err();
             has_succeeded |= result.is_ok();
-            result.is_err() || needs_drop::<T::Result>() || request.needs_ending()
+
+            // Any other message has nothing to report, send or drop.
+            result.is_err() || needs_drop::<T::Result>() || context.needs_ending()
         });
-        ended.for_each(|(request, result)| results.end(request, result));
+        for (context, result) in ended {
+            results.end(context, result);
+        }
 
         if has_succeeded {
             results.note_success();
         }
-        results.report_lost(window.take_panicked());
+        if window.woken_slots().take_panicked() {
+            results.note_panic();
+        }
+        results.report_lost();
         results.check_responses(&self.waker);
 
         self.has_forwarded = false;
         self.batch_left = 0;
     }
 
-    fn forward(&mut self, up_to: u64) -> FeedStatus {
+    fn forward(&mut self, max_arrival: u64) -> FeedStatus {
         let unreported_before = self.unreported;
-        let mut next = self.fill_window(up_to);
+        let mut status = self.fill_window(max_arrival);
 
         // A supervised handler may restart after a panic, but a stopped handler never runs again.
         if std::mem::take(&mut self.has_failed) {
-            self.results.report_lost(false);
-            if !self.queue.to.connected() {
+            self.results.report_lost();
+            if !self.queue.target.connected() {
                 self.abandon();
-                next = self.fill_window(up_to);
+                status = self.fill_window(max_arrival);
             }
         }
-        self.window.flush(&self.queue.to);
+        self.window.flush(&self.queue.target);
 
-        let taken = self.unreported - unreported_before;
-        let unfinished = self.taken.len() + self.window.pending();
-        let finished = std::mem::replace(&mut self.unreported, unfinished) - unfinished;
-        self.queue.finish(finished);
-        if taken > 0 || finished > 0 || self.has_forwarded || !self.taken.is_empty() {
-            self.queue.progress.record(&self.queue.feed.pump.progress, taken, finished, unfinished);
-        }
+        let newly_taken = self.unreported - unreported_before;
+        let unfinished = self.taken.len() + self.window.in_flight();
+        self.report_progress(newly_taken, unfinished);
 
-        match next {
+        match status {
             FeedStatus::AtLimit { .. } => self.watch_full_window(),
+            // The handler has caught up, so any overload is over.
             FeedStatus::Empty if unfinished == 0 => self.results.shedding.overload = Overload::default(),
             _ => {}
         }
         self.watch_deadlines();
         self.start_watchdogs();
-        next
+        status
     }
 
     fn actor_thread(&self) -> Option<&ActorThread> {
@@ -166,17 +192,17 @@ impl<T: Handled> Feed for HandlerFeed<T> {
 
 impl<T: Handled> HandlerFeed<T> {
     pub(super) fn new(queue: Arc<HandlerQueue<T>>) -> Self {
-        let waker = Waker::from(Arc::new(queue.feed.clone()));
+        let waker = Waker::from(Arc::new(queue.feed_waker.clone()));
         let window = RequestWindow::new(waker.clone());
-        let _ = queue.progress.uncollected.set(window.woken());
+        let _ = queue.progress.uncollected.set(window.woken_slots().clone());
 
         Self {
             results: Results::new(queue.clone()),
             queue,
-            taken: HandlerItem::empty_list(),
+            taken: QueuedMessage::empty_list(),
             window,
             waker,
-            bytes: 0,
+            held_bytes: 0,
             unreported: 0,
             has_forwarded: false,
             has_failed: false,
@@ -184,121 +210,161 @@ impl<T: Handled> HandlerFeed<T> {
             batch_left: 0,
             full_window_check: Ticker::default(),
             checked_progress: None,
-            expiry: None,
+            expiry_task: None,
             watchdogs: None,
         }
     }
 
-    fn fill_window(&mut self, up_to: u64) -> FeedStatus {
-        let shared = self.window.shared();
-        // Release this lock before application code runs, so that the application cannot block the expiry task.
-        let mut slots = None;
-        // The clock is read again only after application code has run.
-        let mut admits_after = None;
+    /// Moves messages from the queue into the window, and returns the reason why no further message can follow.
+    fn fill_window(&mut self, max_arrival: u64) -> FeedStatus {
+        let shared_slots = self.window.shared_slots();
+
+        // Consecutive messages share one lock and one clock reading. Both are given up whenever application code runs,
+        // because that code could block the expiry task, and makes the reading stale.
+        let mut slots_guard = None;
+        let mut admits_all_after = None;
+
         let not_taken = loop {
-            match self.taken.front().map(|(item, _)| item.arrival) {
-                Some(arrival) if arrival > up_to => return FeedStatus::Later(arrival),
-                Some(_) if self.batch_left == 0 && !self.begin_batch() => return FeedStatus::EndOfBatch,
-                _ => {}
+            if let Some(status) = self.check_next_message(max_arrival) {
+                return status;
             }
-            let Some(item) = self.taken.pop() else {
+            let Some(message) = self.taken.pop() else {
                 match self.take_from_queue() {
                     Ok(()) => continue,
                     Err(not_taken) => break not_taken,
                 }
             };
 
-            let mut start_by = item.context.until;
-            if let Some(until) = start_by {
-                if admits_after.is_none_or(|after| until <= after) {
-                    (start_by, admits_after) = self.admit(&item.context);
-                }
-                if start_by.is_none() {
-                    slots = None;
-                    admits_after = None;
-                    self.drop_expired(item);
-                    continue;
+            let mut start_by = message.context.deadline;
+            if let Some(deadline) = start_by
+                && admits_all_after.is_none_or(|threshold| deadline <= threshold)
+            {
+                admits_all_after = None;
+                match self.admit(&message.context, deadline) {
+                    Admission::AllAfter(threshold) => admits_all_after = Some(threshold),
+                    Admission::StartBy(latest_start) => start_by = Some(latest_start),
+                    Admission::Expired => {
+                        slots_guard = None;
+                        self.drop_expired(message);
+                        continue;
+                    }
                 }
             }
 
-            let HandlerItem { msg, context, .. } = item;
-            let locked = slots.get_or_insert_with(|| shared.lock());
-            let ended = self.window.push(locked, &self.queue.to, msg, start_by, context);
+            let QueuedMessage { msg, context, .. } = message;
+            let slots = slots_guard.get_or_insert_with(|| shared_slots.lock());
+            let already_ended = self.window.push(slots, &self.queue.target, msg, start_by, context);
             self.has_forwarded = true;
             self.batch_left -= 1;
 
-            if let Some((request, result)) = ended {
-                slots = None;
-                admits_after = None;
-                self.end_immediately(request, result);
+            if let Some((context, result)) = already_ended {
+                slots_guard = None;
+                admits_all_after = None;
+                self.end_immediately(context, result);
             }
         };
-        drop(slots);
+        drop(slots_guard);
 
         match not_taken {
-            NotTaken::AtLimit(arrival) => FeedStatus::AtLimit { arrival, is_new: self.has_forwarded },
-            NotTaken::Closed if self.window.pending() == 0 => FeedStatus::Finished,
+            NotTaken::AtLimit(arrival) => FeedStatus::AtLimit { arrival, has_forwarded: self.has_forwarded },
+            NotTaken::Closed if self.window.in_flight() == 0 => FeedStatus::Finished,
             NotTaken::Closed | NotTaken::Empty => FeedStatus::Empty,
         }
     }
 
+    /// Returns the reason why the next message in `taken` must wait, if it must. Begins the batch of this pass if that
+    /// message is the first.
+    #[inline(always)]
+    fn check_next_message(&mut self, max_arrival: u64) -> Option<FeedStatus> {
+        let (message, _) = self.taken.front()?;
+        if message.arrival > max_arrival {
+            return Some(FeedStatus::Later(message.arrival));
+        }
+
+        if self.batch_left == 0 {
+            if self.has_forwarded {
+                return Some(FeedStatus::EndOfBatch);
+            }
+            self.begin_batch();
+        }
+        None
+    }
+
+    fn begin_batch(&mut self) {
+        let is_on_actor_thread = self.queue.thread().is_some();
+        self.batch_left = if is_on_actor_thread { self.batch_size.next(now()) } else { usize::MAX };
+    }
+
+    /// Refills `taken` with as many messages as the window has room for.
     fn take_from_queue(&mut self) -> Result<(), NotTaken> {
-        let free = self.window.free().saturating_sub(self.results.held_places);
-        self.bytes = self.queue.take(&mut self.taken, free, self.bytes)?;
+        let free_slots = self.window.free_slots().saturating_sub(self.results.held_slots);
+        self.held_bytes = self.queue.take(&mut self.taken, free_slots, self.held_bytes)?;
         self.unreported += self.taken.len();
         Ok(())
     }
 
-    /// Returns false if this pass has already had its batch.
-    fn begin_batch(&mut self) -> bool {
-        if self.has_forwarded {
-            return false;
-        }
-        self.batch_left =
-            if self.queue.thread().is_some() { self.batch_size.next(now()) } else { usize::MAX };
-        true
-    }
-
-    /// Returns the time by which a request must start, unless it must be dropped. Also returns the time after which the
-    /// deadlines of the following requests need no such check.
     #[inline(never)]
-    fn admit(&mut self, request: &MessageContext) -> (Option<Instant>, Option<Instant>) {
+    fn admit(&mut self, request: &MessageContext, deadline: Instant) -> Admission {
         let now = now();
         let shedding = &mut self.results.shedding;
-        let admits_after = shedding.admits_all_after(now);
-        if admits_after.is_some() && request.until > admits_after {
-            return (request.until, admits_after);
+        if let Some(threshold) = shedding.admits_all_after(now)
+            && deadline > threshold
+        {
+            return Admission::AllAfter(threshold);
         }
-        (request.times(&self.queue.core).and_then(|times| shedding.admit(times, now)), None)
+
+        let Some(times) = request.times(&self.queue.core) else { return Admission::Expired };
+        match shedding.admit(times, now) {
+            Some(start_by) => Admission::StartBy(start_by),
+            None => Admission::Expired,
+        }
     }
 
     /// Ends a message for an actor that has stopped, or that runs on another thread and has already responded.
     #[cold]
-    fn end_immediately(&mut self, request: MessageContext, result: Result<T::Result, MailboxError>) {
-        self.bytes -= request.size();
+    fn end_immediately(&mut self, context: MessageContext, result: Result<T::Result, MailboxError>) {
+        self.held_bytes -= context.size();
         match result {
             Ok(_) => self.results.note_success(),
             Err(_) => self.has_failed = true,
         }
-        self.results.end(request, result);
+
+        self.results.end(context, result);
         self.results.check_responses(&self.waker);
     }
 
     #[cold]
-    fn drop_expired(&mut self, HandlerItem { msg, context, .. }: HandlerItem<T>) {
-        self.bytes -= context.size();
+    fn drop_expired(&mut self, QueuedMessage { msg, context, .. }: QueuedMessage<T>) {
+        self.held_bytes -= context.size();
         self.results.expire(context);
         // The message's `Drop` is application code, which may panic.
         let _ = catch(|| drop(msg));
     }
 
+    /// Reports the messages that have finished since the last call, and updates the handler's progress.
+    #[inline]
+    fn report_progress(&mut self, newly_taken: usize, unfinished: usize) {
+        let finished = self.unreported - unfinished;
+        self.unreported = unfinished;
+        self.queue.finish(finished);
+
+        let is_active = newly_taken > 0 || finished > 0 || self.has_forwarded || !self.taken.is_empty();
+        if is_active {
+            let actor_progress = &self.queue.feed_waker.pump.progress;
+            self.queue.progress.record(actor_progress, newly_taken, finished, unfinished);
+        }
+    }
+
+    /// Logs a warning if the window stays full while the handler makes no progress.
     fn watch_full_window(&mut self) {
-        if !self.full_window_check.tick(&self.queue.core, FULL_WINDOW_THRESHOLD, &self.waker) {
+        let is_due = self.full_window_check.tick(&self.queue.core, FULL_WINDOW_THRESHOLD, &self.waker);
+        if !is_due {
             return;
         }
 
         let progress = self.queue.progress();
-        if self.checked_progress.replace(progress) == Some(progress) {
+        let previous_progress = self.checked_progress.replace(progress);
+        if previous_progress == Some(progress) {
             self.queue.warn(
                 LogLine::WindowFull,
                 "handler has finished none of its messages for 5s; further messages wait, because it gets at most 64 \
@@ -310,33 +376,38 @@ impl<T: Handled> HandlerFeed<T> {
     /// Cancels expired requests, unless the timer thread does so.
     fn watch_deadlines(&mut self) {
         if self.window.has_deadlines() && self.queue.thread().is_none() {
-            let expiry = self.expiry.get_or_insert_with(|| Box::pin(self.window.expiry_task()));
-            let _ = expiry.as_mut().poll(&mut Context::from_waker(&self.waker));
+            let task = self.expiry_task.get_or_insert_with(|| Box::pin(self.window.expiry_task()));
+            let _ = task.as_mut().poll(&mut Context::from_waker(&self.waker));
         }
     }
 
     /// Starts the tasks that watch the requests from the timer thread, if the pump has moved and they are needed.
     fn start_watchdogs(&mut self) {
-        if self.watchdogs.is_some() || self.window.pending() == 0 {
+        if self.watchdogs.is_some() || self.window.in_flight() == 0 {
             return;
         }
         let Some((_, arbiter)) = self.queue.thread() else { return };
-        self.expiry = None;
+        self.expiry_task = None;
+
+        let core = &self.queue.core;
+        let label = self.queue.label.clone();
+        let is_busy = Box::new(self.window.busy_check());
+        let warn_if_blocked = blocked::watch(label, core.clone(), arbiter.clone(), is_busy);
 
         // These tasks run on the timer thread, because the handler may block the thread that it shares with the pump.
-        let core = &self.queue.core;
         let spawn = |name, task: SendTask| core.timers.spawn(report_panic(core.clone(), name, task));
-        let is_busy = Box::new(self.window.is_busy());
-        let warn_if_blocked = blocked::warn(self.queue.label.clone(), core.clone(), arbiter.clone(), is_busy);
-        let deadlines = spawn("deadlines", Box::pin(self.window.expiry_task()));
-        self.watchdogs = Some([deadlines, spawn("blocked", Box::pin(warn_if_blocked))]);
+        let expiry_watchdog = spawn("deadlines", Box::pin(self.window.expiry_task()));
+        let thread_watchdog = spawn("blocked", Box::pin(warn_if_blocked));
+        self.watchdogs = Some([expiry_watchdog, thread_watchdog]);
     }
 
     /// Drops the queued messages. Senders of requests get an error.
     fn abandon(&mut self) {
         self.queue.cancel();
-        self.bytes -= self.taken.bytes();
-        self.queue.report_lost(drop_all(self.taken.take_all()));
+
+        self.held_bytes -= self.taken.bytes();
+        let lost = drop_all(self.taken.take_all());
+        self.queue.report_lost(lost);
     }
 }
 
@@ -346,13 +417,18 @@ impl<T: Handled> Drop for HandlerFeed<T> {
         self.queue.end_feed();
         self.abandon();
 
-        // Unless the node has stopped, the actor's arbiter has, perhaps with some results uncollected.
-        let mut lost = self.window.pending();
-        self.window.poll_woken(|_, result| {
-            lost -= usize::from(result.is_ok());
+        // A message in flight is lost, unless it has succeeded and only its result is uncollected.
+        let mut lost = self.window.in_flight();
+        self.window.take_ended(|_, result| {
+            if result.is_ok() {
+                lost -= 1;
+            }
             true
         });
-        if !*self.queue.core.closing.borrow() {
+
+        // If the node is still running, those messages were lost because the actor's arbiter has stopped.
+        let is_node_closing = *self.queue.core.closing.borrow();
+        if !is_node_closing {
             self.queue.report_lost(lost);
         }
         self.queue.finish(self.unreported);

@@ -29,15 +29,23 @@ impl FlowGate {
         self.is_closed.store(is_closed, Relaxed);
         let wakers = if is_closed { Vec::new() } else { std::mem::take(&mut *waiting) };
         drop(waiting);
-        wakers.into_iter().for_each(Waker::wake);
+
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     /// Returns whether the gate is open. If not, `waker` is woken when the gate opens.
     pub(super) fn poll_open(&self, waker: &Waker) -> bool {
         let mut waiting = lock(&self.waiting);
-        if self.is_closed() && !waiting.iter().any(|known| known.will_wake(waker)) {
+        if !self.is_closed() {
+            return true;
+        }
+
+        let is_registered = waiting.iter().any(|registered| registered.will_wake(waker));
+        if !is_registered {
             waiting.push(waker.clone());
         }
-        !self.is_closed()
+        false
     }
 }

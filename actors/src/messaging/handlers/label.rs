@@ -11,6 +11,7 @@ use crate::runtime::{Core, LogLine, Subject, log};
 pub(super) struct HandlerLabel {
     /// The `KIND` constant of the message type that the handler receives.
     pub(super) kind: &'static str,
+    /// The name under which the handler is registered, if it has one.
     pub(super) name: Option<Arc<str>>,
 }
 
@@ -29,7 +30,10 @@ impl HandlerLabel {
     pub(super) fn warn(&self, core: &Core, line: LogLine, warning: impl Display) {
         let kind = self.kind;
         let name = self.name.as_deref();
-        let about = name.map_or(Subject::Kind(kind), |name| Subject::Messages(kind, name.into()));
-        log!(core, line.of(about), warn, kind, name, "{warning}");
+        let subject = match name {
+            Some(name) => Subject::Messages(kind, name.into()),
+            None => Subject::Kind(kind),
+        };
+        log!(core, line.of(subject), warn, kind, name, "{warning}");
     }
 }

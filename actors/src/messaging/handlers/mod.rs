@@ -4,9 +4,9 @@
 //! the messages from the queues of an actor's handlers into the actor's mailbox.
 //!
 //! ```text
-//!   deliver ──► table: KIND ──► read ──► queue ──► pump ──► at most 64 requests to the actor
-//!      │                                             │          │
-//!      └─► receipt                                   └──────────┴─► answer, if it was a request
+//!   deliver ──► table: KIND ──► decode ──► queue ──► pump ──► at most 64 requests to the actor
+//!      │                                               │          │
+//!      └─► receipt: accepted or refused                └──────────┴─► response, if it was a request
 //! ```
 //!
 //! The Delegates actor adds handlers to the handler table. The table is stored outside that actor, so the
@@ -55,6 +55,7 @@ mod remote_types;
 mod request_policy;
 mod results;
 pub(crate) mod route;
+mod slots;
 mod table;
 mod ticker;
 mod uploads;
@@ -70,9 +71,9 @@ pub(crate) use self::owner::HandlerOwner;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;
 pub(crate) use self::route::{Forward, read, report_unreadable};
+pub(crate) use self::slots::without_arbiter;
 pub(crate) use self::table::{FoundHandler, HandlerTable};
 pub(crate) use self::uploads::StartedUpload;
-pub(crate) use self::window::without_arbiter;
 
 use pumps::Pumps;
 use remote_types::RemoteTypes;
@@ -80,7 +81,7 @@ use uploads::UploadRoute;
 
 /// The bytes of a message, either borrowed from the read buffer or owned.
 pub(crate) enum Payload<'a> {
-    Read(&'a [u8]),
+    Borrowed(&'a [u8]),
     Own(Bytes),
 }
 
@@ -88,7 +89,7 @@ impl Payload<'_> {
     /// Returns the bytes in owned form, copying them if they are borrowed.
     fn to_bytes(&self) -> Bytes {
         match self {
-            Self::Read(bytes) => Bytes::copy_from_slice(bytes),
+            Self::Borrowed(bytes) => Bytes::copy_from_slice(bytes),
             Self::Own(bytes) => bytes.clone(),
         }
     }
@@ -100,7 +101,7 @@ impl Deref for Payload<'_> {
     #[inline]
     fn deref(&self) -> &[u8] {
         match self {
-            Self::Read(bytes) => bytes,
+            Self::Borrowed(bytes) => bytes,
             Self::Own(bytes) => bytes,
         }
     }
@@ -117,12 +118,12 @@ pub(crate) struct IncomingMessage<'a> {
     /// The handle for sending the response, if the message is a request.
     pub(crate) answer: Option<Answer>,
     /// The request's deadline.
-    pub(crate) until: Option<Instant>,
-    /// The node's clock at the arrival. It is read for the first request of a series.
-    pub(crate) at: Option<u64>,
+    pub(crate) deadline: Option<Instant>,
+    /// The node's clock at the arrival, once it has been read. Consecutive requests on a connection share one reading.
+    pub(crate) arrival_clock: Option<u64>,
     /// The message kinds that the sending peer has been asked to pause. `None` if the peer does not support
     /// flow control.
-    pub(crate) paused: Option<&'a PausedKinds>,
+    pub(crate) paused_kinds: Option<&'a PausedKinds>,
     /// The schemas that the sending peer has provided for its message types.
     pub(crate) types: Option<&'a ReceivedTypes>,
     pub(crate) trace: Option<TraceContext>,
@@ -137,9 +138,9 @@ impl<'a> IncomingMessage<'a> {
             bytes,
             reliable: true,
             answer: None,
-            until: None,
-            at: None,
-            paused: None,
+            deadline: None,
+            arrival_clock: None,
+            paused_kinds: None,
             types: None,
             trace: None,
         }
@@ -148,8 +149,9 @@ impl<'a> IncomingMessage<'a> {
     /// Creates the span for the handler, if the message has a trace context.
     #[inline]
     fn span(&self, core: &Core, label: &SpanLabel) -> HandlerSpan {
-        let extract = |context| core.extract_trace(context, label, self.from, self.answer.is_some());
-        self.trace.map_or(HandlerSpan::NONE, extract)
+        let Some(trace) = self.trace else { return HandlerSpan::NONE };
+        let is_request = self.answer.is_some();
+        core.extract_trace(trace, label, self.from, is_request)
     }
 }
 
@@ -167,8 +169,8 @@ impl Handlers {
         self.uploads.borrow().contains_key(&name)
     }
 
-    /// Passes a new upload to its handler, which responds asynchronously. `schema` is `None` if the sender
-    /// does not support version 4 of the wire protocol.
+    /// Passes a new upload to its handler, which responds asynchronously. `head` is the encoded message that precedes
+    /// the body. Its `schema` is `None` if the sender does not support version 4 of the wire protocol.
     pub(crate) fn begin_upload(
         &self,
         core: &Arc<Core>,
@@ -178,28 +180,51 @@ impl Handlers {
         body: Body,
     ) -> StartedUpload {
         let route = self.uploads.borrow().get(&name).cloned();
-        if let (Some(route), Some(schema)) = (&route, schema) {
-            // Each upload has a dedicated connection, so it needs its own set of received schemas.
-            let (types, sender) = (ReceivedTypes::default(), Sender::Member(from.clone()));
-            let described = types.describe(name.write(&mut [0; MAX_KIND]), schema);
-            if described.is_err()
-                || !types.fit(core, &self.table.mismatches, 0, (&sender, name), &route.of, true)
-            {
-                core.counters.drop(DropReason::Undecodable);
-                return Err(Receipt::Undecodable);
-            }
+        if let Some(route) = &route
+            && let Some(schema) = schema
+            && !self.is_head_compatible(core, name, &from, schema, route)
+        {
+            core.counters.drop(DropReason::Undecodable);
+            return Err(Receipt::Undecodable);
         }
-        let begun = route.map_or(Err(Receipt::NoHandler), |route| (route.begin)(core, from, head, body));
-        if matches!(begun, Err(Receipt::NoHandler)) {
+
+        let started = match route {
+            Some(route) => (route.begin)(core, from, head, body),
+            None => Err(Receipt::NoHandler),
+        };
+        if matches!(started, Err(Receipt::NoHandler)) {
             core.counters.drop(DropReason::NoHandler);
         }
-        begun
+        started
     }
 
-    /// Removes the handler whose subscription ID is `number`.
-    pub(crate) fn remove(&self, number: u64, backlog: Backlog) {
-        self.uploads.borrow_mut().retain(|_, route| route.number != number);
-        self.table.remove(number, backlog);
+    /// Returns whether the handler behind `route` can accept an upload whose head has this `schema`.
+    fn is_head_compatible(
+        &self,
+        core: &Core,
+        name: HandlerName<'_>,
+        from: &NodeId,
+        schema: &[u8],
+        route: &UploadRoute,
+    ) -> bool {
+        // Each upload has a dedicated connection, so it needs its own set of received schemas.
+        let types = ReceivedTypes::default();
+        let mut name_buffer = [0; MAX_KIND];
+        if types.describe(name.write(&mut name_buffer), schema).is_err() {
+            return false;
+        }
+
+        let sender = Sender::Member(from.clone());
+        // This count only invalidates cached results, of which the new set has none.
+        let registrations = 0;
+        let is_request = true;
+        types.fit(core, &self.table.mismatches, registrations, (&sender, name), &route.head_type, is_request)
+    }
+
+    /// Removes the handler that a subscription has registered.
+    pub(crate) fn remove(&self, subscription_id: u64, backlog: Backlog) {
+        self.uploads.borrow_mut().retain(|_, route| route.subscription_id != subscription_id);
+        self.table.remove(subscription_id, backlog);
     }
 
     /// Removes all handlers. Messages that are already queued are still delivered.

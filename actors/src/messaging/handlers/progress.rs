@@ -7,43 +7,51 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
-use super::window::Woken;
+use super::slots::WokenSlots;
 
-/// The messages of all handlers of one actor.
+/// Counts the messages of all handlers of one actor.
 #[derive(Default)]
 pub(super) struct ActorProgress {
+    /// The number of messages that have been taken from the handlers' queues.
     taken: AtomicU64,
     finished: AtomicU64,
 }
 
+/// Counts the messages of one handler.
 #[derive(Default)]
 pub(super) struct HandlerProgress {
     finished: AtomicU64,
-    /// The actor's count of finished messages at which no other type is ahead any more.
-    turn_at: AtomicU64,
-    /// Shows the progress of a synchronous handler, while that handler keeps the pump from running.
-    pub(super) uncollected: OnceLock<Arc<Woken>>,
+    /// The value that the actor's `finished` has once no message of another type is ahead of this handler's messages.
+    /// Beyond this value, the actor's progress no longer counts as progress of this handler.
+    max_actor_progress: AtomicU64,
+    /// The messages that have ended, but whose results have not been collected. They show the progress of a synchronous
+    /// handler while that handler keeps the collecting task from running.
+    pub(super) uncollected: OnceLock<Arc<WokenSlots>>,
 }
 
 impl HandlerProgress {
-    /// Records that a feed has taken and finished further messages, and now has `unfinished` messages.
+    /// Records that further messages of this handler have been `taken` from its queue or have `finished`. `unfinished`
+    /// is the total number of its messages that have been taken and have not finished.
     #[inline]
     pub(super) fn record(&self, actor: &ActorProgress, taken: usize, finished: usize, unfinished: usize) {
         add(&self.finished, finished);
         add(&actor.finished, finished);
         add(&actor.taken, taken);
-        self.turn_at.store(actor.taken.load(Relaxed) - unfinished as u64, Relaxed);
+
+        let max_actor_progress = actor.taken.load(Relaxed) - unfinished as u64;
+        self.max_actor_progress.store(max_actor_progress, Relaxed);
     }
 
     /// Returns a number that changes while the handler makes progress.
     pub(super) fn read(&self, actor: &ActorProgress) -> u64 {
-        let uncollected = self.uncollected.get().map_or(0, |woken| woken.count());
-        let of_other_types = actor.finished.load(Relaxed).min(self.turn_at.load(Relaxed));
-        self.finished.load(Relaxed) + u64::from(uncollected) + of_other_types
+        let uncollected = self.uncollected.get().map_or(0, |slots| slots.count());
+        let actor_finished = actor.finished.load(Relaxed);
+        let actor_progress = actor_finished.min(self.max_actor_progress.load(Relaxed));
+        self.finished.load(Relaxed) + u64::from(uncollected) + actor_progress
     }
 }
 
-/// Only the actor's pump writes the counters, so this needs no atomic addition.
+/// Only one task, the actor's pump, writes the counters, so this needs no atomic addition.
 #[inline]
 fn add(counter: &AtomicU64, count: usize) {
     counter.store(counter.load(Relaxed) + count as u64, Relaxed);

@@ -6,6 +6,10 @@
 //!   queue of Delete  2 5   ──► feed ──┘
 //! ```
 //!
+//! Each type has a [feed](super::feed), which forwards the messages of its queue. The numbers above are arrival
+//! numbers, which the node assigns to all messages. Whenever the pump is woken, it makes one *pass* over the feeds
+//! that have work.
+//!
 //! Each type has its own limit of messages in flight, and a type at its limit may be overtaken. Otherwise, pending
 //! requests for a lock would block the message that releases the lock. A burst alone should not change the order,
 //! however, so the pump first gives the actor one turn to finish messages of that type.
@@ -44,7 +48,8 @@ pub(super) struct Pump {
     woken: Vec<FeedId>,
     /// The feeds that take part in the current pass, by the arrival number of their next message.
     by_arrival: BinaryHeap<Reverse<(u64, FeedId)>>,
-    /// The closed feeds that are at their limit. If the actor is served again, the new feed must not overtake them.
+    /// The closed feeds that are at their limit. If the actor registers for the same KIND again, the new feed must not
+    /// overtake them.
     draining: Vec<DrainingFeed>,
     knows_actor_thread: bool,
     first_result_timeout: Option<Pin<Box<Sleep>>>,
@@ -55,6 +60,14 @@ struct DrainingFeed {
     kind: &'static str,
     /// The arrival number of the feed's next message.
     arrival: u64,
+}
+
+/// The reason why a pump stops running on its current thread.
+enum PumpExit {
+    /// All feeds have finished.
+    Finished,
+    /// The pump must continue on the actor's arbiter.
+    MoveTo(ArbiterHandle),
 }
 
 impl Pump {
@@ -79,87 +92,102 @@ impl Pump {
     /// threads.
     pub(super) async fn run(mut self) {
         // Disable tokio's cooperative budget, which would make completed requests appear to be pending.
-        let Some(arbiter) = unconstrained(poll_fn(|cx| self.poll(cx))).await else { return };
-        self.feeds.values_mut().for_each(|feed| feed.leave_node_thread());
+        let exit = unconstrained(poll_fn(|cx| self.poll(cx))).await;
+        let PumpExit::MoveTo(arbiter) = exit else { return };
+        for feed in self.feeds.values_mut() {
+            feed.leave_node_thread();
+        }
 
         let core = self.core.clone();
-        let relay = RelayGuard(self.wakeups.clone());
+        let relay = RelayGuard { wakeups: self.wakeups.clone() };
         let task = Box::pin(async move {
             unconstrained(poll_fn(|cx| self.poll(cx))).await;
         });
         // If the arbiter has stopped, the task is dropped, which ends the pump.
         arbiter.spawn(report_panic(core, "pump", task));
-        poll_fn(|cx| relay.0.poll_relay(cx)).await;
+
+        poll_fn(|cx| relay.wakeups.poll_relay(cx)).await;
     }
 
-    /// Makes one pass over the woken feeds. Returns `Ready(None)` once all feeds have finished, and
-    /// `Ready(Some(..))` if the pump must move to that arbiter.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<ArbiterHandle>> {
+    /// Makes one pass over the woken feeds.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<PumpExit> {
         // A message that arrives after this point must wait for the next pass, because the sender's previous
         // message may be in a feed that is woken too late for this pass.
-        let latest = self.core.intake.latest_arrival();
-        self.wakeups.take(&mut self.woken, cx);
-        self.woken.sort_unstable();
-        self.woken.dedup();
+        let latest_arrival = self.core.intake.latest_arrival();
+        self.take_woken_feeds(cx);
 
-        if self.woken.iter().any(|id| !self.feeds.contains_key(id)) {
-            self.feeds.extend(lock(&self.new_feeds).iter_mut().flat_map(std::mem::take));
-        }
         for id in &self.woken {
             if let Some(feed) = self.feeds.get_mut(id) {
                 feed.collect();
             }
         }
         if let Some(arbiter) = self.find_other_arbiter() {
-            return Poll::Ready(Some(arbiter));
+            return Poll::Ready(PumpExit::MoveTo(arbiter));
         }
 
+        // A draining feed that takes part in this pass is listed again if it is still at its limit.
         self.draining.retain(|feed| self.woken.binary_search(&feed.id).is_err());
+
         // With the number 0, every feed reveals its next message before any message is forwarded.
         self.by_arrival.extend(self.woken.drain(..).map(|id| Reverse((0, id))));
-        let forwarded = self.forward_in_order(latest, cx);
+        let forwarded = self.forward_in_order(latest_arrival, cx);
+
+        // If the pass has ended early, its remaining feeds take part in the next pass.
         self.woken.extend(self.by_arrival.drain().map(|Reverse((_, id))| id));
-        forwarded.map(|()| None)
+        forwarded.map(|()| PumpExit::Finished)
     }
 
-    /// Forwards the messages up to the arrival number `latest`. Returns `Ready` once all feeds have finished.
-    fn forward_in_order(&mut self, latest: u64, cx: &mut Context<'_>) -> Poll<()> {
+    /// Adds the feeds that have been woken to `self.woken`, which is then sorted. Adopts the new feeds if one of them
+    /// has been woken.
+    #[inline]
+    fn take_woken_feeds(&mut self, cx: &Context<'_>) {
+        self.wakeups.take(&mut self.woken, cx);
+        self.woken.sort_unstable();
+        self.woken.dedup();
+
+        let has_unknown_feed = self.woken.iter().any(|id| !self.feeds.contains_key(id));
+        if has_unknown_feed && let Some(new_feeds) = &mut *lock(&self.new_feeds) {
+            self.feeds.extend(std::mem::take(new_feeds));
+        }
+    }
+
+    /// Forwards the messages up to the arrival number `latest_arrival`. Returns `Ready` once all feeds have finished.
+    ///
+    /// In each step, the feed with the earliest message forwards its messages, until another feed has an earlier one.
+    fn forward_in_order(&mut self, latest_arrival: u64, cx: &mut Context<'_>) -> Poll<()> {
         while let Some(Reverse((arrival, id))) = self.by_arrival.pop() {
-            if arrival > latest {
-                self.woken.push(id);
-                cx.waker().wake_by_ref();
-                break;
+            if arrival > latest_arrival {
+                return self.yield_to_next_pass(id, cx);
             }
             let Some(feed) = self.feeds.get_mut(&id) else { continue };
-            let next_of_others = self.by_arrival.peek().map_or(u64::MAX, |Reverse((arrival, _))| *arrival);
-            let predecessors =
-                self.draining.iter().filter(|other| other.id < id && other.kind == feed.kind());
-            let next_of_predecessors = predecessors.map(|other| other.arrival).min().unwrap_or(u64::MAX);
 
-            match feed.forward(next_of_others.min(next_of_predecessors).min(latest)) {
-                FeedStatus::Later(arrival) if arrival > next_of_predecessors => self.woken.push(id),
+            let others_arrival = self.by_arrival.peek().map_or(u64::MAX, |Reverse((arrival, _))| *arrival);
+            let predecessors_arrival = next_arrival_of_predecessors(&self.draining, id, feed.as_ref());
+            let max_arrival = others_arrival.min(predecessors_arrival).min(latest_arrival);
+
+            match feed.forward(max_arrival) {
+                // The predecessor is at its limit, so this feed cannot continue before a later pass.
+                FeedStatus::Later(arrival) if arrival > predecessors_arrival => self.woken.push(id),
                 FeedStatus::Later(arrival) => self.by_arrival.push(Reverse((arrival, id))),
-                FeedStatus::AtLimit { arrival, .. } if arrival > next_of_others => {
+                // The limit matters only after the earlier messages of the other feeds have been forwarded.
+                FeedStatus::AtLimit { arrival, .. } if arrival > others_arrival => {
                     self.by_arrival.push(Reverse((arrival, id)));
                 }
-                FeedStatus::AtLimit { arrival, is_new } => {
+                FeedStatus::AtLimit { arrival, has_forwarded } => {
                     if feed.is_closed() {
                         self.draining.push(DrainingFeed { id, kind: feed.kind(), arrival });
                     }
-                    if self.waits_for_actor(is_new, cx) {
+                    if self.poll_actor_turn(has_forwarded, cx).is_pending() {
                         self.woken.push(id);
-                        break;
+                        return Poll::Pending;
                     }
                 }
-                FeedStatus::EndOfBatch => {
-                    self.woken.push(id);
-                    cx.waker().wake_by_ref();
-                    break;
-                }
+                FeedStatus::EndOfBatch => return self.yield_to_next_pass(id, cx),
                 FeedStatus::Empty => {}
                 FeedStatus::Finished => {
                     // The pump must end before it releases the actor's address, which a new actor may then get.
-                    if self.wakeups.remove_feed() {
+                    let was_last_feed = self.wakeups.remove_feed();
+                    if was_last_feed {
                         return Poll::Ready(());
                     }
                     self.feeds.remove(&id);
@@ -169,18 +197,26 @@ impl Pump {
         Poll::Pending
     }
 
-    /// Returns whether the actor gets a turn before a type at its limit is overtaken. If so, the pump is woken after
-    /// that turn. `is_new` is true if the type has reached its limit in this pass.
-    fn waits_for_actor(&mut self, is_new: bool, cx: &mut Context<'_>) -> bool {
-        if is_new && !self.by_arrival.is_empty() {
+    /// Ends the current pass, and schedules another pass in which the feed `id` continues.
+    fn yield_to_next_pass(&mut self, id: FeedId, cx: &Context<'_>) -> Poll<()> {
+        self.woken.push(id);
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Returns `Pending` if the actor gets a turn before a type at its limit is overtaken. The pump is then woken after
+    /// that turn. `has_forwarded` is true if the type has reached its limit in this pass.
+    fn poll_actor_turn(&mut self, has_forwarded: bool, cx: &mut Context<'_>) -> Poll<()> {
+        if has_forwarded && !self.by_arrival.is_empty() {
             cx.waker().wake_by_ref();
-            return true;
+            return Poll::Pending;
         }
         if self.knows_actor_thread || self.feeds.len() == 1 {
-            return false;
+            return Poll::Ready(());
         }
+
         let timeout = self.first_result_timeout.get_or_insert_with(|| Box::pin(sleep(FIRST_RESULT_TIMEOUT)));
-        timeout.as_mut().poll(cx).is_pending()
+        timeout.as_mut().poll(cx)
     }
 
     /// Returns the actor's arbiter if it has just become known, and runs on another thread.
@@ -188,31 +224,45 @@ impl Pump {
         if self.knows_actor_thread {
             return None;
         }
-        let (thread, arbiter) = self.woken.iter().find_map(|id| self.feeds.get(id)?.actor_thread())?;
+        let (actor_thread, arbiter) = self.woken.iter().find_map(|id| self.feeds.get(id)?.actor_thread())?;
         self.knows_actor_thread = true;
         self.first_result_timeout = None;
 
-        let arbiter = arbiter.clone().filter(|_| *thread != thread::id())?;
-        let _ = self.wakeups.thread.set((*thread, arbiter.clone()));
-        Some(arbiter)
+        let arbiter = arbiter.as_ref()?;
+        if *actor_thread == thread::id() {
+            return None;
+        }
+        let _ = self.wakeups.thread.set((*actor_thread, arbiter.clone()));
+        Some(arbiter.clone())
     }
+}
+
+/// Returns the arrival number of the earliest message in the predecessors of a feed, or `u64::MAX` if it has none. A
+/// predecessor is an older feed for the same KIND that is still draining.
+#[inline]
+fn next_arrival_of_predecessors(draining: &[DrainingFeed], id: FeedId, feed: &dyn Feed) -> u64 {
+    let predecessors = draining.iter().filter(|other| other.id < id && other.kind == feed.kind());
+    predecessors.map(|predecessor| predecessor.arrival).min().unwrap_or(u64::MAX)
 }
 
 impl Drop for Pump {
     fn drop(&mut self) {
         self.feeds.clear();
         self.wakeups.end_pump();
+
         // Dropping a feed runs application code, so release the lock first.
         let new_feeds = lock(&self.new_feeds).take();
         drop(new_feeds);
     }
 }
 
-/// The part of a moved pump that stays on the node's thread.
-struct RelayGuard(Arc<WokenFeeds>);
+/// The part of a moved pump that stays on the node's thread, and [relays](WokenFeeds::poll_relay) its wakeups.
+struct RelayGuard {
+    wakeups: Arc<WokenFeeds>,
+}
 
 impl Drop for RelayGuard {
     fn drop(&mut self) {
-        self.0.end_relay();
+        self.wakeups.end_relay();
     }
 }

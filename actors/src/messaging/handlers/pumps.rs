@@ -1,10 +1,12 @@
-//! Assigns handlers to pumps. The handlers of one actor share a pump, which keeps their messages in order.
+//! Assigns handlers to pumps.
+//!
+//! A [pump](super::pump) is the task that passes queued messages to an actor, through one [feed](super::feed) for each
+//! handler. The handlers of one actor share a pump, which keeps their messages in order.
 
 use std::cell::RefCell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
-use std::task::Waker;
 
 use actix::{Message, Recipient};
 use memberlist_protocol::internal::{SortedMap, lock};
@@ -20,26 +22,34 @@ use crate::runtime::tasks::LocalTask;
 pub(super) struct ActorId(u64);
 
 impl ActorId {
-    /// actix hashes a `Recipient` by the address of its mailbox, whatever the message type. A type that is not ordered
-    /// relative to other types counts as a separate actor.
+    /// Returns the ID of the actor behind `recipient`. actix hashes a `Recipient` by the address of its mailbox,
+    /// whatever the message type.
+    ///
+    /// A message type that is not ordered relative to other types counts as a separate actor. For such a type,
+    /// `unordered_kind` is its KIND.
     pub(super) fn of<M: Message<Result: Send> + Send>(
-        to: &Recipient<M>,
+        recipient: &Recipient<M>,
         unordered_kind: Option<&str>,
     ) -> Self {
-        Self(BuildHasherDefault::<DefaultHasher>::new().hash_one((to, unordered_kind)))
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        Self(hasher.hash_one((recipient, unordered_kind)))
     }
 }
 
-#[derive(Default)]
-pub(super) struct Pumps(Rc<RefCell<SortedMap<ActorId, PumpAddress>>>);
+/// The running pumps that further handlers can join.
+#[derive(Clone, Default)]
+pub(super) struct Pumps {
+    by_actor: Rc<RefCell<SortedMap<ActorId, PumpAddress>>>,
+}
 
+/// The state through which a feed is added to a running pump.
 struct PumpAddress {
     wakeups: Arc<WokenFeeds>,
     new_feeds: Arc<NewFeeds>,
 }
 
-/// A place in a pump that has been reserved for a feed.
-pub(super) struct FeedSlot {
+/// A place in a pump that has been reserved for a feed. Creating the feed requires the waker of that place.
+pub(super) struct FeedReservation {
     pub(super) waker: FeedWaker,
     new_feeds: Arc<NewFeeds>,
     /// The pump's task, if the pump is new.
@@ -48,46 +58,50 @@ pub(super) struct FeedSlot {
 
 impl Pumps {
     /// Reserves a place in the pump of `actor`. Without an actor, the feed gets a pump of its own.
-    pub(super) fn reserve(&self, core: &Arc<Core>, actor: Option<ActorId>) -> FeedSlot {
-        let mut all = self.0.borrow_mut();
-        if let Some(pump) = actor.and_then(|actor| all.get(&actor))
+    pub(super) fn reserve(&self, core: &Arc<Core>, actor: Option<ActorId>) -> FeedReservation {
+        let mut by_actor = self.by_actor.borrow_mut();
+        if let Some(actor) = actor
+            && let Some(pump) = by_actor.get(&actor)
             && let Some(waker) = pump.wakeups.add_feed()
         {
-            return FeedSlot { waker, new_feeds: pump.new_feeds.clone(), task: None };
+            return FeedReservation { waker, new_feeds: pump.new_feeds.clone(), task: None };
         }
 
-        let waker = FeedWaker::of_new_pump();
+        let waker = FeedWaker::for_new_pump();
         let wakeups = waker.pump.clone();
         let new_feeds = Arc::new(Mutex::new(Some(Vec::new())));
         if let Some(actor) = actor {
-            all.insert(actor, PumpAddress { wakeups: wakeups.clone(), new_feeds: new_feeds.clone() });
+            by_actor.insert(actor, PumpAddress { wakeups: wakeups.clone(), new_feeds: new_feeds.clone() });
         }
 
         let pump = Pump::new(core.clone(), wakeups.clone(), new_feeds.clone());
-        let pumps = Self(self.0.clone());
+        let pumps = self.clone();
         let task = Box::pin(async move {
             pump.run().await;
-            actor.into_iter().for_each(|actor| pumps.remove(actor, &wakeups));
+            if let Some(actor) = actor {
+                pumps.remove(actor, &wakeups);
+            }
         });
-        FeedSlot { waker, new_feeds, task: Some(task) }
+        FeedReservation { waker, new_feeds, task: Some(task) }
     }
 
     /// Forgets a pump that has ended, unless the actor already has a newer pump.
-    fn remove(&self, actor: ActorId, ended: &Arc<WokenFeeds>) {
-        let mut all = self.0.borrow_mut();
-        if all.get(&actor).is_some_and(|pump| Arc::ptr_eq(&pump.wakeups, ended)) {
-            all.remove(&actor);
+    fn remove(&self, actor: ActorId, ended_pump: &Arc<WokenFeeds>) {
+        let mut by_actor = self.by_actor.borrow_mut();
+        let is_current = by_actor.get(&actor).is_some_and(|pump| Arc::ptr_eq(&pump.wakeups, ended_pump));
+        if is_current {
+            by_actor.remove(&actor);
         }
     }
 }
 
-impl FeedSlot {
+impl FeedReservation {
     /// Passes the feed to its pump. If the pump is new, returns the task that the caller must spawn.
     pub(super) fn fill(self, feed: Box<dyn Feed>) -> Option<LocalTask> {
         if let Some(new_feeds) = &mut *lock(&self.new_feeds) {
             new_feeds.push((self.waker.id, feed));
         }
-        self.waker.mark().into_iter().for_each(Waker::wake);
+        self.waker.wake_pump();
         self.task
     }
 }

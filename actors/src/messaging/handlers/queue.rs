@@ -1,5 +1,8 @@
 //! The per-handler message queue, with backpressure. The thread that reads a message fills the queue, and the
-//! handler's thread drains it.
+//! handler's [feed](super::feed) drains it.
+//!
+//! When the queue is full, peers that support flow control are asked to pause, and the messages of other senders are
+//! refused.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -47,7 +50,7 @@ pub(super) trait MessageQueue: Send + Sync {
     /// once either condition holds.
     fn is_half_free(&self, waker: &Waker) -> bool;
 
-    /// Returns whether `more` additional messages can be queued without waiting. No wait is needed in any of
+    /// Returns whether `count` additional messages can be queued without waiting. No wait is needed in any of
     /// these cases:
     ///
     /// - The queue has enough capacity.
@@ -55,11 +58,11 @@ pub(super) trait MessageQueue: Send + Sync {
     /// - The handler has been marked as too slow.
     ///
     /// If this returns false, `waker` is woken once the queue is closed or at most half full.
-    fn takes(&self, more: usize, waker: &Waker) -> bool;
+    fn poll_capacity(&self, count: usize, waker: &Waker) -> bool;
 
     /// Marks the handler as too slow, so that receiving tasks no longer wait for capacity in its queue. The
     /// mark is cleared once the handler has processed half a queue's worth of messages.
-    fn stop_waiting(&self);
+    fn mark_too_slow(&self);
 
     /// Returns a number that changes while the handler makes progress.
     fn progress(&self) -> u64;
@@ -74,14 +77,14 @@ pub(super) trait MessageQueue: Send + Sync {
 }
 
 /// A message that is queued for its handler.
-pub(super) struct HandlerItem<T> {
+pub(super) struct QueuedMessage<T> {
     pub(super) msg: T,
-    /// The arrival number, which is 0 for the handlers of the library.
+    /// The message's position among all messages that the node has accepted, or 0 for the handlers of the library.
     pub(super) arrival: u64,
     pub(super) context: MessageContext,
 }
 
-impl<T> HandlerItem<T> {
+impl<T> QueuedMessage<T> {
     /// Creates the list of a queue or of its feed. Both need the same limits, because they are swapped.
     pub(super) fn empty_list() -> BoundedQueue<Self> {
         BoundedQueue::new(PAUSE_DEPTH, PAUSE_BYTES)
@@ -97,8 +100,8 @@ pub(super) enum NotTaken {
     Closed,
 }
 
-struct HandlerQueueState<T> {
-    items: BoundedQueue<HandlerItem<T>>,
+struct QueueState<T> {
+    items: BoundedQueue<QueuedMessage<T>>,
     /// Whether the feed has ended, so that nothing takes messages from the queue any more.
     has_feed_ended: bool,
     /// Whether the feed must be woken for the next message.
@@ -108,30 +111,60 @@ struct HandlerQueueState<T> {
     /// Number of messages that the handler must still process before it is no longer considered too slow.
     /// While this is nonzero, tasks that deliver messages do not wait for capacity in this queue. The count
     /// is set when one of those tasks has waited too long.
-    no_wait: usize,
+    too_slow_for: usize,
 }
 
-impl<T> HandlerQueueState<T> {
+impl<T> QueueState<T> {
     fn is_half_free(&self) -> bool {
         self.items.len() <= PAUSE_DEPTH / 2 && self.items.bytes() <= PAUSE_BYTES / 2
     }
 
     fn register_capacity_waker(&mut self, waker: &Waker) {
-        if !self.capacity_wakers.iter().any(|known| known.will_wake(waker)) {
+        let is_registered = self.capacity_wakers.iter().any(|registered| registered.will_wake(waker));
+        if !is_registered {
             self.capacity_wakers.push(waker.clone());
         }
+    }
+
+    /// Moves messages to the empty list `taken`, within the limits of [`HandlerQueue::take`]. Returns the updated
+    /// number of bytes in flight.
+    #[inline]
+    fn move_to(
+        &mut self,
+        taken: &mut BoundedQueue<QueuedMessage<T>>,
+        max_count: usize,
+        mut bytes_in_flight: usize,
+    ) -> usize {
+        let queued_bytes = self.items.bytes();
+        let is_within_limits = self.items.len() <= max_count && bytes_in_flight + queued_bytes <= PAUSE_BYTES;
+        if is_within_limits {
+            std::mem::swap(taken, &mut self.items);
+            // Both lists would otherwise keep the memory of the largest burst.
+            taken.shrink_to(PAUSE_DEPTH);
+            return bytes_in_flight + queued_bytes;
+        }
+
+        while taken.len() < max_count
+            && let Some((_, len)) = self.items.front()
+            && (bytes_in_flight == 0 || bytes_in_flight + len <= PAUSE_BYTES)
+            && let Some(message) = self.items.pop()
+        {
+            bytes_in_flight += len;
+            taken.push_over(message, len);
+        }
+        bytes_in_flight
     }
 }
 
 /// The queue of messages that are waiting for one handler.
 pub(super) struct HandlerQueue<T: Handled> {
-    pub(super) to: Target<T>,
-    waiting: Mutex<HandlerQueueState<T>>,
-    /// Changes only while `waiting` is locked.
+    pub(super) target: Target<T>,
+    state: Mutex<QueueState<T>>,
+    /// Changes only while `state` is locked.
     is_closed: AtomicBool,
-    /// The bytes that fit before peers must pause. Changes only while `waiting` is locked.
+    /// The bytes that fit before peers must pause. Changes only while `state` is locked.
     free_bytes: AtomicUsize,
-    pub(super) feed: FeedWaker,
+    pub(super) feed_waker: FeedWaker,
     pub(super) progress: HandlerProgress,
     pub(super) label: HandlerLabel,
     owner: HandlerOwner,
@@ -141,26 +174,27 @@ pub(super) struct HandlerQueue<T: Handled> {
 
 impl<T: Handled> HandlerQueue<T> {
     pub(super) fn new(
-        to: Target<T>,
-        feed: FeedWaker,
+        target: Target<T>,
+        feed_waker: FeedWaker,
         label: HandlerLabel,
         owner: HandlerOwner,
         core: Arc<Core>,
         excess: Arc<ExcessBytes>,
     ) -> Arc<Self> {
-        let waiting = Mutex::new(HandlerQueueState {
-            items: HandlerItem::empty_list(),
+        let state = Mutex::new(QueueState {
+            items: QueuedMessage::empty_list(),
             has_feed_ended: false,
             is_feed_waiting: false,
             capacity_wakers: Vec::new(),
-            no_wait: 0,
+            too_slow_for: 0,
         });
+
         Arc::new(Self {
-            to,
-            waiting,
+            target,
+            state,
             is_closed: AtomicBool::new(false),
-            free_bytes: PAUSE_BYTES.into(),
-            feed,
+            free_bytes: AtomicUsize::new(PAUSE_BYTES),
+            feed_waker,
             progress: HandlerProgress::default(),
             label,
             owner,
@@ -218,15 +252,18 @@ impl<T: Handled> HandlerQueue<T> {
             return true;
         }
 
-        let items = &lock(&self.waiting).items;
-        let has_more = || items.len() < MAX_DEPTH && self.excess.has_room(items.bytes(), len);
-        items.has_room(len) || can_pause && has_more()
+        let state = lock(&self.state);
+        let items = &state.items;
+        if items.has_room(len) {
+            return true;
+        }
+        can_pause && items.len() < MAX_DEPTH && self.excess.has_room(items.bytes(), len)
     }
 
-    /// Must be called after each change of the queue, which had `before` bytes.
+    /// Updates the counters that depend on the queue's size. Must be called after each change of `items`.
     #[inline]
-    fn note_size(&self, before: usize, items: &BoundedQueue<HandlerItem<T>>) {
-        self.excess.note(before, items.bytes());
+    fn note_size(&self, bytes_before: usize, items: &BoundedQueue<QueuedMessage<T>>) {
+        self.excess.note(bytes_before, items.bytes());
         let free_bytes =
             if items.len() < PAUSE_DEPTH { PAUSE_BYTES.saturating_sub(items.bytes()) } else { 0 };
         self.free_bytes.store(free_bytes, Relaxed);
@@ -235,120 +272,114 @@ impl<T: Handled> HandlerQueue<T> {
     /// Queues a message, and returns whether the queue is now full, in which case peers must be asked to
     /// pause sending. If the feed has ended, returns the message as the error.
     #[inline]
-    pub(super) fn push(&self, item: HandlerItem<T>) -> Result<bool, HandlerItem<T>> {
-        let mut guard = lock(&self.waiting);
-        let waiting = &mut *guard;
-        if waiting.has_feed_ended {
+    pub(super) fn push(&self, message: QueuedMessage<T>) -> Result<bool, QueuedMessage<T>> {
+        let mut state = lock(&self.state);
+        if state.has_feed_ended {
             self.finish(1);
-            return Err(item);
+            return Err(message);
         }
 
-        let len = item.context.size();
-        let before = waiting.items.bytes();
-        waiting.items.push_over(item, len);
-        self.note_size(before, &waiting.items);
-        let is_full = !waiting.items.has_room(1);
+        let len = message.context.size();
+        let bytes_before = state.items.bytes();
+        state.items.push_over(message, len);
+        self.note_size(bytes_before, &state.items);
+        let is_full = !state.items.has_room(1);
 
         // Mark the feed under the lock, so that the mark is set when a concurrent call for another sender returns.
-        let waker = if std::mem::take(&mut waiting.is_feed_waiting) { self.feed.mark() } else { None };
-        drop(guard);
-        waker.into_iter().for_each(Waker::wake);
+        let was_feed_waiting = std::mem::take(&mut state.is_feed_waiting);
+        let pump_waker = if was_feed_waiting { self.feed_waker.mark() } else { None };
+        drop(state);
+
+        if let Some(waker) = pump_waker {
+            waker.wake();
+        }
         Ok(is_full)
     }
 
-    /// Moves up to `max` messages to the empty list `taken`, stopping before the bytes in flight would exceed
+    /// Moves up to `max_count` messages to the empty list `taken`, stopping before the bytes in flight would exceed
     /// [`PAUSE_BYTES`]. If nothing is in flight, one message is moved regardless of its size. If the queue is empty,
     /// the next message wakes the feed.
     ///
-    /// `bytes` is the number of bytes already in flight. Returns the updated number of bytes in flight.
+    /// Returns the updated number of bytes in flight.
     pub(super) fn take(
         &self,
-        taken: &mut BoundedQueue<HandlerItem<T>>,
-        max: usize,
-        mut bytes: usize,
+        taken: &mut BoundedQueue<QueuedMessage<T>>,
+        max_count: usize,
+        bytes_in_flight: usize,
     ) -> Result<usize, NotTaken> {
-        let mut waiting = lock(&self.waiting);
-        let Some(first) = waiting.items.front().map(|(item, _)| item.arrival) else {
-            waiting.is_feed_waiting = true;
+        let mut state = lock(&self.state);
+        let Some(first_arrival) = state.items.front().map(|(message, _)| message.arrival) else {
+            state.is_feed_waiting = true;
             return Err(if self.is_closed() { NotTaken::Closed } else { NotTaken::Empty });
         };
 
-        let before = waiting.items.bytes();
-        if waiting.items.len() <= max && bytes + before <= PAUSE_BYTES {
-            std::mem::swap(taken, &mut waiting.items);
-            // Both lists would otherwise keep the memory of the largest burst.
-            taken.shrink_to(PAUSE_DEPTH);
-            bytes += before;
-        }
-        while taken.len() < max
-            && let Some((_, len)) = waiting.items.front()
-            && (bytes == 0 || bytes + len <= PAUSE_BYTES)
-            && let Some(item) = waiting.items.pop()
-        {
-            bytes += len;
-            taken.push_over(item, len);
-        }
+        let bytes_before = state.items.bytes();
+        let bytes_in_flight = state.move_to(taken, max_count, bytes_in_flight);
         if taken.is_empty() {
-            return Err(NotTaken::AtLimit(first));
+            return Err(NotTaken::AtLimit(first_arrival));
         }
+        self.note_size(bytes_before, &state.items);
+        state.too_slow_for = state.too_slow_for.saturating_sub(taken.len());
 
-        self.note_size(before, &waiting.items);
-        waiting.no_wait = waiting.no_wait.saturating_sub(taken.len());
-        if !waiting.capacity_wakers.is_empty() && waiting.is_half_free() {
-            let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
-            drop(waiting);
-            capacity_wakers.into_iter().for_each(Waker::wake);
+        if !state.capacity_wakers.is_empty() && state.is_half_free() {
+            let capacity_wakers = std::mem::take(&mut state.capacity_wakers);
+            drop(state);
+            for waker in capacity_wakers {
+                waker.wake();
+            }
         }
-        Ok(bytes)
+        Ok(bytes_in_flight)
     }
 
     /// Records that the feed has ended. Call [`cancel`](MessageQueue::cancel) afterwards.
     pub(super) fn end_feed(&self) {
-        let mut waiting = lock(&self.waiting);
-        waiting.has_feed_ended = true;
-        waiting.is_feed_waiting = false;
+        let mut state = lock(&self.state);
+        state.has_feed_ended = true;
+        state.is_feed_waiting = false;
     }
 }
 
 impl<T: Handled> MessageQueue for HandlerQueue<T> {
     fn is_open(&self) -> bool {
-        self.to.connected() && !self.is_closed()
+        self.target.connected() && !self.is_closed()
     }
 
     fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)> {
-        self.feed.pump.thread.get()
+        self.feed_waker.pump.thread.get()
     }
 
     fn len(&self) -> usize {
-        lock(&self.waiting).items.len()
+        lock(&self.state).items.len()
     }
 
     fn is_half_free(&self, waker: &Waker) -> bool {
-        let mut waiting = lock(&self.waiting);
-        let is_half_free = self.is_closed() || waiting.is_half_free();
+        let mut state = lock(&self.state);
+        let is_half_free = self.is_closed() || state.is_half_free();
         if !is_half_free {
-            waiting.register_capacity_waker(waker);
+            state.register_capacity_waker(waker);
         }
         is_half_free
     }
 
-    fn takes(&self, more: usize, waker: &Waker) -> bool {
-        let mut waiting = lock(&self.waiting);
-        let takes = self.is_closed()
-            || waiting.no_wait > 0
-            || waiting.items.len() + more.min(PAUSE_DEPTH / 2) <= PAUSE_DEPTH;
-        if !takes {
-            waiting.register_capacity_waker(waker);
+    fn poll_capacity(&self, count: usize, waker: &Waker) -> bool {
+        // The waker is woken when the queue is half free, so no caller may wait for more than that.
+        let needed = count.min(PAUSE_DEPTH / 2);
+
+        let mut state = lock(&self.state);
+        let is_too_slow = state.too_slow_for > 0;
+        let is_ready = self.is_closed() || is_too_slow || state.items.len() + needed <= PAUSE_DEPTH;
+        if !is_ready {
+            state.register_capacity_waker(waker);
         }
-        takes
+        is_ready
     }
 
-    fn stop_waiting(&self) {
-        lock(&self.waiting).no_wait = PAUSE_DEPTH / 2;
+    fn mark_too_slow(&self) {
+        lock(&self.state).too_slow_for = PAUSE_DEPTH / 2;
     }
 
     fn progress(&self) -> u64 {
-        self.progress.read(&self.feed.pump.progress)
+        self.progress.read(&self.feed_waker.pump.progress)
     }
 
     fn owner(&self) -> HandlerOwner {
@@ -356,24 +387,29 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
     }
 
     fn close(&self) {
-        let mut waiting = lock(&self.waiting);
+        let mut state = lock(&self.state);
         self.is_closed.store(true, Relaxed);
-        let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
-        let feed = if waiting.has_feed_ended { None } else { self.feed.mark() };
-        let wakers = feed.into_iter().chain(capacity_wakers);
-        drop(waiting);
-        wakers.for_each(Waker::wake);
+        let capacity_wakers = std::mem::take(&mut state.capacity_wakers);
+        let pump_waker = if state.has_feed_ended { None } else { self.feed_waker.mark() };
+        drop(state);
+
+        if let Some(waker) = pump_waker {
+            waker.wake();
+        }
+        for waker in capacity_wakers {
+            waker.wake();
+        }
     }
 
     fn cancel(&self) {
-        let mut waiting = lock(&self.waiting);
-        let before = waiting.items.bytes();
-        let items = waiting.items.take_all();
-        self.note_size(before, &waiting.items);
-        drop(waiting);
+        let mut state = lock(&self.state);
+        let bytes_before = state.items.bytes();
+        let messages = state.items.take_all();
+        self.note_size(bytes_before, &state.items);
+        drop(state);
         self.close();
 
-        let lost = drop_all(items);
+        let lost = drop_all(messages);
         self.report_lost(lost);
         self.finish(lost);
     }

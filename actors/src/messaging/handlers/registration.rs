@@ -1,6 +1,13 @@
 //! Registers handlers by creating their routes, queues and pumps.
+//!
+//! Any thread can create a [`HandlerRegistration`], and the node's thread then applies it. The constructors share two
+//! parameters:
+//!
+//! - `subscription_id` identifies the registration, so that the handler can be removed later.
+//! - `handler_number` distinguishes several handlers of the same KIND, and is 0 for the default handler.
 
 use std::rc::Rc;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -15,7 +22,9 @@ use super::feed::HandlerFeed;
 use super::label::HandlerLabel;
 use super::owner::HandlerOwner;
 use super::queue::{HandlerQueue, MessageQueue};
-use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue, to_responder};
+use super::route::{
+    Forward, Recipients, Route, check_same_type, deliver_to_forwarder, deliver_to_queue, deliver_to_responder,
+};
 use super::{FlowGate, Handlers, UploadRoute};
 use crate::messaging::answers::Handled;
 use crate::public_types::handler_span::HandlerSpan;
@@ -27,9 +36,12 @@ use crate::runtime::tasks::LocalTask;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{Core, thread};
 
+/// The number of the default handler of a KIND.
+const DEFAULT_HANDLER: u64 = 0;
+
 /// A handler that is waiting to be registered.
 pub(crate) struct HandlerRegistration {
-    /// The handler's number, which is 0 for the default handler of a KIND.
+    /// The handler's number.
     pub(crate) at: u64,
     pub(crate) owner: HandlerOwner,
     register: Box<Register>,
@@ -40,173 +52,210 @@ pub(crate) struct HandlerRegistration {
 type Register = dyn FnOnce(&Handlers, &Arc<Core>, HandlerOwner) -> Option<LocalTask> + Send;
 
 /// A function that prepares to put a message into a wrapper type such as [`FromPeer`]. It takes the message's
-/// sender and deadline, and returns a closure that does the wrapping. It returns `None` if the wrapper type
-/// requires the sender's name but the name is unknown.
-pub(super) trait Wrap<W>: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static {}
+/// sender and deadline, and returns a closure `W` that does the wrapping. It returns `None` if the wrapper type
+/// requires the sender's name but the name is unknown. Such a message is then refused before it is decoded.
+pub(super) trait PrepareWrap<W>:
+    Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static
+{
+}
 
-impl<W, F: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static> Wrap<W> for F {}
+impl<W, F: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static> PrepareWrap<W> for F {}
 
 impl HandlerRegistration {
-    fn new(at: u64, register: Box<Register>) -> Self {
-        Self { at, owner: HandlerOwner::Application, register }
+    fn new(handler_number: u64, register: Box<Register>) -> Self {
+        Self { at: handler_number, owner: HandlerOwner::Application, register }
     }
 
     /// Creates a registration for a handler of all untyped messages.
-    pub(crate) fn bytes(number: u64, to: Recipient<UserBytes>) -> Self {
-        Self::new(
-            0,
-            Box::new(move |handlers, core, owner| {
-                let label = HandlerLabel { kind: "untyped bytes", name: None };
-                let (queue, pump) = create_queue(handlers, core, Target::of(to), label, owner, Lane::Ordered);
-                handlers.table.add_bytes(number, queue);
-                pump
-            }),
-        )
+    pub(crate) fn bytes(subscription_id: u64, recipient: Recipient<UserBytes>) -> Self {
+        let register: Box<Register> = Box::new(move |handlers, core, owner| {
+            let label = HandlerLabel { kind: "untyped bytes", name: None };
+            let target = Target::of(recipient);
+            let (queue, pump) = create_queue(handlers, core, target, label, owner, Lane::Ordered);
+            handlers.table.add_untyped(subscription_id, queue);
+            pump
+        });
+        Self::new(DEFAULT_HANDLER, register)
     }
 
-    /// Creates a registration for a handler of messages of type `M`. `at` distinguishes several handlers of
-    /// the same type, and is 0 for the default handler.
+    /// Creates a registration for a handler of messages of type `M`. `display_name` appears in logs and spans.
     pub(crate) fn typed<M: PeerMessage>(
-        number: u64,
-        at: u64,
-        name: Option<Arc<str>>,
-        to: Recipient<M>,
+        subscription_id: u64,
+        handler_number: u64,
+        display_name: Option<Arc<str>>,
+        recipient: Recipient<M>,
     ) -> Self {
-        Self::queued(number, at, name, Target::of(to), |_, _| Some(|msg, _: &HandlerSpan| msg))
-    }
-
-    /// Creates a registration for a handler that receives each message of type `M` together with its sender.
-    pub(crate) fn from_peer<M: PeerMessage>(number: u64, at: u64, to: Recipient<FromPeer<M>>) -> Self {
-        Self::queued(number, at, None, Target::of(to), |from, _| {
-            let from = from.id()?.clone();
-            Some(|msg, _: &HandlerSpan| FromPeer { from, msg })
+        let target = Target::of(recipient);
+        Self::queued(subscription_id, handler_number, display_name, target, |_sender, _deadline| {
+            Some(|msg, _span: &HandlerSpan| msg)
         })
     }
 
-    /// Creates a registration for a handler that receives messages of type `M` as a variant of `T`. `variant`
+    /// Creates a registration for a handler that receives each message of type `M` together with its sender.
+    pub(crate) fn from_peer<M: PeerMessage>(
+        subscription_id: u64,
+        handler_number: u64,
+        recipient: Recipient<FromPeer<M>>,
+    ) -> Self {
+        let target = Target::of(recipient);
+        Self::queued(subscription_id, handler_number, None, target, |sender, _deadline| {
+            let from = sender.id()?.clone();
+            Some(|msg, _span: &HandlerSpan| FromPeer { from, msg })
+        })
+    }
+
+    /// Creates a registration for a handler that receives messages of type `M` as a variant of `T`. `conversion_for`
     /// returns the conversion for a sender, or `None` to refuse that sender.
     pub(crate) fn variant<M: PeerMessage, T: Handled, V: FnOnce(M) -> T + 'static>(
-        number: u64,
-        to: Recipient<T>,
-        variant: impl Fn(Option<&NodeId>) -> Option<V> + Send + Sync + 'static,
+        subscription_id: u64,
+        recipient: Recipient<T>,
+        conversion_for: impl Fn(Option<&NodeId>) -> Option<V> + Send + Sync + 'static,
     ) -> Self {
-        Self::queued(number, 0, None, Target::of(to), move |from, _| {
-            let convert = variant(from.id())?;
-            Some(|msg, _: &HandlerSpan| convert(msg))
+        let target = Target::of(recipient);
+        Self::queued(subscription_id, DEFAULT_HANDLER, None, target, move |sender, _deadline| {
+            let convert = conversion_for(sender.id())?;
+            Some(|msg, _span: &HandlerSpan| convert(msg))
         })
     }
 
     /// Creates a registration for a handler that receives each message of type `M` together with its sender
     /// and deadline.
-    pub(crate) fn requests<M: PeerMessage>(number: u64, at: u64, to: Recipient<Request<M>>) -> Self {
-        Self::requests_to(number, at, Target::of(to))
+    pub(crate) fn requests<M: PeerMessage>(
+        subscription_id: u64,
+        handler_number: u64,
+        recipient: Recipient<Request<M>>,
+    ) -> Self {
+        Self::requests_to(subscription_id, handler_number, Target::of(recipient))
     }
 
     /// Like [`requests`](Self::requests), for a handler that takes batches.
     pub(crate) fn request_batches<M: PeerMessage>(
-        number: u64,
-        at: u64,
-        to: Recipient<Batch<Request<M>>>,
+        subscription_id: u64,
+        handler_number: u64,
+        recipient: Recipient<Batch<Request<M>>>,
     ) -> Self {
-        Self::requests_to(number, at, Target::Batches(to))
+        Self::requests_to(subscription_id, handler_number, Target::Batches(recipient))
     }
 
-    fn requests_to<M: PeerMessage>(number: u64, at: u64, to: Target<Request<M>>) -> Self {
-        Self::queued(number, at, None, to, |from, deadline| {
-            let from = from.id()?.clone();
+    fn requests_to<M: PeerMessage>(
+        subscription_id: u64,
+        handler_number: u64,
+        target: Target<Request<M>>,
+    ) -> Self {
+        Self::queued(subscription_id, handler_number, None, target, |sender, deadline| {
+            let from = sender.id()?.clone();
             Some(move |msg, span: &HandlerSpan| Request { from, deadline, msg, span: span.clone() })
         })
     }
 
+    /// Creates a registration for a handler that has a queue. Its messages arrive as `M`, and a closure `W` wraps each
+    /// one in the type `T` that the handler receives.
     fn queued<M, T, W>(
-        number: u64,
-        at: u64,
-        name: Option<Arc<str>>,
-        to: Target<T>,
-        wrap: impl Wrap<W>,
+        subscription_id: u64,
+        handler_number: u64,
+        display_name: Option<Arc<str>>,
+        target: Target<T>,
+        prepare_wrap: impl PrepareWrap<W>,
     ) -> Self
     where
         M: PeerMessage,
         T: Handled,
         W: FnOnce(M, &HandlerSpan) -> T + 'static,
     {
-        let of = MessageType::of::<M>();
-        Self::new(
-            at,
-            Box::new(move |handlers, core, owner| {
-                let label = HandlerLabel { kind: M::KIND, name: name.clone() };
-                let (queue, pump) = create_queue(handlers, core, to, label, owner, M::LANE);
+        let message_type = MessageType::of::<M>();
+        let register: Box<Register> = Box::new(move |handlers, core, owner| {
+            let label = HandlerLabel { kind: M::KIND, name: display_name.clone() };
+            let (queue, pump) = create_queue(handlers, core, target, label, owner, M::LANE);
 
-                let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name));
-                let at = HandlerName { kind: M::KIND, number: at };
-                let route =
-                    Route { number, name: at, of, queue: Some(queue.clone()), recipients: None, deliver };
-                if !handlers.table.add(core, route) {
-                    queue.close();
-                }
-                pump
-            }),
-        )
+            let span_label = SpanLabel::child(M::KIND, display_name);
+            let route = Route {
+                subscription_id,
+                name: HandlerName { kind: M::KIND, number: handler_number },
+                of: message_type,
+                queue: Some(queue.clone()),
+                recipients: None,
+                deliver: deliver_to_queue(queue.clone(), prepare_wrap, span_label),
+            };
+            let is_added = handlers.table.add(core, route);
+            if !is_added {
+                queue.close();
+            }
+            pump
+        });
+        Self::new(handler_number, register)
     }
 
-    /// Creates a registration that passes messages of type `M` directly to the function `call`, without a
-    /// queue. `at` distinguishes several handlers of the same type.
+    /// Creates a registration that passes messages of type `M` directly to the function `forward`, without a
+    /// queue.
     pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
-        number: u64,
-        at: u64,
+        subscription_id: u64,
+        handler_number: u64,
         label: SpanLabel,
         gate: Option<Arc<FlowGate>>,
-        call: Forward<M>,
+        forward: Forward<M>,
     ) -> Self {
-        let of = MessageType::of::<M>();
+        let message_type = MessageType::of::<M>();
         let thread = Arbiter::try_current().map(|arbiter| (thread::id(), arbiter));
-        let recipients = Arc::new(Recipients { thread, are_behind: false.into(), gate });
-        Self::new(
-            at,
-            Box::new(move |handlers, core, _| {
-                let name = HandlerName { kind: M::KIND, number: at };
-                let deliver = to_function(Mutex::new(call), recipients.clone(), label);
-                handlers.table.add(
-                    core,
-                    Route { number, name, of, queue: None, recipients: Some(recipients), deliver },
-                );
-                None
-            }),
-        )
+        let recipients = Arc::new(Recipients { thread, are_behind: AtomicBool::new(false), gate });
+
+        let register: Box<Register> = Box::new(move |handlers, core, _owner| {
+            let route = Route {
+                subscription_id,
+                name: HandlerName { kind: M::KIND, number: handler_number },
+                of: message_type,
+                queue: None,
+                recipients: Some(recipients.clone()),
+                deliver: deliver_to_forwarder(Mutex::new(forward), recipients, label),
+            };
+            handlers.table.add(core, route);
+            None
+        });
+        Self::new(handler_number, register)
     }
 
     /// Creates a registration for a function that answers requests on the thread that has read them.
     pub(crate) fn responder<M: PeerMessage>(
-        number: u64,
-        at: u64,
+        subscription_id: u64,
+        handler_number: u64,
         respond: impl Fn(M) -> M::Result + Send + Sync + 'static,
     ) -> Self {
-        let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
-        let route = Route { number, name, of, queue: None, recipients: None, deliver: to_responder(respond) };
-        Self::new(
-            at,
-            Box::new(move |handlers, core, _| {
-                handlers.table.add(core, route);
-                None
-            }),
-        )
+        let route = Route {
+            subscription_id,
+            name: HandlerName { kind: M::KIND, number: handler_number },
+            of: MessageType::of::<M>(),
+            queue: None,
+            recipients: None,
+            deliver: deliver_to_responder(respond),
+        };
+
+        let register: Box<Register> = Box::new(move |handlers, core, _owner| {
+            handlers.table.add(core, route);
+            None
+        });
+        Self::new(handler_number, register)
     }
 
     /// Creates a registration for a handler of uploads. `M` is the type of the head, the message that
     /// precedes an upload's body.
-    pub(crate) fn upload<M: PeerMessage>(number: u64, at: u64, to: Recipient<Upload<M>>) -> Self {
-        let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
-        Self::new(
-            at,
-            Box::new(move |handlers, core, owner| {
-                let uploads = &mut handlers.uploads.borrow_mut();
-                let first = uploads.get(&name).filter(|first| (first.is_open)());
-                if check_same_type(core, first.map(|first| &first.of), &of) {
-                    uploads.insert(name, Rc::new(UploadRoute::new(number, of, owner, to)));
-                }
-                None
-            }),
-        )
+    pub(crate) fn upload<M: PeerMessage>(
+        subscription_id: u64,
+        handler_number: u64,
+        recipient: Recipient<Upload<M>>,
+    ) -> Self {
+        let head_type = MessageType::of::<M>();
+        let name = HandlerName { kind: M::KIND, number: handler_number };
+
+        let register: Box<Register> = Box::new(move |handlers, core, owner| {
+            let mut uploads = handlers.uploads.borrow_mut();
+            let running_route = uploads.get(&name).filter(|route| (route.is_open)());
+            let served_type = running_route.map(|route| &route.head_type);
+            if check_same_type(core, served_type, &head_type) {
+                let route = UploadRoute::new(subscription_id, head_type, owner, recipient);
+                uploads.insert(name, Rc::new(route));
+            }
+            None
+        });
+        Self::new(handler_number, register)
     }
 
     /// Adds the handler to the handler table. Returns the task that feeds messages to the handler, if one is
@@ -220,19 +269,25 @@ impl HandlerRegistration {
 fn create_queue<T: Handled>(
     handlers: &Handlers,
     core: &Arc<Core>,
-    to: Target<T>,
+    target: Target<T>,
     label: HandlerLabel,
     owner: HandlerOwner,
     lane: Lane,
 ) -> (Arc<HandlerQueue<T>>, Option<LocalTask>) {
-    if owner == HandlerOwner::Application {
+    let is_application = owner == HandlerOwner::Application;
+    if is_application {
         core.intake.note_handler();
     }
-    let actor = to.actor((lane != Lane::Ordered).then_some(label.kind));
-    let slot = handlers.pumps.reserve(core, (owner == HandlerOwner::Application).then_some(actor));
 
-    let queue =
-        HandlerQueue::new(to, slot.waker.clone(), label, owner, core.clone(), handlers.table.excess(core));
-    let pump = slot.fill(Box::new(HandlerFeed::new(queue.clone())));
+    // Handlers share a pump to keep their messages in order. That applies only to the application's handlers, and only
+    // within the ordered lane.
+    let unordered_kind = (lane != Lane::Ordered).then_some(label.kind);
+    let actor_id = is_application.then(|| target.actor_id(unordered_kind));
+    let reservation = handlers.pumps.reserve(core, actor_id);
+
+    let excess = handlers.table.excess(core);
+    let queue = HandlerQueue::new(target, reservation.waker.clone(), label, owner, core.clone(), excess);
+    let feed = HandlerFeed::new(queue.clone());
+    let pump = reservation.fill(Box::new(feed));
     (queue, pump)
 }

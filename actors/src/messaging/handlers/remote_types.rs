@@ -14,8 +14,10 @@ use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use crate::public_types::message_type::MessageType;
 use crate::runtime::Reply;
 
+/// Maximum number of schemas that are being fetched concurrently.
 const MAX_LOOKUPS: usize = 256;
 
+/// The number of cached schemas at which the cache is cleared.
 const MAX_SCHEMAS: usize = 256;
 
 /// Size limit for the buffer of messages that are waiting for their schemas, in bytes. Once the limit is
@@ -60,32 +62,48 @@ pub(crate) struct RemoteTypes {
 
 struct RemoteType {
     schema: Bytes,
-    /// The local type with which this schema was last compared, and the result of that comparison.
-    compared: Option<(TypeId, Result<(), Rc<str>>)>,
+    last_comparison: Option<Comparison>,
+}
+
+/// The result of comparing a peer's schema with a local type.
+struct Comparison {
+    local_type: TypeId,
+    /// The error describes the difference.
+    result: Result<(), Rc<str>>,
 }
 
 impl RemoteTypes {
     /// Checks whether the sender's message type is compatible with `served`, the type that the local handler
-    /// expects. Returns `None` if the sender's schema is not cached.
-    pub(crate) fn compare(&self, tagged: &str, served: &MessageType) -> Option<Result<(), Rc<str>>> {
-        if served.tagged_kind() == Some(tagged) {
+    /// expects. `tagged_kind` is the message's KIND with its type fingerprint. Returns `None` if the sender's schema
+    /// is not cached.
+    pub(crate) fn compare(&self, tagged_kind: &str, served: &MessageType) -> Option<Result<(), Rc<str>>> {
+        if served.tagged_kind() == Some(tagged_kind) {
             return Some(Ok(()));
         }
+
         let mut schemas = self.schemas.borrow_mut();
-        let RemoteType { schema, compared } = schemas.get_mut(tagged)?;
-        compared.take_if(|(id, _)| *id != served.id());
-        let compare = || (served.id(), served.check_written_as(schema).map_err(Rc::from));
-        Some(compared.get_or_insert_with(compare).1.clone())
+        let remote_type = schemas.get_mut(tagged_kind)?;
+        if let Some(comparison) = &remote_type.last_comparison
+            && comparison.local_type == served.id()
+        {
+            return Some(comparison.result.clone());
+        }
+
+        let result = served.check_written_as(&remote_type.schema).map_err(Rc::from);
+        remote_type.last_comparison = Some(Comparison { local_type: served.id(), result: result.clone() });
+        Some(result)
     }
 
-    pub(crate) fn insert(&self, tagged: &str, schema: &[u8]) {
+    /// Caches a schema that has been fetched.
+    pub(crate) fn insert(&self, tagged_kind: &str, schema: &[u8]) {
         let mut schemas = self.schemas.borrow_mut();
         if schemas.len() >= MAX_SCHEMAS {
             schemas.clear();
         }
+
         // An oversized schema cannot be parsed anyway, so do not store it.
-        let schema = Bytes::copy_from_slice(if schema.len() > MAX_SCHEMA { &[] } else { schema });
-        schemas.insert(tagged.into(), RemoteType { schema, compared: None });
+        let schema = if schema.len() > MAX_SCHEMA { Bytes::new() } else { Bytes::copy_from_slice(schema) };
+        schemas.insert(tagged_kind.into(), RemoteType { schema, last_comparison: None });
     }
 
     /// Buffers a message until its schema is known. Returns `Ok(true)` if no other message is buffered under
@@ -97,9 +115,11 @@ impl RemoteTypes {
     ) -> Result<bool, UnlinkedMessage> {
         let mut held = self.held.borrow_mut();
         let is_first = !held.contains_key(key);
-        if self.held_bytes.get() >= MAX_HELD_BYTES || is_first && held.len() >= MAX_LOOKUPS {
+        let has_too_many_lookups = is_first && held.len() >= MAX_LOOKUPS;
+        if self.held_bytes.get() >= MAX_HELD_BYTES || has_too_many_lookups {
             return Err(message);
         }
+
         if !message.reliable {
             // A slice would keep its whole packet in memory.
             message.bytes = Bytes::copy_from_slice(&message.bytes);
@@ -109,9 +129,11 @@ impl RemoteTypes {
         Ok(is_first)
     }
 
+    /// Removes and returns the messages that are buffered under `key`.
     pub(crate) fn release(&self, key: &LookupKey) -> Vec<UnlinkedMessage> {
         let messages = self.held.borrow_mut().remove(key).unwrap_or_default();
-        self.held_bytes.update(|bytes| bytes - messages.iter().map(UnlinkedMessage::size).sum::<usize>());
+        let released_bytes: usize = messages.iter().map(UnlinkedMessage::size).sum();
+        self.held_bytes.update(|bytes| bytes - released_bytes);
         messages
     }
 }

@@ -1,33 +1,42 @@
 //! Decides whether the next request goes to its handler, waits for a turn, or is dropped.
+//!
+//! [`Shedding`] drops requests while a handler is overloaded or stuck. [`BatchSize`] limits how many messages a handler
+//! gets before its responses are sent.
 
 use std::time::{Duration, Instant};
 
-use super::window::{WINDOW_SIZE, is_late, last_late_deadline};
+use super::deadline::{is_late, last_late_deadline};
+use super::slots::WINDOW_SIZE;
 use crate::runtime::overload::{Overload, RequestTimes};
 
 /// Under overload, a request may wait for half of the time that it had on arrival.
 pub(super) const WAIT_DIVISOR: u32 = 2;
 
-/// Expired requests stay in the mailbox of a stuck actor. Once they have this size, the actor gets only one request per
-/// [`PROBE_INTERVAL`] or timeout, until it returns a result.
+/// Expired requests stay in the mailbox of a stuck actor. Once they have this size, the actor gets only single
+/// requests, called probes, until it returns a result.
 const MAX_ABANDONED_BYTES: usize = 256 << 20;
+
+/// The minimum size with which a request counts towards [`MAX_ABANDONED_BYTES`].
 const MIN_BYTES_PER_REQUEST: usize = 4096;
+
+/// The time between two probes, unless the first probe expires earlier.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time between two batches from which the handler may be one that blocks its thread.
-const SLOW_BATCH: Duration = Duration::from_millis(5);
+/// If a batch takes this long, the handler may be one that blocks its thread.
+const SLOW_BATCH_THRESHOLD: Duration = Duration::from_millis(5);
 
 /// Drops the requests that the handler would not answer in time.
 #[derive(Default)]
 pub(super) struct Shedding {
     pub(super) overload: Overload,
-    /// The size of the requests that were cancelled in the window since the handler's last result.
+    /// The size of the requests that have expired in the actor's mailbox since the handler's last result.
     abandoned_bytes: usize,
     next_probe: Option<Instant>,
 }
 
 impl Shedding {
-    /// Returns the time after which a deadline lets its request start without [`admit`](Self::admit), if any does.
+    /// Returns a time such that any request with a later deadline may start without a call to [`admit`](Self::admit).
+    /// Returns `None` if the handler is overloaded or stuck.
     pub(super) fn admits_all_after(&self, now: Instant) -> Option<Instant> {
         let is_healthy = !self.overload.is_active(now) && self.abandoned_bytes < MAX_ABANDONED_BYTES;
         is_healthy.then(|| last_late_deadline(now))
@@ -40,8 +49,9 @@ impl Shedding {
             return None;
         }
 
-        if self.abandoned_bytes >= MAX_ABANDONED_BYTES {
-            if self.next_probe > Some(now) {
+        let is_stuck = self.abandoned_bytes >= MAX_ABANDONED_BYTES;
+        if is_stuck {
+            if self.next_probe.is_some_and(|next_probe| now < next_probe) {
                 return None;
             }
             self.next_probe = Some(request.until.min(now + PROBE_INTERVAL));
@@ -66,13 +76,16 @@ impl Shedding {
 #[derive(Default)]
 pub(super) struct BatchSize {
     size: usize,
+    /// The time from which the current batch counts as slow.
     slow_from: Option<Instant>,
 }
 
 impl BatchSize {
     /// Returns the size of the batch that begins now.
     pub(super) fn next(&mut self, now: Instant) -> usize {
-        let was_quick = self.slow_from.replace(now + SLOW_BATCH) > Some(now);
+        let was_quick = self.slow_from.is_some_and(|slow_from| now < slow_from);
+        self.slow_from = Some(now + SLOW_BATCH_THRESHOLD);
+
         self.size = if was_quick { WINDOW_SIZE.min(self.size * 2) } else { 1 };
         self.size
     }

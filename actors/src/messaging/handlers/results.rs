@@ -1,4 +1,7 @@
 //! Sends a handler's results to their callers, and reports the messages that end without a result.
+//!
+//! A response that does not fit into the queue to its caller waits. It then counts as occupying a slot of the handler's
+//! [window](super::window), which slows the handler down.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -7,11 +10,12 @@ use std::time::Duration;
 use actix::MailboxError;
 
 use super::context::MessageContext;
+use super::deadline::is_late;
 use super::owner::HandlerOwner;
 use super::queue::{HandlerQueue, MessageQueue};
 use super::request_policy::{Shedding, WAIT_DIVISOR};
+use super::slots::WINDOW_SIZE;
 use super::ticker::Ticker;
-use super::window::{WINDOW_SIZE, is_late};
 use crate::messaging::answers::{Handled, ResponseState, WaitingResponse};
 use crate::metrics::DropReason;
 use crate::runtime::{LogLine, now};
@@ -20,17 +24,21 @@ use crate::supervisor::catch;
 /// The interval at which waiting responses are checked. A full response queue takes longer than this to drain.
 const RESPONSE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Each such number of waiting responses adds one [`RESPONSE_CHECK_INTERVAL`] to the time between two checks. So many
+/// responses wait only for a caller that has stopped reading, and checking them takes time.
+const RESPONSES_PER_INTERVAL: usize = 4 * WINDOW_SIZE;
+
 pub(super) struct Results<T: Handled> {
     queue: Arc<HandlerQueue<T>>,
     pub(super) shedding: Shedding,
     /// The responses that did not fit into the queues to their callers.
     waiting: Vec<WaitingResponse>,
-    /// How many of those responses keep their places in the window, which slows the handler down.
-    pub(super) held_places: usize,
+    /// How many of those responses count as occupying a slot of the window.
+    pub(super) held_slots: usize,
     pub(super) response_check: Ticker,
     /// Whether the actor has panicked and has not handled a message since. One panic fails all requests in
     /// the mailbox, and causes one warning.
-    pub(super) has_panicked: bool,
+    has_panicked: bool,
     /// The number of messages that the actor has dropped since the last report.
     lost: usize,
 }
@@ -41,7 +49,7 @@ impl<T: Handled> Results<T> {
             queue,
             shedding: Shedding::default(),
             waiting: Vec::new(),
-            held_places: 0,
+            held_slots: 0,
             response_check: Ticker::default(),
             has_panicked: false,
             lost: 0,
@@ -68,8 +76,10 @@ impl<T: Handled> Results<T> {
         };
 
         let response = T::encode_result(result, self.queue.core.config.max_message_size);
-        if let Some(waiting) = answer.send_until(response, request.until) {
-            self.held_places += usize::from(waiting.state() == ResponseState::Waiting);
+        if let Some(waiting) = answer.send_until(response, request.deadline) {
+            if waiting.state() == ResponseState::Waiting {
+                self.held_slots += 1;
+            }
             self.waiting.push(waiting);
         }
     }
@@ -78,20 +88,23 @@ impl<T: Handled> Results<T> {
     fn fail(&mut self, request: MessageContext, error: MailboxError) {
         if error == MailboxError::Timeout {
             self.shedding.note_cancelled(request.size());
-            return self.expire(request);
-        }
-
-        // Handler functions and channels skip late requests themselves.
-        let is_skipped = request.times(&self.queue.core).is_some_and(|times| {
-            let may_be_early = self.shedding.overload.is_active(times.since) && self.queue.to.connected();
-            let divisor = if may_be_early { WAIT_DIVISOR } else { 1 };
-            is_late(times.since + times.timeout() / divisor, now())
-        });
-        if is_skipped {
+            self.expire(request);
+        } else if self.was_skipped_as_late(&request) {
             self.expire(request);
         } else {
             self.lost += 1;
         }
+    }
+
+    /// Returns whether a request has probably ended without a result because it was late. Handler functions and
+    /// channels skip late requests themselves, which looks the same as a loss.
+    fn was_skipped_as_late(&self, request: &MessageContext) -> bool {
+        let Some(times) = request.times(&self.queue.core) else { return false };
+
+        // Under overload, a request must start well before its deadline.
+        let is_overloaded = self.shedding.overload.is_active(times.since) && self.queue.target.connected();
+        let max_wait = if is_overloaded { times.timeout() / WAIT_DIVISOR } else { times.timeout() };
+        is_late(times.since + max_wait, now())
     }
 
     /// Drops a request. Its caller times out, because the wire has no refusal for an accepted request.
@@ -115,37 +128,50 @@ impl<T: Handled> Results<T> {
         );
     }
 
-    /// Reports the messages that the actor has dropped. `is_panic` tells whether a panic has just dropped any.
+    /// Attributes the unreported losses, if there are any, to a panic of the actor.
+    #[cold]
+    pub(super) fn note_panic(&mut self) {
+        if self.lost > 0 && !self.has_panicked {
+            self.has_panicked = true;
+            self.queue.warn(LogLine::HandlerPanicked, "message handler panicked; some messages were lost");
+        }
+    }
+
+    /// Reports the messages that the actor has dropped.
     #[inline]
-    pub(super) fn report_lost(&mut self, is_panic: bool) {
+    pub(super) fn report_lost(&mut self) {
         let lost = std::mem::take(&mut self.lost);
         if lost == 0 {
             return;
         }
 
-        if is_panic && !std::mem::replace(&mut self.has_panicked, true) {
-            self.queue.warn(LogLine::HandlerPanicked, "message handler panicked; some messages were lost");
-        }
         if self.has_panicked {
+            // The panic has already been logged.
             self.queue.owner().count_lost(&self.queue.core, lost);
         } else {
             self.queue.report_lost(lost);
         }
     }
 
-    /// Frees the places of the responses that are on their way, or whose caller has stopped reading.
+    /// Frees the slots of the responses that are on their way, or whose caller has stopped reading.
     #[inline]
     pub(super) fn check_responses(&mut self, waker: &Waker) {
-        // Many responses wait only for a caller that has stopped reading, and checking them takes time.
-        let interval = || RESPONSE_CHECK_INTERVAL * self.waiting.len().div_ceil(4 * WINDOW_SIZE) as u32;
-        if self.waiting.is_empty() || !self.response_check.tick(&self.queue.core, interval(), waker) {
+        if self.waiting.is_empty() {
             return;
         }
 
-        self.held_places = 0;
+        let interval = RESPONSE_CHECK_INTERVAL * self.waiting.len().div_ceil(RESPONSES_PER_INTERVAL) as u32;
+        let is_due = self.response_check.tick(&self.queue.core, interval, waker);
+        if !is_due {
+            return;
+        }
+
+        self.held_slots = 0;
         self.waiting.retain(|response| {
             let state = response.state();
-            self.held_places += usize::from(state == ResponseState::Waiting);
+            if state == ResponseState::Waiting {
+                self.held_slots += 1;
+            }
             state != ResponseState::Ended
         });
     }

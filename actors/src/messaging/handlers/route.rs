@@ -1,4 +1,12 @@
 //! Routes typed messages to their handlers. Messages are decoded here, on the thread that has read them.
+//!
+//! A route delivers its messages in one of three ways:
+//!
+//! - It [queues](deliver_to_queue) them for an actor.
+//! - It passes them to a library function that [forwards](deliver_to_forwarder) them to actors.
+//! - It passes them to a library function that [responds](deliver_to_responder) immediately.
+//!
+//! Each delivery returns a [`Receipt`], which tells the sender whether the message was accepted.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,10 +22,10 @@ use memberlist_protocol::wire::message::Receipt;
 use super::IncomingMessage;
 use super::PausedKinds;
 use super::context::MessageContext;
+use super::deadline::is_late;
 use super::gate::FlowGate;
-use super::queue::{HandlerItem, HandlerQueue, MessageQueue};
-use super::registration::Wrap;
-use super::window::is_late;
+use super::queue::{HandlerQueue, MessageQueue, QueuedMessage};
+use super::registration::PrepareWrap;
 use crate::messaging::answers::{Answer, Handled, HandlerResult};
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
@@ -33,8 +41,9 @@ use crate::supervisor::catch;
 /// The route to the handler for a message type.
 pub(crate) struct Route {
     /// The ID of the subscription that registered the handler.
-    pub(super) number: u64,
+    pub(super) subscription_id: u64,
     pub(super) name: HandlerName<'static>,
+    /// The message type that the handler expects.
     pub(crate) of: MessageType,
     /// The handler's queue. `None` if the handler is a function inside this library, which is called
     /// directly.
@@ -52,7 +61,9 @@ pub(crate) type Forward<M> = Box<dyn FnMut(FromPeer<M>, usize) -> bool + Send>;
 pub(super) struct Recipients {
     /// The arbiter that registered the function, on which the actors usually run.
     pub(super) thread: Option<(ThreadId, ArbiterHandle)>,
+    /// Whether the actors had a backlog at the latest message.
     pub(super) are_behind: AtomicBool,
+    /// The gate with which the function can ask peers to pause.
     pub(super) gate: Option<Arc<FlowGate>>,
 }
 
@@ -83,10 +94,10 @@ impl Route {
     }
 }
 
-/// Returns a function that decodes an `M`, wraps it with `wrap`, and queues it for the handler.
-pub(super) fn to_queue<M, T, W>(
+/// Returns a function that decodes an `M`, wraps it in the handler's type `T`, and queues it for the handler.
+pub(super) fn deliver_to_queue<M, T, W>(
     queue: Arc<HandlerQueue<T>>,
-    wrap: impl Wrap<W>,
+    prepare_wrap: impl PrepareWrap<W>,
     label: SpanLabel,
 ) -> Box<Deliver>
 where
@@ -94,34 +105,40 @@ where
     T: Handled,
     W: FnOnce(M, &HandlerSpan) -> T + 'static,
 {
-    Box::new(move |route, core, arrived| {
-        let Some(wrap) = wrap(arrived.from, arrived.until) else { return unserved(core, arrived) };
-        let len = arrived.bytes.len();
+    Box::new(move |route, core, incoming| {
+        let Some(wrap) = prepare_wrap(incoming.from, incoming.deadline) else {
+            return unserved(core, incoming);
+        };
+
         // Check the capacity first, to avoid decoding a message that will be refused.
-        if !queue.has_room(len, arrived.paused.is_some()) {
+        let can_pause = incoming.paused_kinds.is_some();
+        if !queue.has_room(incoming.bytes.len(), can_pause) {
             queue.report_full();
-            return refused(arrived.answer.take(), Receipt::Busy);
+            return refused(incoming.answer.take(), Receipt::Busy);
         }
-        let Some(Accepted { arrival, nested }) = queue.accept(arrived.from, arrived.answer.is_some()) else {
-            return refused(arrived.answer.take(), Receipt::Busy);
+        let is_request = incoming.answer.is_some();
+        let Some(Accepted { arrival, nested }) = queue.accept(incoming.from, is_request) else {
+            return refused(incoming.answer.take(), Receipt::Busy);
         };
 
-        let wrap = |msg| {
-            let span = arrived.span(core, &label);
+        let decoded = read(core, &route.of, incoming.from, &incoming.bytes, |msg| {
+            let span = incoming.span(core, &label);
             (wrap(msg, &span), span)
-        };
-        let Some((msg, span)) = read(core, &route.of, arrived.from, &arrived.bytes, wrap) else {
+        });
+        let Some((msg, span)) = decoded else {
             queue.finish(1);
-            return refused(arrived.answer.take(), Receipt::Undecodable);
+            return refused(incoming.answer.take(), Receipt::Undecodable);
         };
 
-        let context = MessageContext::new(core, arrived, span, nested);
-        match queue.push(HandlerItem { msg, arrival, context }) {
+        let context = MessageContext::new(core, incoming, span, nested);
+        match queue.push(QueuedMessage { msg, arrival, context }) {
             Ok(is_full) => {
-                pause_if(is_full, arrived.paused, route.name);
+                if is_full {
+                    pause_sender(incoming.paused_kinds, route.name);
+                }
                 Receipt::Taken
             }
-            Err(HandlerItem { msg, context, .. }) => {
+            Err(QueuedMessage { msg, context, .. }) => {
                 // The message's `Drop` is application code, which may panic.
                 let _ = catch(|| drop(msg));
                 core.counters.drop(DropReason::NoHandler);
@@ -132,29 +149,33 @@ where
 }
 
 /// Returns a function that decodes an `M` and passes it directly to a library function.
-pub(super) fn to_function<M: PeerMessage<Result = ()>>(
-    call: Mutex<Forward<M>>,
+pub(super) fn deliver_to_forwarder<M: PeerMessage<Result = ()>>(
+    forward: Mutex<Forward<M>>,
     recipients: Arc<Recipients>,
     label: SpanLabel,
 ) -> Box<Deliver> {
-    Box::new(move |route, core, arrived| {
-        let Some(from) = arrived.from.id().cloned() else { return unserved(core, arrived) };
-        if arrived.until.is_some_and(|until| is_late(until, now())) {
-            core.counters.drop(DropReason::Expired);
-            return refused(arrived.answer.take(), Receipt::Taken);
+    Box::new(move |route, core, incoming| {
+        let Some(from) = incoming.from.id().cloned() else { return unserved(core, incoming) };
+        if is_expired(incoming) {
+            return drop_expired(core, incoming);
         }
-        // This cannot deadlock, because `call` never delivers another message re-entrantly.
-        let call = |msg| {
-            let span = arrived.span(core, &label);
-            let _guards = (span.get().map(tracing::Span::enter), span.offer());
-            let keep_up = lock(&call)(FromPeer { from, msg }, arrived.bytes.len());
-            recipients.are_behind.store(!keep_up, Relaxed);
-        };
-        if read(core, &route.of, arrived.from, &arrived.bytes, call).is_none() {
-            return refused(arrived.answer.take(), Receipt::Undecodable);
+
+        let forwarded = read(core, &route.of, incoming.from, &incoming.bytes, |msg| {
+            let span = incoming.span(core, &label);
+            let _span_guards = (span.get().map(tracing::Span::enter), span.offer());
+
+            // This cannot deadlock, because `forward` never delivers another message re-entrantly.
+            let are_keeping_up = lock(&forward)(FromPeer { from, msg }, incoming.bytes.len());
+            recipients.are_behind.store(!are_keeping_up, Relaxed);
+        });
+        if forwarded.is_none() {
+            return refused(incoming.answer.take(), Receipt::Undecodable);
         }
-        pause_if(route.gate().is_some_and(FlowGate::is_closed), arrived.paused, route.name);
-        if let Some(answer) = arrived.answer.take() {
+
+        if route.gate().is_some_and(FlowGate::is_closed) {
+            pause_sender(incoming.paused_kinds, route.name);
+        }
+        if let Some(answer) = incoming.answer.take() {
             answer.send(HandlerResult::of::<M>((), core.config.max_message_size));
         }
         Receipt::Taken
@@ -162,55 +183,73 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
 }
 
 /// Returns a function that decodes an `M`, and responds immediately with the result of a library function.
-pub(super) fn to_responder<M: PeerMessage>(
+pub(super) fn deliver_to_responder<M: PeerMessage>(
     respond: impl Fn(M) -> M::Result + Send + Sync + 'static,
 ) -> Box<Deliver> {
-    Box::new(move |route, core, arrived| {
-        if arrived.from.id().is_none() {
-            return unserved(core, arrived);
+    Box::new(move |route, core, incoming| {
+        if incoming.from.id().is_none() {
+            return unserved(core, incoming);
         }
-        if arrived.until.is_some_and(|until| is_late(until, now())) {
-            core.counters.drop(DropReason::Expired);
-            return refused(arrived.answer.take(), Receipt::Taken);
+        if is_expired(incoming) {
+            return drop_expired(core, incoming);
         }
-        let Some(result) = read(core, &route.of, arrived.from, &arrived.bytes, &respond) else {
-            return refused(arrived.answer.take(), Receipt::Undecodable);
+
+        let Some(result) = read(core, &route.of, incoming.from, &incoming.bytes, &respond) else {
+            return refused(incoming.answer.take(), Receipt::Undecodable);
         };
-        if let Some(answer) = arrived.answer.take() {
+        if let Some(answer) = incoming.answer.take() {
             answer.send(HandlerResult::of::<M>(result, core.config.max_message_size));
         }
         Receipt::Taken
     })
 }
 
-/// Decodes a message and passes it to `then`. A message that cannot be decoded is counted and logged.
+#[inline]
+fn is_expired(incoming: &IncomingMessage<'_>) -> bool {
+    incoming.deadline.is_some_and(|deadline| is_late(deadline, now()))
+}
+
+/// Accepts a request that has expired, and drops it without a response. Its caller times out.
+fn drop_expired(core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
+    core.counters.drop(DropReason::Expired);
+    refused(incoming.answer.take(), Receipt::Taken)
+}
+
+/// Decodes a message and passes it to `handle`. If decoding fails or either step panics, counts and logs the message,
+/// and returns `None`.
 pub(crate) fn read<M: PeerMessage, R>(
     core: &Core,
-    of: &MessageType,
+    served: &MessageType,
     from: &Sender,
     bytes: &[u8],
-    then: impl FnOnce(M) -> R,
+    handle: impl FnOnce(M) -> R,
 ) -> Option<R> {
-    if let Ok(Ok(done)) = catch(|| decode_unguarded(bytes).map(then)) {
-        return Some(done);
+    if let Ok(Ok(result)) = catch(|| decode_unguarded(bytes).map(handle)) {
+        return Some(result);
     }
-    report_unreadable::<M>(core, of, from, bytes);
+    report_unreadable::<M>(core, served, from, bytes);
     None
 }
 
 /// Counts a received message that is not a valid `M`, and logs the cause.
 #[cold]
-pub(crate) fn report_unreadable<M: PeerMessage>(core: &Core, of: &MessageType, from: &Sender, bytes: &[u8]) {
+pub(crate) fn report_unreadable<M: PeerMessage>(
+    core: &Core,
+    served: &MessageType,
+    from: &Sender,
+    bytes: &[u8],
+) {
     core.counters.drop(DropReason::Undecodable);
-    let (name, from) = name_of(from);
-    let about = Subject::Messages(of.kind(), name);
+
+    let (sender_name, sender_description) = name_of(from);
+    let subject = Subject::Messages(served.kind(), sender_name);
     log!(
         core,
-        LogLine::Undecodable.of(about),
+        LogLine::Undecodable.of(subject),
         warn,
-        kind = of.kind(),
-        served = of.name(),
-        from,
+        kind = served.kind(),
+        served = served.name(),
+        from = sender_description,
         why = why_undecodable::<M>(bytes),
         "cannot decode message as the served type"
     );
@@ -225,35 +264,39 @@ pub(crate) fn name_of(from: &Sender) -> (Name, String) {
     }
 }
 
-/// Returns whether a handler for the message type `of` may be registered. `first` is the type that is already
+/// Returns whether a handler for `new_type` may be registered. `served` is the type that is already
 /// registered under the same KIND, if any. If the two types have different fields, logs an error that names
 /// both types and returns false.
-pub(super) fn check_same_type(core: &Core, first: Option<&MessageType>, of: &MessageType) -> bool {
-    let Some(first) = first.filter(|first| !first.is_like(of)) else { return true };
+pub(super) fn check_same_type(core: &Core, served: Option<&MessageType>, new_type: &MessageType) -> bool {
+    let Some(served) = served else { return true };
+    if served.is_like(new_type) {
+        return true;
+    }
+
     tracing::error!(
         node = %core.logs.node(),
-        kind = of.kind(),
-        served = first.name(),
-        refused = of.name(),
+        kind = new_type.kind(),
+        served = served.name(),
+        refused = new_type.name(),
         "handler not registered: another type is already served under this KIND; give each type a \
             unique KIND"
     );
     false
 }
 
-/// Asks the sending peer to pause messages for the handler `name` if the handler's queue is full. Does
-/// nothing if the peer does not support flow control.
+/// Asks the sending peer to pause messages for the handler `name`. Does nothing if the peer does not support flow
+/// control.
 #[inline]
-pub(super) fn pause_if(is_full: bool, paused: Option<&PausedKinds>, name: HandlerName<'static>) {
-    if let Some(paused) = paused.filter(|_| is_full) {
-        paused.add(name);
+pub(super) fn pause_sender(paused_kinds: Option<&PausedKinds>, name: HandlerName<'static>) {
+    if let Some(paused_kinds) = paused_kinds {
+        paused_kinds.add(name);
     }
 }
 
 /// Rejects a message for which no handler is registered, and counts the rejection in the metrics.
-pub(crate) fn unserved(core: &Core, arrived: &mut IncomingMessage<'_>) -> Receipt {
+pub(crate) fn unserved(core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
     core.counters.drop(DropReason::NoHandler);
-    refused(arrived.answer.take(), Receipt::NoHandler)
+    refused(incoming.answer.take(), Receipt::NoHandler)
 }
 
 /// Rejects a message and returns `receipt` unchanged. If the message is a request, its response handle is

@@ -1,5 +1,8 @@
 //! The table of message handlers. The node's thread changes the table, and any thread that reads from a link
 //! delivers messages through it.
+//!
+//! A typed message goes to the one handler that has its name, which consists of a KIND and a handler number. An untyped
+//! message has an empty KIND, and goes to every handler of untyped messages.
 
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::Waker;
@@ -15,8 +18,8 @@ use super::IncomingMessage;
 use super::context::MessageContext;
 use super::excess::ExcessBytes;
 use super::owner::HandlerOwner;
-use super::queue::{HandlerItem, HandlerQueue, MessageQueue};
-use super::route::{Route, check_same_type, pause_if, refused, unserved};
+use super::queue::{HandlerQueue, MessageQueue, QueuedMessage};
+use super::route::{Route, check_same_type, pause_sender, refused, unserved};
 use crate::context::actor_messages::Backlog;
 use crate::messaging::send_queues::types::LoggedMismatches;
 use crate::metrics::DropReason;
@@ -45,60 +48,106 @@ pub(super) struct Routes {
     pub(super) typed: SortedMap<HandlerName<'static>, Arc<Route>>,
     /// The name of each typed handler, keyed by the ID of its subscription.
     names: SortedMap<u64, HandlerName<'static>>,
-    bytes: Vec<(u64, Arc<HandlerQueue<UserBytes>>)>,
+    untyped: Vec<UntypedHandler>,
     /// The total number of typed handlers that have been added since the node started.
     registrations: u64,
+}
+
+struct UntypedHandler {
+    subscription_id: u64,
+    queue: Arc<HandlerQueue<UserBytes>>,
+}
+
+impl UntypedHandler {
+    fn as_message_queue(&self) -> &dyn MessageQueue {
+        self.queue.as_ref()
+    }
 }
 
 impl Routes {
     /// Adds a handler, and returns the previous handler with the same name.
     pub(super) fn insert(&mut self, route: Route) -> Option<Arc<Route>> {
         self.registrations += 1;
-        self.names.insert(route.number, route.name);
-        let before = self.typed.insert(route.name, Arc::new(route))?;
-        self.names.remove(&before.number);
-        Some(before)
+        self.names.insert(route.subscription_id, route.name);
+
+        let replaced = self.typed.insert(route.name, Arc::new(route))?;
+        self.names.remove(&replaced.subscription_id);
+        Some(replaced)
     }
 
     fn remove(&mut self, name: HandlerName<'static>) -> Option<Arc<Route>> {
         let route = self.typed.remove(&name)?;
-        self.names.remove(&route.number);
+        self.names.remove(&route.subscription_id);
         Some(route)
     }
 
+    fn remove_if_stopped(&mut self, name: HandlerName<'_>) -> Option<Arc<Route>> {
+        let route = self.find(name)?;
+        if route.is_open() {
+            return None;
+        }
+        self.remove(route.name)
+    }
+
+    fn remove_typed(&mut self, subscription_id: u64) -> Option<Arc<Route>> {
+        let name = *self.names.get(&subscription_id)?;
+        self.remove(name)
+    }
+
+    fn remove_untyped(&mut self, subscription_id: u64) -> Option<UntypedHandler> {
+        let index = self.untyped.iter().position(|handler| handler.subscription_id == subscription_id)?;
+        Some(self.untyped.remove(index))
+    }
+
     fn find<'a>(&'a self, name: HandlerName<'a>) -> Option<&'a Arc<Route>> {
+        // Shorten the lifetime of the keys, so that they can be compared with a borrowed name.
         let typed: &SortedMap<HandlerName<'a>, _> = &self.typed;
         typed.get(&name)
     }
 
     /// Returns the queues of all handlers that are registered under `name`.
     fn queues<'a>(&'a self, name: HandlerName<'a>) -> impl Iterator<Item = &'a dyn MessageQueue> {
-        let bytes = if name.kind.is_empty() { &self.bytes[..] } else { &[] };
-        let typed = self.find(name).and_then(|route| route.queue.as_deref());
-        bytes.iter().map(|(_, queue)| &**queue as &dyn MessageQueue).chain(typed)
+        let untyped = if name.kind.is_empty() { self.untyped.as_slice() } else { &[] };
+        let typed_queue = self.find(name).and_then(|route| route.queue.as_deref());
+        untyped.iter().map(UntypedHandler::as_message_queue).chain(typed_queue)
     }
 
-    /// Queues an untyped message for every running handler of untyped messages.
-    fn deliver_bytes(&self, core: &Core, arrived: &mut IncomingMessage<'_>) -> Receipt {
+    fn has_running_untyped_handler(&self) -> bool {
+        self.untyped.iter().any(|handler| handler.queue.is_open())
+    }
+
+    /// Queues an untyped message for every running handler of untyped messages. The message counts as accepted if any
+    /// handler accepts it.
+    fn deliver_untyped(&self, core: &Core, incoming: &mut IncomingMessage<'_>) -> Receipt {
         // Requests must be typed.
-        if arrived.answer.is_some() {
-            return unserved(core, arrived);
+        let is_request = incoming.answer.is_some();
+        if is_request {
+            return unserved(core, incoming);
         }
-        let (mut receipt, bytes) = (Receipt::Busy, arrived.bytes.to_bytes());
-        for (_, queue) in self.bytes.iter().filter(|(_, queue)| queue.is_open()) {
-            let len = bytes.len();
-            if !queue.has_room(len, arrived.paused.is_some()) {
+
+        let bytes = incoming.bytes.to_bytes();
+        let can_pause = incoming.paused_kinds.is_some();
+        let mut receipt = Receipt::Busy;
+        for UntypedHandler { queue, .. } in &self.untyped {
+            if !queue.is_open() {
+                continue;
+            }
+            if !queue.has_room(bytes.len(), can_pause) {
                 queue.report_full();
                 continue;
             }
-            let Some(Accepted { arrival, nested }) = queue.accept(arrived.from, false) else { continue };
+            let Some(Accepted { arrival, nested }) = queue.accept(incoming.from, is_request) else {
+                continue;
+            };
 
             let msg =
-                UserBytes { from: arrived.from.clone(), bytes: bytes.clone(), reliable: arrived.reliable };
-            let context = MessageContext::new(core, arrived, HandlerSpan::NONE, nested);
-            match queue.push(HandlerItem { msg, arrival, context }) {
+                UserBytes { from: incoming.from.clone(), bytes: bytes.clone(), reliable: incoming.reliable };
+            let context = MessageContext::new(core, incoming, HandlerSpan::NONE, nested);
+            match queue.push(QueuedMessage { msg, arrival, context }) {
                 Ok(is_full) => {
-                    pause_if(is_full, arrived.paused, HandlerName::of(""));
+                    if is_full {
+                        pause_sender(incoming.paused_kinds, HandlerName::of(""));
+                    }
                     receipt = Receipt::Taken;
                 }
                 Err(_) => core.counters.drop(DropReason::HandlerGone),
@@ -112,55 +161,68 @@ impl Routes {
 pub(crate) struct FoundHandler<'a> {
     routes: &'a Routes,
     mismatches: &'a LoggedMismatches,
+    /// `None` if no typed handler has the name.
     route: Option<&'a Route>,
+    /// The application thread that processes the messages, if it is known.
     thread: Option<&'a (ThreadId, ArbiterHandle)>,
 }
 
 impl FoundHandler<'_> {
     /// Queues a message for the handler. Returns `None` if no running handler is registered.
-    pub(crate) fn deliver(&self, core: &Core, arrived: &mut IncomingMessage<'_>) -> Option<Receipt> {
+    pub(crate) fn deliver(&self, core: &Core, incoming: &mut IncomingMessage<'_>) -> Option<Receipt> {
         let routes = self.routes;
         let Some(route) = self.route.filter(|route| route.is_open()) else {
-            let is_untyped = arrived.name.kind.is_empty();
-            let is_served = is_untyped && routes.bytes.iter().any(|(_, queue)| queue.is_open());
-            return is_served.then(|| routes.deliver_bytes(core, arrived));
+            let is_untyped = incoming.name.kind.is_empty();
+            if is_untyped && routes.has_running_untyped_handler() {
+                return Some(routes.deliver_untyped(core, incoming));
+            }
+            return None;
         };
 
-        let message = (arrived.from, arrived.name);
-        let is_request = arrived.answer.is_some();
-        let fits = arrived.types.is_none_or(|types| {
-            types.fit(core, self.mismatches, routes.registrations, message, &route.of, is_request)
+        let sender_and_handler = (incoming.from, incoming.name);
+        let is_request = incoming.answer.is_some();
+        let is_compatible = incoming.types.is_none_or(|types| {
+            types.fit(core, self.mismatches, routes.registrations, sender_and_handler, &route.of, is_request)
         });
-        if !fits {
+        if !is_compatible {
             core.counters.drop(DropReason::Undecodable);
-            return Some(refused(arrived.answer.take(), Receipt::Undecodable));
+            return Some(refused(incoming.answer.take(), Receipt::Undecodable));
         }
-        Some((route.deliver)(route, core, arrived))
+
+        Some((route.deliver)(route, core, incoming))
     }
 
-    /// Queues a message that directly follows an accepted message of the same type. Both must be requests, or neither.
+    /// Like [`deliver`](Self::deliver), but skips the checks. The message must directly follow an accepted message of
+    /// the same type. Both must be requests, or neither.
     #[inline]
-    pub(crate) fn deliver_next(&self, core: &Core, arrived: &mut IncomingMessage<'_>) -> Option<Receipt> {
+    pub(crate) fn deliver_next(&self, core: &Core, incoming: &mut IncomingMessage<'_>) -> Option<Receipt> {
         match self.route {
-            Some(route) => Some((route.deliver)(route, core, arrived)),
-            None => self.deliver(core, arrived),
+            Some(route) => Some((route.deliver)(route, core, incoming)),
+            None => self.deliver(core, incoming),
         }
     }
 
     /// Returns the number of queued messages if the handler runs on the calling thread, and that is not the node's.
+    /// Otherwise returns 0.
     pub(crate) fn backlog_on_this_thread(&self) -> usize {
-        let is_here = self.thread.is_some_and(|(id, _)| *id == thread::id());
-        let queue = self.route.and_then(|route| route.queue.as_ref()).filter(|_| is_here);
+        let is_on_this_thread = self.thread.is_some_and(|(id, _)| *id == thread::id());
+        if !is_on_this_thread {
+            return 0;
+        }
+
+        let queue = self.route.and_then(|route| route.queue.as_ref());
         queue.map_or(0, |queue| queue.len())
     }
 
-    /// Records in `user` that the handler's thread gets a message of `len` bytes.
+    /// Records that the handler's thread gets a message of `len` bytes. `main_user` finds the thread that handles most
+    /// messages of a connection.
     #[inline(always)]
-    pub(crate) fn note_use(&self, user: &mut MainUser, len: usize) {
+    pub(crate) fn note_use(&self, main_user: &mut MainUser, len: usize) {
         if self.route.is_some_and(Route::is_behind) {
-            user.note_backlog();
+            main_user.note_backlog();
         } else {
-            user.note(self.thread.map(|(id, _)| *id), len, || Some(self.thread?.1.clone()));
+            let thread_id = self.thread.map(|(id, _)| *id);
+            main_user.note(thread_id, len, || self.thread.map(|(_, arbiter)| arbiter.clone()));
         }
     }
 }
@@ -175,25 +237,30 @@ impl HandlerTable {
     }
 
     pub(super) fn excess(&self, core: &Core) -> Arc<ExcessBytes> {
-        self.excess.get_or_init(|| Arc::new(ExcessBytes::new(core.config.total_queue_bytes))).clone()
+        let max_bytes = core.config.total_queue_bytes;
+        self.excess.get_or_init(|| Arc::new(ExcessBytes::new(max_bytes))).clone()
     }
 
     /// Adds a handler's route to the table. Returns false on a conflict, which occurs if a running handler
     /// has the same name but a different message type.
     pub(super) fn add(&self, core: &Core, route: Route) -> bool {
-        let first = self.open_route(route.name);
-        if !check_same_type(core, first.as_ref().map(|first| &first.of), &route.of) {
+        let running_route = self.open_route(route.name);
+        let served_type = running_route.as_ref().map(|running| &running.of);
+        if !check_same_type(core, served_type, &route.of) {
             return false;
         }
         let kind = route.name.kind;
 
         // Close the previous queue under the lock, so that its pump knows of it before the new queue gets a message.
         let mut routes = self.write();
-        let before = routes.insert(route);
-        let closed = before.as_ref().and_then(|before| before.queue.as_ref()).inspect(|queue| queue.close());
+        let replaced_route = routes.insert(route);
+        let replaced_queue = replaced_route.as_ref().and_then(|replaced| replaced.queue.as_ref());
+        if let Some(queue) = replaced_queue {
+            queue.close();
+        }
         drop(routes);
 
-        if closed.is_some() {
+        if replaced_queue.is_some() {
             // A panic in the application's log subscriber must not lose the new handler.
             let _ = catch(|| {
                 tracing::info!(
@@ -208,10 +275,10 @@ impl HandlerTable {
     }
 
     /// Adds a handler of untyped messages, and removes those that have stopped.
-    pub(super) fn add_bytes(&self, number: u64, queue: Arc<HandlerQueue<UserBytes>>) {
+    pub(super) fn add_untyped(&self, subscription_id: u64, queue: Arc<HandlerQueue<UserBytes>>) {
         let mut routes = self.write();
-        routes.bytes.retain(|(_, queue)| queue.is_open());
-        routes.bytes.push((number, queue));
+        routes.untyped.retain(|handler| handler.queue.is_open());
+        routes.untyped.push(UntypedHandler { subscription_id, queue });
     }
 
     /// Looks up the named handler, and calls `deliver` with it.
@@ -231,11 +298,10 @@ impl HandlerTable {
 
     /// Removes the named handler if it has stopped.
     pub(crate) fn remove_if_stopped(&self, name: HandlerName<'_>) {
-        let mut routes = self.write();
-        let stopped = routes.find(name).filter(|route| !route.is_open()).map(|route| route.name);
-        let stopped = stopped.and_then(|name| routes.remove(name));
-        drop(routes);
-        if let Some(queue) = stopped.as_ref().and_then(|route| route.queue.as_ref()) {
+        let stopped_route = self.write().remove_if_stopped(name);
+        if let Some(route) = &stopped_route
+            && let Some(queue) = &route.queue
+        {
             queue.close();
         }
     }
@@ -250,45 +316,51 @@ impl HandlerTable {
     pub(crate) fn is_half_free(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
         let routes = self.read();
         let gate = routes.find(name).and_then(|route| route.gate());
-        gate.is_none_or(|gate| gate.poll_open(waker))
-            && routes.queues(name).all(|queue| queue.is_half_free(waker))
+        let is_gate_open = gate.is_none_or(|gate| gate.poll_open(waker));
+        is_gate_open && routes.queues(name).all(|queue| queue.is_half_free(waker))
     }
 
     /// Returns a number that changes while the handlers for `name` that pause their senders make progress.
     pub(super) fn progress(&self, name: HandlerName<'static>, waker: &Waker) -> u64 {
-        self.read().queues(name).filter(|queue| !queue.is_half_free(waker)).map(MessageQueue::progress).sum()
+        let routes = self.read();
+        let full_queues = routes.queues(name).filter(|queue| !queue.is_half_free(waker));
+        full_queues.map(MessageQueue::progress).sum()
     }
 
-    /// Returns whether `more` additional messages of this `kind` can be delivered without waiting. Every
+    /// Returns whether `count` additional messages of this `kind` can be delivered without waiting. Every
     /// handler for `kind` must have enough queue capacity. Handlers that are marked as too slow are ignored.
     ///
     /// If this returns false, `waker` is woken when capacity may be available.
-    pub(crate) fn takes(&self, kind: &str, more: usize, waker: &Waker) -> bool {
-        self.read().queues(HandlerName::of(untag(kind))).all(|queue| queue.takes(more, waker))
+    pub(crate) fn takes(&self, kind: &str, count: usize, waker: &Waker) -> bool {
+        let name = HandlerName::of(untag(kind));
+        self.read().queues(name).all(|queue| queue.poll_capacity(count, waker))
     }
 
-    /// Marks each handler for `kind` as too slow if its queue has no capacity for `more` additional messages.
+    /// Marks each handler for `kind` as too slow if its queue has no capacity for `count` additional messages.
     /// Tasks that deliver messages do not wait for a marked handler. The mark is cleared once the handler has
     /// processed half a queue's worth of messages.
-    pub(crate) fn stop_waiting(&self, kind: &str, more: usize) {
+    pub(crate) fn stop_waiting(&self, kind: &str, count: usize) {
+        let name = HandlerName::of(untag(kind));
         let routes = self.read();
-        let full =
-            routes.queues(HandlerName::of(untag(kind))).filter(|queue| !queue.takes(more, Waker::noop()));
-        full.for_each(MessageQueue::stop_waiting);
+        for queue in routes.queues(name) {
+            if !queue.poll_capacity(count, Waker::noop()) {
+                queue.mark_too_slow();
+            }
+        }
     }
 
-    /// Removes the handler whose subscription ID is `number`. The library's handlers never get their backlog.
-    pub(super) fn remove(&self, number: u64, backlog: Backlog) {
+    /// Removes the handler that a subscription has registered. `backlog` decides whether the handler still receives its
+    /// queued messages. The library's handlers never do.
+    pub(super) fn remove(&self, subscription_id: u64, backlog: Backlog) {
         let mut routes = self.write();
-        let name = routes.names.get(&number).copied();
-        let typed = name.and_then(|name| routes.remove(name));
-        let bytes = routes.bytes.iter().position(|(n, _)| *n == number).map(|at| routes.bytes.remove(at));
+        let typed = routes.remove_typed(subscription_id);
+        let untyped = routes.remove_untyped(subscription_id);
         drop(routes);
 
-        let typed = typed.as_ref().and_then(|route| route.queue.as_deref());
-        let Some(queue) = typed.or(bytes.as_ref().map(|(_, queue)| &**queue as &dyn MessageQueue)) else {
-            return;
-        };
+        let typed_queue = typed.as_ref().and_then(|route| route.queue.as_deref());
+        let untyped_queue = untyped.as_ref().map(UntypedHandler::as_message_queue);
+        let Some(queue) = typed_queue.or(untyped_queue) else { return };
+
         if backlog == Backlog::Deliver && queue.owner() == HandlerOwner::Application {
             queue.close();
         } else {
@@ -299,7 +371,11 @@ impl HandlerTable {
     /// Removes all handlers. Messages that are already queued are still delivered.
     pub(super) fn close(&self) {
         let routes = std::mem::take(&mut *self.write());
-        routes.typed.values().filter_map(|route| route.queue.as_ref()).for_each(|queue| queue.close());
-        routes.bytes.iter().for_each(|(_, queue)| queue.close());
+        for queue in routes.typed.values().filter_map(|route| route.queue.as_ref()) {
+            queue.close();
+        }
+        for handler in &routes.untyped {
+            handler.queue.close();
+        }
     }
 }

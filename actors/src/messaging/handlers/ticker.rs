@@ -1,4 +1,4 @@
-//! A periodic timer for a feed, which may run on any thread.
+//! A periodic timer that is polled without a task of its own. A [feed](super::feed) uses it, and may run on any thread.
 
 use std::future::{Pending, pending};
 use std::pin::Pin;
@@ -10,18 +10,28 @@ use tokio::time::Timeout;
 use crate::runtime::{Core, after};
 
 #[derive(Default)]
-pub(super) struct Ticker(Option<Pin<Box<Timeout<Pending<()>>>>>);
+pub(super) struct Ticker {
+    /// The timer of the current interval, which is a timeout around a future that never completes. `None` while the
+    /// ticker is not running.
+    timer: Option<Pin<Box<Timeout<Pending<()>>>>>,
+}
 
 impl Ticker {
     /// Returns true if the ticker was not running, or if its interval has ended. A new `interval` then begins, at whose
     /// end `waker` is woken.
     pub(super) fn tick(&mut self, core: &Core, interval: Duration, waker: &Waker) -> bool {
         let cx = &mut Context::from_waker(waker);
-        if self.0.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_pending()) {
+        if let Some(timer) = &mut self.timer
+            && timer.as_mut().poll(cx).is_pending()
+        {
             return false;
         }
 
-        let timer = self.0.insert(Box::pin(core.timers.timeout_at(after(interval).into(), pending())));
+        let interval_end = after(interval);
+        let timer = Box::pin(core.timers.timeout_at(interval_end.into(), pending()));
+        let timer = self.timer.insert(timer);
+
+        // The first poll registers the waker.
         if timer.as_mut().poll(cx).is_ready() {
             waker.wake_by_ref();
         }
@@ -29,6 +39,6 @@ impl Ticker {
     }
 
     pub(super) fn stop(&mut self) {
-        self.0 = None;
+        self.timer = None;
     }
 }

@@ -1,4 +1,4 @@
-//! Routes uploads to their handlers.
+//! Routes uploads to their handlers. An upload consists of a message, called its head, and a streamed body.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -31,9 +31,8 @@ pub(crate) type StartedUpload = Result<(oneshot::Receiver<HandlerResult>, LocalT
 /// The route to the handler for an upload type.
 pub(crate) struct UploadRoute {
     /// The ID of the subscription that registered the handler.
-    pub(crate) number: u64,
-    /// The type of the head, the message that precedes the upload's body.
-    pub(crate) of: MessageType,
+    pub(crate) subscription_id: u64,
+    pub(crate) head_type: MessageType,
     /// Returns whether the handler is running.
     pub(crate) is_open: Box<dyn Fn() -> bool>,
     pub(crate) begin: Box<Begin>,
@@ -46,87 +45,120 @@ type Begin = dyn Fn(&Arc<Core>, NodeId, &[u8], Body) -> StartedUpload;
 impl UploadRoute {
     /// Creates the route to a handler of uploads whose head has type `M`.
     pub(crate) fn new<M: PeerMessage>(
-        number: u64,
-        of: MessageType,
+        subscription_id: u64,
+        head_type: MessageType,
         owner: HandlerOwner,
-        to: Recipient<Upload<M>>,
+        recipient: Recipient<Upload<M>>,
     ) -> Self {
-        let running = RunningUploads::default();
-        let (open, head_type) = (to.clone(), of.clone());
-        let begin = move |core: &Arc<Core>, from: NodeId, head: &[u8], body| {
-            let label = HandlerLabel { kind: M::KIND, name: None };
-            if !to.connected() {
-                return Err(Receipt::NoHandler);
-            }
-            let Some(counted) = running.add(&from) else {
-                core.counters.drop(DropReason::HandlerBusy);
-                label.warn(
-                    core,
-                    LogLine::HandlerBusy,
-                    "upload refused: the handler has 64 pending uploads from this peer, or 128 in total",
-                );
-                return Err(Receipt::Busy);
-            };
-            let accepted = match owner {
-                HandlerOwner::Application => Some(AcceptedUpload::new(core, &from).ok_or(Receipt::Busy)?),
-                HandlerOwner::Library => None,
-            };
-
-            let sender = Sender::Member(from.clone());
-            let upload = |head| Upload { from, head, body };
-            let upload = read(core, &head_type, &sender, head, upload).ok_or(Receipt::Undecodable)?;
-            let (answer, answered) = oneshot::channel();
-            let asked = to.send(upload);
-            let core = core.clone();
-            let task: LocalTask = Box::pin(async move {
-                let _guards = (counted, accepted);
-                let answered = match asked.await {
-                    Ok(result) => HandlerResult::of::<M>(result, core.config.max_message_size),
-                    Err(_) => {
-                        label.report_lost(&core, owner, 1);
-                        HandlerResult::HandlerGone
-                    }
-                };
-                let _ = answer.send(answered);
-            });
-            Ok((answered, task))
+        let handler = UploadHandler {
+            recipient: recipient.clone(),
+            head_type: head_type.clone(),
+            owner,
+            running: RunningUploads::default(),
         };
-        Self { number, of, is_open: Box::new(move || open.connected()), begin: Box::new(begin) }
+
+        Self {
+            subscription_id,
+            head_type,
+            is_open: Box::new(move || recipient.connected()),
+            begin: Box::new(move |core, from, head, body| handler.begin(core, from, head, body)),
+        }
     }
 }
 
-/// The sender of each pending upload.
+/// The handler behind an [`UploadRoute`], with the type of its heads.
+struct UploadHandler<M: PeerMessage> {
+    recipient: Recipient<Upload<M>>,
+    head_type: MessageType,
+    owner: HandlerOwner,
+    running: RunningUploads,
+}
+
+impl<M: PeerMessage> UploadHandler<M> {
+    fn begin(&self, core: &Arc<Core>, from: NodeId, head: &[u8], body: Body) -> StartedUpload {
+        if !self.recipient.connected() {
+            return Err(Receipt::NoHandler);
+        }
+
+        let label = HandlerLabel { kind: M::KIND, name: None };
+        let Some(limit_guard) = self.running.add(&from) else {
+            core.counters.drop(DropReason::HandlerBusy);
+            label.warn(
+                core,
+                LogLine::HandlerBusy,
+                "upload refused: the handler has 64 pending uploads from this peer, or 128 in total",
+            );
+            return Err(Receipt::Busy);
+        };
+        let owner = self.owner;
+        let leave_guard = match owner {
+            HandlerOwner::Application => Some(AcceptedUpload::new(core, &from).ok_or(Receipt::Busy)?),
+            HandlerOwner::Library => None,
+        };
+
+        let sender = Sender::Member(from.clone());
+        let into_upload = |head| Upload { from, head, body };
+        let upload = read(core, &self.head_type, &sender, head, into_upload).ok_or(Receipt::Undecodable)?;
+
+        let (response_sender, response_receiver) = oneshot::channel();
+        let request = self.recipient.send(upload);
+        let core = core.clone();
+        let task: LocalTask = Box::pin(async move {
+            // The upload counts as pending until this task ends.
+            let _guards = (limit_guard, leave_guard);
+            let response = if let Ok(result) = request.await {
+                HandlerResult::of::<M>(result, core.config.max_message_size)
+            } else {
+                label.report_lost(&core, owner, 1);
+                HandlerResult::HandlerGone
+            };
+            let _ = response_sender.send(response);
+        });
+        Ok((response_receiver, task))
+    }
+}
+
+/// Limits the pending uploads of one handler.
 #[derive(Default)]
-struct RunningUploads(RefCell<Vec<Weak<NodeId>>>);
+struct RunningUploads {
+    /// The sender of each upload. An upload has ended when its entry has no strong reference.
+    senders: RefCell<Vec<Weak<NodeId>>>,
+}
 
 impl RunningUploads {
     /// Counts an upload until the returned value is dropped. Returns `None` at a limit.
     fn add(&self, from: &NodeId) -> Option<Rc<NodeId>> {
-        let mut senders = self.0.borrow_mut();
+        let mut senders = self.senders.borrow_mut();
         senders.retain(|sender| sender.strong_count() > 0);
-        let of_peer = senders.iter().filter_map(Weak::upgrade).filter(|sender| **sender == *from).count();
-        if senders.len() >= MAX_CONCURRENT_UPLOADS || of_peer >= MAX_CONCURRENT_UPLOADS / 2 {
+
+        let peer_count = senders.iter().filter_map(Weak::upgrade).filter(|sender| **sender == *from).count();
+        if senders.len() >= MAX_CONCURRENT_UPLOADS || peer_count >= MAX_CONCURRENT_UPLOADS / 2 {
             return None;
         }
 
-        let counted = Rc::new(from.clone());
-        senders.push(Rc::downgrade(&counted));
-        Some(counted)
+        let guard = Rc::new(from.clone());
+        senders.push(Rc::downgrade(&guard));
+        Some(guard)
     }
 }
 
 /// A guard that makes a leave wait for an upload.
-struct AcceptedUpload(Arc<Core>);
+struct AcceptedUpload {
+    core: Arc<Core>,
+}
 
 impl AcceptedUpload {
+    /// Returns `None` if the node refuses the upload because it is leaving.
     fn new(core: &Arc<Core>, from: &NodeId) -> Option<Self> {
-        core.accept_message(Some(from), false).map(|_| Self(core.clone()))
+        let is_request = false;
+        core.accept_message(Some(from), is_request)?;
+        Some(Self { core: core.clone() })
     }
 }
 
 impl Drop for AcceptedUpload {
     fn drop(&mut self) {
-        self.0.intake.finish(1);
+        self.core.intake.finish(1);
     }
 }
 

@@ -1,5 +1,11 @@
 //! Tells a pump which of its feeds have work. The cost of a wakeup therefore does not depend on the number of an
 //! actor's handlers.
+//!
+//! A [pump](super::pump) is the task that passes messages to one actor. It has one [feed](super::feed) for each
+//! handler.
+//!
+//! A pump that moves to its actor's thread leaves a task behind on the node's thread, called the relay. The node's
+//! thread wakes the pump through the relay, so that a whole batch of messages costs one wakeup of the other thread.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
@@ -28,13 +34,13 @@ struct WakeState {
     woken: Vec<FeedId>,
     /// The waker of the pump, unless the pump has been woken since it last ran.
     pump: Option<Waker>,
-    /// The waker of the task that calls [`WokenFeeds::poll_relay`], and that task's thread.
+    /// The waker of the relay, and the thread on which the relay runs.
     relay: Option<(Waker, ThreadId)>,
     /// Whether the relay has been woken and has not run yet.
     is_relaying: bool,
     last_id: FeedId,
     /// The number of feeds that have been added and have not finished.
-    feeds: usize,
+    feed_count: usize,
     has_ended: bool,
 }
 
@@ -45,7 +51,7 @@ impl WokenFeeds {
         if state.has_ended {
             return None;
         }
-        state.feeds += 1;
+        state.feed_count += 1;
         state.last_id += 1;
         Some(FeedWaker { pump: self.clone(), id: state.last_id })
     }
@@ -53,55 +59,69 @@ impl WokenFeeds {
     /// Records that a feed has finished. Returns whether it was the last feed, which ends the pump.
     pub(super) fn remove_feed(&self) -> bool {
         let mut state = lock(&self.state);
-        state.feeds -= 1;
-        state.has_ended = state.feeds == 0;
+        state.feed_count -= 1;
+        state.has_ended = state.feed_count == 0;
         state.has_ended
     }
 
-    /// Appends the woken feeds to `woken`. The calling task is woken with the next feed.
+    /// Moves the IDs of the woken feeds to `woken`. The calling task is woken as soon as another feed has work.
     pub(super) fn take(&self, woken: &mut Vec<FeedId>, cx: &Context<'_>) {
         let mut state = lock(&self.state);
         woken.append(&mut state.woken);
         keep_waker(&mut state.pump, cx.waker());
     }
 
-    /// Wakes a pump on another thread for the messages that this thread has queued. Returns `Ready` when the
+    /// Runs the relay, which wakes the pump for the messages that this thread has queued. Returns `Ready` when the
     /// pump has ended.
     ///
-    /// Waking another thread costs more than handling a small message. The task that calls this function runs
-    /// only after the reading task has yielded, so it wakes the pump once for a whole batch.
+    /// Waking another thread costs more than handling a small message. The relay runs only after the reading task has
+    /// yielded, so it wakes the pump once for a whole batch.
     pub(super) fn poll_relay(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = lock(&self.state);
         if state.has_ended {
             return Poll::Ready(());
         }
-        state.relay.get_or_insert_with(|| (cx.waker().clone(), thread::id()));
-        let pump = if std::mem::take(&mut state.is_relaying) { state.pump.take() } else { None };
+        if state.relay.is_none() {
+            state.relay = Some((cx.waker().clone(), thread::id()));
+        }
+
+        let was_relaying = std::mem::take(&mut state.is_relaying);
+        let pump = if was_relaying { state.pump.take() } else { None };
         drop(state);
 
-        pump.into_iter().for_each(Waker::wake);
+        if let Some(pump) = pump {
+            pump.wake();
+        }
         Poll::Pending
     }
 
-    /// Records that the task that calls [`poll_relay`](Self::poll_relay) is gone.
+    /// Records that the relay is gone. Wakes the pump, because the relay may not have passed on its last wakeup.
     pub(super) fn end_relay(&self) {
         let mut state = lock(&self.state);
         state.relay = None;
         let pump = state.pump.take();
         drop(state);
-        pump.into_iter().for_each(Waker::wake);
+
+        if let Some(pump) = pump {
+            pump.wake();
+        }
     }
 
+    /// Records that the pump has ended, which also ends the relay.
     pub(super) fn end_pump(&self) {
         let mut state = lock(&self.state);
         state.has_ended = true;
         state.pump = None;
         let relay = state.relay.take();
         drop(state);
-        relay.into_iter().for_each(|(relay, _)| relay.wake());
+
+        if let Some((relay, _)) = relay {
+            relay.wake();
+        }
     }
 }
 
+/// Tells a pump that one of its feeds has work.
 #[derive(Clone)]
 pub(super) struct FeedWaker {
     pub(super) pump: Arc<WokenFeeds>,
@@ -110,24 +130,36 @@ pub(super) struct FeedWaker {
 
 impl FeedWaker {
     /// Creates the waker for the first feed of a pump.
-    pub(super) fn of_new_pump() -> Self {
-        let state = Mutex::new(WakeState { feeds: 1, ..WakeState::default() });
-        Self {
-            pump: Arc::new(WokenFeeds { state, thread: OnceLock::new(), progress: ActorProgress::default() }),
-            id: 0,
-        }
+    pub(super) fn for_new_pump() -> Self {
+        let pump = WokenFeeds {
+            state: Mutex::new(WakeState { feed_count: 1, ..WakeState::default() }),
+            thread: OnceLock::new(),
+            progress: ActorProgress::default(),
+        };
+        Self { pump: Arc::new(pump), id: 0 }
     }
 
-    /// Marks the feed as woken. Returns the task that the caller must wake after it has released its locks.
+    /// Marks the feed as woken. Returns the waker of the pump or of its relay, unless that task has already been woken.
+    /// The caller must wake it after releasing its own locks.
     #[must_use]
     pub(super) fn mark(&self) -> Option<Waker> {
         let state = &mut *lock(&self.pump.state);
         state.woken.push(self.id);
-        match &state.relay {
-            Some((relay, thread)) if state.pump.is_some() && *thread == thread::id() => {
-                (!std::mem::replace(&mut state.is_relaying, true)).then(|| relay.clone())
-            }
-            _ => state.pump.take(),
+
+        if let Some((relay, relay_thread)) = &state.relay
+            && state.pump.is_some()
+            && *relay_thread == thread::id()
+        {
+            let was_relaying = std::mem::replace(&mut state.is_relaying, true);
+            return if was_relaying { None } else { Some(relay.clone()) };
+        }
+        state.pump.take()
+    }
+
+    /// Marks the feed as woken, and wakes its pump.
+    pub(super) fn wake_pump(&self) {
+        if let Some(waker) = self.mark() {
+            waker.wake();
         }
     }
 }
@@ -138,6 +170,6 @@ impl Wake for FeedWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.mark().into_iter().for_each(Waker::wake);
+        self.wake_pump();
     }
 }

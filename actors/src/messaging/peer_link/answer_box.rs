@@ -4,8 +4,10 @@
 //!   handler ──► waiting ──► send queue: peer_queue_bytes ──► connection ──► acknowledged
 //! ```
 //!
-//! A waiting response keeps its place in its handler's window, which limits how many can wait. The connection cannot
-//! apply backpressure instead, because the peer's acknowledgements arrive behind its requests.
+//! A response that does not fit into the send queue waits, and its handler gets a *ticket* with which it can follow the
+//! response. A waiting response counts towards the handler's limit of messages in flight, which limits how many can
+//! wait. The connection cannot apply backpressure instead, because the peer's acknowledgements arrive behind its
+//! requests.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -32,9 +34,32 @@ const MAX_SHORT_BYTES: usize = 1024;
 /// The time after which a peer that reads nothing no longer slows down the handlers, which other peers need too.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The limits for the responses that wait without slowing down a handler.
+/// Maximum total size of the responses that wait for a stalled peer, and therefore do not slow down their handlers.
 const MAX_STALLED_BYTES: usize = 128 << 20;
+
+/// Maximum number of waiting responses.
 const MAX_WAITING: usize = 16_384;
+
+/// The depth of the send queue, as a multiple of `peer_queue_depth`. The queue must be deeper than the request limit,
+/// because a peer sends new requests before it acknowledges the previous responses.
+const DEPTH_FACTOR: usize = 4;
+
+/// The number of low bits that hold the lane in a packed request ID.
+const LANE_BITS: u32 = 2;
+
+/// Combines the lane and the sequence number of a request into the one number that an [`Answer`] holds.
+#[inline]
+pub(super) fn pack_request_id(lane: Lane, number: u64) -> u64 {
+    (number << LANE_BITS) | u64::from(lane.byte())
+}
+
+/// Returns the lane and the sequence number of a request.
+#[inline]
+pub(super) fn unpack_request_id(request_id: u64) -> (Lane, u64) {
+    let lane_byte = (request_id % (1 << LANE_BITS)) as u8;
+    let lane = Lane::of(lane_byte).unwrap_or(Lane::Ordered);
+    (lane, request_id >> LANE_BITS)
+}
 
 pub(super) struct AnswerBox {
     queue: Mutex<AnswerQueue>,
@@ -43,30 +68,39 @@ pub(super) struct AnswerBox {
 }
 
 struct AnswerQueue {
-    out: LinkSender<QueuedAnswer>,
-    /// The responses that do not fit into `out`, with their deadlines.
+    /// The responses that are unsent or unacknowledged. They all use the ordered lane, whatever the lane of their
+    /// request.
+    send_queue: LinkSender<QueuedAnswer>,
+    /// The responses that do not fit into `send_queue`, with their deadlines.
     waiting: VecDeque<(QueuedAnswer, Option<Instant>)>,
     waiting_bytes: usize,
-    /// The ticket of the first waiting response.
+    /// The ticket of the first waiting response. Tickets are consecutive.
     first_ticket: u64,
     /// The time since which responses have waited without the peer reading anything.
     unread_since: Instant,
+    /// Wakes the connection when a response is queued.
     waker: Option<Waker>,
-    fresh: bool,
-    /// Maximum size of an answer that the peer accepts, in bytes.
-    longest: usize,
+    /// Whether no connection has used this queue yet.
+    is_new: bool,
+    /// Maximum size of a response that the peer accepts, in bytes.
+    max_response_size: usize,
 }
 
 struct QueuedAnswer {
-    lane: Lane,
-    question: u64,
-    how: AnswerKind,
+    request_lane: Lane,
+    request_number: u64,
+    kind: AnswerKind,
     bytes: MessageBytes,
 }
 
 impl AnswerQueue {
     fn is_stalled(&self) -> bool {
         now() >= self.unread_since + STALL_TIMEOUT
+    }
+
+    fn has_first_waiting_expired(&self) -> bool {
+        let Some((_, Some(deadline))) = self.waiting.front() else { return false };
+        *deadline <= now()
     }
 
     fn pop_waiting(&mut self) -> Option<QueuedAnswer> {
@@ -79,18 +113,16 @@ impl AnswerQueue {
 
 impl AnswerBox {
     pub(super) fn new(core: &Arc<Core>, peer: &NodeId) -> Arc<Self> {
-        // The queue must be deeper than the request limit, because a peer sends new requests before it
-        // acknowledges the previous answers.
-        let depth = core.config.peer_queue_depth.saturating_mul(4);
+        let depth = core.config.peer_queue_depth.saturating_mul(DEPTH_FACTOR);
         let queue = AnswerQueue {
-            out: LinkSender::new(depth, core.config.peer_queue_bytes),
+            send_queue: LinkSender::new(depth, core.config.peer_queue_bytes),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             first_ticket: 0,
             unread_since: now(),
             waker: None,
-            fresh: true,
-            longest: usize::MAX,
+            is_new: true,
+            max_response_size: usize::MAX,
         };
         Arc::new(Self { queue: Mutex::new(queue), core: core.clone(), peer: peer.clone() })
     }
@@ -106,48 +138,62 @@ impl AnswerBox {
         core: &Core,
         frame: &MessageFrame<'_>,
     ) -> Option<(Answer, Instant)> {
-        let until = match frame.mode {
+        let deadline = match frame.mode {
             DeliveryMode::RequestUntil(reading) => core.clock.instant_of(reading),
-            DeliveryMode::RequestWithin(within) => now() + Duration::from_millis(within.into()),
+            DeliveryMode::RequestWithin(millis) => now() + Duration::from_millis(millis.into()),
             DeliveryMode::OneWay | DeliveryMode::Broadcast => return None,
         };
-        let question = frame.number << 2 | u64::from(frame.lane.byte());
-        Some((Answer::new(self.clone(), question), until))
+        let request_id = pack_request_id(frame.lane, frame.number);
+        Some((Answer::new(self.clone(), request_id), deadline))
     }
 
     /// Prepares the response queue for a new connection. `hello` is the peer's handshake message. It states
     /// which responses the peer has already received. It also gives the maximum response size that the peer
     /// accepts.
-    pub(super) fn begin(&self, hello: &Hello) -> Result<(), InvalidAck> {
+    pub(super) fn begin_connection(&self, hello: &Hello) -> Result<(), InvalidAck> {
         let mut queue = self.lock();
-        let next = hello.answers;
-        queue.longest = queue.longest.min(hello.longest_answer as usize);
-        if std::mem::take(&mut queue.fresh) {
-            queue.out.begin_at(Lane::Ordered, next);
+        queue.max_response_size = queue.max_response_size.min(hello.longest_answer as usize);
+
+        let next_expected = hello.answers;
+        if queue.is_new {
+            queue.is_new = false;
+            queue.send_queue.begin_at(Lane::Ordered, next_expected);
         }
-        let first = queue.out.sent(Carrier::Main)[0].first;
-        let heard = |next| ReceivedRange { next: Some(next), refused: Vec::new() };
-        queue.out.welcomed(Carrier::Main, &[heard(first), heard(next)], |_, _, _| ())?;
+
+        // The send queue expects a report for each lane of the connection, although responses never use the urgent
+        // lane.
+        let urgent_next = queue.send_queue.sent(Carrier::Main)[Lane::Urgent as usize].first;
+        let received = [
+            ReceivedRange { next: Some(urgent_next), refused: Vec::new() },
+            ReceivedRange { next: Some(next_expected), refused: Vec::new() },
+        ];
+        queue.send_queue.welcomed(Carrier::Main, &received, |_, _, _| ())?;
+
         self.refill(&mut queue);
         Ok(())
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().out.is_empty(Carrier::Main)
+        self.lock().send_queue.is_empty(Carrier::Main)
     }
 
     /// Returns the sequence numbers of the responses that the peer has not acknowledged. The range has no end while
     /// responses wait, because those responses have no numbers yet.
     pub(super) fn unacknowledged(&self) -> Range<u64> {
         let queue = self.lock();
-        let first = queue.out.sent(Carrier::Main)[Lane::Ordered as usize].first;
-        let count = if queue.waiting.is_empty() { queue.out.held().0 as u64 } else { u64::MAX };
-        first..first.saturating_add(count)
+        let first = queue.send_queue.sent(Carrier::Main)[Lane::Ordered as usize].first;
+        if !queue.waiting.is_empty() {
+            return first..u64::MAX;
+        }
+
+        let (count, _bytes) = queue.send_queue.held();
+        first..first.saturating_add(count as u64)
     }
 
-    pub(super) fn arrived(&self, next: u64) -> Result<(), InvalidAck> {
+    /// Removes the responses whose sequence numbers are below `next_number`, because the peer has received them.
+    pub(super) fn on_acknowledged(&self, next_number: u64) -> Result<(), InvalidAck> {
         let mut queue = self.lock();
-        queue.out.acked(Lane::Ordered, next, &[], |_, _, _| ())?;
+        queue.send_queue.acked(Lane::Ordered, next_number, &[], |_, _, _| ())?;
         self.refill(&mut queue);
         Ok(())
     }
@@ -159,24 +205,30 @@ impl AnswerBox {
 
     /// Writes queued answers to `out`, and returns whether there were any. If there were none, `waker` is
     /// woken when an answer is queued.
-    pub(super) fn next(&self, waker: &Waker, out: &mut WriteBuffer) -> bool {
+    pub(super) fn write_queued(&self, waker: &Waker, out: &mut WriteBuffer) -> bool {
         let mut queue = self.lock();
-        let mut any = false;
+        let mut has_written = false;
         while !out.is_full()
-            && let Some((_, number, answer)) = queue.out.next(Carrier::Main)
+            && let Some((_, number, answer)) = queue.send_queue.next(Carrier::Main)
         {
-            let QueuedAnswer { lane, question, how, ref bytes } = *answer;
-            let answer = Frame::Answer { number, lane, question, how, payload: &[] };
-            out.push(bytes, |out| frames::begin(&answer, bytes.len(), out));
-            any = true;
+            let header = Frame::Answer {
+                number,
+                lane: answer.request_lane,
+                question: answer.request_number,
+                how: answer.kind,
+                payload: &[],
+            };
+            out.push(&answer.bytes, |out| frames::begin(&header, answer.bytes.len(), out));
+            has_written = true;
         }
-        if !any {
+
+        if !has_written {
             keep_waker(&mut queue.waker, waker);
         }
-        any
+        has_written
     }
 
-    /// Returns the bytes that a response uses of the send queue.
+    /// Returns the number of bytes with which a response counts towards the limit of the send queue.
     #[inline]
     fn cost(&self, answer: &QueuedAnswer) -> usize {
         let len = answer.bytes.len();
@@ -189,76 +241,84 @@ impl AnswerBox {
             queue.unread_since = now();
             self.drop_expired(queue);
 
-            let cost = queue.waiting.front().map(|(answer, _)| self.cost(answer));
-            let Some(cost) = cost.filter(|cost| queue.out.has_room(*cost)) else { return };
+            let Some((first, _)) = queue.waiting.front() else { return };
+            let cost = self.cost(first);
+            if !queue.send_queue.has_room(cost) {
+                return;
+            }
             if let Some(answer) = queue.pop_waiting() {
-                let _ = queue.out.push(Lane::Ordered, answer, cost);
+                let _ = queue.send_queue.push(Lane::Ordered, answer, cost);
             }
         }
     }
 
     fn drop_expired(&self, queue: &mut AnswerQueue) {
-        while queue.waiting.front().is_some_and(|(_, until)| until.is_some_and(|until| until <= now())) {
+        while queue.has_first_waiting_expired() {
             queue.pop_waiting();
-            report_lost(
-                &self.core,
-                &self.peer,
-                "it expired behind other responses, which fill peer_queue_bytes",
-            );
+            let reason = "it expired behind other responses, which fill peer_queue_bytes";
+            report_lost(&self.core, &self.peer, reason);
         }
     }
 
-    /// Returns the ticket of the response, unless it is refused.
+    /// Adds a response to the waiting responses, and returns its ticket. Returns `None` if it is refused instead.
     #[cold]
-    fn wait(&self, queue: &mut AnswerQueue, answer: QueuedAnswer, until: Option<Instant>) -> Option<u64> {
+    fn add_waiting(
+        &self,
+        queue: &mut AnswerQueue,
+        answer: QueuedAnswer,
+        deadline: Option<Instant>,
+    ) -> Option<u64> {
         if queue.waiting.is_empty() {
             queue.unread_since = now();
         }
-        if queue.waiting.len() >= MAX_WAITING
-            || queue.is_stalled() && queue.waiting_bytes >= MAX_STALLED_BYTES
-        {
-            self.refuse(
-                queue,
-                answer,
-                "reply dropped: too many unread answers are queued (max 16384 or 128 MiB)",
-            );
+
+        let is_full = queue.waiting.len() >= MAX_WAITING
+            || (queue.is_stalled() && queue.waiting_bytes >= MAX_STALLED_BYTES);
+        if is_full {
+            let reason = "reply dropped: too many unread answers are queued (max 16384 or 128 MiB)";
+            self.refuse(queue, answer, reason);
             return None;
         }
 
         let ticket = queue.first_ticket + queue.waiting.len() as u64;
         queue.waiting_bytes += answer.bytes.len();
-        queue.waiting.push_back((answer, until));
+        queue.waiting.push_back((answer, deadline));
         Some(ticket)
     }
 
     /// Replaces a response with a short error, if the send queue has room for that.
     #[cold]
-    fn refuse(&self, queue: &mut AnswerQueue, answer: QueuedAnswer, why: &str) {
-        report_lost(&self.core, &self.peer, why);
-        let error = QueuedAnswer { how: AnswerKind::Unfit, bytes: why.as_bytes().into(), ..answer };
-        let _ = queue.out.push(Lane::Ordered, error, 0);
+    fn refuse(&self, queue: &mut AnswerQueue, answer: QueuedAnswer, reason: &str) {
+        report_lost(&self.core, &self.peer, reason);
+        let error = QueuedAnswer { kind: AnswerKind::Unfit, bytes: reason.as_bytes().into(), ..answer };
+        let _ = queue.send_queue.push(Lane::Ordered, error, 0);
     }
 }
 
 impl AnswerSink for AnswerBox {
-    fn answer(&self, question: u64, answered: HandlerResult, until: Option<Instant>) -> Option<u64> {
-        answered.report_if_unfit(&self.core, &self.peer);
-        let (how, bytes) = answered.split();
+    fn answer(&self, request_id: u64, result: HandlerResult, deadline: Option<Instant>) -> Option<u64> {
+        result.report_if_unfit(&self.core, &self.peer);
+        let (kind, bytes) = result.split();
         let len = bytes.len();
-        let lane = Lane::of((question & 3) as u8).unwrap_or(Lane::Ordered);
-        let answer = QueuedAnswer { lane, question: question >> 2, how, bytes };
+        let (request_lane, request_number) = unpack_request_id(request_id);
+        let answer = QueuedAnswer { request_lane, request_number, kind, bytes };
         let cost = self.cost(&answer);
 
         let mut queue = self.lock();
-        let mut ticket = None;
-        if len > queue.longest {
-            let why = format!("reply too large for the requester: {len} bytes (max {})", queue.longest);
-            self.refuse(&mut queue, answer, &why);
+        let ticket = if len > queue.max_response_size {
+            let reason =
+                format!("reply too large for the requester: {len} bytes (max {})", queue.max_response_size);
+            self.refuse(&mut queue, answer, &reason);
+            None
         } else if cost > 0 && !queue.waiting.is_empty() {
-            ticket = self.wait(&mut queue, answer, until);
-        } else if let Err((_, answer)) = queue.out.push(Lane::Ordered, answer, cost) {
-            ticket = self.wait(&mut queue, answer, until);
-        }
+            // Only short responses may overtake the waiting responses.
+            self.add_waiting(&mut queue, answer, deadline)
+        } else {
+            match queue.send_queue.push(Lane::Ordered, answer, cost) {
+                Ok(()) => None,
+                Err((_, answer)) => self.add_waiting(&mut queue, answer, deadline),
+            }
+        };
         let waker = queue.waker.take();
         drop(queue);
 
@@ -271,13 +331,12 @@ impl AnswerSink for AnswerBox {
     fn state(&self, ticket: u64) -> ResponseState {
         let mut queue = self.lock();
         self.drop_expired(&mut queue);
-        if now() >= queue.unread_since + reconnect_window(&self.core.config) {
+
+        let has_peer_given_up = now() >= queue.unread_since + reconnect_window(&self.core.config);
+        if has_peer_given_up {
+            let reason = "reply dropped: the requester read nothing for over link_window";
             while let Some(answer) = queue.pop_waiting() {
-                self.refuse(
-                    &mut queue,
-                    answer,
-                    "reply dropped: the requester read nothing for over link_window",
-                );
+                self.refuse(&mut queue, answer, reason);
             }
         }
 

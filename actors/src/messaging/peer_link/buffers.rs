@@ -31,28 +31,41 @@ const MAX_COPIED_PAYLOAD: usize = 4 * 1024;
 /// Maximum number of slices per vectored write.
 const MAX_WRITE_SLICES: usize = 64;
 
+/// Maximum length of a frame header, in bytes. Answer frames have the longest header: the frame's type, its sequence
+/// number, the lane and the sequence number of the request, and the kind of the answer.
+const MAX_HEADER_LEN: usize = 1 + 8 + 1 + 8 + 1;
+
 /// Frames waiting to be written. Small payloads are copied into one buffer, and large payloads are
 /// referenced.
 #[derive(Default)]
 pub(super) struct WriteBuffer {
+    /// The headers of all frames, and the small payloads.
     small: Vec<u8>,
-    /// The large payloads, each with the offset in `small` at which it must be inserted into the output.
-    large: VecDeque<(usize, Bytes)>,
+    /// The large payloads that have not been written completely.
+    large: VecDeque<LargePayload>,
+    /// The total size of `large`.
     large_bytes: usize,
-    /// The write progress, as two byte counts: the bytes already written from `small`, and the bytes already
-    /// written from the first large payload.
-    at: (usize, usize),
+    /// The number of bytes of `small` that have been written.
+    small_written: usize,
+    /// The number of bytes of the first large payload that have been written.
+    large_written: usize,
+}
+
+struct LargePayload {
+    /// The offset in [`WriteBuffer::small`] at which the payload must be inserted into the output.
+    offset: usize,
+    bytes: Bytes,
 }
 
 impl WriteBuffer {
-    /// Appends a frame. `begin` writes the frame's header.
+    /// Appends a frame.
     #[inline]
-    pub(super) fn push(&mut self, payload: &MessageBytes, begin: impl FnOnce(&mut Vec<u8>)) {
-        begin(&mut self.small);
+    pub(super) fn push(&mut self, payload: &MessageBytes, write_header: impl FnOnce(&mut Vec<u8>)) {
+        write_header(&mut self.small);
         if payload.len() <= MAX_COPIED_PAYLOAD {
             self.small.extend_from_slice(payload);
         } else {
-            self.large.push_back((self.small.len(), payload.to_bytes()));
+            self.large.push_back(LargePayload { offset: self.small.len(), bytes: payload.to_bytes() });
             self.large_bytes += payload.len();
         }
     }
@@ -64,11 +77,12 @@ impl WriteBuffer {
 
     /// Returns whether the buffer holds enough data for one write.
     pub(super) fn is_full(&self) -> bool {
+        // A large payload needs two slices: its own, and one for the bytes before it.
         self.small.len() + self.large_bytes >= WRITE_BATCH_SIZE || self.large.len() >= MAX_WRITE_SLICES / 2
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.at.0 == self.small.len() && self.large.is_empty()
+        self.small_written == self.small.len() && self.large.is_empty()
     }
 
     /// Writes as much as the connection accepts, and returns the number of bytes written.
@@ -78,23 +92,8 @@ impl WriteBuffer {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
-        let (mut from, mut count) = (self.at.0, 0);
-        for (i, (place, bytes)) in self.large.iter().enumerate() {
-            if count + 2 >= MAX_WRITE_SLICES {
-                break;
-            }
-            if from < *place {
-                slices[count] = IoSlice::new(&self.small[from..*place]);
-                count += 1;
-                from = *place;
-            }
-            slices[count] = IoSlice::new(&bytes[if i == 0 { self.at.1 } else { 0 }..]);
-            count += 1;
-        }
-        if from < self.small.len() && count + 1 < MAX_WRITE_SLICES {
-            slices[count] = IoSlice::new(&self.small[from..]);
-            count += 1;
-        }
+        let count = self.gather_slices(&mut slices);
+
         let written = ready!(Pin::new(channel).poll_write_vectored(cx, &slices[..count]))?;
         if written == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
@@ -103,28 +102,60 @@ impl WriteBuffer {
         Poll::Ready(Ok(written))
     }
 
-    fn advance(&mut self, mut written: usize) {
-        while written > 0 {
-            let to = self.large.front().map_or(self.small.len(), |(place, _)| *place);
-            let small = written.min(to - self.at.0);
-            self.at.0 += small;
-            written -= small;
-            if written == 0 {
+    /// Fills `slices` with the unwritten bytes, in the order of the output. Returns the number of slices.
+    #[inline]
+    fn gather_slices<'a>(&'a self, slices: &mut [IoSlice<'a>; MAX_WRITE_SLICES]) -> usize {
+        let mut count = 0;
+        let mut small_start = self.small_written;
+
+        for (index, payload) in self.large.iter().enumerate() {
+            if count + 2 >= MAX_WRITE_SLICES {
                 break;
             }
-            let Some((_, bytes)) = self.large.front() else { break };
-            let large = written.min(bytes.len() - self.at.1);
-            self.at.1 += large;
-            written -= large;
-            if self.at.1 == bytes.len() {
-                self.large_bytes -= bytes.len();
+            if small_start < payload.offset {
+                slices[count] = IoSlice::new(&self.small[small_start..payload.offset]);
+                count += 1;
+                small_start = payload.offset;
+            }
+            let payload_start = if index == 0 { self.large_written } else { 0 };
+            slices[count] = IoSlice::new(&payload.bytes[payload_start..]);
+            count += 1;
+        }
+
+        if small_start < self.small.len() && count + 1 < MAX_WRITE_SLICES {
+            slices[count] = IoSlice::new(&self.small[small_start..]);
+            count += 1;
+        }
+        count
+    }
+
+    /// Records that `len` further bytes have been written.
+    fn advance(&mut self, mut len: usize) {
+        while len > 0 {
+            // The bytes up to the next large payload come first.
+            let small_end = self.large.front().map_or(self.small.len(), |payload| payload.offset);
+            let small_len = len.min(small_end - self.small_written);
+            self.small_written += small_len;
+            len -= small_len;
+            if len == 0 {
+                break;
+            }
+
+            let Some(payload) = self.large.front() else { break };
+            let large_len = len.min(payload.bytes.len() - self.large_written);
+            self.large_written += large_len;
+            len -= large_len;
+            if self.large_written == payload.bytes.len() {
+                self.large_bytes -= payload.bytes.len();
                 self.large.pop_front();
-                self.at.1 = 0;
+                self.large_written = 0;
             }
         }
+
         if self.is_empty() {
             self.small.clear();
-            self.at = (0, 0);
+            self.small_written = 0;
+            self.large_written = 0;
         }
     }
 }
@@ -134,16 +165,20 @@ pub(super) struct BufferedFrames<'a> {
     bytes: &'a [u8],
     max_len: usize,
     /// The number of frames that may still be consumed.
-    count: usize,
+    frames_left: usize,
 }
 
 impl<'a> BufferedFrames<'a> {
     /// Returns the next frame. The cursor stops before a frame that is too long, which the buffer then rejects.
     #[inline]
     pub(super) fn peek(&self) -> Option<&'a [u8]> {
-        let (len, rest) = self.bytes.split_first_chunk()?;
-        let len = u32::from_le_bytes(*len) as usize;
-        rest.get(..len).filter(|_| len <= self.max_len && self.count > 0)
+        let (prefix, rest) = self.bytes.split_first_chunk()?;
+        let len = u32::from_le_bytes(*prefix) as usize;
+        let frame = rest.get(..len)?;
+        if len > self.max_len || self.frames_left == 0 {
+            return None;
+        }
+        Some(frame)
     }
 
     /// Consumes the frame that [`peek`](Self::peek) returns.
@@ -151,46 +186,48 @@ impl<'a> BufferedFrames<'a> {
     pub(super) fn advance(&mut self) {
         if let Some(frame) = self.peek() {
             self.bytes = &self.bytes[LENGTH + frame.len()..];
-            self.count -= 1;
+            self.frames_left -= 1;
         }
     }
 }
 
-/// Received bytes that have not been handled yet.
+/// The limits for the length of incoming frames, in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct FrameLimits {
+    /// A longer frame is read only if `LinkEnd::accepts_long_frame` returns true.
+    pub(super) usual_len: usize,
+    /// A longer frame is an error.
+    pub(super) max_len: usize,
+}
+
+/// Received bytes that have not been handled yet. Each frame begins with a length prefix of [`LENGTH`] bytes.
 pub(super) struct ReadBuffer {
+    /// The unhandled bytes are `buffer[start..end]`.
     buffer: Vec<u8>,
-    /// The start offset of the unhandled bytes in `buffer`. They end at offset `to`.
-    from: usize,
-    to: usize,
+    start: usize,
+    end: usize,
     /// Remaining bytes of a frame that is being discarded.
     discard_len: usize,
     /// Whether the last read filled the buffer, in which case the buffer should grow.
     was_filled: bool,
-    /// Maximum frame length, in bytes. The `long` field sets a second, lower threshold. A frame whose length
-    /// is between the two values is read only if `LinkEnd::accepts_long_frame` returns true.
-    max: usize,
-    long: usize,
+    limits: FrameLimits,
 }
 
-/// Maximum length of a frame header, in bytes. Answer frames have the longest header.
-const MAX_HEADER_LEN: usize = 1 + 8 + 1 + 8 + 1;
-
 impl ReadBuffer {
-    pub(super) fn new(long: usize, max: usize) -> Self {
+    pub(super) fn new(limits: FrameLimits) -> Self {
         Self {
             buffer: vec![0; INITIAL_READ_SIZE],
-            from: 0,
-            to: 0,
+            start: 0,
+            end: 0,
             discard_len: 0,
             was_filled: false,
-            max,
-            long,
+            limits,
         }
     }
 
     /// Returns whether the buffer is at a frame boundary, where the connection may close cleanly.
     pub(super) fn is_complete(&self) -> bool {
-        self.from == self.to && self.discard_len == 0
+        self.start == self.end && self.discard_len == 0
     }
 
     /// Reads available data. Returns the number of bytes read, or 0 at the end of the stream.
@@ -200,95 +237,117 @@ impl ReadBuffer {
         cx: &mut Context<'_>,
     ) -> Poll<Result<usize, StreamError>> {
         self.make_room()?;
-        let mut buf = ReadBuf::new(&mut self.buffer[self.to..]);
-        ready!(Pin::new(channel).poll_read(cx, &mut buf))?;
-        let len = buf.filled().len();
-        self.to += len;
-        self.was_filled = self.to == self.buffer.len();
-        let discard_len = self.discard_len.min(self.to - self.from);
-        self.from += discard_len;
-        self.discard_len -= discard_len;
+
+        let mut free_space = ReadBuf::new(&mut self.buffer[self.end..]);
+        ready!(Pin::new(channel).poll_read(cx, &mut free_space))?;
+        let len = free_space.filled().len();
+        self.end += len;
+        self.was_filled = self.end == self.buffer.len();
+
+        let discarded = self.discard_len.min(self.end - self.start);
+        self.start += discarded;
+        self.discard_len -= discarded;
         Poll::Ready(Ok(len))
     }
 
     /// Releases the memory that an idle connection does not need.
     pub(super) fn shrink(&mut self) {
-        if self.from == self.to && self.buffer.len() > INITIAL_READ_SIZE {
-            (self.from, self.to) = (0, 0);
+        if self.start == self.end && self.buffer.len() > INITIAL_READ_SIZE {
+            self.start = 0;
+            self.end = 0;
             self.buffer = vec![0; INITIAL_READ_SIZE];
         }
     }
 
-    /// Calls `handle` with up to `count` complete frames, and removes the frames that it has consumed. Returns whether
-    /// there were any.
+    /// Calls `handle` with up to `max_frames` complete frames, and removes the frames that it has consumed. Returns
+    /// whether there were any.
     pub(super) fn consume(
         &mut self,
-        count: usize,
+        max_frames: usize,
         handle: impl FnOnce(&mut BufferedFrames<'_>) -> Result<(), StreamError>,
     ) -> Result<bool, StreamError> {
-        let mut frames = BufferedFrames { bytes: &self.buffer[self.from..self.to], max_len: self.max, count };
+        let mut frames = BufferedFrames {
+            bytes: &self.buffer[self.start..self.end],
+            max_len: self.limits.max_len,
+            frames_left: max_frames,
+        };
         handle(&mut frames)?;
-        self.from = self.to - frames.bytes.len();
-        Ok(frames.count < count)
+
+        self.start = self.end - frames.bytes.len();
+        Ok(frames.frames_left < max_frames)
     }
 
     /// Returns the length of the next frame if its length prefix has been received.
-    fn length(&self) -> Result<Option<usize>, WireError> {
-        let Some(len) = self.buffer[self.from..self.to].first_chunk::<LENGTH>() else { return Ok(None) };
-        let len = u32::from_le_bytes(*len) as usize;
-        if len > self.max { Err(WireError::TooLong) } else { Ok(Some(len)) }
+    fn next_frame_len(&self) -> Result<Option<usize>, WireError> {
+        let Some(prefix) = self.buffer[self.start..self.end].first_chunk::<LENGTH>() else { return Ok(None) };
+        let len = u32::from_le_bytes(*prefix) as usize;
+        if len > self.limits.max_len { Err(WireError::TooLong) } else { Ok(Some(len)) }
     }
 
-    /// Returns the start and end offsets of the next frame in the buffer, if that frame has been received
-    /// completely.
-    pub(super) fn frame(&self) -> Result<Option<(usize, usize)>, WireError> {
-        let at = self.from + LENGTH;
-        Ok(self.length()?.map(|len| (at, at + len)).filter(|(_, to)| *to <= self.to))
+    /// Returns the length of the next frame including its length prefix, or 0 if that prefix has not been received.
+    #[inline]
+    fn next_frame_size(&self) -> Result<usize, WireError> {
+        Ok(self.next_frame_len()?.map_or(0, |len| LENGTH + len))
     }
 
-    /// Makes space in the buffer for the next read. If the last read filled the buffer, its size is doubled,
-    /// up to a limit.
+    /// Returns whether the next frame has been received completely.
+    pub(super) fn has_frame(&self) -> Result<bool, WireError> {
+        let Some(len) = self.next_frame_len()? else { return Ok(false) };
+        Ok(self.start + LENGTH + len <= self.end)
+    }
+
+    /// Makes space in the buffer for the next read.
     fn make_room(&mut self) -> Result<(), WireError> {
-        if self.from == self.to {
-            (self.from, self.to) = (0, 0);
+        if self.start == self.end {
+            self.start = 0;
+            self.end = 0;
             // Release the memory that an unusually long frame required.
-            let usual = MAX_READ_SIZE.max(LENGTH + self.long);
-            if self.buffer.len() > usual {
-                self.buffer = vec![0; usual];
+            let usual_size = MAX_READ_SIZE.max(LENGTH + self.limits.usual_len);
+            if self.buffer.len() > usual_size {
+                self.buffer = vec![0; usual_size];
             }
         }
-        let wanted = self.length()?.map_or(0, |len| LENGTH + len);
-        if self.to == self.buffer.len() || self.from > 0 && self.from + wanted > self.buffer.len() {
-            self.buffer.copy_within(self.from..self.to, 0);
-            (self.from, self.to) = (0, self.to - self.from);
+
+        // Move the unhandled bytes to the front if there is too little space behind them.
+        let frame_end = self.start + self.next_frame_size()?;
+        let overflows_buffer = self.start > 0 && frame_end > self.buffer.len();
+        if self.end == self.buffer.len() || overflows_buffer {
+            self.buffer.copy_within(self.start..self.end, 0);
+            self.end -= self.start;
+            self.start = 0;
         }
-        if self.to == self.buffer.len() || self.was_filled && self.buffer.len() < MAX_READ_SIZE {
-            let len = (self.buffer.len() * 2).clamp(INITIAL_READ_SIZE, MAX_READ_SIZE.max(LENGTH + self.max));
-            self.buffer.resize(len, 0);
+
+        // Double the buffer if it is still full, or if a larger buffer would have saved a read.
+        let wants_larger_reads = self.was_filled && self.buffer.len() < MAX_READ_SIZE;
+        if self.end == self.buffer.len() || wants_larger_reads {
+            let max_size = MAX_READ_SIZE.max(LENGTH + self.limits.max_len);
+            let new_size = (self.buffer.len() * 2).clamp(INITIAL_READ_SIZE, max_size);
+            self.buffer.resize(new_size, 0);
             self.was_filled = false;
         }
         Ok(())
     }
 
-    /// Returns the part of the next frame that has been received so far, and the frame's total length.
-    /// Returns `None` if the frame's header has not arrived yet. Also returns `None` if the frame is at most
-    /// `self.long` bytes long.
-    pub(super) fn partial_frame(&self) -> Result<Option<(Frame<'_>, usize)>, WireError> {
-        let there = &self.buffer[self.from..self.to];
-        match self.length()? {
-            Some(len) if len > self.long && there.len() >= LENGTH + MAX_HEADER_LEN => {
-                let partial_frame = read(&there[LENGTH..there.len().min(LENGTH + len)])?;
-                Ok(Some((partial_frame, len)))
-            }
-            _ => Ok(None),
+    /// If the next frame is longer than usual and its header has arrived, returns the part of that frame that has been
+    /// received so far, and the frame's total length.
+    pub(super) fn long_frame(&self) -> Result<Option<(Frame<'_>, usize)>, WireError> {
+        let Some(len) = self.next_frame_len()? else { return Ok(None) };
+        let received = &self.buffer[self.start..self.end];
+        if len <= self.limits.usual_len || received.len() < LENGTH + MAX_HEADER_LEN {
+            return Ok(None);
         }
+
+        let frame_end = received.len().min(LENGTH + len);
+        let partial_frame = read(&received[LENGTH..frame_end])?;
+        Ok(Some((partial_frame, len)))
     }
 
     /// Discards the next frame, including the part that has not been received yet.
-    pub(super) fn skip(&mut self) -> Result<(), WireError> {
-        let (len, there) = (self.length()?.map_or(0, |len| LENGTH + len), self.to - self.from);
-        self.from += len.min(there);
-        self.discard_len = len.saturating_sub(there);
+    pub(super) fn skip_frame(&mut self) -> Result<(), WireError> {
+        let frame_size = self.next_frame_size()?;
+        let received_len = self.end - self.start;
+        self.start += frame_size.min(received_len);
+        self.discard_len = frame_size.saturating_sub(received_len);
         Ok(())
     }
 }

@@ -1,5 +1,8 @@
 //! The I/O loop of a link's connection. It reads and writes concurrently, and batches frames into as few
 //! system calls as possible.
+//!
+//! Both sides of a connection run this loop. A [`LinkEnd`] supplies the protocol of each side: the *sending end* writes
+//! messages, and the *receiving end* delivers them and writes their acknowledgements and responses.
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,7 +18,7 @@ use tokio::io::AsyncWrite;
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::buffers::{BufferedFrames, ReadBuffer, WriteBuffer};
+use super::buffers::{BufferedFrames, FrameLimits, ReadBuffer, WriteBuffer};
 use crate::context::streams::StreamError;
 use crate::metrics::Counters;
 use crate::network::channel::Channel;
@@ -23,6 +26,10 @@ use crate::runtime::main_user::MainUser;
 
 /// Number of loop iterations after which a busy connection yields to other tasks.
 const MAX_ITERATIONS: usize = 8;
+
+/// Maximum number of frames handled before yielding. This is half of the requests that a handler accepts at
+/// once, so that the peer can process one half of the responses while the handler works on the other.
+pub(super) const FRAMES_PER_TURN: usize = 32;
 
 /// Time without incoming data after which the peer is pinged.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,17 +43,19 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns the time in which a sender may still resume its link. The sender must first notice that its connection has
 /// ended, and then keeps its state for one `link_window`.
 pub(super) fn reconnect_window(config: &Config) -> Duration {
-    config.link_window + config.link_window.max(KEEPALIVE_INTERVAL * (MAX_SILENCES + 1))
+    let keepalive_timeout = KEEPALIVE_INTERVAL * (MAX_SILENCES + 1);
+    let time_to_notice = config.link_window.max(keepalive_timeout);
+    time_to_notice + config.link_window
 }
 
 /// One end of a link's connection. It handles incoming frames and produces outgoing frames.
 pub(super) trait LinkEnd {
-    /// Handles a frame.
-    fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError>;
+    /// Handles a frame for which there is no more specific method.
+    fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError>;
 
     /// Handles `first`, which is the next of `frames`, and may handle the messages that follow it. Consumes the frames
     /// that it has handled. Only the receiving end receives messages.
-    fn messages<'a>(
+    fn on_messages<'a>(
         &mut self,
         _first: MessageFrame<'a>,
         _frames: &mut BufferedFrames<'a>,
@@ -55,22 +64,22 @@ pub(super) trait LinkEnd {
     }
 
     /// Handles a flow control frame. Only the sending end receives these frames.
-    fn flow_control(&mut self, _: FlowControl<'_>) -> Result<(), StreamError> {
+    fn on_flow_control(&mut self, _: FlowControl<'_>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
     /// Handles a frame that describes a message type.
-    fn type_frame(&mut self, _: TypeFrame<'_>) -> Result<(), StreamError> {
+    fn on_type_frame(&mut self, _: TypeFrame<'_>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
     /// Handles the trace context of the next message. Only the receiving end receives these frames.
-    fn trace(&mut self, _: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
+    fn on_trace(&mut self, _: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
     /// Handles a reading of the peer's clock. Only the sending end receives these frames.
-    fn clock(&mut self, _: ClockFrame<'_>) -> Result<(), StreamError> {
+    fn on_clock(&mut self, _: ClockFrame<'_>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
@@ -80,7 +89,7 @@ pub(super) trait LinkEnd {
     }
 
     /// Returns whether to read the rest of a long, partially received frame. If this returns false,
-    /// [`Self::frame`] receives only the start of the frame, and the rest is discarded.
+    /// [`Self::on_frame`] receives only the start of the frame, and the rest is discarded.
     fn accepts_long_frame(&self, _: &Frame<'_>, _len: usize) -> Result<bool, StreamError> {
         Err(WireError::TooLong.into())
     }
@@ -100,11 +109,11 @@ pub(super) trait LinkEnd {
     }
 
     /// Called when the connection has accepted only a part of the buffered frames.
-    fn wrote_part(&mut self) {}
+    fn on_partial_write(&mut self) {}
 
     /// Returns the deadline for sending delayed frames, such as acknowledgements, if there are any.
     /// [`fill`](Self::fill) must be called by that deadline, even if the connection is otherwise idle.
-    fn due(&self) -> Option<Instant> {
+    fn next_due(&self) -> Option<Instant> {
         None
     }
 
@@ -125,17 +134,13 @@ pub(super) trait LinkEnd {
         false
     }
 
-    /// Calls `look` with the record of which application thread uses this end most.
-    fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R;
+    /// Calls `access` with the record of which application thread uses this end most.
+    fn with_main_user<R>(&mut self, access: impl FnOnce(&mut MainUser) -> R) -> R;
 
     /// Called when nothing has been received for [`KEEPALIVE_INTERVAL`]. `silences` is the number of
     /// consecutive intervals without incoming data.
-    fn silent(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError>;
+    fn on_silence(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError>;
 }
-
-/// Maximum number of frames handled before yielding. This is half of the requests that a handler accepts at
-/// once, so that the peer can process one half of the responses while the handler works on the other.
-pub(super) const FRAMES_PER_TURN: usize = 32;
 
 /// The reason why [`Connection::poll`] has returned without an error.
 #[derive(Debug, PartialEq, Eq)]
@@ -146,14 +151,23 @@ pub(super) enum Interruption {
     NeedsNode,
 }
 
+/// The outcome of an attempt to read from the connection.
+#[derive(PartialEq, Eq)]
+enum ReadOutcome {
+    Data,
+    Nothing,
+    Closed,
+}
+
 /// An established connection with its buffers and timers. Any thread may poll it.
 pub(super) struct Connection<E> {
     pub(super) channel: Channel,
     pub(super) end: E,
     input: ReadBuffer,
-    out: WriteBuffer,
-    keepalive: Pin<Box<Sleep>>,
-    ack_delay: Pin<Box<Sleep>>,
+    output: WriteBuffer,
+    keepalive_timer: Pin<Box<Sleep>>,
+    /// The timer for [`LinkEnd::next_due`].
+    delay_timer: Pin<Box<Sleep>>,
     /// The number of consecutive keepalive intervals without incoming data.
     silences: u32,
     /// Whether data has arrived in the current keepalive interval.
@@ -161,15 +175,14 @@ pub(super) struct Connection<E> {
 }
 
 impl<E: LinkEnd> Connection<E> {
-    /// Frames are limited to `max` bytes. A frame longer than `long` is read only if `end` accepts it.
-    pub(super) fn new(channel: Channel, end: E, long: usize, max: usize) -> Self {
+    pub(super) fn new(channel: Channel, end: E, limits: FrameLimits) -> Self {
         Self {
             channel: channel.with_read_ahead(),
             end,
-            input: ReadBuffer::new(long, max),
-            out: WriteBuffer::default(),
-            keepalive: Box::pin(sleep_until(Instant::now() + KEEPALIVE_INTERVAL)),
-            ack_delay: Box::pin(sleep_until(Instant::now())),
+            input: ReadBuffer::new(limits),
+            output: WriteBuffer::default(),
+            keepalive_timer: Box::pin(sleep_until(Instant::now() + KEEPALIVE_INTERVAL)),
+            delay_timer: Box::pin(sleep_until(Instant::now())),
             silences: 0,
             has_received: false,
         }
@@ -182,142 +195,201 @@ impl<E: LinkEnd> Connection<E> {
         counters: &Counters,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Interruption, StreamError>> {
-        let Self { channel, end, input, out, keepalive, ack_delay, silences, has_received } = self;
         for _ in 0..MAX_ITERATIONS {
-            let mut progress = false;
-            // Handle buffered frames before reading more.
-            if input.frame()?.is_none()
-                && let Poll::Ready(len) = input.poll_read(channel, cx)?
-            {
-                if len == 0 {
-                    let closed = input.is_complete().then_some(Interruption::Closed);
-                    return Poll::Ready(closed.ok_or(WireError::Truncated.into()));
-                }
-                counters.stream_bytes_received.fetch_add(len as u64, Relaxed);
-                (progress, *has_received) = (true, true);
+            let outcome = self.read_input(counters, cx)?;
+            if outcome == ReadOutcome::Closed {
+                return Poll::Ready(Ok(Interruption::Closed));
             }
-            let has_read = progress;
-            progress |= handle(input, end)?;
-            if end.needs_node() {
+            let has_read = outcome == ReadOutcome::Data;
+
+            let has_handled = handle_frames(&mut self.input, &mut self.end)?;
+            if self.end.needs_node() {
                 return Poll::Ready(Ok(Interruption::NeedsNode));
             }
+
             // If more frames are waiting, yield, so that the handlers process these frames first. The first
             // frames of each read are acknowledged before that, so that the peer does not sit idle.
-            let has_more = !end.must_acknowledge() && input.frame()?.is_some();
-            if has_more && !has_read {
+            let has_more_frames = !self.end.must_acknowledge() && self.input.has_frame()?;
+            if has_more_frames && !has_read {
                 break;
             }
-            if poll_silence(keepalive.as_mut(), has_received, cx) {
-                *silences += 1;
-                input.shrink();
-                end.silent(*silences, out)?;
-            } else if progress {
-                *silences = 0;
-            }
-            let blocked = end.must_acknowledge();
-            if !out.is_full() {
-                end.fill(out, cx)?;
-                progress |= blocked && !end.must_acknowledge();
-            }
-            end.watch_peer(has_read, out, cx)?;
-            if !out.is_empty()
-                && let Poll::Ready(written) = out.poll_write(channel, cx)?
-            {
-                counters.stream_bytes_sent.fetch_add(written as u64, Relaxed);
-                progress = true;
-                if !out.is_empty() {
-                    end.wrote_part();
-                }
-            }
-            if out.is_empty() {
-                // Keep reading while the flush is pending, because the peer may be blocked until this end
-                // reads.
-                let _ = Pin::new(&mut *channel).poll_flush(cx)?;
-            }
-            if has_more {
+
+            let has_input = has_read || has_handled;
+            self.check_keepalive(has_input, cx)?;
+
+            let is_unblocked = self.fill_output(cx)?;
+            self.end.watch_peer(has_read, &mut self.output, cx)?;
+            let has_written = self.write_output(counters, cx)?;
+            if has_more_frames {
                 break;
             }
-            // While the write buffer is full, delayed frames cannot be sent either.
-            let due = if out.is_full() { None } else { end.due() };
-            if !progress && !poll_due(ack_delay.as_mut(), due, cx) {
+
+            let has_progressed = has_input || is_unblocked || has_written;
+            if !has_progressed && self.poll_delayed_frames(cx).is_pending() {
                 return Poll::Pending;
             }
         }
 
-        if end.outruns_handler() {
+        self.yield_to_other_tasks(cx);
+        Poll::Pending
+    }
+
+    /// Reads from the connection, unless a buffered frame must be handled first.
+    #[inline(always)]
+    fn read_input(&mut self, counters: &Counters, cx: &mut Context<'_>) -> Result<ReadOutcome, StreamError> {
+        if self.input.has_frame()? {
+            return Ok(ReadOutcome::Nothing);
+        }
+
+        match self.input.poll_read(&mut self.channel, cx)? {
+            Poll::Pending => Ok(ReadOutcome::Nothing),
+            Poll::Ready(0) if self.input.is_complete() => Ok(ReadOutcome::Closed),
+            Poll::Ready(0) => Err(WireError::Truncated.into()),
+            Poll::Ready(len) => {
+                counters.stream_bytes_received.fetch_add(len as u64, Relaxed);
+                self.has_received = true;
+                Ok(ReadOutcome::Data)
+            }
+        }
+    }
+
+    /// Counts the keepalive intervals without incoming data, and reports each one to the end.
+    #[inline(always)]
+    fn check_keepalive(&mut self, has_input: bool, cx: &mut Context<'_>) -> Result<(), StreamError> {
+        if self.poll_silent_interval(cx) {
+            self.silences += 1;
+            self.input.shrink();
+            self.end.on_silence(self.silences, &mut self.output)?;
+        } else if has_input {
+            self.silences = 0;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a keepalive interval has just ended, and no data was received during it.
+    #[inline]
+    fn poll_silent_interval(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.keepalive_timer.as_mut().poll(cx).is_pending() {
+            return false;
+        }
+
+        // The timer is reset once per interval rather than for each packet. Polling it registers the waker.
+        self.keepalive_timer.as_mut().reset(Instant::now() + KEEPALIVE_INTERVAL);
+        let _ = self.keepalive_timer.as_mut().poll(cx);
+
+        let has_received = std::mem::take(&mut self.has_received);
+        !has_received
+    }
+
+    /// Lets the end append its frames to the write buffer. Returns whether they include an acknowledgement that had
+    /// kept the end from handling further frames.
+    #[inline(always)]
+    fn fill_output(&mut self, cx: &mut Context<'_>) -> Result<bool, StreamError> {
+        if self.output.is_full() {
+            return Ok(false);
+        }
+
+        let was_blocked = self.end.must_acknowledge();
+        self.end.fill(&mut self.output, cx)?;
+        Ok(was_blocked && !self.end.must_acknowledge())
+    }
+
+    /// Writes as much of the write buffer as the connection accepts. Returns whether it has accepted anything.
+    #[inline(always)]
+    fn write_output(&mut self, counters: &Counters, cx: &mut Context<'_>) -> Result<bool, StreamError> {
+        let mut has_written = false;
+        if !self.output.is_empty()
+            && let Poll::Ready(len) = self.output.poll_write(&mut self.channel, cx)?
+        {
+            counters.stream_bytes_sent.fetch_add(len as u64, Relaxed);
+            has_written = true;
+            if !self.output.is_empty() {
+                self.end.on_partial_write();
+            }
+        }
+
+        if self.output.is_empty() {
+            // Keep reading while the flush is pending, because the peer may be blocked until this end reads.
+            let _ = Pin::new(&mut self.channel).poll_flush(cx)?;
+        }
+        Ok(has_written)
+    }
+
+    /// Returns `Ready` if the end has delayed frames that are due.
+    #[inline]
+    fn poll_delayed_frames(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // While the write buffer is full, delayed frames cannot be sent either.
+        if self.output.is_full() {
+            return Poll::Pending;
+        }
+        let Some(due) = self.end.next_due() else { return Poll::Pending };
+
+        // To avoid resetting the timer for every frame, a running timer is kept unless it would fire too late.
+        if self.delay_timer.is_elapsed() || self.delay_timer.deadline() > due {
+            self.delay_timer.as_mut().reset(due);
+        }
+        self.delay_timer.as_mut().poll(cx)
+    }
+
+    /// Arranges for this task to be polled again after other tasks have had a turn.
+    #[inline]
+    fn yield_to_other_tasks(&self, cx: &mut Context<'_>) {
+        if self.end.outruns_handler() {
             // An arbiter runs its own ready tasks dozens of times before a task of its runtime, such as a `handler_fn`.
+            // `yield_now` defers the wakeup until the runtime has run those tasks too.
             let _ = pin!(yield_now()).poll(cx);
         } else {
             cx.waker().wake_by_ref();
         }
-        Poll::Pending
     }
 }
 
 /// Passes buffered frames to `end` for as long as it accepts them. Returns whether any frame was handled.
-fn handle(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool, StreamError> {
+fn handle_frames(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool, StreamError> {
     let has_handled = input.consume(FRAMES_PER_TURN, |frames| {
         while !end.must_acknowledge()
             && !end.needs_node()
             && let Some(bytes) = frames.peek()
         {
-            if let Some(first) = MessageFrame::read(bytes) {
-                end.messages(first?, frames)?;
+            if let Some(first_message) = MessageFrame::read(bytes) {
+                end.on_messages(first_message?, frames)?;
                 continue;
             }
+
             match read(bytes) {
+                Ok(frame) => end.on_frame(frame)?,
                 Err(WireError::Kind) => handle_extension_frame(bytes, end)?,
-                frame => end.frame(frame?)?,
+                Err(error) => return Err(error.into()),
             }
             frames.advance();
         }
         Ok(())
     })?;
 
-    if let Some((frame, len)) = input.partial_frame()?
-        && !end.accepts_long_frame(&frame, len)?
+    if let Some((frame_start, len)) = input.long_frame()?
+        && !end.accepts_long_frame(&frame_start, len)?
     {
-        end.frame(frame)?;
-        input.skip()?;
+        end.on_frame(frame_start)?;
+        input.skip_frame()?;
     }
+
     end.after_frames()?;
     Ok(has_handled)
 }
 
 /// Handles a frame type that was added after version 1 of the wire protocol.
 fn handle_extension_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), StreamError> {
-    if let Some(flow) = FlowControl::read(bytes) {
-        end.flow_control(flow?)
-    } else if let Some(of) = TypeFrame::read(bytes) {
-        end.type_frame(of?)
+    if let Some(frame) = FlowControl::read(bytes) {
+        end.on_flow_control(frame?)
+    } else if let Some(frame) = TypeFrame::read(bytes) {
+        end.on_type_frame(frame?)
     } else if let Some(frame) = ClockFrame::read(bytes) {
-        end.clock(frame?)
+        end.on_clock(frame?)
     } else if let Some(frame) = TraceFrame::read(bytes) {
-        end.trace(frame)
+        end.on_trace(frame)
     } else {
         Err(WireError::Kind.into())
     }
-}
-
-/// Returns whether `due`, the deadline for sending delayed acknowledgements, has passed. To avoid resetting
-/// the timer for every frame, a running timer is kept unless it is too late.
-fn poll_due(mut delay: Pin<&mut Sleep>, due: Option<Instant>, cx: &mut Context<'_>) -> bool {
-    let Some(due) = due else { return false };
-    if delay.is_elapsed() || delay.deadline() > due {
-        delay.as_mut().reset(due);
-    }
-    delay.poll(cx).is_ready()
-}
-
-/// Returns whether the keepalive timer has fired and no data was received during the keepalive interval.
-fn poll_silence(mut sleep: Pin<&mut Sleep>, received: &mut bool, cx: &mut Context<'_>) -> bool {
-    if sleep.as_mut().poll(cx).is_pending() {
-        return false;
-    }
-    sleep.as_mut().reset(Instant::now() + KEEPALIVE_INTERVAL);
-    // The timer is reset once per interval rather than for each packet.
-    let _ = sleep.as_mut().poll(cx);
-    !std::mem::take(received)
 }
 
 #[cfg(test)]
@@ -336,10 +408,11 @@ mod tests {
     }
 
     impl LinkEnd for AckEveryThird {
-        fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
+        fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
             assert_eq!(frame, Frame::Ping(self.handled));
             assert!(self.unacknowledged < 3);
-            (self.handled, self.unacknowledged) = (self.handled + 1, self.unacknowledged + 1);
+            self.handled += 1;
+            self.unacknowledged += 1;
             Ok(())
         }
 
@@ -351,32 +424,34 @@ mod tests {
             Ok(())
         }
 
-        fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R {
-            look(&mut MainUser::default())
+        fn with_main_user<R>(&mut self, access: impl FnOnce(&mut MainUser) -> R) -> R {
+            access(&mut MainUser::default())
         }
 
         fn must_acknowledge(&self) -> bool {
             self.unacknowledged == 3
         }
 
-        fn silent(&mut self, _: u32, _: &mut WriteBuffer) -> Result<(), StreamError> {
+        fn on_silence(&mut self, _: u32, _: &mut WriteBuffer) -> Result<(), StreamError> {
             panic!("the connection should never be idle")
         }
     }
 
     #[tokio::test]
     async fn connection_handles_no_frames_while_an_acknowledgement_is_due() {
-        let (mut there, here) = tokio::io::duplex(64 * 1024);
-        let mut all = Vec::new();
+        let (mut remote, local) = tokio::io::duplex(64 * 1024);
+        let mut pings = Vec::new();
         for token in 0..1000 {
-            begin(&Frame::Ping(token), 0, &mut all);
+            begin(&Frame::Ping(token), 0, &mut pings);
         }
-        there.write_all(&all).await.unwrap();
-        there.shutdown().await.unwrap();
-        let mut connection =
-            Connection::new(Channel::new(Box::new(here)), AckEveryThird::default(), 100, 100);
+        remote.write_all(&pings).await.unwrap();
+        remote.shutdown().await.unwrap();
+
+        let limits = FrameLimits { usual_len: 100, max_len: 100 };
+        let mut connection = Connection::new(Channel::new(Box::new(local)), AckEveryThird::default(), limits);
         let counters = Counters::default();
         std::future::poll_fn(|cx| connection.poll(&counters, cx)).await.unwrap();
+
         let end = connection.end;
         assert_eq!((end.handled, end.acknowledged.iter().max()), (1000, Some(&3)), "{:?}", end.acknowledged);
     }

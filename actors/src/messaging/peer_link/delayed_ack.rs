@@ -26,6 +26,7 @@ const QUEUE_DIVISOR: usize = 8;
 pub(super) struct DelayedAck {
     count: usize,
     bytes: usize,
+    /// The time at which the first of these messages arrived.
     since: Option<Instant>,
 }
 
@@ -37,13 +38,16 @@ impl DelayedAck {
         self.since.get_or_insert_with(Instant::now);
     }
 
+    /// Returns the time at which the delay ends, or `None` if no message is unacknowledged.
     pub(super) fn due(&self) -> Option<Instant> {
-        let is_short = self.count == 1 && self.bytes <= MAX_BYTES_FOR_LONG_DELAY;
-        Some(self.since? + if is_short { LONG_DELAY } else { DELAY })
+        let since = self.since?;
+        let is_one_short_message = self.count == 1 && self.bytes <= MAX_BYTES_FOR_LONG_DELAY;
+        let delay = if is_one_short_message { LONG_DELAY } else { DELAY };
+        Some(since + delay)
     }
 
-    /// Returns whether the caller must send the acknowledgement now. `is_sending` tells whether other frames are about to
-    /// be sent.
+    /// Returns whether the caller must send the acknowledgement now. If so, the messages count as acknowledged.
+    /// `is_sending` tells whether other frames are about to be sent.
     pub(super) fn take(&mut self, config: &Config, is_sending: bool) -> bool {
         let Some(due) = self.due() else { return false };
         let is_due = is_sending

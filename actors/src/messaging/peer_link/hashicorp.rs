@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -22,54 +23,71 @@ use crate::messaging::send_queues::peer_queue::Link;
 use crate::network::Connection;
 use crate::runtime::now;
 
-/// Sends queued messages to a peer until the link is idle. The first message is sent over `connection`, and
-/// each later message opens a new connection. Sets `up` to the time at which sending started.
+/// The capacity that is reserved for the header of a message, in bytes.
+const HEADER_CAPACITY: usize = 32;
+
+/// A message that has been taken from the link's queue.
+struct NextMessage {
+    lane: Lane,
+    number: u64,
+    payload: Bytes,
+}
+
+/// Sends queued messages to a peer until the link is idle. The first message is sent over `first_connection`, and
+/// each later message opens a new connection. Sets `established_at` to the time at which sending started.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,
     carrier: Carrier,
-    (connection, addr): (Box<dyn Connection>, SocketAddr),
-    up: &mut Option<Instant>,
+    first_connection: Box<dyn Connection>,
+    addr: SocketAddr,
+    established_at: &mut Option<Instant>,
 ) -> Result<(), StreamError> {
+    // The protocol has no handshake, so the link proceeds as if the peer had accepted one.
     let hello = link.hello(carrier, &node.core);
     link.welcomed(&node.core, &hello, &assumed_welcome(&hello, &node.core.config), addr, now())?;
-    *up = Some(now());
-    let mut connection = Some(connection);
+    *established_at = Some(now());
+
+    let mut unused_connection = Some(first_connection);
     loop {
         link.purge(&node.core, now());
+
         // Close an idle link, so that it no longer counts towards `max_links`.
-        if timeout(IDLE_TIMEOUT, link.waits(carrier)).await.is_err() || link.is_ended() {
+        let is_idle = timeout(IDLE_TIMEOUT, link.waits(carrier)).await.is_err();
+        if is_idle || link.is_ended() {
             return Err(StreamError::Unserved);
         }
         // The peer may have changed its address or left the cluster.
         if node.core.present(&link.peer).is_none_or(|member| member.addr != addr) {
             return Err(StreamError::Unserved);
         }
-        let connection = match connection.take() {
+
+        let connection = match unused_connection.take() {
             Some(connection) => connection,
             None => dial(&node.local, addr, node.core.config.tcp_timeout).await?,
         };
-        let Some((lane, number, bytes)) = take(link, carrier) else { continue };
-        let mut message = Vec::with_capacity(32 + bytes.len());
-        Told { bytes: &bytes, old: false }.write(&mut message);
+        let Some(message) = take_message(link, carrier) else { continue };
+        let mut encoded = Vec::with_capacity(HEADER_CAPACITY + message.payload.len());
+        Told { bytes: &message.payload, old: false }.write(&mut encoded);
+
         let mut stream = FramedStream::new(&node.local, connection);
         stream.open(StreamKind::User).await?;
-        stream.write(&[&message]).await?;
+        stream.write(&[&encoded]).await?;
         stream.end().await?;
-        link.acknowledged(&node.core, lane, number + 1, &[])?;
+        link.acknowledged(&node.core, message.lane, message.number + 1, &[])?;
     }
 }
 
-/// Takes the next message from the link's queue.
-fn take(link: &Link, carrier: Carrier) -> Option<(Lane, u64, Bytes)> {
+fn take_message(link: &Link, carrier: Carrier) -> Option<NextMessage> {
     let mut next = None;
-    link.next(carrier, std::task::Waker::noop(), |lane, number, OutboundMessage { what, bytes, .. }| {
-        let around = match what {
+    link.next(carrier, Waker::noop(), |lane, number, OutboundMessage { what: kind, bytes, .. }| {
+        let prefix_len = match kind {
             // HashiCorp's protocol has no address prefix on broadcasts.
-            MessageKind::Broadcast => codec::decode_address(bytes).map_or(0, |(_, used)| used),
+            MessageKind::Broadcast => codec::decode_address(bytes).map_or(0, |(_, len)| len),
             MessageKind::Tell(_) | MessageKind::Ask(..) => 0,
         };
-        next = Some((lane, number, bytes.to_bytes().slice(around..)));
+        next = Some(NextMessage { lane, number, payload: bytes.to_bytes().slice(prefix_len..) });
+        // Stop after one message.
         false
     });
     next

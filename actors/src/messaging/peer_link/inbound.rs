@@ -42,19 +42,67 @@ pub(super) struct Inbound {
 /// keeps this state locked from the check of a message's number until the message is settled. A newer
 /// connection's handshake therefore never sees a delivered message as missing.
 pub(super) struct InboundState {
-    pub(super) incoming: LinkReceiver,
+    pub(super) receiver: LinkReceiver,
     pub(super) answers: Arc<AnswerBox>,
-    pub(super) paused: PausedKinds,
+    pub(super) paused_kinds: PausedKinds,
     /// Number of connections from the peer that are currently open.
-    pub(super) open: usize,
+    pub(super) open_connections: usize,
     /// The time at which the last connection closed. `None` while a connection is open.
-    pub(super) closed: Option<Instant>,
+    pub(super) closed_at: Option<Instant>,
+}
+
+impl Inbound {
+    fn new(core: &Arc<Core>, peer: &NodeId) -> Arc<Self> {
+        let state = InboundState {
+            receiver: LinkReceiver::default(),
+            answers: AnswerBox::new(core, peer),
+            paused_kinds: PausedKinds::default(),
+            open_connections: 0,
+            closed_at: None,
+        };
+        Arc::new(Self { state: Mutex::new(state), connection_replaced: Notify::new() })
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, InboundState> {
+        lock(&self.state)
+    }
+
+    /// Waits until a newer connection replaces the connection `id`.
+    pub(super) async fn replaced(&self, id: ConnectionId) {
+        loop {
+            let connection_replaced = self.connection_replaced.notified();
+            if !self.lock().receiver.is_current(id) {
+                return;
+            }
+            connection_replaced.await;
+        }
+    }
+
+    fn has_open_connection(&self) -> bool {
+        self.lock().open_connections > 0
+    }
+}
+
+impl InboundState {
+    /// Returns whether a message is new or a duplicate. Fails if earlier messages are missing, or if `connection` has
+    /// been replaced.
+    pub(super) fn check_number(
+        &self,
+        connection: &InboundConnection,
+        lane: Lane,
+        number: u64,
+    ) -> Result<Received, StreamError> {
+        self.receiver.receive(connection.id, lane, number).map_err(|error| match error {
+            StaleConnection::Replaced => StreamError::Unserved,
+            StaleConnection::Gap => WireError::Replayed.into(),
+        })
+    }
 }
 
 /// The state of one inbound connection. It identifies the connection within its link. It also records the
 /// sending peer's identity and supported features.
 pub(super) struct InboundConnection {
-    pub(super) at: ConnectionId,
+    pub(super) id: ConnectionId,
     pub(super) from: Sender,
     /// Whether the peer supports flow control, and can therefore pause a message kind.
     pub(super) can_pause: bool,
@@ -65,6 +113,7 @@ pub(super) struct InboundConnection {
     pub(super) reads_clock: bool,
     /// The trace context of the next message.
     pub(super) trace: Cell<Option<TraceContext>>,
+    /// If the peer is not authenticated, this guard keeps that problem reported while the connection is open.
     pub(super) _unverified: Option<UnverifiedConnection>,
 }
 
@@ -74,7 +123,8 @@ impl InboundConnection {
     pub(super) fn message<'a>(
         &'a self,
         core: &Core,
-        (answers, paused): (&Arc<AnswerBox>, &'a PausedKinds),
+        answers: &Arc<AnswerBox>,
+        paused_kinds: &'a PausedKinds,
         frame: &MessageFrame<'_>,
         name: HandlerName<'a>,
         bytes: Payload<'a>,
@@ -82,17 +132,17 @@ impl InboundConnection {
         if frame.mode == DeliveryMode::Broadcast {
             return None;
         }
-        let (answer, until) = answers.begin_request(core, frame).unzip();
-        let paused = self.can_pause.then_some(paused);
+
+        let (answer, deadline) = answers.begin_request(core, frame).unzip();
         Some(IncomingMessage {
             from: &self.from,
             name,
             bytes,
             reliable: true,
             answer,
-            until,
-            at: None,
-            paused,
+            deadline,
+            arrival_clock: None,
+            paused_kinds: self.can_pause.then_some(paused_kinds),
             types: Some(&self.types),
             trace: self.trace.get(),
         })
@@ -105,7 +155,7 @@ impl InboundConnection {
             let peer = self.from.id().map(|id| tracing::field::display(logs::node(id)));
             log!(core, LogLine::InvalidTrace, warn, peer, %error, "invalid trace context; message is not traced");
         }
-        self.trace.set(frame.ok().map(|frame| frame.0));
+        self.trace.set(frame.ok().map(|TraceFrame(context)| context));
     }
 
     /// Clears the trace context, so that it is not applied to the next message. Must be called after every
@@ -122,98 +172,88 @@ impl InboundConnection {
 /// by its address.
 #[derive(Default)]
 pub(crate) struct Inbounds {
-    all: Mutex<SortedMap<(NodeId, bool), Arc<Inbound>>>,
+    links: Mutex<SortedMap<InboundKey, Arc<Inbound>>>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct InboundKey {
+    pub(super) peer: NodeId,
+    pub(super) is_authenticated: bool,
 }
 
 impl Inbounds {
     /// Returns the receive-side state of the link from a peer, creating the state if necessary. If the number
     /// of inbound links is at its limit, an idle link is evicted to make room. Returns `None` if room is
     /// needed but no link is idle.
-    pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Arc<Inbound>> {
-        let mut all = lock(&self.all);
+    pub(super) fn get_or_create(&self, core: &Arc<Core>, key: InboundKey) -> Option<Arc<Inbound>> {
+        let mut links = lock(&self.links);
+
+        // Forget the links that their senders can no longer resume.
         let lifetime = reconnect_window(&core.config);
         let now = now();
-        all.retain(|_, inbound| {
-            inbound.lock().closed.is_none_or(|closed| now.saturating_duration_since(closed) <= lifetime)
+        links.retain(|_, inbound| {
+            let closed_at = inbound.lock().closed_at;
+            closed_at.is_none_or(|closed_at| now.saturating_duration_since(closed_at) <= lifetime)
         });
 
-        if all.len() >= MAX_INBOUND && !all.contains_key(&(from.clone(), proven)) {
-            let idle = all.iter().find(|(_, inbound)| inbound.lock().open == 0).map(|(id, _)| id.clone())?;
-            all.remove(&idle);
+        if links.len() >= MAX_INBOUND && !links.contains_key(&key) {
+            let (idle_key, _) = links.iter().find(|(_, inbound)| !inbound.has_open_connection())?;
+            let idle_key = idle_key.clone();
+            links.remove(&idle_key);
         }
-        let new = || {
-            let state = InboundState {
-                incoming: LinkReceiver::default(),
-                answers: AnswerBox::new(core, &from),
-                paused: PausedKinds::default(),
-                open: 0,
-                closed: None,
-            };
-            Arc::new(Inbound { state: Mutex::new(state), connection_replaced: Notify::new() })
-        };
-        Some(all.entry((from.clone(), proven)).or_insert_with(new).clone())
+
+        let inbound = links.entry(key.clone()).or_insert_with(|| Inbound::new(core, &key.peer));
+        Some(inbound.clone())
     }
 
     /// Returns a function that tells whether a peer still has to acknowledge a response that is queued now. Later
     /// responses do not count, because the library's handlers never stop responding.
     pub(crate) fn watch_responses<'a>(&self, core: &'a Core) -> impl FnMut() -> bool + use<'a> {
         let mut awaited = Vec::new();
-        for ((peer, _), inbound) in lock(&self.all).iter() {
+        for (key, inbound) in lock(&self.links).iter() {
             let answers = inbound.lock().answers.clone();
-            awaited.push((peer.clone(), inbound.clone(), answers.unacknowledged().end, answers));
+            let end = answers.unacknowledged().end;
+            awaited.push(AwaitedResponses { peer: key.peer.clone(), inbound: inbound.clone(), answers, end });
         }
 
         move || {
-            awaited.retain(|(peer, inbound, end, answers)| {
-                let state = inbound.lock();
-                let is_connected = state.closed.is_none_or(|closed| now() < closed + RECONNECT_TIMEOUT);
-                let is_same_link = Arc::ptr_eq(answers, &state.answers);
-                is_connected
-                    && is_same_link
-                    && answers.unacknowledged().next().is_some_and(|first| first < *end)
-                    && is_reachable(core, peer)
-            });
+            awaited.retain(|responses| responses.are_pending(core));
             !awaited.is_empty()
         }
     }
 
     /// Returns whether a reachable peer has a connection to this node.
     pub(crate) fn has_connections(&self, core: &Core) -> bool {
-        lock(&self.all).iter().any(|((peer, _), inbound)| inbound.lock().open > 0 && is_reachable(core, peer))
+        let links = lock(&self.links);
+        links.iter().any(|(key, inbound)| inbound.has_open_connection() && is_reachable(core, &key.peer))
+    }
+}
+
+/// The responses to one peer for which a leaving node waits.
+struct AwaitedResponses {
+    peer: NodeId,
+    inbound: Arc<Inbound>,
+    /// The responses of the link that was current when the wait began.
+    answers: Arc<AnswerBox>,
+    /// The sequence number that follows the last awaited response.
+    end: u64,
+}
+
+impl AwaitedResponses {
+    /// Returns whether one of the responses is unacknowledged, and the peer may still acknowledge it.
+    fn are_pending(&self, core: &Core) -> bool {
+        let state = self.inbound.lock();
+        let may_be_connected = state.closed_at.is_none_or(|closed_at| now() < closed_at + RECONNECT_TIMEOUT);
+        let is_same_link = Arc::ptr_eq(&self.answers, &state.answers);
+        if !may_be_connected || !is_same_link {
+            return false;
+        }
+
+        let unacknowledged = self.answers.unacknowledged();
+        !unacknowledged.is_empty() && unacknowledged.start < self.end && is_reachable(core, &self.peer)
     }
 }
 
 fn is_reachable(core: &Core, peer: &NodeId) -> bool {
     core.present(peer).is_some() && !core.view.borrow().is_unreachable(peer.name())
-}
-
-impl Inbound {
-    pub(super) fn lock(&self) -> MutexGuard<'_, InboundState> {
-        lock(&self.state)
-    }
-
-    /// Waits until a newer connection replaces the connection `id`.
-    pub(super) async fn replaced(&self, id: ConnectionId) {
-        loop {
-            let connection_replaced = self.connection_replaced.notified();
-            if !self.lock().incoming.is_current(id) {
-                return;
-            }
-            connection_replaced.await;
-        }
-    }
-}
-
-impl InboundState {
-    pub(super) fn receive(
-        &self,
-        conn: &InboundConnection,
-        lane: Lane,
-        number: u64,
-    ) -> Result<Received, StreamError> {
-        self.incoming.receive(conn.at, lane, number).map_err(|overtaken| match overtaken {
-            StaleConnection::Replaced => StreamError::Unserved,
-            StaleConnection::Gap => WireError::Replayed.into(),
-        })
-    }
 }

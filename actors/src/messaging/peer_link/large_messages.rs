@@ -32,7 +32,7 @@ use crate::messaging::send_queues::message::MessageKind;
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::SentTypes;
 use crate::metrics::DropReason;
-use crate::runtime::{InboxRefusal, now};
+use crate::runtime::{Core, InboxRefusal, now};
 
 /// The time after which an idle connection is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,6 +46,16 @@ const MIN_TRANSFER_RATE: u32 = 256 * 1024;
 /// small messages on the bulk connection are broadcasts to a member that gossip does not reach.
 const MAX_UNACKED_BYTES: usize = 64 << 10;
 
+/// A message that has been taken from the link's queue.
+struct BulkMessage {
+    number: u64,
+    kind: MessageKind,
+    payload: Bytes,
+    /// The encoded frame with the schema of the message's type, if the peer needs that schema first.
+    type_frame: Option<Vec<u8>>,
+    trace: Option<TraceContext>,
+}
+
 /// Sends the large messages of a link until the link is idle.
 pub(super) async fn send(
     stream: &mut FramedStream<'_>,
@@ -55,71 +65,125 @@ pub(super) async fn send(
 ) -> Result<(), StreamError> {
     let core = &stream.local.core;
     stream.pace = Some(MIN_TRANSFER_RATE);
+
     loop {
         let first = tokio::select! {
             biased;
             failure = stream.revoked() => return Err(failure),
-            first = poll_fn(|cx| {
-                if link.is_ended() { Poll::Ready(None) } else { next(link, &mut types, cx.waker()).map(Some) }
-            }) => first,
+            first = poll_fn(|cx| poll_message(link, &mut types, cx.waker())) => first,
             () = sleep(IDLE_TIMEOUT) => None,
         };
-        let Some(first @ (_, kind, ..)) = first else { return Ok(()) };
+        let Some(first) = first else { return Ok(()) };
+        link.begin_bulk_batch(first.kind);
 
-        link.begin_bulk_batch(kind);
-        let (mut waiting, mut ahead, mut unanswered) = (Poll::Ready(first), 0, 0);
-        while let Poll::Ready((number, what, bytes, described, trace)) = waiting {
-            if let Some(described) = described {
-                stream.write(&[&described[LENGTH..]]).await?;
-            }
-            if sends_traces && let Some(context) = trace {
-                stream.write(&[&encoded(|out| TraceFrame(context).write(out))[LENGTH..]]).await?;
-            }
-            let (mut out, place) = (Vec::with_capacity(MAX_AROUND), (Lane::Bulk, number));
-            what.begin_frame(place, bytes.len(), now(), link.clock().as_ref(), &mut [0; MAX_KIND], &mut out);
-            stream.write(&[&out[LENGTH..], &bytes]).await?;
-            (ahead, unanswered) = (ahead + out.len() + bytes.len(), unanswered + 1);
-            waiting =
-                if ahead < MAX_UNACKED_BYTES { next(link, &mut types, Waker::noop()) } else { Poll::Pending };
+        let mut batch_len = 0;
+        let mut batch_bytes = 0;
+        let mut next = Some(first);
+        while let Some(message) = next {
+            batch_bytes += write_message(stream, link, &message, sends_traces).await?;
+            batch_len += 1;
+
+            let has_room = batch_bytes < MAX_UNACKED_BYTES;
+            next = if has_room { take_message(link, &mut types, Waker::noop()) } else { None };
         }
-        while unanswered > 0 {
-            let answer = stream.answer(MAX_SCHEMA + MAX_AROUND).await?;
-            if let Some(Ok(FlowControl::Pause(kind))) = FlowControl::read(&answer) {
-                link.pause_unless_resumed(kind, now());
-                continue;
-            }
-            if let Some(Ok(TypeFrame::Served(name, served))) = TypeFrame::read(&answer) {
-                link.differs(core, &types, name, served);
-                continue;
-            }
-            match frames::read(&answer)? {
-                Frame::Ack { lane: Lane::Bulk, next, refused } => {
-                    let refused = frames::refused(refused)?;
-                    link.acknowledged(core, Lane::Bulk, next, &refused)?;
-                    link.stalls.bulk_acknowledged();
-                    unanswered -= 1;
-                }
-                _ => return Err(WireError::Kind.into()),
-            }
+
+        // The peer acknowledges each message separately.
+        for _ in 0..batch_len {
+            read_acknowledgement(core, stream, link, &types).await?;
         }
     }
 }
 
-/// The next message to send on the bulk connection. The tuple contains the message's sequence number, kind
-/// and payload. The last two elements are an optional schema frame and an optional trace context, which are
-/// sent before the message.
-type NextMessage = (u64, MessageKind, Bytes, Option<Vec<u8>>, Option<TraceContext>);
+/// Waits for the next message. Returns `Ready(None)` if the link has ended.
+fn poll_message(link: &Link, types: &mut SentTypes, waker: &Waker) -> Poll<Option<BulkMessage>> {
+    if link.is_ended() {
+        return Poll::Ready(None);
+    }
+    match take_message(link, types, waker) {
+        Some(message) => Poll::Ready(Some(message)),
+        None => Poll::Pending,
+    }
+}
 
 /// Takes the next message. If the queue is empty, `waker` is woken when a message is queued.
-fn next(link: &Link, types: &mut SentTypes, waker: &Waker) -> Poll<NextMessage> {
-    let mut found = None;
+fn take_message(link: &Link, types: &mut SentTypes, waker: &Waker) -> Option<BulkMessage> {
+    let mut taken = None;
     link.next(Carrier::Bulk, waker, |_, number, message| {
-        let mut described = None;
-        types.before(message, |of| of.write(described.get_or_insert_default()));
-        found = Some((number, message.what, message.bytes.to_bytes(), described, message.trace()));
+        let mut type_frame = None;
+        types.before(message, |frame| type_frame = Some(encode(|out| frame.write(out))));
+
+        let payload = message.bytes.to_bytes();
+        taken = Some(BulkMessage { number, kind: message.what, payload, type_frame, trace: message.trace() });
+        // Stop after one message.
         false
     });
-    found.map_or(Poll::Pending, Poll::Ready)
+    taken
+}
+
+/// Writes a message, after its schema and its trace context. Returns the size of the message's own frame.
+async fn write_message(
+    stream: &mut FramedStream<'_>,
+    link: &Link,
+    message: &BulkMessage,
+    sends_traces: bool,
+) -> Result<usize, StreamError> {
+    if let Some(type_frame) = &message.type_frame {
+        stream.write(&[without_length(type_frame)]).await?;
+    }
+    if sends_traces && let Some(context) = message.trace {
+        let trace_frame = encode(|out| TraceFrame(context).write(out));
+        stream.write(&[without_length(&trace_frame)]).await?;
+    }
+
+    let header = encode_header(link, message);
+    stream.write(&[without_length(&header), &message.payload]).await?;
+    Ok(header.len() + message.payload.len())
+}
+
+fn encode_header(link: &Link, message: &BulkMessage) -> Vec<u8> {
+    let id = (Lane::Bulk, message.number);
+    let now = now();
+    let peer_clock = link.clock();
+
+    let mut name_buffer = [0; MAX_KIND];
+    let mut header = Vec::with_capacity(MAX_AROUND);
+    message.kind.begin_frame(
+        id,
+        message.payload.len(),
+        now,
+        peer_clock.as_ref(),
+        &mut name_buffer,
+        &mut header,
+    );
+    header
+}
+
+/// Reads one acknowledgement, and handles the pauses and type mismatches that precede it.
+async fn read_acknowledgement(
+    core: &Core,
+    stream: &mut FramedStream<'_>,
+    link: &Link,
+    types: &SentTypes,
+) -> Result<(), StreamError> {
+    loop {
+        let frame = stream.answer(MAX_SCHEMA + MAX_AROUND).await?;
+        if let Some(Ok(FlowControl::Pause(kind))) = FlowControl::read(&frame) {
+            link.pause_unless_resumed(kind, now());
+            continue;
+        }
+        if let Some(Ok(TypeFrame::Served(name, schema))) = TypeFrame::read(&frame) {
+            link.differs(core, types, name, schema);
+            continue;
+        }
+
+        let Frame::Ack { lane: Lane::Bulk, next, refused } = frames::read(&frame)? else {
+            return Err(WireError::Kind.into());
+        };
+        let refused = frames::refused(refused)?;
+        link.acknowledged(core, Lane::Bulk, next, &refused)?;
+        link.stalls.bulk_acknowledged();
+        return Ok(());
+    }
 }
 
 /// Receives large messages from a peer over the bulk connection, and acknowledges each one.
@@ -128,77 +192,76 @@ pub(super) async fn serve(
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     inbound: &Inbound,
-    place: &InboundConnection,
+    connection: &InboundConnection,
 ) -> Result<(), StreamError> {
-    let max = node.core.config.max_message_size.max(MAX_SCHEMA) + MAX_AROUND;
+    let max_frame_len = node.core.config.max_message_size.max(MAX_SCHEMA) + MAX_AROUND;
     stream.pace = Some(MIN_TRANSFER_RATE);
-    while let Some(bytes) = stream.next_frame_unless_preempted(max, permit).await? {
+
+    while let Some(bytes) = stream.next_frame_unless_preempted(max_frame_len, permit).await? {
         if let Some(Ok(TypeFrame::Sent(name, schema))) = TypeFrame::read(&bytes) {
-            place.types.describe(name, schema)?;
+            connection.types.describe(name, schema)?;
             continue;
         }
         if let Some(frame) = TraceFrame::read(&bytes) {
-            place.set_trace(&node.core, frame);
+            connection.set_trace(&node.core, frame);
             continue;
         }
-        let frame = MessageFrame::read(&bytes).ok_or(WireError::Kind)??;
-        let name = HandlerName::read(frame.name_text()?);
-        let MessageFrame { lane, number, payload, .. } = frame;
-        if payload.len() > node.core.config.max_message_size {
-            return Err(WireError::TooLong.into());
-        }
-        let payload = bytes.slice_ref(payload);
-        let received = inbound.lock().receive(place, lane, number)?;
-        if received == Received::New {
-            let (len, bytes) = (payload.len(), Payload::Own(payload.clone()));
-            let delivered = {
-                let state = inbound.lock();
-                let message = place.message(&node.core, (&state.answers, &state.paused), &frame, name, bytes);
-                message.map(|message| node.local_messaging.deliver(message))
-            };
-            let receipt = match delivered {
-                Some(receipt) => receipt,
-                None => broadcast(node, payload).await?,
-            };
-            node.core.counters.lanes[lane as usize].received(1, len, receipt);
-            // A newer connection may have replaced this connection in the meantime. The peer then resends the
-            // message there, and a duplicate broadcast is recognized by its ID.
-            let mut state = inbound.lock();
-            state.receive(place, lane, number)?;
-            state.incoming.settle(lane, receipt);
-        }
-        place.clear_trace();
-        let mut answers = Vec::new();
-        place.types.send_differing(|of| answers.push(encoded(|out| of.write(out))));
-        for kind in inbound.lock().paused.for_bulk_connection() {
-            answers.push(encoded(|out| FlowControl::Pause(kind.write(&mut [0; MAX_KIND])).write(out)));
-        }
-        let Some(ack) = inbound.lock().incoming.ack(lane) else {
-            return Err(WireError::Replayed.into());
-        };
-        let mut refused = Vec::new();
-        frames::append_refused(&ack.refused, &mut refused);
-        let ack = Frame::Ack { lane, next: ack.next, refused: &refused };
-        answers.push(encoded(|out| frames::begin(&ack, 0, out)));
-        for answer in answers {
-            stream.write(&[&answer[LENGTH..]]).await?;
+
+        let Some(frame) = MessageFrame::read(&bytes).transpose()? else { return Err(WireError::Kind.into()) };
+        receive_message(node, inbound, connection, &frame, &bytes).await?;
+        connection.clear_trace();
+
+        for response in encode_responses(inbound, connection, frame.lane)? {
+            stream.write(&[without_length(&response)]).await?;
         }
     }
     Ok(())
 }
 
-/// Returns the bytes that `write` produces for one frame.
-fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
-    let mut frame = Vec::new();
-    write(&mut frame);
-    frame
+/// Delivers a message unless it is a duplicate, and records its receipt. `frame` was decoded from `frame_bytes`.
+async fn receive_message(
+    node: &LinkNode,
+    inbound: &Inbound,
+    connection: &InboundConnection,
+    frame: &MessageFrame<'_>,
+    frame_bytes: &Bytes,
+) -> Result<(), StreamError> {
+    let name = HandlerName::read(frame.name_text()?);
+    if frame.payload.len() > node.core.config.max_message_size {
+        return Err(WireError::TooLong.into());
+    }
+    let received = inbound.lock().check_number(connection, frame.lane, frame.number)?;
+    if received == Received::Again {
+        return Ok(());
+    }
+
+    let payload = frame_bytes.slice_ref(frame.payload);
+    let handler_receipt = {
+        let state = inbound.lock();
+        let bytes = Payload::Own(payload.clone());
+        let message = connection.message(&node.core, &state.answers, &state.paused_kinds, frame, name, bytes);
+        message.map(|message| node.local_messaging.deliver(message))
+    };
+    let receipt = match handler_receipt {
+        Some(receipt) => receipt,
+        None => deliver_broadcast(node, payload).await?,
+    };
+    node.core.counters.lanes[frame.lane as usize].received(1, frame.payload.len(), receipt);
+
+    // A newer connection may have replaced this connection in the meantime. The peer then resends the
+    // message there, and a duplicate broadcast is recognized by its ID.
+    let mut state = inbound.lock();
+    state.check_number(connection, frame.lane, frame.number)?;
+    state.receiver.settle(frame.lane, receipt);
+    Ok(())
 }
 
 /// Passes a broadcast to Delegates, which drops duplicates.
-async fn broadcast(node: &LinkNode, mut payload: Bytes) -> Result<Receipt, StreamError> {
-    let (address, used) = codec::decode_address(&payload)?;
+async fn deliver_broadcast(node: &LinkNode, mut payload: Bytes) -> Result<Receipt, StreamError> {
+    let (address, address_len) = codec::decode_address(&payload)?;
     let PayloadAddress::Broadcast { origin, id, kind } = address else { return Err(WireError::Kind.into()) };
-    let broadcast = UserBroadcast { origin, id, kind, bytes: payload.split_off(used) };
+    let broadcast = UserBroadcast { origin, id, kind, bytes: payload.split_off(address_len) };
+
     let (reply, receipt) = oneshot::channel();
     match node.shared.mailboxes.delegates.command(ToDelegates::Deliver { broadcast, reply }) {
         // Without a reply, it is unknown whether a handler received the broadcast.
@@ -209,4 +272,40 @@ async fn broadcast(node: &LinkNode, mut payload: Bytes) -> Result<Receipt, Strea
         }
         Err(InboxRefusal::Closed) => Err(StreamError::Unserved),
     }
+}
+
+/// Returns the frames that follow a message: any type mismatches, any pauses, and finally the acknowledgement.
+fn encode_responses(
+    inbound: &Inbound,
+    connection: &InboundConnection,
+    lane: Lane,
+) -> Result<Vec<Vec<u8>>, StreamError> {
+    let mut responses = Vec::new();
+    connection.types.send_differing(|frame| responses.push(encode(|out| frame.write(out))));
+
+    let kinds_to_pause = inbound.lock().paused_kinds.for_bulk_connection();
+    for kind in kinds_to_pause {
+        let mut name_buffer = [0; MAX_KIND];
+        let pause = FlowControl::Pause(kind.write(&mut name_buffer));
+        responses.push(encode(|out| pause.write(out)));
+    }
+
+    // There is nothing to acknowledge if the message was a duplicate.
+    let Some(ack) = inbound.lock().receiver.ack(lane) else { return Err(WireError::Replayed.into()) };
+    let refused = encode(|out| frames::append_refused(&ack.refused, out));
+    let ack_frame = Frame::Ack { lane, next: ack.next, refused: &refused };
+    responses.push(encode(|out| frames::begin(&ack_frame, 0, out)));
+    Ok(responses)
+}
+
+/// Returns the bytes that `write` produces.
+fn encode(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    write(&mut bytes);
+    bytes
+}
+
+/// Strips the length prefix from an encoded frame, because a [`FramedStream`] adds its own.
+fn without_length(frame: &[u8]) -> &[u8] {
+    &frame[LENGTH..]
 }

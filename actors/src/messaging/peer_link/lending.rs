@@ -2,7 +2,8 @@
 //!
 //! On the node's thread, a connection costs a thread switch for each batch of messages in each direction, and
 //! these switches take longer than all other work. So if one arbiter sends or handles nearly all messages, a
-//! task on that arbiter polls the connection instead.
+//! task on that arbiter polls the connection instead. The arbiter's thread is then called the *main user*, and its task
+//! the *borrower*.
 //!
 //! ```text
 //!            a thread is the main user                  its task starts
@@ -24,10 +25,12 @@ use std::task::{Context, Poll, Waker, ready};
 use std::thread::ThreadId;
 use std::time::Duration;
 
+use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::LinkNode;
+use super::buffers::FrameLimits;
 use super::connection::{Connection, Interruption, LinkEnd};
 use crate::context::streams::{FramedStream, StreamError};
 use crate::metrics::up;
@@ -39,11 +42,12 @@ use crate::supervisor::catch;
 /// The interval at which the node checks that the borrowing thread still uses the connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The result of polling a connection, or the message of a panic.
-type Polled = Result<Result<Interruption, StreamError>, String>;
+/// The result of polling a connection.
+type PollResult = Result<Interruption, StreamError>;
 
 /// The thread that polls a connection.
 enum Place {
+    /// The node's thread polls the connection.
     Home,
     /// The node's thread polls the connection, and a task has been sent to this thread to take over.
     Offered(ThreadId),
@@ -52,8 +56,9 @@ enum Place {
         is_used: bool,
         borrower: Waker,
     },
-    /// The borrower has stopped polling, and the node's task must handle this result.
-    Returned(Polled),
+    /// The borrower has stopped polling, and the node's task must handle this result. The error is the message of a
+    /// panic.
+    Returned(Result<PollResult, String>),
 }
 
 /// The state that the node's task shares with the borrowing task.
@@ -62,34 +67,52 @@ struct Loan<E> {
     connection: Option<Connection<E>>,
     place: Place,
     /// Identifies the latest offer, so that the tasks of earlier offers end.
-    offer: u64,
+    offer_id: u64,
 }
 
 impl<E> Loan<E> {
     /// Moves the connection to the node's thread, and returns where it was.
     fn recall(&mut self) -> Place {
-        self.offer += 1;
+        self.offer_id += 1;
         let place = std::mem::replace(&mut self.place, Place::Home);
         if let Place::Lent { borrower, .. } = &place {
             borrower.wake_by_ref();
         }
         place
     }
+
+    /// Ends the loan if a borrower has accepted it. Returns the result with which the borrower has stopped, if any.
+    #[inline]
+    fn end_if_accepted(&mut self) -> Option<PollResult> {
+        if matches!(self.place, Place::Home | Place::Offered(_)) {
+            return None;
+        }
+
+        match self.recall() {
+            Place::Returned(Ok(result)) => Some(result),
+            // The supervisor reports the panic as if it had happened in this task.
+            Place::Returned(Err(panic)) => resume_unwind(Box::new(panic)),
+            _ => None,
+        }
+    }
 }
 
-/// Runs the main connection of a link until it fails or closes. `long` and `max` are the frame limits of
-/// [`Connection::new`]. `on_node` is called on the node's thread whenever [`LinkEnd::needs_node`] is true.
+/// Runs the main connection of a link until it fails or closes. `on_node` is called on the node's thread whenever
+/// [`LinkEnd::needs_node`] is true.
 pub(super) async fn run<E: LinkEnd + Send + 'static>(
     node: &LinkNode,
     stream: &mut FramedStream<'_>,
     end: E,
-    (long, max): (usize, usize),
+    limits: FrameLimits,
     on_node: impl Fn(&mut E),
 ) -> Result<(), StreamError> {
-    let channel = std::mem::replace(stream.channel(), Channel::new(Box::new(tokio::io::empty())));
-    let connection = Some(Connection::new(channel, end, long, max));
-    let loan = Arc::new(Mutex::new(Loan { connection, place: Place::Home, offer: 0 }));
-    let mut lender = Lender { node, loan, check: None, stream: stream.channel() };
+    // The connection must own its channel, so the stream gets a placeholder until the lender is dropped.
+    let placeholder = Channel::new(Box::new(tokio::io::empty()));
+    let channel = std::mem::replace(stream.channel(), placeholder);
+    let connection = Some(Connection::new(channel, end, limits));
+
+    let loan = Arc::new(Mutex::new(Loan { connection, place: Place::Home, offer_id: 0 }));
+    let mut lender = Lender { node, loan, check_timer: None, stream_channel: stream.channel() };
     poll_fn(|cx| lender.poll(cx, &on_node)).await
 }
 
@@ -98,29 +121,30 @@ struct Lender<'a, E> {
     node: &'a LinkNode,
     loan: Arc<Mutex<Loan<E>>>,
     /// The timer for the next check, while the connection is lent.
-    check: Option<Pin<Box<Sleep>>>,
+    check_timer: Option<Pin<Box<Sleep>>>,
     /// The place to which the channel is returned in the end.
-    stream: &'a mut Channel,
+    stream_channel: &'a mut Channel,
 }
 
 impl<E: LinkEnd + Send + 'static> Lender<'_, E> {
     fn poll(&mut self, cx: &mut Context<'_>, on_node: &impl Fn(&mut E)) -> Poll<Result<(), StreamError>> {
-        let Self { node, loan: shared, check, .. } = self;
-        let mut loan = ready!(poll_return(shared, check, cx));
-        let mut returned = None;
-        if matches!(loan.place, Place::Lent { .. } | Place::Returned(_))
-            && let Place::Returned(polled) = loan.recall()
-        {
-            // The supervisor reports the panic as if it had happened in this task.
-            returned = Some(polled.unwrap_or_else(|panic| resume_unwind(Box::new(panic))));
-        }
-        let Loan { connection: Some(connection), place, offer } = &mut *loan else {
+        let mut loan = ready!(poll_return(&self.loan, &mut self.check_timer, cx));
+        let borrower_result = loan.end_if_accepted();
+        let Loan { connection: Some(connection), place, offer_id } = &mut *loan else {
             return Poll::Ready(Ok(()));
         };
-        if check.take().is_some() {
-            connection.end.main_user(MainUser::reset);
+
+        // After a loan, a thread must qualify as the main user again.
+        let was_lent = self.check_timer.take().is_some();
+        if was_lent {
+            connection.end.with_main_user(MainUser::reset);
         }
-        match returned.map_or_else(|| connection.poll(&node.core.counters, cx), Poll::Ready)? {
+
+        let polled = match borrower_result {
+            Some(result) => Poll::Ready(result),
+            None => connection.poll(&self.node.core.counters, cx),
+        };
+        match polled? {
             Poll::Ready(Interruption::Closed) => return Poll::Ready(Ok(())),
             Poll::Ready(Interruption::NeedsNode) => {
                 on_node(&mut connection.end);
@@ -129,15 +153,19 @@ impl<E: LinkEnd + Send + 'static> Lender<'_, E> {
             }
             Poll::Pending => {}
         }
-        let is_new = |thread: &ThreadId| {
-            *thread != thread::id() && !matches!(place, Place::Offered(offered) if offered == thread)
-        };
-        let user =
-            connection.end.main_user(|user| user.take_active().filter(is_new).and_then(|_| user.arbiter()));
-        if let Some((thread, arbiter)) = user.filter(|_| node.local.endpoint.has_movable_streams()) {
-            (*place, *offer) = (Place::Offered(thread), *offer + 1);
-            let (core, lender) = (node.core.clone(), cx.waker().clone());
-            let borrower = Borrower { core, loan: shared.clone(), offer: *offer, lender };
+
+        let candidate = connection.end.with_main_user(|main_user| find_borrower(main_user, place));
+        if let Some((thread, arbiter)) = candidate
+            && self.node.local.endpoint.has_movable_streams()
+        {
+            *place = Place::Offered(thread);
+            *offer_id += 1;
+            let borrower = Borrower {
+                core: self.node.core.clone(),
+                loan: self.loan.clone(),
+                offer_id: *offer_id,
+                lender: cx.waker().clone(),
+            };
             drop(loan);
             arbiter.spawn(poll_fn(move |cx| borrower.poll(cx)));
         }
@@ -150,79 +178,111 @@ impl<E> Drop for Lender<'_, E> {
         let mut loan = lock(&self.loan);
         loan.recall();
         if let Some(connection) = loan.connection.take() {
-            *self.stream = connection.channel;
+            *self.stream_channel = connection.channel;
         }
     }
+}
+
+/// Returns the thread to which the connection should be offered, and its arbiter. That is the active main user, unless
+/// it is the current thread or already has an offer.
+#[inline]
+fn find_borrower(main_user: &mut MainUser, place: &Place) -> Option<(ThreadId, ArbiterHandle)> {
+    let active_thread = main_user.take_active()?;
+    let has_offer = matches!(place, Place::Offered(offered) if *offered == active_thread);
+    if active_thread == thread::id() || has_offer {
+        return None;
+    }
+    main_user.arbiter()
 }
 
 /// Returns the locked loan if the node's thread must poll the connection. Otherwise schedules the next check.
 fn poll_return<'a, E>(
     loan: &'a Mutex<Loan<E>>,
-    check: &mut Option<Pin<Box<Sleep>>>,
+    check_timer: &mut Option<Pin<Box<Sleep>>>,
     cx: &mut Context<'_>,
 ) -> Poll<MutexGuard<'a, Loan<E>>> {
-    let is_due = check.as_ref().is_some_and(|check| check.is_elapsed());
+    let is_check_due = check_timer.as_ref().is_some_and(|timer| timer.is_elapsed());
+
     // Waiting for the lock at every check would stall the node's thread for as long as the borrower is busy.
-    let locked = match loan.try_lock() {
-        Ok(loan) => Some(loan),
-        Err(TryLockError::Poisoned(loan)) => Some(loan.into_inner()),
-        Err(TryLockError::WouldBlock) => None,
-    };
-    if let Some(mut loan) = locked {
-        let stays = match &mut loan.place {
-            Place::Lent { is_used, .. } => !is_due || std::mem::take(is_used),
+    if let Some(mut loan) = try_lock(loan) {
+        let stays_lent = match &mut loan.place {
+            Place::Lent { is_used, .. } if is_check_due => std::mem::take(is_used),
+            Place::Lent { .. } => true,
             Place::Home | Place::Offered(_) | Place::Returned(_) => false,
         };
-        if !stays {
+        if !stays_lent {
             return Poll::Ready(loan);
         }
     }
-    let check = check.get_or_insert_with(|| Box::pin(sleep(CHECK_INTERVAL)));
-    if is_due {
-        check.as_mut().reset(Instant::now() + CHECK_INTERVAL);
+
+    let timer = check_timer.get_or_insert_with(|| Box::pin(sleep(CHECK_INTERVAL)));
+    if is_check_due {
+        timer.as_mut().reset(Instant::now() + CHECK_INTERVAL);
     }
-    if check.as_mut().poll(cx).is_ready() {
+    if timer.as_mut().poll(cx).is_ready() {
         cx.waker().wake_by_ref();
     }
     Poll::Pending
+}
+
+/// Locks `mutex` unless another thread holds it. Ignores poisoning.
+#[inline]
+fn try_lock<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
+    match mutex.try_lock() {
+        Ok(guard) => Some(guard),
+        Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
+        Err(TryLockError::WouldBlock) => None,
+    }
 }
 
 /// The task that polls a connection on an application thread.
 struct Borrower<E> {
     core: Arc<Core>,
     loan: Arc<Mutex<Loan<E>>>,
-    offer: u64,
+    /// The offer for which this task was started.
+    offer_id: u64,
     lender: Waker,
 }
 
 impl<E: LinkEnd> Borrower<E> {
     fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut loan = lock(&self.loan);
-        let Loan { connection: Some(connection), place, offer } = &mut *loan else { return Poll::Ready(()) };
-        if *offer != self.offer {
+        let Loan { connection: Some(connection), place, offer_id } = &mut *loan else {
+            return Poll::Ready(());
+        };
+        if *offer_id != self.offer_id {
             return Poll::Ready(());
         }
-        let polled = match catch(|| connection.poll(&self.core.counters, cx)) {
-            Ok(Poll::Pending) => Poll::Pending,
-            Ok(Poll::Ready(result)) => Poll::Ready(Ok(result)),
-            Err(panic) => Poll::Ready(Err(panic)),
+
+        let final_result = match catch(|| connection.poll(&self.core.counters, cx)) {
+            Ok(Poll::Pending) => None,
+            Ok(Poll::Ready(result)) => Some(Ok(result)),
+            Err(panic) => Some(Err(panic)),
         };
-        let has_backlog = connection.end.main_user(|user| user.has_backlog());
-        let has_ended = polled.is_ready() || has_backlog;
-        match (polled, &mut *place) {
-            (Poll::Pending, _) if has_backlog => (*place, *offer) = (Place::Home, *offer + 1),
-            (Poll::Pending, Place::Lent { is_used, .. }) => {
-                *is_used = *is_used || connection.end.main_user(MainUser::take_active) == Some(thread::id());
-                return Poll::Pending;
+        let has_backlog = connection.end.with_main_user(|main_user| main_user.has_backlog());
+        let has_loan_ended = final_result.is_some() || has_backlog;
+
+        if let Some(result) = final_result {
+            *place = Place::Returned(result);
+        } else if has_backlog {
+            // The subscribers of a topic have fallen behind, and need this thread for themselves.
+            *place = Place::Home;
+            *offer_id += 1;
+        } else if let Place::Lent { is_used, .. } = place {
+            // The loan continues, so the lender need not be woken.
+            if !*is_used {
+                let active_thread = connection.end.with_main_user(MainUser::take_active);
+                *is_used = active_thread == Some(thread::id());
             }
-            (Poll::Pending, _) => {
-                up(&self.core.counters.links_lent);
-                *place = Place::Lent { is_used: false, borrower: cx.waker().clone() };
-            }
-            (Poll::Ready(polled), _) => *place = Place::Returned(polled),
+            return Poll::Pending;
+        } else {
+            // This is the first poll, which accepts the offer.
+            up(&self.core.counters.links_lent);
+            *place = Place::Lent { is_used: false, borrower: cx.waker().clone() };
         }
         drop(loan);
+
         self.lender.wake_by_ref();
-        if has_ended { Poll::Ready(()) } else { Poll::Pending }
+        if has_loan_ended { Poll::Ready(()) } else { Poll::Pending }
     }
 }

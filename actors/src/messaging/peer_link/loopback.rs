@@ -13,8 +13,9 @@ use memberlist_protocol::wire::link::{FlowControl, TypeFrame};
 use memberlist_protocol::wire::message::{MAX_KIND, Receipt};
 use tokio::time::timeout_at;
 
+use super::answer_box::{pack_request_id, unpack_request_id};
 use super::connection::{IDLE_TIMEOUT, KEEPALIVE_INTERVAL};
-use super::inbound::Inbound;
+use super::inbound::{Inbound, InboundKey};
 use crate::context::streams::StreamError;
 use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
 use crate::messaging::handlers::{IncomingMessage, Payload};
@@ -30,53 +31,48 @@ use crate::runtime::{Core, now};
 const MAX_MESSAGES_PER_TURN: usize = 64;
 
 /// Delivers the messages that this node has sent to itself, until the link is idle. `carrier` selects the
-/// main or the bulk queue. Sets `up` to the time at which delivery started.
+/// main or the bulk queue. Sets `established_at` to the time at which delivery started.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,
     carrier: Carrier,
-    up: &mut Option<Instant>,
+    established_at: &mut Option<Instant>,
 ) -> Result<(), StreamError> {
+    // No handshake is exchanged, so the link proceeds as if a peer had accepted one.
     let hello = link.hello(carrier, &node.core);
     let addr = node.core.view.borrow().local().addr;
     link.welcomed(&node.core, &hello, &assumed_welcome(&hello, &node.core.config), addr, now())?;
-    *up = Some(now());
-    let loopback = Loopback {
-        node,
-        link,
-        carrier,
-        from: Sender::Member(link.peer.clone()),
-        answers: Arc::new(LoopbackAnswers { link: link.clone(), core: node.core.clone() }),
-        inbound: node.inbounds.of(&node.core, link.peer.clone(), true).ok_or(StreamError::Unserved)?,
-        sent: RefCell::new(SentTypes::new(true)),
-        types: ReceivedTypes::default(),
-    };
-    if carrier == Carrier::Main {
-        loopback.inbound.lock().paused.begin();
-    }
-    let (mut looked, mut busy) = (now(), now());
+    *established_at = Some(now());
+
+    let loopback = Loopback::new(node, link, carrier)?;
+    let mut last_purge = now();
+    let mut last_busy = now();
     loop {
-        let turn = poll_fn(|cx| if loopback.turn(cx.waker()) { Poll::Ready(()) } else { Poll::Pending });
-        if timeout_at((looked + KEEPALIVE_INTERVAL).into(), turn).await.is_ok() {
-            busy = now();
+        let next_purge = last_purge + KEEPALIVE_INTERVAL;
+        let turn = poll_fn(|cx| loopback.poll_turn(cx.waker()));
+        if timeout_at(next_purge.into(), turn).await.is_ok() {
+            last_busy = now();
             tokio::task::yield_now().await;
         }
-        let at = now();
-        if at.saturating_duration_since(looked) >= KEEPALIVE_INTERVAL {
-            looked = at;
-            link.purge(&node.core, at);
+
+        let now = now();
+        if now.saturating_duration_since(last_purge) >= KEEPALIVE_INTERVAL {
+            last_purge = now;
+            link.purge(&node.core, now);
             // The turn of the main connection has just renewed the pauses of the handlers that make progress.
             if carrier == Carrier::Main {
-                link.end_pauses(&node.core, at);
+                link.end_pauses(&node.core, now);
             }
         }
-        let idle = link.is_idle(carrier) && at.saturating_duration_since(busy) >= IDLE_TIMEOUT;
-        if idle || link.is_ended() {
+
+        let is_idle = link.is_idle(carrier) && now.saturating_duration_since(last_busy) >= IDLE_TIMEOUT;
+        if is_idle || link.is_ended() {
             return Err(StreamError::Unserved);
         }
     }
 }
 
+/// Stands in for both ends of one of the link's two connections.
 struct Loopback<'a> {
     node: &'a LinkNode,
     link: &'a Arc<Link>,
@@ -85,108 +81,155 @@ struct Loopback<'a> {
     answers: Arc<LoopbackAnswers>,
     /// The receive-side state, which the link's main and bulk connections share.
     inbound: Arc<Inbound>,
-    /// The message types whose schemas the sending side of the loopback link has sent. The receiving side
-    /// tracks these types separately.
-    sent: RefCell<SentTypes>,
-    types: ReceivedTypes,
+    /// The message types whose schemas the sending side has passed to the receiving side.
+    sent_types: RefCell<SentTypes>,
+    received_types: ReceivedTypes,
 }
 
-impl Loopback<'_> {
-    /// Delivers queued messages to their handlers. Returns true if any message was queued. Also returns true
-    /// if the link has ended. Otherwise, `waker` is woken when a message is queued.
-    fn turn(&self, waker: &Waker) -> bool {
+/// A message that has been taken from the link's queue.
+struct TakenMessage {
+    lane: Lane,
+    number: u64,
+    kind: MessageKind,
+    bytes: MessageBytes,
+    trace: Option<TraceContext>,
+}
+
+impl<'a> Loopback<'a> {
+    fn new(node: &'a LinkNode, link: &'a Arc<Link>, carrier: Carrier) -> Result<Self, StreamError> {
+        let key = InboundKey { peer: link.peer.clone(), is_authenticated: true };
+        let inbound = node.inbounds.get_or_create(&node.core, key).ok_or(StreamError::Unserved)?;
+        if carrier == Carrier::Main {
+            inbound.lock().paused_kinds.mark_unsent();
+        }
+
+        let sends_schemas = true;
+        Ok(Self {
+            node,
+            link,
+            carrier,
+            from: Sender::Member(link.peer.clone()),
+            answers: Arc::new(LoopbackAnswers { link: link.clone(), core: node.core.clone() }),
+            inbound,
+            sent_types: RefCell::new(SentTypes::new(sends_schemas)),
+            received_types: ReceivedTypes::default(),
+        })
+    }
+
+    /// Delivers queued messages to their handlers. Returns `Ready` if any message was queued, or if the link has ended.
+    /// Otherwise, `waker` is woken when a message is queued.
+    fn poll_turn(&self, waker: &Waker) -> Poll<()> {
         // Collect the messages first, because handler code must not run while the link is locked.
-        let mut taken: Vec<(Lane, u64, MessageKind, MessageBytes, Option<TraceContext>)> = Vec::new();
+        let messages = self.take_messages(waker);
+        self.deliver_and_acknowledge(&messages);
+
+        // Discard the reports of type mismatches, because this node has already logged both types.
+        self.received_types.send_differing(|_| ());
+        self.apply_flow_control(waker);
+
+        if !messages.is_empty() || self.link.is_ended() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    #[inline]
+    fn take_messages(&self, waker: &Waker) -> Vec<TakenMessage> {
+        let mut messages = Vec::new();
         self.link.next(self.carrier, waker, |lane, number, message| {
-            self.sent.borrow_mut().before(message, |of| {
-                if let TypeFrame::Sent(name, schema) = of {
+            self.sent_types.borrow_mut().before(message, |type_frame| {
+                if let TypeFrame::Sent(name, schema) = type_frame {
                     // Cannot fail, because a sender never describes more types than a receiver accepts.
-                    let _ = self.types.describe(name, schema);
+                    let _ = self.received_types.describe(name, schema);
                 }
             });
-            taken.push((lane, number, message.what, message.bytes.clone(), message.trace()));
-            taken.len() < MAX_MESSAGES_PER_TURN
+
+            let bytes = message.bytes.clone();
+            messages.push(TakenMessage { lane, number, kind: message.what, bytes, trace: message.trace() });
+            messages.len() < MAX_MESSAGES_PER_TURN
         });
-        let any = !taken.is_empty();
+        messages
+    }
+
+    /// Delivers the messages lane by lane, with one acknowledgement for each lane.
+    #[inline]
+    fn deliver_and_acknowledge(&self, messages: &[TakenMessage]) {
         let mut refused = Vec::new();
-        for lane in self.carrier.lanes() {
-            let mut next = None;
-            for (_, number, what, bytes, trace) in taken.iter().filter(|(of, ..)| of == lane) {
-                let receipt = self.deliver(*lane, *number, *what, bytes, *trace);
+        for &lane in self.carrier.lanes() {
+            let mut next_number = None;
+            for message in messages.iter().filter(|message| message.lane == lane) {
+                let receipt = self.deliver(message);
                 if receipt != Receipt::Taken {
-                    refused.push((*number, receipt));
+                    refused.push((message.number, receipt));
                 }
-                next = Some(number + 1);
+                next_number = Some(message.number + 1);
             }
-            if let Some(next) = next {
+
+            if let Some(next_number) = next_number {
                 // Cannot fail, because these sequence numbers came from the same link.
-                let _ = self.link.acknowledged(&self.node.core, *lane, next, &refused);
+                let _ = self.link.acknowledged(&self.node.core, lane, next_number, &refused);
                 refused.clear();
             }
         }
-        // This node has already logged both types.
-        self.types.send_differing(|_| ());
-        let paused = &self.inbound.lock().paused;
-        if self.carrier == Carrier::Main {
-            paused.send_changes(&self.node.local_messaging.handlers.table, waker, |change| match change {
-                FlowControl::Pause(kind) => self.link.pause(kind, now()),
-                FlowControl::Resume(kind) => {
-                    self.link.shed_paused(&self.node.core, kind);
-                    self.link.resume(kind);
-                }
-                _ => {}
-            });
-        } else {
-            // Only the main connection resumes paused kinds.
-            let mut room = [0; MAX_KIND];
-            paused
-                .for_bulk_connection()
-                .into_iter()
-                .for_each(|kind| self.link.pause(kind.write(&mut room), now()));
-        }
-        any || self.link.is_ended()
     }
 
-    fn deliver(
-        &self,
-        lane: Lane,
-        number: u64,
-        what: MessageKind,
-        bytes: &MessageBytes,
-        trace: Option<TraceContext>,
-    ) -> Receipt {
-        let (name, answer, until) = match what {
+    fn deliver(&self, message: &TakenMessage) -> Receipt {
+        let (name, answer, deadline) = match message.kind {
             MessageKind::Tell(name) => (name, None, None),
-            MessageKind::Ask(name, until) => {
-                let question = number << 2 | u64::from(lane.byte());
-                (name, Some(Answer::new(self.answers.clone(), question)), Some(until))
+            MessageKind::Ask(name, deadline) => {
+                let request_id = pack_request_id(message.lane, message.number);
+                let answer = Answer::new(self.answers.clone(), request_id);
+                (name, Some(answer), Some(deadline))
             }
             // Broadcasts are sent to other nodes only.
             MessageKind::Broadcast => return Receipt::Undecodable,
         };
-        let from = &self.from;
-        let len = bytes.len();
+
         // Only the handlers of untyped messages keep the bytes.
-        let bytes = if name.kind.is_empty() { Payload::Own(bytes.to_bytes()) } else { Payload::Read(bytes) };
+        let is_untyped = name.kind.is_empty();
+        let bytes = if is_untyped {
+            Payload::Own(message.bytes.to_bytes())
+        } else {
+            Payload::Borrowed(&message.bytes)
+        };
 
         let inbound = self.inbound.lock();
-        let paused = Some(&inbound.paused);
-        let types = Some(&self.types);
-        let arrived = IncomingMessage {
-            from,
+        let receipt = self.node.local_messaging.deliver(IncomingMessage {
+            from: &self.from,
             name,
             bytes,
             reliable: true,
             answer,
-            until,
-            at: None,
-            paused,
-            types,
-            trace,
-        };
-        let receipt = self.node.local_messaging.deliver(arrived);
-        self.node.core.counters.lanes[lane as usize].received(1, len, receipt);
+            deadline,
+            arrival_clock: None,
+            paused_kinds: Some(&inbound.paused_kinds),
+            types: Some(&self.received_types),
+            trace: message.trace,
+        });
+        self.node.core.counters.lanes[message.lane as usize].received(1, message.bytes.len(), receipt);
         receipt
+    }
+
+    /// Pauses the message kinds whose handlers are full, and resumes those whose handlers have caught up.
+    #[inline]
+    fn apply_flow_control(&self, waker: &Waker) {
+        let inbound = self.inbound.lock();
+
+        // Only the main connection resumes paused kinds.
+        if self.carrier == Carrier::Bulk {
+            let mut name_buffer = [0; MAX_KIND];
+            for kind in inbound.paused_kinds.for_bulk_connection() {
+                self.link.pause(kind.write(&mut name_buffer), now());
+            }
+            return;
+        }
+
+        let handlers = &self.node.local_messaging.handlers.table;
+        inbound.paused_kinds.send_changes(handlers, waker, |frame| match frame {
+            FlowControl::Pause(kind) => self.link.pause(kind, now()),
+            FlowControl::Resume(kind) => {
+                self.link.shed_paused(&self.node.core, kind);
+                self.link.resume(kind);
+            }
+            _ => {}
+        });
     }
 }
 
@@ -197,11 +240,10 @@ struct LoopbackAnswers {
 }
 
 impl AnswerSink for LoopbackAnswers {
-    fn answer(&self, question: u64, answered: HandlerResult, _: Option<Instant>) -> Option<u64> {
-        answered.report_if_unfit(&self.core, &self.link.peer);
-        let lane = Lane::of((question & 3) as u8).unwrap_or(Lane::Ordered);
-        let (how, bytes) = answered.split();
-        self.link.answer(&self.core, (lane, question >> 2), how, bytes);
+    fn answer(&self, request_id: u64, result: HandlerResult, _deadline: Option<Instant>) -> Option<u64> {
+        result.report_if_unfit(&self.core, &self.link.peer);
+        let (kind, bytes) = result.split();
+        self.link.answer(&self.core, unpack_request_id(request_id), kind, bytes);
         None
     }
 }

@@ -4,6 +4,9 @@
 //! messages are queued, when a connection ends, and when the peer's membership changes. It dials with
 //! backoff, and fails messages that have waited too long.
 //!
+//! A link has two connections, which a [`Carrier`] tells apart: the main connection, and the bulk connection for large
+//! messages.
+//!
 //! ```text
 //!   Peer::send ──► Link: queue, requests  ◄── connection (a task) ──► the peer's node
 //!                    │ "wanted"                  ▲      │ "ended"
@@ -14,7 +17,7 @@
 //! The queue belongs to the link, so it outlives both the connections and the actor. The protocol rules are
 //! in [`memberlist_protocol::link`].
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -55,6 +58,9 @@ pub(crate) use serving::serve;
 /// Maximum number of concurrent dials.
 const MAX_CONCURRENT_DIALS: usize = 32;
 
+/// The capacity of a PeerLink's actix mailbox. Its messages use the link's inbox instead.
+const MAILBOX_CAPACITY: usize = 16;
+
 /// The reconnection state of one of a link's two connections. This state survives a restart of the actor.
 #[derive(Default)]
 struct ConnectionState {
@@ -72,8 +78,8 @@ pub(crate) struct LinkNode {
     local_messaging: Rc<MessagingLocal>,
     /// The receive-side state of the links from peers to this node.
     inbounds: Arc<Inbounds>,
-    /// Permits for concurrent dials.
-    dials: Semaphore,
+    /// Limits the number of concurrent dials.
+    dial_permits: Semaphore,
     capacity: Arc<LinkCapacity>,
 }
 
@@ -83,14 +89,16 @@ struct LinkCapacity {
     /// time afterwards, the node closes idle connections to make room for new connections.
     last_refused: Mutex<Option<Instant>>,
     /// Limits the number of outbound connections to `max_links`.
-    room: Semaphore,
+    outbound_permits: Semaphore,
 }
 
 impl LinkNode {
     pub(crate) fn new(local_messaging: Rc<MessagingLocal>, inbounds: Arc<Inbounds>) -> Self {
-        let room = Semaphore::new(local_messaging.core.config.max_links);
-        let dials = Semaphore::new(MAX_CONCURRENT_DIALS);
-        let capacity = Arc::new(LinkCapacity { last_refused: Mutex::default(), room });
+        let capacity = LinkCapacity {
+            last_refused: Mutex::default(),
+            outbound_permits: Semaphore::new(local_messaging.core.config.max_links),
+        };
+
         Self {
             core: local_messaging.core.clone(),
             shared: local_messaging.shared.clone(),
@@ -98,20 +106,25 @@ impl LinkNode {
             messaging: local_messaging.messaging.clone(),
             local_messaging,
             inbounds,
-            dials,
-            capacity,
+            dial_permits: Semaphore::new(MAX_CONCURRENT_DIALS),
+            capacity: Arc::new(capacity),
         }
     }
 
     /// Starts a link's actor, unless it is already running.
     pub(crate) fn start(self: &Rc<Self>, link: Arc<Link>) {
-        let Some(supervisor) = self.local.supervisor.get().filter(|_| link.start()) else { return };
-        let state = Rc::<RefCell<[ConnectionState; 2]>>::default();
-        let links = self.clone();
-        supervisor.supervise(LINK, 16, move || PeerLink {
-            node: links.clone(),
+        let Some(supervisor) = self.local.supervisor.get() else { return };
+        let is_first_start = link.start();
+        if !is_first_start {
+            return;
+        }
+
+        let node = self.clone();
+        let connections = Rc::<RefCell<[ConnectionState; 2]>>::default();
+        supervisor.supervise(LINK, MAILBOX_CAPACITY, move || PeerLink {
+            node: node.clone(),
             link: link.clone(),
-            state: state.clone(),
+            connections: connections.clone(),
             timer: Timer::default(),
         });
     }
@@ -121,39 +134,19 @@ impl LinkNode {
 pub(crate) struct PeerLink {
     node: Rc<LinkNode>,
     link: Arc<Link>,
-    state: Rc<RefCell<[ConnectionState; 2]>>,
+    /// Indexed by [`Carrier`].
+    connections: Rc<RefCell<[ConnectionState; 2]>>,
     timer: Timer,
 }
 
 impl PeerLink {
-    fn on_message(&self, item: ToLink) {
-        let mut state = self.state.borrow_mut();
-        match item {
-            ToLink::Wanted(carrier) => {
-                let connection = &mut state[carrier as usize];
-                connection.unreachable_since =
-                    connection.unreachable_since.or_else(|| (!self.link.is_up(carrier)).then(now));
-            }
-            ToLink::Ended { carrier, up } => {
-                if up.is_some() && carrier == Carrier::Main {
-                    let cause = Cause::LinkLost;
-                    self.node.core.link_event(&LinkEvent::Down { peer: self.link.peer.clone(), cause });
-                }
-                let connection = &mut state[carrier as usize];
-                connection.redial.failed(up, now(), &mut *self.node.local.rng.borrow_mut());
-                // The timeout is reset only if the connection delivered a message.
-                connection.unreachable_since = connection
-                    .unreachable_since
-                    .filter(|_| !self.link.has_progressed(carrier))
-                    .or_else(|| Some(now()));
-            }
-            ToLink::Up(carrier) => {
-                let connection = &mut state[carrier as usize];
-                connection.unreachable_since =
-                    connection.unreachable_since.filter(|_| !self.link.has_progressed(carrier));
-            }
+    fn on_message(&self, message: ToLink) {
+        match message {
+            ToLink::Wanted(carrier) => self.on_wanted(carrier),
+            ToLink::Up(carrier) => self.on_up(carrier),
+            ToLink::Ended { carrier, up } => self.on_ended(carrier, up),
             ToLink::Alive => {
-                for connection in state.iter_mut() {
+                for connection in self.connections.borrow_mut().iter_mut() {
                     connection.redial.hurry(now());
                 }
             }
@@ -162,64 +155,141 @@ impl PeerLink {
         }
     }
 
-    /// Ends the link because the peer is gone.
-    fn end(&self, cause: Cause) {
-        self.node.messaging.links.remove(&self.link);
-        if self.link.status().active_since.is_some() {
-            self.node.core.link_event(&LinkEvent::Down { peer: self.link.peer.clone(), cause });
+    fn on_wanted(&self, carrier: Carrier) {
+        let mut connection = self.connection(carrier);
+        if connection.unreachable_since.is_none() && !self.link.is_up(carrier) {
+            connection.unreachable_since = Some(now());
         }
-        self.link.end(&self.node.core, cause);
+    }
+
+    fn on_up(&self, carrier: Carrier) {
+        let mut connection = self.connection(carrier);
+        if connection.unreachable_since.is_some() && self.link.has_progressed(carrier) {
+            connection.unreachable_since = None;
+        }
+    }
+
+    /// `established_at` is `None` if connecting has failed.
+    fn on_ended(&self, carrier: Carrier, established_at: Option<Instant>) {
+        if established_at.is_some() && carrier == Carrier::Main {
+            self.report_down(Cause::LinkLost);
+        }
+
+        let mut connection = self.connection(carrier);
+        connection.redial.failed(established_at, now(), &mut *self.node.local.rng.borrow_mut());
+
+        // A running timeout is reset only if the connection delivered a message.
+        if connection.unreachable_since.is_none() || self.link.has_progressed(carrier) {
+            connection.unreachable_since = Some(now());
+        }
     }
 
     /// Dials the peer if messages are queued and the backoff has expired. Also fails any messages that have
     /// waited too long.
     fn on_timer(&self) {
         if let Some(cause) = self.link.gone() {
-            let closing_until = self.link.close_after_leave(&self.node.core);
-            if closing_until.is_none() {
-                self.end(cause);
-            }
-            return self.timer.set(closing_until.or_else(|| Some(now())));
+            self.close(cause);
+            return;
         }
 
         let now = now();
         for carrier in Carrier::ALL {
-            let window = self.node.core.config.link_window;
-            let mut state = self.state.borrow_mut();
-            let connection = &mut state[carrier as usize];
-            if connection
-                .unreachable_since
-                .is_some_and(|since| now.saturating_duration_since(since) >= window)
-            {
-                // Keep the messages if the connection is up or has recently made progress.
-                if self.link.has_progressed(carrier) || self.link.give_up(&self.node.core, carrier) {
-                    connection.unreachable_since = None;
-                }
-            }
-            let wanted = self.link.is_wanted(carrier);
-            if !wanted {
-                connection.unreachable_since = None;
-            } else if connection.redial.due().is_none_or(|due| due <= now) && self.link.begin(carrier) {
-                connection.redial.begin();
-                connection.unreachable_since.get_or_insert(now);
-                drop(state);
-                let task = outbound::run(self.node.clone(), self.link.clone(), carrier);
-                self.node.local.spawn("link", task);
-            }
+            self.give_up_if_unreachable(carrier, now);
+            self.dial_if_due(carrier, now);
         }
         self.set_timer();
     }
 
+    /// Ends the link because the peer is gone. A peer that has left first gets time to acknowledge the last messages.
+    fn close(&self, cause: Cause) {
+        if let Some(closing_until) = self.link.close_after_leave(&self.node.core) {
+            self.timer.set(Some(closing_until));
+            return;
+        }
+
+        self.node.messaging.links.remove(&self.link);
+        if self.link.status().active_since.is_some() {
+            self.report_down(cause);
+        }
+        self.link.end(&self.node.core, cause);
+
+        // The actor stops at the end of a turn, so make sure that there is one.
+        self.timer.set(Some(now()));
+    }
+
+    /// Fails the messages for a connection over which the peer has been unreachable for `link_window`.
+    fn give_up_if_unreachable(&self, carrier: Carrier, now: Instant) {
+        let mut connection = self.connection(carrier);
+        let Some(since) = connection.unreachable_since else { return };
+        if now.saturating_duration_since(since) < self.node.core.config.link_window {
+            return;
+        }
+
+        // The messages are kept if the connection has recently made progress.
+        if self.link.has_progressed(carrier) {
+            connection.unreachable_since = None;
+            return;
+        }
+
+        // This does nothing if the connection is up.
+        let has_given_up = self.link.give_up(&self.node.core, carrier);
+        if has_given_up {
+            connection.unreachable_since = None;
+        }
+    }
+
+    /// Starts the task of a connection if the connection is needed, its backoff has expired, and it has no task yet.
+    fn dial_if_due(&self, carrier: Carrier, now: Instant) {
+        let mut connection = self.connection(carrier);
+        if !self.link.is_wanted(carrier) {
+            connection.unreachable_since = None;
+            return;
+        }
+        if connection.redial.due().is_some_and(|due| now < due) {
+            return;
+        }
+        let is_new_task = self.link.begin(carrier);
+        if !is_new_task {
+            return;
+        }
+
+        connection.redial.begin();
+        connection.unreachable_since.get_or_insert(now);
+        drop(connection);
+
+        let task = outbound::run(self.node.clone(), self.link.clone(), carrier);
+        self.node.local.spawn("link", task);
+    }
+
     fn set_timer(&self) {
-        let state = self.state.borrow();
-        let due = state.iter().zip(Carrier::ALL).filter_map(|(connection, carrier)| {
-            let waits = !self.link.is_running(carrier) && !self.link.is_idle(carrier);
-            let dial = connection.redial.due().filter(|_| waits);
-            let end = connection.unreachable_since.filter(|_| !self.link.is_up(carrier));
-            let end = end.map(|since| since + self.node.core.config.link_window);
-            [dial, end].into_iter().flatten().min()
-        });
-        self.timer.set(if self.link.is_ended() { Some(now()) } else { due.min() });
+        let due = if self.link.is_ended() {
+            Some(now())
+        } else {
+            Carrier::ALL.into_iter().filter_map(|carrier| self.next_due(carrier)).min()
+        };
+        self.timer.set(due);
+    }
+
+    /// Returns the time at which a connection must next be dialled or given up.
+    fn next_due(&self, carrier: Carrier) -> Option<Instant> {
+        let connection = self.connection(carrier);
+
+        let awaits_dial = !self.link.is_running(carrier) && !self.link.is_idle(carrier);
+        let dial_at = if awaits_dial { connection.redial.due() } else { None };
+
+        let give_up_at = match connection.unreachable_since {
+            Some(since) if !self.link.is_up(carrier) => Some(since + self.node.core.config.link_window),
+            _ => None,
+        };
+        [dial_at, give_up_at].into_iter().flatten().min()
+    }
+
+    fn report_down(&self, cause: Cause) {
+        self.node.core.link_event(&LinkEvent::Down { peer: self.link.peer.clone(), cause });
+    }
+
+    fn connection(&self, carrier: Carrier) -> RefMut<'_, ConnectionState> {
+        RefMut::map(self.connections.borrow_mut(), |connections| &mut connections[carrier as usize])
     }
 }
 
@@ -232,13 +302,14 @@ impl actix::Supervised for PeerLink {}
 impl Child for PeerLink {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         self.on_timer();
-        Self::add_stream(Wakeups::new(self.link.inbox.clone(), self.timer.clone(), None), ctx);
+        let wakeups = Wakeups::new(self.link.inbox.clone(), self.timer.clone(), None);
+        Self::add_stream(wakeups, ctx);
     }
 }
 
 impl StreamHandler<Wakeup> for PeerLink {
     fn handle(&mut self, _: Wakeup, ctx: &mut Context<Self>) {
-        self.node.core.turn(LINK, &self.link.inbox, |item| self.on_message(item));
+        self.node.core.turn(LINK, &self.link.inbox, |message| self.on_message(message));
         self.on_timer();
         if self.link.is_ended() {
             actix::ActorContext::stop(ctx);

@@ -1,10 +1,15 @@
-//! Dials a link's connection, and learns which messages the peer has received.
+//! Dials a link's connection, performs its handshake, and runs the connection until it ends.
+//!
+//! In the handshake, this node sends a *hello*. The peer responds with a *welcome*, which states the messages that it
+//! has already received, or with a refusal.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use memberlist_protocol::config::Config;
 use memberlist_protocol::link::{Carrier, Hello, Limits};
 use memberlist_protocol::membership::Member;
 use memberlist_protocol::wire::link::ClockFrame;
@@ -12,9 +17,10 @@ use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_protocol::wire::{WireError, link as frames, native as codec};
-
+use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
+use super::buffers::FrameLimits;
 use super::sending::{MAX_WELCOME, SendingEnd};
 use crate::context::streams::{FramedStream, StreamError, count, dial};
 use crate::messaging::peer_link::{LinkNode, hashicorp, large_messages, lending, loopback};
@@ -22,6 +28,7 @@ use crate::messaging::send_queues::ToLink;
 use crate::messaging::send_queues::peer_queue::Link;
 use crate::messaging::send_queues::types::SentTypes;
 use crate::metrics::up;
+use crate::network::Connection;
 use crate::public_types::LinkEvent;
 use crate::runtime::{LogLine, log, logs, now};
 
@@ -34,131 +41,183 @@ struct ConnectionEndGuard {
     node: Rc<LinkNode>,
     link: Arc<Link>,
     carrier: Carrier,
-    up: Option<Instant>,
+    /// Set once the handshake has succeeded.
+    established_at: Option<Instant>,
+    /// Set once the peer's address is known.
     remote: Option<SocketAddr>,
 }
 
 impl Drop for ConnectionEndGuard {
     fn drop(&mut self) {
         self.link.down(self.carrier);
-        if self.up.is_some() {
+        if self.established_at.is_some() {
             up(&self.node.core.counters.links_down);
         }
-        let _ = self.link.inbox.push_unbounded(ToLink::Ended { carrier: self.carrier, up: self.up });
+        let ended = ToLink::Ended { carrier: self.carrier, up: self.established_at };
+        let _ = self.link.inbox.push_unbounded(ended);
     }
 }
 
 /// Dials the peer and runs the connection until it ends.
 pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
-    let mut ending =
-        ConnectionEndGuard { node: node.clone(), link: link.clone(), carrier, up: None, remote: None };
-    let Err(failure) = connected(&node, &link, &mut ending).await else { return };
-    count(&node.local.core, &failure);
-    if ending.up.is_some() && matches!(failure, StreamError::Timeout) {
+    let mut guard = ConnectionEndGuard {
+        node: node.clone(),
+        link: link.clone(),
+        carrier,
+        established_at: None,
+        remote: None,
+    };
+    let Err(error) = connect_and_transfer(&node, &link, &mut guard).await else { return };
+
+    count(&node.local.core, &error);
+    if guard.established_at.is_some() && matches!(error, StreamError::Timeout) {
         // The timeout has already delayed the next dial, so reset the backoff.
         let _ = link.inbox.push_unbounded(ToLink::Alive);
     }
-    if let StreamError::Refused(why) = &failure {
-        let remote = ending.remote.unwrap_or(node.core.view.borrow().local().addr);
-        let (peer, why) = (link.peer.clone(), why.clone());
-        if why == Refusal::Removed {
-            node.core.link_event(&LinkEvent::Removed { by: peer.clone() });
-        }
-        node.core.link_event(&LinkEvent::Refused { peer, remote, why });
+    if let StreamError::Refused(refusal) = &error {
+        report_refusal(&node, &link, guard.remote, refusal);
     }
-    let (peer, why) = (logs::node(&link.peer), logs::text(&failure));
-    log!(node.core, LogLine::LinkLost, debug, %peer, %why, "link connection failed or closed");
+
+    log!(
+        node.core,
+        LogLine::LinkLost,
+        debug,
+        peer = %logs::node(&link.peer),
+        why = %logs::text(&error),
+        "link connection failed or closed"
+    );
 }
 
-async fn connected(
+fn report_refusal(node: &LinkNode, link: &Link, remote: Option<SocketAddr>, refusal: &Refusal) {
+    let local_addr = node.core.view.borrow().local().addr;
+    let remote = remote.unwrap_or(local_addr);
+
+    if *refusal == Refusal::Removed {
+        node.core.link_event(&LinkEvent::Removed { by: link.peer.clone() });
+    }
+    node.core.link_event(&LinkEvent::Refused { peer: link.peer.clone(), remote, why: refusal.clone() });
+}
+
+async fn connect_and_transfer(
     node: &Rc<LinkNode>,
     link: &Arc<Link>,
-    ending: &mut ConnectionEndGuard,
+    guard: &mut ConnectionEndGuard,
 ) -> Result<(), StreamError> {
-    let carrier = ending.carrier;
-    if node.core.view.borrow().local().id == link.peer {
-        return loopback::run(node, link, carrier, &mut ending.up).await;
+    let carrier = guard.carrier;
+    let is_loopback = node.core.view.borrow().local().id == link.peer;
+    if is_loopback {
+        return loopback::run(node, link, carrier, &mut guard.established_at).await;
     }
 
-    let _room = node.capacity.room.acquire().await.map_err(|_| StreamError::Unserved)?;
+    let _link_permit = node.capacity.outbound_permits.acquire().await.map_err(|_| StreamError::Unserved)?;
     // Limit the number of concurrent dials when many links start together.
-    let mut turn = Some(node.dials.acquire().await.map_err(|_| StreamError::Unserved)?);
+    let mut dial_permit = Some(node.dial_permits.acquire().await.map_err(|_| StreamError::Unserved)?);
+
     let Some(member) = node.core.present(&link.peer) else { return Ok(()) };
-    ending.remote = Some(member.addr);
-    let mut dialling = std::pin::pin!(dial(&node.local, member.addr, node.core.config.tcp_timeout));
-    let channel = match timeout(DIAL_PERMIT_TIMEOUT, &mut dialling).await {
-        Ok(channel) => channel?,
-        Err(_) => {
-            // An unresponsive peer must not delay dials to other peers.
-            turn = None;
-            dialling.await?
-        }
-    };
+    guard.remote = Some(member.addr);
+    let connection = dial_peer(node, member.addr, &mut dial_permit).await?;
     if !node.core.config.wire.has_links() {
-        drop(turn);
-        return hashicorp::run(node, link, carrier, (channel, member.addr), &mut ending.up).await;
+        drop(dial_permit);
+        return hashicorp::run(node, link, carrier, connection, member.addr, &mut guard.established_at).await;
     }
 
-    let mut stream = FramedStream::new(&node.local, channel);
+    let mut stream = FramedStream::new(&node.local, connection);
     stream.open(StreamKind::Link).await?;
     if link.is_ended() {
         return Ok(());
     }
-    let began = now();
+
+    let hello_sent_at = now();
     let hello = link.hello(carrier, &node.core);
     stream.write(&[&codec::encode_hello(&hello)]).await?;
-    let welcome = codec::decode_welcome(&stream.answer(MAX_WELCOME).await?)?;
-    drop(turn);
-    let welcome = welcome.map_err(StreamError::Refused)?;
+    let response = codec::decode_welcome(&stream.answer(MAX_WELCOME).await?)?;
+    drop(dial_permit);
+    let welcome = response.map_err(StreamError::Refused)?;
+
     if node.core.exchanges_clocks(&member) {
         let reading = read_clock(&mut stream).await?;
         link.update_clock(reading, now(), None);
     }
-    let at = now();
-    link.welcomed(&node.core, &hello, &welcome, member.addr, at)?;
-    ending.up = Some(at);
+
+    let established_at = now();
+    link.welcomed(&node.core, &hello, &welcome, member.addr, established_at)?;
+    guard.established_at = Some(established_at);
     up(&node.core.counters.links_up);
 
-    transfer(node, link, &mut stream, &member, &hello, at - began).await
+    let handshake_duration = established_at - hello_sent_at;
+    transfer(node, link, &mut stream, &member, &hello, handshake_duration).await
 }
 
+/// Dials `addr`. Releases the `permit` if that takes long, because an unresponsive peer must not delay dials to other
+/// peers.
+async fn dial_peer(
+    node: &LinkNode,
+    addr: SocketAddr,
+    permit: &mut Option<SemaphorePermit<'_>>,
+) -> Result<Box<dyn Connection>, StreamError> {
+    let mut attempt = pin!(dial(&node.local, addr, node.core.config.tcp_timeout));
+    if let Ok(result) = timeout(DIAL_PERMIT_TIMEOUT, &mut attempt).await {
+        return result;
+    }
+
+    *permit = None;
+    attempt.await
+}
+
+/// Reads the reading of the peer's clock that follows its welcome.
 async fn read_clock(stream: &mut FramedStream<'_>) -> Result<u64, StreamError> {
-    let answer = stream.answer(frames::MAX_AROUND).await?;
-    match ClockFrame::read(&answer).transpose()? {
+    let frame = stream.answer(frames::MAX_AROUND).await?;
+    match ClockFrame::read(&frame).transpose()? {
         Some(ClockFrame::Now(reading)) => Ok(reading),
         _ => Err(WireError::Kind.into()),
     }
 }
 
-/// Sends messages until the connection ends. `handshake` is the time that the peer took to respond to `hello`.
+/// Sends messages until the connection ends. `handshake_duration` is the time that the peer took to respond to `hello`.
 async fn transfer(
     node: &LinkNode,
     link: &Arc<Link>,
     stream: &mut FramedStream<'_>,
     member: &Member,
     hello: &Hello,
-    handshake: Duration,
+    handshake_duration: Duration,
 ) -> Result<(), StreamError> {
-    let types = SentTypes::new(node.core.config.wire.has_version_3(member.versions));
+    let sends_schemas = node.core.config.wire.has_version_3(member.versions);
+    let types = SentTypes::new(sends_schemas);
     let sends_traces = node.shared.both_have_version_4(member);
+
     match hello.carrier {
         Carrier::Main => {
-            // The largest frame is an answer, or an ack that lists the maximum number of refusals.
-            let max = node.core.config.max_message_size.max(MAX_WELCOME) + frames::MAX_AROUND;
-            let long = Limits::of(&node.core.config).over(Carrier::Main).max(MAX_SCHEMA) + frames::MAX_AROUND;
-            let end = SendingEnd::new(node, link, member.addr, hello.answers, types, sends_traces, handshake);
-            lending::run(node, stream, end, (long, max), |_| ()).await
+            let end = SendingEnd::new(
+                node,
+                link,
+                member.addr,
+                hello.answers,
+                types,
+                sends_traces,
+                handshake_duration,
+            );
+            // The sending end never needs the node's thread.
+            lending::run(node, stream, end, frame_limits(&node.core.config), |_| ()).await
         }
         Carrier::Bulk => tokio::select! {
             biased;
             () = link.stalls.bulk_stalled() => Err(StreamError::Timeout),
-            sent = large_messages::send(stream, link, types, sends_traces) => {
-                if sent.is_ok() {
-                    // An idle connection closes so soon that the backoff would grow as after a failure.
+            result = large_messages::send(stream, link, types, sends_traces) => {
+                if result.is_ok() {
+                    // An idle connection closes so soon that the backoff would grow as after a failure, so reset it.
                     let _ = link.inbox.push_unbounded(ToLink::Alive);
                 }
-                sent
+                result
             }
         },
     }
+}
+
+/// Returns the limits for the frames that the sending end of a main connection reads.
+fn frame_limits(config: &Config) -> FrameLimits {
+    let usual_payload = Limits::of(config).over(Carrier::Main).max(MAX_SCHEMA);
+    // The largest frame is an answer, or an ack that lists the maximum number of refusals.
+    let max_payload = config.max_message_size.max(MAX_WELCOME);
+    FrameLimits { usual_len: usual_payload + frames::MAX_AROUND, max_len: max_payload + frames::MAX_AROUND }
 }

@@ -1,18 +1,19 @@
 //! The receiving end of a link's main connection. It delivers the peer's messages to handlers, and acknowledges them.
 
+use std::sync::Arc;
+use std::task::Context;
+
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::link::{Carrier, Received};
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::{ClockFrame, DeliveryMode, Frame, MessageFrame, TraceFrame, TypeFrame};
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::{WireError, link as frames};
-use std::sync::Arc;
-use std::task::Context;
 use tokio::time::Instant;
 
 use super::delayed_ack::DelayedAck;
 use super::inbound::{Inbound, InboundConnection, InboundState};
-use super::series::Series;
+use super::series::{DeliveredSeries, Series};
 use crate::context::streams::StreamError;
 use crate::messaging::handlers::HandlerTable;
 use crate::messaging::local::MessagingLocal;
@@ -39,33 +40,30 @@ pub(super) struct ReceivingEnd {
     handlers: Arc<HandlerTable>,
     capacity: Arc<LinkCapacity>,
     inbound: Arc<Inbound>,
-    place: InboundConnection,
+    connection: InboundConnection,
     /// The thread that handles most of the messages.
-    user: MainUser,
+    main_user: MainUser,
     missing_handler: MissingHandler,
     /// Whether the peer must be sent an acknowledgement before another message is handled.
-    is_sated: bool,
+    is_blocked_on_ack: bool,
+    /// See [`LinkEnd::outruns_handler`].
     outruns_handler: bool,
-    pong: Option<u64>,
+    /// The token of a ping that has not been answered yet.
+    pending_pong: Option<u64>,
     /// Whether an acknowledgement must be sent immediately.
-    ack_now: bool,
+    is_ack_urgent: bool,
+    /// The acknowledgement of accepted requests, which waits so that it can travel with their responses.
     requests_ack: DelayedAck,
+    /// The time at which the next pause or resume frame is due.
     flow_control_due: Option<Instant>,
 }
 
 impl LinkEnd for ReceivingEnd {
-    fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
+    fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
         match frame {
-            Frame::Answered(next) => {
-                let state = self.inbound.lock();
-                // The answer queue may belong to a newer link.
-                if !state.incoming.is_current(self.place.at) {
-                    return Err(StreamError::Unserved);
-                }
-                Ok(state.answers.arrived(next)?)
-            }
+            Frame::Answered(next_number) => self.on_responses_acknowledged(next_number),
             Frame::Ping(token) => {
-                self.pong = Some(token);
+                self.pending_pong = Some(token);
                 Ok(())
             }
             Frame::Bye(_) => Err(StreamError::Unserved),
@@ -73,110 +71,110 @@ impl LinkEnd for ReceivingEnd {
         }
     }
 
-    fn type_frame(&mut self, frame: TypeFrame<'_>) -> Result<(), StreamError> {
+    fn on_type_frame(&mut self, frame: TypeFrame<'_>) -> Result<(), StreamError> {
         match frame {
-            TypeFrame::Sent(name, schema) => Ok(self.place.types.describe(name, schema)?),
+            TypeFrame::Sent(name, schema) => Ok(self.connection.types.describe(name, schema)?),
             _ => Err(WireError::Kind.into()),
         }
     }
 
-    fn trace(&mut self, frame: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
-        self.place.set_trace(&self.core, frame);
+    fn on_trace(&mut self, frame: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
+        self.connection.set_trace(&self.core, frame);
         Ok(())
     }
 
     /// Delivers a series of messages to one handler, and schedules their acknowledgement.
-    fn messages<'a>(
+    fn on_messages<'a>(
         &mut self,
         first: MessageFrame<'a>,
         frames: &mut BufferedFrames<'a>,
     ) -> Result<(), StreamError> {
-        let Self { core, handlers, place, user, .. } = self;
+        let Self { core, handlers, connection, main_user, .. } = self;
         let name = HandlerName::read(first.name_text()?);
-        let is_checked =
-            std::mem::replace(&mut self.missing_handler, MissingHandler::None) == MissingHandler::Checked;
+        let has_applied_registrations = self.missing_handler == MissingHandler::Checked;
+        self.missing_handler = MissingHandler::None;
 
         let mut state = self.inbound.lock();
-        if state.receive(place, first.lane, first.number)? == Received::Again {
-            // This is a replay rather than a retry, because the welcome told the peer which messages had arrived.
+        if state.check_number(connection, first.lane, first.number)? == Received::Again {
+            // This is a replay rather than a retry, because the handshake told the peer which messages had arrived.
             core.counters.drop(WireError::Replayed);
-            place.clear_trace();
+            connection.clear_trace();
             frames.advance();
-            self.ack_now = true;
+            self.is_ack_urgent = true;
             return Ok(());
         }
 
-        let series = Series { core, place, state: &mut state, user, name, is_checked };
+        let series =
+            Series { core, connection, state: &mut state, main_user, name, has_applied_registrations };
         let delivered = handlers.with_handler(name, |handler| {
             let delivered = series.deliver(handler, &first, frames)?;
             self.outruns_handler = delivered.count > 1 && handler.backlog_on_this_thread() > FRAMES_PER_TURN;
             Some(delivered)
         });
-        let Some(delivered) = delivered else {
+        let Some(DeliveredSeries { count, bytes, last_receipt }) = delivered else {
             self.missing_handler = MissingHandler::Unchecked(name.number);
             return Ok(());
         };
-        place.clear_trace();
-        if delivered.last == Receipt::NoHandler {
+
+        connection.clear_trace();
+        if last_receipt == Receipt::NoHandler {
             handlers.remove_if_stopped(name);
         }
+        core.counters.lanes[first.lane as usize].received(count, bytes, last_receipt);
 
-        core.counters.lanes[first.lane as usize].received(delivered.count, delivered.bytes, delivered.last);
-        self.is_sated = is_sated(&state);
-        if delivered.last == Receipt::Taken && first.mode != DeliveryMode::OneWay {
-            self.requests_ack.add(delivered.count as usize, delivered.bytes);
+        self.is_blocked_on_ack = is_blocked_on_ack(&state);
+        let expects_responses = last_receipt == Receipt::Taken && first.mode != DeliveryMode::OneWay;
+        if expects_responses {
+            self.requests_ack.add(count as usize, bytes);
         } else {
-            self.ack_now = true;
+            self.is_ack_urgent = true;
         }
         Ok(())
     }
 
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError> {
         let mut state = self.inbound.lock();
-        if !state.incoming.is_current(self.place.at) {
+        if !state.receiver.is_current(self.connection.id) {
             return Err(StreamError::Unserved);
         }
-        self.place.types.send_differing(|of| of.write(out.frames()));
-        if let Some(token) = self.pong.take() {
-            frames::begin(&Frame::Pong(token), 0, out.frames());
-            if self.place.reads_clock {
-                ClockFrame::Now(self.core.clock.read()).begin(0, out.frames());
-            }
+
+        // Report the message types that differ from those of the handlers.
+        self.connection.types.send_differing(|frame| frame.write(out.frames()));
+
+        if let Some(token) = self.pending_pong.take() {
+            self.write_pong(token, out);
         }
+
         // Send pauses before acknowledgements, because each acknowledgement allows the peer to send more
         // messages.
         let flow_control_due =
-            state.paused.send_changes(&self.handlers, cx.waker(), |change| change.write(out.frames()));
+            state.paused_kinds.send_changes(&self.handlers, cx.waker(), |frame| frame.write(out.frames()));
         self.flow_control_due = flow_control_due.map(Instant::from_std);
-        let answers = state.answers.next(cx.waker(), out);
-        let is_due = self.requests_ack.take(&self.core.config, answers || self.ack_now);
-        if std::mem::take(&mut self.ack_now) || is_due {
-            for lane in Carrier::Main.lanes() {
-                if let Some(ack) = state.incoming.ack(*lane) {
-                    let mut refused = Vec::new();
-                    frames::append_refused(&ack.refused, &mut refused);
-                    frames::begin(
-                        &Frame::Ack { lane: *lane, next: ack.next, refused: &refused },
-                        0,
-                        out.frames(),
-                    );
-                }
-            }
-            self.is_sated = is_sated(&state);
+
+        let has_responses = state.answers.write_queued(cx.waker(), out);
+
+        let is_ack_urgent = std::mem::take(&mut self.is_ack_urgent);
+        let is_delay_over = self.requests_ack.take(&self.core.config, has_responses || is_ack_urgent);
+        if is_ack_urgent || is_delay_over {
+            write_acks(&mut state, out);
+            self.is_blocked_on_ack = is_blocked_on_ack(&state);
         }
         Ok(())
     }
 
-    fn wrote_part(&mut self) {
+    fn on_partial_write(&mut self) {
         self.inbound.lock().answers.note_progress();
     }
 
-    fn due(&self) -> Option<Instant> {
-        self.requests_ack.due().into_iter().chain(self.flow_control_due).min()
+    fn next_due(&self) -> Option<Instant> {
+        match (self.requests_ack.due(), self.flow_control_due) {
+            (Some(ack_due), Some(flow_control_due)) => Some(ack_due.min(flow_control_due)),
+            (ack_due, flow_control_due) => ack_due.or(flow_control_due),
+        }
     }
 
     fn must_acknowledge(&self) -> bool {
-        self.is_sated
+        self.is_blocked_on_ack
     }
 
     fn outruns_handler(&self) -> bool {
@@ -187,19 +185,21 @@ impl LinkEnd for ReceivingEnd {
         matches!(self.missing_handler, MissingHandler::Unchecked(_))
     }
 
-    fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R {
-        look(&mut self.user)
+    fn with_main_user<R>(&mut self, access: impl FnOnce(&mut MainUser) -> R) -> R {
+        access(&mut self.main_user)
     }
 
-    fn silent(&mut self, silences: u32, _: &mut WriteBuffer) -> Result<(), StreamError> {
-        let idle = self.inbound.lock().answers.is_empty();
-        let last_refused_at_limit = *lock(&self.capacity.last_refused);
-        let wanted =
-            last_refused_at_limit.is_some_and(|at| now().saturating_duration_since(at) <= KEEPALIVE_INTERVAL);
+    fn on_silence(&mut self, silences: u32, _: &mut WriteBuffer) -> Result<(), StreamError> {
+        let is_idle = self.inbound.lock().answers.is_empty();
+        let last_refused = *lock(&self.capacity.last_refused);
+        let is_at_link_limit = last_refused
+            .is_some_and(|refused_at| now().saturating_duration_since(refused_at) <= KEEPALIVE_INTERVAL);
+
         if silences > MAX_SILENCES {
             return Err(StreamError::Timeout);
         }
-        if idle && wanted {
+        // Make room for the peers whose connections this node has just had to refuse.
+        if is_idle && is_at_link_limit {
             return Err(StreamError::Unserved);
         }
         Ok(())
@@ -207,20 +207,20 @@ impl LinkEnd for ReceivingEnd {
 }
 
 impl ReceivingEnd {
-    pub(super) fn new(node: &LinkNode, inbound: Arc<Inbound>, place: InboundConnection) -> Self {
-        let is_sated = is_sated(&inbound.lock());
+    pub(super) fn new(node: &LinkNode, inbound: Arc<Inbound>, connection: InboundConnection) -> Self {
+        let is_blocked_on_ack = is_blocked_on_ack(&inbound.lock());
         Self {
             core: node.core.clone(),
             handlers: node.local_messaging.handlers.table.clone(),
             capacity: node.capacity.clone(),
             inbound,
-            place,
-            user: MainUser::default(),
+            connection,
+            main_user: MainUser::default(),
             missing_handler: MissingHandler::None,
-            is_sated,
+            is_blocked_on_ack,
             outruns_handler: false,
-            pong: None,
-            ack_now: false,
+            pending_pong: None,
+            is_ack_urgent: false,
             requests_ack: DelayedAck::default(),
             flow_control_due: None,
         }
@@ -228,13 +228,44 @@ impl ReceivingEnd {
 
     /// Applies the pending registrations after a message has found no handler.
     pub(super) fn register_pending(&mut self, local_messaging: &MessagingLocal) {
-        if let MissingHandler::Unchecked(at) = self.missing_handler {
-            local_messaging.register_pending(at);
+        if let MissingHandler::Unchecked(handler_number) = self.missing_handler {
+            local_messaging.register_pending(handler_number);
         }
         self.missing_handler = MissingHandler::Checked;
     }
+
+    /// Handles the peer's acknowledgement of the responses whose sequence numbers are below `next_number`.
+    #[inline]
+    fn on_responses_acknowledged(&self, next_number: u64) -> Result<(), StreamError> {
+        let state = self.inbound.lock();
+        // The answer queue may belong to a newer link.
+        if !state.receiver.is_current(self.connection.id) {
+            return Err(StreamError::Unserved);
+        }
+        Ok(state.answers.on_acknowledged(next_number)?)
+    }
+
+    fn write_pong(&self, token: u64, out: &mut WriteBuffer) {
+        frames::begin(&Frame::Pong(token), 0, out.frames());
+        if self.connection.reads_clock {
+            ClockFrame::Now(self.core.clock.read()).begin(0, out.frames());
+        }
+    }
 }
 
-fn is_sated(state: &InboundState) -> bool {
-    Carrier::Main.lanes().iter().any(|lane| state.incoming.is_sated(*lane))
+/// Writes an acknowledgement for each lane that has unacknowledged messages.
+#[inline]
+fn write_acks(state: &mut InboundState, out: &mut WriteBuffer) {
+    for &lane in Carrier::Main.lanes() {
+        let Some(ack) = state.receiver.ack(lane) else { continue };
+        let mut refused = Vec::new();
+        frames::append_refused(&ack.refused, &mut refused);
+        let frame = Frame::Ack { lane, next: ack.next, refused: &refused };
+        frames::begin(&frame, 0, out.frames());
+    }
+}
+
+/// Returns whether a lane has so many unreported refusals that it could not remember another.
+fn is_blocked_on_ack(state: &InboundState) -> bool {
+    Carrier::Main.lanes().iter().any(|lane| state.receiver.is_sated(*lane))
 }

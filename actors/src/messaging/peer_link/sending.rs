@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::link::Carrier;
+use memberlist_protocol::link::{Carrier, Lane};
 use memberlist_protocol::wire::link::{ClockFrame, FlowControl, Frame, TraceFrame, TypeFrame, begin};
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::{WireError, link as frames};
 
 use super::delayed_ack::DelayedAck;
-use super::stall_watch::{Check, StallWatch};
+use super::stall_watch::{Activity, StallWatch};
 use crate::context::streams::StreamError;
 use crate::messaging::peer_link::buffers::WriteBuffer;
 use crate::messaging::peer_link::connection::{KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
@@ -36,21 +36,20 @@ pub(super) struct SendingEnd {
     core: Arc<Core>,
     capacity: Arc<LinkCapacity>,
     link: Arc<Link>,
+    /// The address of the peer when this connection was dialled.
     addr: SocketAddr,
     /// The number of responses that this node has received.
-    answers: u64,
-    answers_ack: DelayedAck,
-    /// The token and send time of the outstanding ping.
-    ping: Option<(u64, Instant)>,
-    /// The time at which the last ping was sent.
-    pinged: Option<Instant>,
+    response_count: u64,
+    responses_ack: DelayedAck,
+    pending_ping: Option<PendingPing>,
+    last_ping_at: Option<Instant>,
     /// The round-trip time that the last ping measured.
     round_trip: Option<Duration>,
     /// The last time that the peer was seen to keep up with this node's messages. The peer keeps up if it
     /// sends an acknowledgement, or if it has no messages left to acknowledge.
-    acknowledged: Instant,
+    kept_up_at: Instant,
     /// The time at which the link was first found idle after its last message.
-    idle: Option<Instant>,
+    idle_since: Option<Instant>,
     /// The time of the next search for expired requests, and for messages that have been paused for too long.
     purge_due: Instant,
     /// The message types whose schemas have been sent to the peer on this connection.
@@ -59,11 +58,17 @@ pub(super) struct SendingEnd {
     sends_traces: bool,
     /// A copy of the link's estimate of the peer's clock, which avoids locking the link for each write.
     clock: Option<PeerClock>,
-    /// The time at which the current batch of frames began.
-    frames_read_at: Option<Instant>,
-    watch: StallWatch,
+    /// The time at which the current batch of incoming frames began. Its frames share this reading of the clock.
+    batch_read_at: Option<Instant>,
+    stall_watch: StallWatch,
     /// Set while this connection resends messages and has had no acknowledgement, to the time of its handshake.
     resending_since: Option<Instant>,
+}
+
+/// A ping that the peer has not answered yet.
+struct PendingPing {
+    token: u64,
+    sent_at: Instant,
 }
 
 impl SendingEnd {
@@ -71,31 +76,32 @@ impl SendingEnd {
         node: &LinkNode,
         link: &Arc<Link>,
         addr: SocketAddr,
-        answers: u64,
+        response_count: u64,
         types: SentTypes,
         sends_traces: bool,
-        handshake: Duration,
+        handshake_duration: Duration,
     ) -> Self {
         let is_resending = !link.is_acknowledged(Carrier::Main);
         let timeout_factor = if is_resending { link.stalls.timeout_factor() } else { 1 };
+
         Self {
             core: node.core.clone(),
             capacity: node.capacity.clone(),
             link: link.clone(),
             addr,
-            answers,
-            answers_ack: DelayedAck::default(),
-            ping: None,
-            pinged: None,
+            response_count,
+            responses_ack: DelayedAck::default(),
+            pending_ping: None,
+            last_ping_at: None,
             round_trip: None,
-            acknowledged: now(),
-            idle: None,
+            kept_up_at: now(),
+            idle_since: None,
             purge_due: now() + KEEPALIVE_INTERVAL,
             types,
             sends_traces,
             clock: link.clock(),
-            frames_read_at: None,
-            watch: StallWatch::new(handshake, timeout_factor),
+            batch_read_at: None,
+            stall_watch: StallWatch::new(handshake_duration, timeout_factor),
             resending_since: is_resending.then(now),
         }
     }
@@ -103,54 +109,41 @@ impl SendingEnd {
 
 impl LinkEnd for SendingEnd {
     #[inline]
-    fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
-        let at = *self.frames_read_at.get_or_insert_with(now);
+    fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
+        let now = *self.batch_read_at.get_or_insert_with(now);
         match frame {
             Frame::Ack { lane, next, refused } if lane.carrier() == Carrier::Main => {
-                let refused = frames::refused(refused)?;
-                if self.link.acknowledged(&self.core, lane, next, &refused)? {
-                    if let Some(since) = self.resending_since.take() {
-                        self.watch.resent_in(at - since);
-                    }
-                    self.acknowledged = at;
-                    self.idle = None;
-                }
+                self.on_ack(lane, next, refused, now)?;
             }
-            Frame::Answer { number, lane, question, how, payload } => {
-                self.answers = self.link.answered(&self.core, number, (lane, question), how, payload)?;
-                self.idle = None;
-                self.answers_ack.add(1, payload.len());
+            Frame::Answer { number, lane, question: request_number, how: kind, payload } => {
+                let request_id = (lane, request_number);
+                self.response_count = self.link.answered(&self.core, number, request_id, kind, payload)?;
+                self.idle_since = None;
+                self.responses_ack.add(1, payload.len());
             }
-            Frame::Pong(token) => {
-                if let Some((sent, since)) = self.ping.take()
-                    && sent == token
-                {
-                    let round_trip = at.saturating_duration_since(since);
-                    self.link.measured(round_trip);
-                    self.watch.measured(round_trip);
-                    self.round_trip = Some(round_trip);
-                }
-            }
+            Frame::Pong(token) => self.on_pong(token, now),
             Frame::Bye(code) => return Err(StreamError::Refused(Refusal::of_code(code))),
             _ => return Err(WireError::Kind.into()),
         }
         Ok(())
     }
 
+    /// Fails if the peer keeps sending frames but does not acknowledge any messages.
     fn after_frames(&mut self) -> Result<(), StreamError> {
-        let Some(at) = self.frames_read_at.take() else { return Ok(()) };
-        let stalled = self.core.config.link_window.max(KEEPALIVE_INTERVAL * MAX_SILENCES);
-        if at.saturating_duration_since(self.acknowledged) >= stalled {
-            // The peer sends frames but does not acknowledge any messages.
-            if !self.link.is_acknowledged(Carrier::Main) {
-                return Err(StreamError::Timeout);
-            }
-            self.acknowledged = at;
+        let Some(now) = self.batch_read_at.take() else { return Ok(()) };
+        let ack_timeout = self.core.config.link_window.max(KEEPALIVE_INTERVAL * MAX_SILENCES);
+        if now.saturating_duration_since(self.kept_up_at) < ack_timeout {
+            return Ok(());
         }
+
+        if !self.link.is_acknowledged(Carrier::Main) {
+            return Err(StreamError::Timeout);
+        }
+        self.kept_up_at = now;
         Ok(())
     }
 
-    fn flow_control(&mut self, frame: FlowControl<'_>) -> Result<(), StreamError> {
+    fn on_flow_control(&mut self, frame: FlowControl<'_>) -> Result<(), StreamError> {
         match frame {
             FlowControl::Pause(kind) => self.link.pause(kind, now()),
             FlowControl::Resume(kind) => {
@@ -162,7 +155,7 @@ impl LinkEnd for SendingEnd {
         Ok(())
     }
 
-    fn type_frame(&mut self, frame: TypeFrame<'_>) -> Result<(), StreamError> {
+    fn on_type_frame(&mut self, frame: TypeFrame<'_>) -> Result<(), StreamError> {
         match frame {
             TypeFrame::Served(name, served) => self.link.differs(&self.core, &self.types, name, served),
             _ => return Err(WireError::Kind.into()),
@@ -170,7 +163,8 @@ impl LinkEnd for SendingEnd {
         Ok(())
     }
 
-    fn clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError> {
+    /// A reading is valid only after a pong, whose round-trip time shows how old the reading is.
+    fn on_clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError> {
         match (frame, self.round_trip.take()) {
             (ClockFrame::Now(reading), Some(round_trip)) => {
                 self.link.update_clock(reading, now(), Some(round_trip));
@@ -184,7 +178,9 @@ impl LinkEnd for SendingEnd {
     fn accepts_long_frame(&self, frame: &Frame<'_>, len: usize) -> Result<bool, StreamError> {
         match frame {
             Frame::Ack { .. } if len <= MAX_WELCOME => Ok(true),
-            Frame::Answer { lane, question, .. } => Ok(self.link.awaits((*lane, *question))),
+            Frame::Answer { lane, question: request_number, .. } => {
+                Ok(self.link.awaits((*lane, *request_number)))
+            }
             _ => Err(WireError::TooLong.into()),
         }
     }
@@ -194,33 +190,24 @@ impl LinkEnd for SendingEnd {
         if self.link.is_ended() {
             return Err(StreamError::Unserved);
         }
-        let at = now();
+
         // The first ping measures the round-trip time. Later pings track clock drift.
-        if self.pinged.is_none_or(|last| at.saturating_duration_since(last) >= CLOCK_SYNC_INTERVAL) {
-            self.ping(out);
+        let now = now();
+        let is_ping_due = self
+            .last_ping_at
+            .is_none_or(|sent_at| now.saturating_duration_since(sent_at) >= CLOCK_SYNC_INTERVAL);
+        if is_ping_due {
+            self.write_ping(out);
         }
 
-        let clock = self.clock.as_ref();
-        let types = &mut self.types;
-        let mut room = [0; MAX_KIND];
-        let is_idle = self.link.next(Carrier::Main, cx.waker(), |lane, number, message| {
-            types.before(message, |of| of.write(out.frames()));
-            if self.sends_traces
-                && let Some(context) = message.trace()
-            {
-                TraceFrame(context).write(out.frames());
-            }
-            let bytes = &message.bytes;
-            let place = (lane, number);
-            out.push(bytes, |out| message.what.begin_frame(place, bytes.len(), at, clock, &mut room, out));
-            !out.is_full()
-        });
+        let is_idle = self.write_messages(out, now, cx);
         if !is_idle {
-            self.watch.start();
+            self.stall_watch.start();
         }
 
-        if self.answers_ack.take(&self.core.config, !out.is_empty()) {
-            begin(&Frame::Answered(self.answers), 0, out.frames());
+        let is_sending = !out.is_empty();
+        if self.responses_ack.take(&self.core.config, is_sending) {
+            begin(&Frame::Answered(self.response_count), 0, out.frames());
         }
         Ok(())
     }
@@ -232,78 +219,145 @@ impl LinkEnd for SendingEnd {
         cx: &mut Context<'_>,
     ) -> Result<(), StreamError> {
         if has_read {
-            self.watch.received();
+            self.stall_watch.note_received();
         }
-        while let Poll::Ready(check) = self.watch.poll_check(cx) {
+
+        while let Poll::Ready(activity) = self.stall_watch.poll_check(cx) {
             if self.purge_due <= now() {
                 self.purge(now());
             }
             if self.link.is_idle(Carrier::Main) {
-                self.watch.stop();
+                self.stall_watch.stop();
                 break;
             }
 
-            match check {
-                Check::Stalled => {
-                    self.link.stalls.record(self.resending_since.is_none());
+            match activity {
+                Activity::Stalled => {
+                    let has_progressed = self.resending_since.is_none();
+                    self.link.stalls.record(has_progressed);
                     return Err(StreamError::Timeout);
                 }
                 // A peer whose handler is merely slow responds to the ping.
-                Check::Silent if self.ping.is_none() => self.ping(out),
-                Check::Silent | Check::Active => {}
+                Activity::Silent if self.pending_ping.is_none() => self.write_ping(out),
+                Activity::Silent | Activity::Active => {}
             }
-            self.watch.next_interval();
+            self.stall_watch.next_interval();
         }
         Ok(())
     }
 
-    fn due(&self) -> Option<tokio::time::Instant> {
-        self.answers_ack.due()
+    fn next_due(&self) -> Option<tokio::time::Instant> {
+        self.responses_ack.due()
     }
 
-    fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R {
-        self.link.main_user(look)
+    fn with_main_user<R>(&mut self, access: impl FnOnce(&mut MainUser) -> R) -> R {
+        self.link.main_user(access)
     }
 
-    fn silent(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError> {
-        let at = now();
-        self.purge(at);
+    fn on_silence(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError> {
+        let now = now();
+        self.purge(now);
         if silences >= MAX_SILENCES {
             return Err(StreamError::Timeout);
         }
+
         // The peer may have changed its address or left the cluster.
         if self.core.present(&self.link.peer).is_none_or(|member| member.addr != self.addr) {
             return Err(StreamError::Unserved);
         }
-        // At the `max_links` limit, close idle connections early.
-        let wanted = self.capacity.room.available_permits() == 0;
-        if !self.link.is_idle(Carrier::Main) {
-            self.idle = None;
-        } else if wanted
-            || at.saturating_duration_since(*self.idle.get_or_insert(at)) >= connection::IDLE_TIMEOUT
-        {
-            return Err(StreamError::Unserved);
+
+        if self.link.is_idle(Carrier::Main) {
+            let idle_since = *self.idle_since.get_or_insert(now);
+            let has_timed_out = now.saturating_duration_since(idle_since) >= connection::IDLE_TIMEOUT;
+            // At the `max_links` limit, close idle connections early.
+            let is_at_link_limit = self.capacity.outbound_permits.available_permits() == 0;
+            if has_timed_out || is_at_link_limit {
+                return Err(StreamError::Unserved);
+            }
+        } else {
+            self.idle_since = None;
         }
-        self.ping(out);
+
+        self.write_ping(out);
         Ok(())
     }
 }
 
 impl SendingEnd {
+    /// Handles the acknowledgement of the messages in `lane` whose sequence numbers are below `next_number`.
+    #[inline(always)]
+    fn on_ack(
+        &mut self,
+        lane: Lane,
+        next_number: u64,
+        refused: &[u8],
+        now: Instant,
+    ) -> Result<(), StreamError> {
+        let refused = frames::refused(refused)?;
+        let has_progressed = self.link.acknowledged(&self.core, lane, next_number, &refused)?;
+        if !has_progressed {
+            return Ok(());
+        }
+
+        if let Some(resending_since) = self.resending_since.take() {
+            self.stall_watch.note_resend_duration(now - resending_since);
+        }
+        self.kept_up_at = now;
+        self.idle_since = None;
+        Ok(())
+    }
+
+    fn on_pong(&mut self, token: u64, now: Instant) {
+        let Some(ping) = self.pending_ping.take() else { return };
+        if ping.token != token {
+            return;
+        }
+
+        let round_trip = now.saturating_duration_since(ping.sent_at);
+        self.link.measured(round_trip);
+        self.stall_watch.note_round_trip(round_trip);
+        self.round_trip = Some(round_trip);
+    }
+
+    /// Writes queued messages until `out` is full. Returns whether the connection is idle.
+    #[inline(always)]
+    fn write_messages(&mut self, out: &mut WriteBuffer, now: Instant, cx: &Context<'_>) -> bool {
+        let clock = self.clock.as_ref();
+        let types = &mut self.types;
+        let mut name_buffer = [0; MAX_KIND];
+
+        self.link.next(Carrier::Main, cx.waker(), |lane, number, message| {
+            // The schema of a new type and the trace context precede their message.
+            types.before(message, |type_frame| type_frame.write(out.frames()));
+            if self.sends_traces
+                && let Some(context) = message.trace()
+            {
+                TraceFrame(context).write(out.frames());
+            }
+
+            let payload = &message.bytes;
+            out.push(payload, |header| {
+                message.what.begin_frame((lane, number), payload.len(), now, clock, &mut name_buffer, header);
+            });
+            !out.is_full()
+        })
+    }
+
     /// Removes expired requests, and fails the messages that flow control has held back for too long.
-    fn purge(&mut self, at: Instant) {
-        self.purge_due = at + KEEPALIVE_INTERVAL;
-        self.link.purge(&self.core, at);
-        self.link.end_pauses(&self.core, at);
+    fn purge(&mut self, now: Instant) {
+        self.purge_due = now + KEEPALIVE_INTERVAL;
+        self.link.purge(&self.core, now);
+        self.link.end_pauses(&self.core, now);
         if self.link.is_acknowledged(Carrier::Main) {
-            self.acknowledged = at;
+            self.kept_up_at = now;
         }
     }
 
-    fn ping(&mut self, out: &mut WriteBuffer) {
+    fn write_ping(&mut self, out: &mut WriteBuffer) {
         let token = self.core.number();
-        let at = now();
-        (self.ping, self.pinged) = (Some((token, at)), Some(at));
+        let sent_at = now();
+        self.pending_ping = Some(PendingPing { token, sent_at });
+        self.last_ping_at = Some(sent_at);
         begin(&Frame::Ping(token), 0, out.frames());
     }
 }

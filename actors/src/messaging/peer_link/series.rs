@@ -1,5 +1,5 @@
-//! Delivers consecutive messages for the same handler. They share the locks, the lookup of the handler and the update
-//! of the counters, which would otherwise cost more than decoding a short message.
+//! Delivers a series, which is a run of consecutive messages for the same handler. They share the locks, the lookup of
+//! the handler and the update of the counters, which would otherwise cost more than decoding a short message.
 
 use std::mem::discriminant;
 
@@ -18,24 +18,26 @@ use crate::runtime::main_user::MainUser;
 /// A series of messages whose first sequence number has been checked.
 pub(super) struct Series<'a> {
     pub(super) core: &'a Core,
-    pub(super) place: &'a InboundConnection,
+    pub(super) connection: &'a InboundConnection,
     pub(super) state: &'a mut InboundState,
-    pub(super) user: &'a mut MainUser,
+    /// Finds the thread that handles most messages of the connection.
+    pub(super) main_user: &'a mut MainUser,
     pub(super) name: HandlerName<'a>,
-    /// Whether the pending registrations have been applied for the first message.
-    pub(super) is_checked: bool,
+    /// Whether the pending registrations of handlers have been applied for the first message. Until then, a missing
+    /// handler is no reason to refuse that message.
+    pub(super) has_applied_registrations: bool,
 }
 
 /// The messages that were accepted or refused. Only the last message can have been refused.
 pub(super) struct DeliveredSeries {
     pub(super) count: u64,
     pub(super) bytes: usize,
-    pub(super) last: Receipt,
+    pub(super) last_receipt: Receipt,
 }
 
 impl Series<'_> {
-    /// Delivers `first` and the following messages of the series, and consumes their frames. Returns `None` if the first
-    /// message must wait for the pending registrations.
+    /// Delivers `first` and the following messages of the series, and consumes their frames. Returns `None` if the
+    /// first message must wait for the pending registrations.
     ///
     /// A refusal ends the series, because the link may then have to send an acknowledgement first.
     #[inline]
@@ -45,86 +47,82 @@ impl Series<'_> {
         first: &MessageFrame<'f>,
         frames: &mut BufferedFrames<'f>,
     ) -> Option<DeliveredSeries> {
-        let Self {
-            core,
-            place,
-            state: InboundState { incoming, answers, paused, .. },
-            user,
-            name,
-            is_checked,
-        } = self;
-        let mut delivered =
-            DeliveredSeries { count: 1, bytes: first.payload.len(), last: Receipt::Undecodable };
-        let Some(arrived) =
-            &mut place.message(core, (answers, paused), first, name, Payload::Read(first.payload))
-        else {
-            // Broadcasts use the bulk connection.
+        let Self { core, connection, state, main_user, name, has_applied_registrations } = self;
+        let InboundState { receiver, answers, paused_kinds, .. } = state;
+
+        let payload = Payload::Borrowed(first.payload);
+        let Some(message) = &mut connection.message(core, answers, paused_kinds, first, name, payload) else {
+            // The message is a broadcast, which is valid only on the bulk connection.
+            let receipt = Receipt::Undecodable;
             core.counters.drop(DropReason::Undecodable);
-            incoming.settle(first.lane, delivered.last);
+            receiver.settle(first.lane, receipt);
             frames.advance();
-            return Some(delivered);
+            return Some(DeliveredSeries { count: 1, bytes: first.payload.len(), last_receipt: receipt });
         };
 
-        handler.note_use(user, first.payload.len());
-        delivered.last = deliver_first(core, handler, arrived, is_checked)?;
-        incoming.settle(first.lane, delivered.last);
+        handler.note_use(main_user, first.payload.len());
+        let receipt = deliver_first(core, handler, message, has_applied_registrations)?;
+        receiver.settle(first.lane, receipt);
         frames.advance();
+        let mut delivered = DeliveredSeries { count: 1, bytes: first.payload.len(), last_receipt: receipt };
 
-        // A message with a trace context follows a frame of another type, so it begins a series.
-        arrived.trace = None;
-        while delivered.last == Receipt::Taken
+        // The following messages reuse `message`. They have no trace context, because a message with a trace context
+        // follows a frame of another type, and therefore begins a series.
+        message.trace = None;
+        while delivered.last_receipt == Receipt::Taken
             && let Some(Ok(next)) = frames.peek().and_then(MessageFrame::read)
             && next.number == first.number + delivered.count
-            && is_alike(first, &next)
+            && is_same_series(first, &next)
         {
-            arrived.bytes = Payload::Read(next.payload);
-            if let Some((answer, until)) = answers.begin_request(core, &next) {
-                arrived.answer = Some(answer);
-                arrived.until = Some(until);
+            message.bytes = Payload::Borrowed(next.payload);
+            if let Some((answer, deadline)) = answers.begin_request(core, &next) {
+                message.answer = Some(answer);
+                message.deadline = Some(deadline);
             }
 
-            handler.note_use(user, next.payload.len());
-            let Some(receipt) = handler.deliver_next(core, arrived) else {
-                postpone(arrived);
+            handler.note_use(main_user, next.payload.len());
+            let Some(receipt) = handler.deliver_next(core, message) else {
+                postpone(message);
                 break;
             };
-            incoming.settle(first.lane, receipt);
+            receiver.settle(first.lane, receipt);
             frames.advance();
 
             delivered.count += 1;
             delivered.bytes += next.payload.len();
-            delivered.last = receipt;
+            delivered.last_receipt = receipt;
         }
         Some(delivered)
     }
 }
 
+/// Returns `None` if the message has no handler yet, and must wait for the pending registrations.
 fn deliver_first(
     core: &Core,
     handler: &FoundHandler<'_>,
-    arrived: &mut IncomingMessage<'_>,
-    is_checked: bool,
+    message: &mut IncomingMessage<'_>,
+    has_applied_registrations: bool,
 ) -> Option<Receipt> {
-    if let Some(receipt) = handler.deliver(core, arrived) {
+    if let Some(receipt) = handler.deliver(core, message) {
         return Some(receipt);
     }
-    if is_checked {
-        return Some(without_handler(core, arrived));
+    if has_applied_registrations {
+        return Some(without_handler(core, message));
     }
-    postpone(arrived);
+    postpone(message);
     None
 }
 
 #[inline]
-fn is_alike(first: &MessageFrame<'_>, next: &MessageFrame<'_>) -> bool {
+fn is_same_series(first: &MessageFrame<'_>, next: &MessageFrame<'_>) -> bool {
     next.lane == first.lane
         && discriminant(&next.mode) == discriminant(&first.mode)
         && next.name == first.name
 }
 
 /// Prepares a message to be read again. It then gets a new handle for its response.
-fn postpone(arrived: &mut IncomingMessage<'_>) {
-    if let Some(answer) = arrived.answer.take() {
+fn postpone(message: &mut IncomingMessage<'_>) {
+    if let Some(answer) = message.answer.take() {
         answer.discard();
     }
 }

@@ -1,4 +1,13 @@
-//! Admits the link connections that peers have dialled.
+//! Admits and serves the link connections that peers have dialled.
+//!
+//! The peer begins the handshake with a *hello*. This node responds with a *welcome*, which states the messages that it
+//! has already received, or with a refusal.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::link::{Carrier, Hello, Limits, Welcome};
@@ -7,15 +16,11 @@ use memberlist_protocol::wire::link::{ClockFrame, LENGTH, MAX_AROUND};
 use memberlist_protocol::wire::native as codec;
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::state::Refusal;
-use std::cell::Cell;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 use tokio::time::timeout;
 
 use super::answer_box::AnswerBox;
-use super::inbound::{Inbound, InboundConnection};
+use super::buffers::FrameLimits;
+use super::inbound::{Inbound, InboundConnection, InboundKey};
 use super::receiving::ReceivingEnd;
 use crate::context::streams::limits::{StreamPermit, StreamUse};
 use crate::context::streams::{FramedStream, StreamError};
@@ -34,27 +39,40 @@ const MAX_HELLO: usize = 1024;
 const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A guard that counts a connection as open until it is dropped.
-struct OpenConnectionGuard(Arc<Inbound>, Arc<Core>);
+struct OpenConnectionGuard {
+    inbound: Arc<Inbound>,
+    core: Arc<Core>,
+}
 
 impl OpenConnectionGuard {
-    fn new(inbound: Arc<Inbound>, node: Arc<Core>) -> Self {
+    fn new(inbound: Arc<Inbound>, core: Arc<Core>) -> Self {
         let mut state = inbound.lock();
-        (state.open, state.closed) = (state.open + 1, None);
+        state.open_connections += 1;
+        state.closed_at = None;
         drop(state);
-        up(&node.counters.links_open);
-        Self(inbound, node)
+
+        up(&core.counters.links_open);
+        Self { inbound, core }
     }
 }
 
 impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
-        self.1.counters.links_open.fetch_sub(1, Relaxed);
-        let mut state = self.0.lock();
-        state.open -= 1;
-        if state.open == 0 {
-            state.closed = Some(now());
+        self.core.counters.links_open.fetch_sub(1, Relaxed);
+
+        let mut state = self.inbound.lock();
+        state.open_connections -= 1;
+        if state.open_connections == 0 {
+            state.closed_at = Some(now());
         }
     }
+}
+
+/// A connection that this node has accepted.
+struct Admitted {
+    guard: OpenConnectionGuard,
+    connection: InboundConnection,
+    welcome: Welcome,
 }
 
 /// Serves a connection that a peer has dialled.
@@ -62,69 +80,63 @@ pub(crate) async fn serve(
     node: &LinkNode,
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
-    from: SocketAddr,
+    remote: SocketAddr,
 ) -> Result<(), StreamError> {
     let hello = codec::decode_hello(&stream.frame(MAX_HELLO).await?)?;
-    stream.await_member_faults(from, &hello.from).await?;
-    let mut admitted = admit(node, stream.key().is_some(), &hello, from).await;
-    if admitted.is_ok() && !permit.promote(StreamUse::Linked) {
+    stream.await_member_faults(remote, &hello.from).await?;
+
+    let is_encrypted = stream.key().is_some();
+    let mut admission = admit(node, &hello, remote, is_encrypted).await;
+    // From now on, the stream counts towards the limit on links.
+    if admission.is_ok() && !permit.promote(StreamUse::Linked) {
         *lock(&node.capacity.last_refused) = Some(now());
-        admitted = Err(Refusal::Crowded);
+        admission = Err(Refusal::Crowded);
     }
-    let answer = admitted.as_ref().map(|(_, _, welcome)| welcome.clone()).map_err(Clone::clone);
-    stream.write(&[&codec::encode_welcome(&answer)]).await?;
-    let (opened, place, _) = match admitted {
+
+    let response = match &admission {
+        Ok(admitted) => Ok(admitted.welcome.clone()),
+        Err(refusal) => Err(refusal.clone()),
+    };
+    stream.write(&[&codec::encode_welcome(&response)]).await?;
+    let Admitted { guard, connection, .. } = match admission {
         Ok(admitted) => admitted,
         Err(refusal) => {
-            if refusal == Refusal::Stranger && is_on_probation(&node.core, &hello) {
-                // The member is reported as flapping, and nothing is wrong with its settings.
-                node.core.counters.drop(DropReason::refused(&refusal));
-            } else {
-                refused(&node.core, &refusal, &hello.from, from, None);
-            }
-            node.core.link_event(&LinkEvent::Refused { peer: hello.from, remote: from, why: refusal });
+            report_refusal(&node.core, &hello, remote, refusal);
             return Ok(());
         }
     };
-    if place.reads_clock {
-        let mut clock = Vec::new();
-        ClockFrame::Now(node.core.clock.read()).begin(0, &mut clock);
-        stream.write(&[&clock[LENGTH..]]).await?;
+    if connection.reads_clock {
+        write_clock(&node.core, stream).await?;
     }
-    let (inbound, id) = (&opened.0, place.at);
-    let served = async {
-        match id.carrier {
+
+    let inbound = &guard.inbound;
+    let connection_id = connection.id;
+    let transfer = async {
+        match connection_id.carrier {
             Carrier::Main => {
-                let max = Limits::of(&node.core.config).over(Carrier::Main).max(MAX_SCHEMA) + MAX_AROUND;
-                let end = ReceivingEnd::new(node, inbound.clone(), place);
-                lending::run(node, stream, end, (max, max), |end| end.register_pending(&node.local_messaging))
-                    .await
+                let end = ReceivingEnd::new(node, inbound.clone(), connection);
+                let on_node = |end: &mut ReceivingEnd| end.register_pending(&node.local_messaging);
+                lending::run(node, stream, end, frame_limits(&node.core), on_node).await
             }
-            Carrier::Bulk => large_messages::serve(node, permit, stream, inbound, &place).await,
+            Carrier::Bulk => large_messages::serve(node, permit, stream, inbound, &connection).await,
         }
     };
     tokio::select! {
         biased;
         // Release a replaced connection's permit immediately. Otherwise a peer that keeps redialling could
         // hold all permits.
-        () = inbound.replaced(id) => Err(StreamError::Unserved),
-        served = served => served,
+        () = inbound.replaced(connection_id) => Err(StreamError::Unserved),
+        result = transfer => result,
     }
 }
 
-fn is_on_probation(core: &Core, hello: &Hello) -> bool {
-    let (view, name) = (core.view.borrow(), hello.from.name());
-    view.is_on_probation(name) && view.get(name).is_some_and(|member| member.id == hello.from)
-}
-
-/// Decides whether to accept an incoming link connection. If it is accepted, returns the connection's state
-/// and the handshake reply.
+/// Decides whether to accept an incoming link connection.
 async fn admit(
     node: &LinkNode,
-    sealed: bool,
     hello: &Hello,
-    from: SocketAddr,
-) -> Result<(OpenConnectionGuard, InboundConnection, Welcome), Refusal> {
+    remote: SocketAddr,
+    is_encrypted: bool,
+) -> Result<Admitted, Refusal> {
     if node.core.view.borrow().local().id != hello.to {
         return Err(Refusal::NotMe);
     }
@@ -132,53 +144,100 @@ async fn admit(
     if hello.from == hello.to {
         return Err(Refusal::Stranger);
     }
-    let state = |node: &LinkNode| {
-        let view = node.core.view.borrow();
-        view.get(hello.from.name()).filter(|member| member.id == hello.from).cloned()
+
+    let member = await_present_sender(&node.core, hello).await?;
+    let is_authenticated =
+        is_encrypted || node.local_messaging.senders.proves(&node.shared, &member, remote.ip()).await;
+
+    let key = InboundKey { peer: hello.from.clone(), is_authenticated };
+    let inbound = node.inbounds.get_or_create(&node.core, key).ok_or(Refusal::Crowded)?;
+    let welcome = begin_connection(&node.core, &inbound, hello)?;
+
+    // Count the connection as open before the welcome is written, so that the link's state cannot be evicted.
+    let guard = OpenConnectionGuard::new(inbound, node.core.clone());
+    let connection = InboundConnection {
+        id: hello.place(),
+        from: if is_authenticated { Sender::Member(hello.from.clone()) } else { Sender::Address(remote) },
+        can_pause: node.core.config.wire.has_version_2(member.versions),
+        reads_clock: node.core.exchanges_clocks(&member),
+        types: ReceivedTypes::default(),
+        trace: Cell::new(None),
+        _unverified: (!is_authenticated).then(|| node.core.rewritten.unverified_connection()),
     };
-    let there = |found: &Option<Arc<Member>>| found.as_ref().is_some_and(|member| member.state.is_present());
-    let mut found = state(node);
-    if found.as_ref().is_some_and(|member| member.state == MemberState::Left) {
-        return Err(Refusal::Removed);
+    Ok(Admitted { guard, connection, welcome })
+}
+
+/// Returns the member that has sent `hello`. If that member is unknown or dead, waits briefly, because an update about
+/// it may still be in flight.
+async fn await_present_sender(core: &Core, hello: &Hello) -> Result<Arc<Member>, Refusal> {
+    match find_sender(core, hello) {
+        Some(member) if member.state == MemberState::Left => return Err(Refusal::Removed),
+        Some(member) if member.state.is_present() => return Ok(member),
+        _ => {}
     }
-    if !there(&found) {
-        // An update about the peer may still be in flight.
-        let mut views = node.core.view.follow();
-        let known = async { while !there(&state(node)) && views.changed().await.is_ok() {} };
-        let _ = timeout(UNKNOWN_PEER_TIMEOUT, known).await;
-        found = state(node);
-    }
-    let member = found.filter(|member| member.state.is_present()).ok_or(Refusal::Stranger)?;
-    let proven = sealed || node.local_messaging.senders.proves(&node.shared, &member, from.ip()).await;
-    let inbound = node.inbounds.of(&node.core, hello.from.clone(), proven).ok_or(Refusal::Crowded)?;
+
+    let find_present = || find_sender(core, hello).filter(|member| member.state.is_present());
+    let mut views = core.view.follow();
+    let becomes_present = async {
+        while find_present().is_none() {
+            if views.changed().await.is_err() {
+                break;
+            }
+        }
+    };
+    let _ = timeout(UNKNOWN_PEER_TIMEOUT, becomes_present).await;
+    find_present().ok_or(Refusal::Stranger)
+}
+
+fn find_sender(core: &Core, hello: &Hello) -> Option<Arc<Member>> {
+    let view = core.view.borrow();
+    view.get(hello.from.name()).filter(|member| member.id == hello.from).cloned()
+}
+
+/// Makes the connection that `hello` opens the current one of its kind, and returns the response to `hello`.
+fn begin_connection(core: &Arc<Core>, inbound: &Inbound, hello: &Hello) -> Result<Welcome, Refusal> {
     let mut state = inbound.lock();
-    let before = state.incoming.link();
-    let lanes = state.incoming.begin(hello).map_err(|_| Refusal::Overtaken)?;
+    let is_new_link = state.receiver.link() != hello.link;
+    let lanes = state.receiver.begin(hello).map_err(|_| Refusal::Overtaken)?;
     inbound.connection_replaced.notify_waiters();
-    let welcome = Welcome { lanes, limits: Limits::of(&node.core.config) };
-    if before != hello.link {
-        state.answers = AnswerBox::new(&node.core, &hello.from);
+
+    if is_new_link {
+        state.answers = AnswerBox::new(core, &hello.from);
     }
     if hello.carrier == Carrier::Main {
-        state.answers.begin(hello).map_err(|_| Refusal::Overtaken)?;
-        state.paused.begin();
+        state.answers.begin_connection(hello).map_err(|_| Refusal::Overtaken)?;
+        state.paused_kinds.mark_unsent();
     }
-    drop(state);
-    let can_pause = node.core.config.wire.has_version_2(member.versions);
-    let reads_clock = node.core.exchanges_clocks(&member);
-    let from = if proven { Sender::Member(hello.from.clone()) } else { Sender::Address(from) };
-    // Count the connection as open before the welcome is written, so that the link's state cannot be evicted.
-    Ok((
-        OpenConnectionGuard::new(inbound, node.core.clone()),
-        InboundConnection {
-            at: hello.place(),
-            from,
-            can_pause,
-            reads_clock,
-            types: ReceivedTypes::default(),
-            trace: Cell::new(None),
-            _unverified: (!proven).then(|| node.core.rewritten.unverified_connection()),
-        },
-        welcome,
-    ))
+    Ok(Welcome { lanes, limits: Limits::of(&core.config) })
+}
+
+fn report_refusal(core: &Core, hello: &Hello, remote: SocketAddr, refusal: Refusal) {
+    if refusal == Refusal::Stranger && is_on_probation(core, hello) {
+        // Only count the refusal, because the member is reported as flapping, and nothing is wrong with its settings.
+        core.counters.drop(DropReason::refused(&refusal));
+    } else {
+        refused(core, &refusal, &hello.from, remote, None);
+    }
+    core.link_event(&LinkEvent::Refused { peer: hello.from.clone(), remote, why: refusal });
+}
+
+fn is_on_probation(core: &Core, hello: &Hello) -> bool {
+    let view = core.view.borrow();
+    let name = hello.from.name();
+    view.is_on_probation(name) && view.get(name).is_some_and(|member| member.id == hello.from)
+}
+
+/// Sends a reading of this node's clock, with which the peer can express the deadlines of its requests.
+async fn write_clock(core: &Core, stream: &mut FramedStream<'_>) -> Result<(), StreamError> {
+    let mut frame = Vec::new();
+    ClockFrame::Now(core.clock.read()).begin(0, &mut frame);
+    // The stream adds its own length prefix.
+    stream.write(&[&frame[LENGTH..]]).await
+}
+
+/// Returns the limits for the frames that the receiving end of a main connection reads.
+fn frame_limits(core: &Core) -> FrameLimits {
+    let max_payload = Limits::of(&core.config).over(Carrier::Main).max(MAX_SCHEMA);
+    let max_len = max_payload + MAX_AROUND;
+    FrameLimits { usual_len: max_len, max_len }
 }

@@ -19,19 +19,24 @@ const ROUND_TRIPS: u32 = 3;
 
 /// The state of the connection in one check interval.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Check {
+pub(super) enum Activity {
+    /// Data has arrived.
     Active,
+    /// No data has arrived, but the timeout has not been reached yet.
     Silent,
+    /// No data has arrived for so long that the connection must be replaced.
     Stalled,
 }
 
 pub(super) struct StallWatch {
     timer: Pin<Box<Sleep>>,
     is_running: bool,
+    /// Whether data has arrived in the current interval.
     has_received: bool,
     /// The silence is measured in checks, so that a pause of this process counts as one interval.
     silent_checks: u32,
     shortest_round_trip: Duration,
+    /// Lengthens the timeout if replacing earlier connections has not helped, because the path may just be slow.
     timeout_factor: u32,
 }
 
@@ -48,28 +53,32 @@ impl StallWatch {
         }
     }
 
+    /// Starts the watch, unless it is already running.
     pub(super) fn start(&mut self) {
-        if !std::mem::replace(&mut self.is_running, true) {
-            self.has_received = false;
-            self.silent_checks = 0;
-            self.timer.as_mut().reset(Instant::now() + CHECK_INTERVAL);
+        if self.is_running {
+            return;
         }
+
+        self.is_running = true;
+        self.has_received = false;
+        self.silent_checks = 0;
+        self.next_interval();
     }
 
     pub(super) fn stop(&mut self) {
         self.is_running = false;
     }
 
-    pub(super) fn received(&mut self) {
+    pub(super) fn note_received(&mut self) {
         self.has_received = true;
     }
 
-    pub(super) fn measured(&mut self, round_trip: Duration) {
+    pub(super) fn note_round_trip(&mut self, round_trip: Duration) {
         self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
     }
 
     /// Returns to the usual timeout if a resent message has shown that the path is not slow.
-    pub(super) fn resent_in(&mut self, duration: Duration) {
+    pub(super) fn note_resend_duration(&mut self, duration: Duration) {
         if duration < CHECK_INTERVAL {
             self.timeout_factor = 1;
         }
@@ -77,7 +86,7 @@ impl StallWatch {
 
     /// Waits for the end of the current interval. The caller must then [`stop`](Self::stop) the watch, or
     /// [continue](Self::next_interval) it.
-    pub(super) fn poll_check(&mut self, cx: &mut Context<'_>) -> Poll<Check> {
+    pub(super) fn poll_check(&mut self, cx: &mut Context<'_>) -> Poll<Activity> {
         if !self.is_running {
             return Poll::Pending;
         }
@@ -85,14 +94,15 @@ impl StallWatch {
 
         if std::mem::take(&mut self.has_received) {
             self.silent_checks = 0;
-            return Poll::Ready(Check::Active);
+            return Poll::Ready(Activity::Active);
         }
         self.silent_checks += 1;
-        let timeout =
-            (MIN_TIMEOUT + self.shortest_round_trip * ROUND_TRIPS).saturating_mul(self.timeout_factor);
+
+        let usual_timeout = MIN_TIMEOUT + self.shortest_round_trip * ROUND_TRIPS;
+        let timeout = usual_timeout.saturating_mul(self.timeout_factor);
         // Round to the nearest check, so that the latency of a LAN does not add a whole interval.
         let silence = CHECK_INTERVAL * self.silent_checks + CHECK_INTERVAL / 2;
-        Poll::Ready(if silence >= timeout { Check::Stalled } else { Check::Silent })
+        Poll::Ready(if silence >= timeout { Activity::Stalled } else { Activity::Silent })
     }
 
     pub(super) fn next_interval(&mut self) {

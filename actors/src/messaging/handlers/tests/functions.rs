@@ -9,8 +9,8 @@ use super::*;
 use crate::messaging::function::handler_fn;
 use crate::messaging::handlers::calls::Target;
 use crate::messaging::handlers::context::MessageContext;
-use crate::messaging::handlers::window::{RequestWindow, WINDOW_SIZE};
-use crate::runtime::after;
+use crate::messaging::handlers::slots::WINDOW_SIZE;
+use crate::messaging::handlers::window::RequestWindow;
 
 type Seen = Arc<Mutex<Vec<u32>>>;
 
@@ -32,6 +32,7 @@ fn serve(node: &MessagingLocal, function: &Recipient<Number>) {
     node.register(HandlerRegistration::typed(1, 0, None, function.clone()));
 }
 
+/// Delivers a `Number` after `adjust` has changed its metadata, and asserts that it is accepted.
 fn deliver(node: &MessagingLocal, number: u32, adjust: impl FnOnce(&mut IncomingMessage<'_>)) {
     let from = peer();
     let mut message = IncomingMessage::new(&from, Number::KIND, Payload::Own(encoded(&Number(number))));
@@ -64,7 +65,9 @@ fn function_keeps_the_order_of_local_messages_and_of_two_registrations() {
         serve(&node, &function);
         node.register(HandlerRegistration::typed(2, 7, None, function.clone()));
 
-        (0..5).for_each(|number| function.do_send(Number(number)));
+        for number in 0..5 {
+            function.do_send(Number(number));
+        }
         for number in 5..60 {
             deliver(&node, number, |message| message.name.number = if number % 3 == 0 { 7 } else { 0 });
         }
@@ -81,18 +84,19 @@ fn late_result_does_not_answer_the_next_request_in_its_place() {
     simulate(async {
         let node = node().await;
         let answers = Arc::<RecordedAnswers>::default();
-        serve(&node, &recorder(Duration::from_secs(10)).0);
+        let (function, _) = recorder(Duration::from_secs(10));
+        serve(&node, &function);
 
         deliver(&node, 1, |message| {
             message.answer = Some(Answer::new(answers.clone(), 1));
-            message.until = Some(after(Duration::from_secs(2)));
+            message.deadline = Some(after(Duration::from_secs(2)));
         });
         sleep(Duration::from_secs(5)).await;
         assert_eq!(dropped(&node, "expired"), 1);
 
         ask(&node, &Number(2), &answers, 2);
         sleep(Duration::from_secs(20)).await;
-        assert_eq!(answers.all(), [(2, reply(2u32))]);
+        assert_eq!(answers.take(), [(2, reply(2u32))]);
     });
 }
 
@@ -108,7 +112,7 @@ fn panic_of_a_function_spares_the_rest_of_its_batch() {
         }
         settle().await;
 
-        assert_eq!(answers.all(), [(1, reply(6u32)), (0, HandlerResult::HandlerGone), (2, reply(3u32))]);
+        assert_eq!(answers.take(), [(1, reply(6u32)), (0, HandlerResult::HandlerGone), (2, reply(3u32))]);
         assert_eq!(dropped(&node, "handler_gone"), 1);
     });
 }
@@ -128,11 +132,11 @@ fn function_whose_runtime_stops_fails_each_request_once() {
             ask(&node, &Number(number), &answers, number.into());
         }
         settle().await;
-        assert_eq!(answers.all(), []);
+        assert_eq!(answers.take(), []);
 
         runtime.shutdown_background();
         settle().await;
-        let mut all = answers.all();
+        let mut all = answers.take();
         all.sort_unstable_by_key(|(question, _)| *question);
         assert_eq!(all, Vec::from_iter((0..100).map(|question| (question, HandlerResult::HandlerGone))));
         assert_eq!(dropped(&node, "handler_gone"), 100);
@@ -150,9 +154,9 @@ fn window_with<M: PeerMessage>(
     let mut window = RequestWindow::new(Waker::noop().clone());
     let from = peer();
     for msg in messages {
-        let mut arrival = IncomingMessage::new(&from, M::KIND, Payload::Read(b""));
+        let mut arrival = IncomingMessage::new(&from, M::KIND, Payload::Borrowed(b""));
         let context = MessageContext::new(&node.core, &mut arrival, HandlerSpan::NONE, None);
-        window.push(&mut window.shared().lock(), &target, msg, None, context);
+        window.push(&mut window.shared_slots().lock(), &target, msg, None, context);
     }
     window.flush(&target);
     window

@@ -1,3 +1,5 @@
+//! Tests that deliver messages directly to the handler table of a node, and the helpers that they share.
+
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -24,8 +26,8 @@ use crate::messaging::context::MessagingNode;
 use crate::messaging::local::MessagingLocal;
 use crate::network::{Network, SystemNetwork};
 use crate::public_types::peer_message::{FromPeer, PeerMessage};
-use crate::runtime::Core;
 use crate::runtime::timers::Timers;
+use crate::runtime::{Core, after};
 use crate::security::Credentials;
 use crate::supervisor::{RestartPolicy, Supervisor};
 use crate::test_hooks::fail_points::Hooks;
@@ -44,15 +46,18 @@ pub(crate) fn simulate<F: Future>(test: F) -> F::Output {
 pub(crate) async fn node() -> MessagingLocal {
     let config = Arc::new(Config { max_message_size: 1024, ..Config::local() });
     let rng = Xoshiro256PlusPlus::seed_from_u64(1);
-    let local = Member::new(NodeId::new("me", 1), ([127, 0, 0, 1], 1).into(), 1, Instant::now());
-    let view = Members::new(config.clone(), local, 1).view();
+    let member = Member::new(NodeId::new("me", 1), ([127, 0, 0, 1], 1).into(), 1, Instant::now());
+    let view = Members::new(config.clone(), member, 1).view();
+
     let labels = Labels::new("");
     let codec = PacketCodec::new(&config, labels.clone(), None, EncryptionMode::Off).unwrap();
     let credentials = Credentials::new(None, labels, EncryptionMode::Off, 0);
-    let (shared_rng, timers) = (rng.clone(), Timers::new().unwrap());
-    let core =
-        Core::new(config, view, shared_rng, Hooks::default(), timers, Box::new(std::time::SystemTime::now));
+
+    let timers = Timers::new().unwrap();
+    let wall_clock = Box::new(std::time::SystemTime::now);
+    let core = Core::new(config, view, rng.clone(), Hooks::default(), timers, wall_clock);
     let shared = Arc::new(NodeShared::new(core, credentials, false));
+
     let endpoint = SystemNetwork.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
     let local = Rc::new(NodeLocal::new(shared.clone(), codec, endpoint, rng));
     local.supervisor.set(Supervisor::start(RestartPolicy::default(), |_| {})).unwrap();
@@ -61,18 +66,22 @@ pub(crate) async fn node() -> MessagingLocal {
 
 /// Records the answers of handlers.
 #[derive(Default)]
-struct RecordedAnswers(Mutex<Vec<(u64, HandlerResult)>>);
+struct RecordedAnswers {
+    /// Each response, with the number of its request.
+    responses: Mutex<Vec<(u64, HandlerResult)>>,
+}
 
 impl AnswerSink for RecordedAnswers {
-    fn answer(&self, question: u64, answered: HandlerResult, _: Option<Instant>) -> Option<u64> {
-        self.0.lock().unwrap().push((question, answered));
+    fn answer(&self, request_number: u64, response: HandlerResult, _: Option<Instant>) -> Option<u64> {
+        self.responses.lock().unwrap().push((request_number, response));
         None
     }
 }
 
 impl RecordedAnswers {
-    fn all(&self) -> Vec<(u64, HandlerResult)> {
-        std::mem::take(&mut self.0.lock().unwrap())
+    /// Returns the responses that have been recorded since the last call.
+    fn take(&self) -> Vec<(u64, HandlerResult)> {
+        std::mem::take(&mut self.responses.lock().unwrap())
     }
 }
 
@@ -97,14 +106,16 @@ fn deliver_from<M: PeerMessage>(
     answer: Option<Answer>,
 ) -> Receipt {
     let bytes = encoded(msg);
-    let arrived = IncomingMessage { answer, ..IncomingMessage::new(from, M::KIND, Payload::Own(bytes)) };
-    node.deliver(arrived)
+    let incoming = IncomingMessage { answer, ..IncomingMessage::new(from, M::KIND, Payload::Own(bytes)) };
+    node.deliver(incoming)
 }
 
+/// Delivers a one-way message.
 fn tell<M: PeerMessage>(node: &MessagingLocal, msg: &M) -> Receipt {
     deliver_from(node, &peer(), msg, None)
 }
 
+/// Delivers a request, whose response is recorded in `answers` under `number`.
 fn ask<M: PeerMessage>(
     node: &MessagingLocal,
     msg: &M,
@@ -114,6 +125,16 @@ fn ask<M: PeerMessage>(
     deliver_from(node, &peer(), msg, Some(Answer::new(answers.clone(), number)))
 }
 
+/// Delivers a `Number` request with an optional deadline, and asserts that it is accepted.
+fn ask_until(node: &MessagingLocal, number: u32, answers: Arc<dyn AnswerSink>, deadline: Option<Instant>) {
+    let from = peer();
+    let bytes = Payload::Own(encoded(&Number(number)));
+    let answer = Some(Answer::new(answers, number.into()));
+    let incoming = IncomingMessage { answer, deadline, ..IncomingMessage::new(&from, Number::KIND, bytes) };
+    assert_eq!(node.deliver(incoming), Receipt::Taken);
+}
+
+/// Returns the number of messages that the node has dropped for `reason`.
 fn dropped(node: &MessagingLocal, reason: &str) -> u64 {
     node.core.counters.read().dropped[reason]
 }
@@ -221,20 +242,21 @@ impl crate::supervisor::Child for TestActor {}
 
 impl Handler<Number> for TestActor {
     type Result = u32;
-    fn handle(&mut self, Number(n): Number, ctx: &mut Context<Self>) -> u32 {
-        self.seen.borrow_mut().push(n);
+    fn handle(&mut self, Number(number): Number, ctx: &mut Context<Self>) -> u32 {
+        self.seen.borrow_mut().push(number);
         if !self.pause.is_zero() {
             ctx.wait(sleep(self.pause).into_actor(self));
         }
-        n + 1
+        number + 1
     }
 }
 
 impl Handler<FromPeer<Number>> for TestActor {
     type Result = u32;
-    fn handle(&mut self, m: FromPeer<Number>, _: &mut Context<Self>) -> u32 {
-        self.senders.borrow_mut().push(m.from);
-        m.msg.0
+    fn handle(&mut self, message: FromPeer<Number>, _: &mut Context<Self>) -> u32 {
+        self.senders.borrow_mut().push(message.from);
+        let Number(number) = message.msg;
+        number
     }
 }
 
@@ -283,36 +305,41 @@ async fn settle() {
     sleep(Duration::from_millis(1)).await;
 }
 
-fn seen(actor: &Rc<RefCell<Vec<u32>>>) -> Vec<u32> {
-    std::mem::take(&mut *actor.borrow_mut())
+/// Returns the numbers that an actor has recorded since the last call.
+fn take_seen(seen: &Rc<RefCell<Vec<u32>>>) -> Vec<u32> {
+    seen.take()
 }
 
-/// Adds a [`Number`] handler that pauses after each message.
-fn slow(node: &MessagingLocal, number: u64, pause: Duration) -> Rc<RefCell<Vec<u32>>> {
+/// Adds a [`Number`] handler that pauses after each message. Returns the list of the numbers that it receives.
+fn serve_numbers(node: &MessagingLocal, subscription_id: u64, pause: Duration) -> Rc<RefCell<Vec<u32>>> {
     let actor = TestActor { pause, ..TestActor::default() };
     let received = actor.seen.clone();
-    node.register(HandlerRegistration::typed::<Number>(number, 0, None, actor.start().recipient()));
+    let recipient = actor.start().recipient();
+    node.register(HandlerRegistration::typed::<Number>(subscription_id, 0, None, recipient));
     received
 }
 
 #[test]
 fn request_is_answered_with_the_result_and_a_message_is_not_answered() {
     simulate(async {
-        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
-        let received = slow(&node, 1, Duration::ZERO);
+        let node = self::node().await;
+        let answers = Arc::<RecordedAnswers>::default();
+        let received = serve_numbers(&node, 1, Duration::ZERO);
         assert_eq!(tell(&node, &Number(1)), Receipt::Taken);
         assert_eq!(ask(&node, &Number(2), &answers, 20), Receipt::Taken);
-        assert_eq!(answers.all(), [], "no answer should precede the receipt");
+        assert_eq!(answers.take(), [], "no answer should precede the receipt");
         settle().await;
-        assert_eq!((answers.all(), seen(&received)), (vec![(20, reply(3u32))], vec![1, 2]));
+        assert_eq!((answers.take(), take_seen(&received)), (vec![(20, reply(3u32))], vec![1, 2]));
     });
 }
 
 #[test]
 fn handler_receives_messages_before_delegates_processes_its_registration() {
     simulate(async {
-        let (node, actor) = (self::node().await, TestActor::default());
-        let (seen, addr) = (actor.seen.clone(), actor.start());
+        let node = self::node().await;
+        let actor = TestActor::default();
+        let seen = actor.seen.clone();
+        let addr = actor.start();
         assert_eq!(tell(&node, &Number(1)), Receipt::NoHandler);
         let registered = HandlerRegistration::typed::<Number>(1, 0, None, addr.recipient());
         let delegates = &node.shared.mailboxes.delegates;
@@ -330,7 +357,7 @@ fn handler_queue_holds_1024_messages_besides_64_in_the_mailbox() {
     simulate(async {
         let node = self::node().await;
         // The actor's mailbox has a capacity of only 16.
-        let received = slow(&node, 1, Duration::from_secs(10));
+        let received = serve_numbers(&node, 1, Duration::from_secs(10));
         let other = TestActor::default();
         let blobs = other.seen.clone();
         node.register(HandlerRegistration::typed::<Blob>(2, 0, None, other.start().recipient()));
@@ -347,16 +374,19 @@ fn handler_queue_holds_1024_messages_besides_64_in_the_mailbox() {
         assert_eq!(dropped(&node, "handler_busy"), 4, "three refusals from `taken`, and one from `tell`");
         assert_eq!(tell(&node, &Blob(Bytes::new())), Receipt::Taken, "other KINDs should not be blocked");
         settle().await;
-        assert_eq!(seen(&blobs), [0]);
+        assert_eq!(take_seen(&blobs), [0]);
         sleep(Duration::from_secs(100)).await;
         assert_eq!(taken(1089), 10, "ten more messages should be handled");
         sleep(Duration::from_secs(20_000)).await;
-        assert_eq!(seen(&received), (0..1099).collect::<Vec<_>>());
+        assert_eq!(take_seen(&received), (0..1099).collect::<Vec<_>>());
     });
 }
 
 #[test]
 fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
+    // A blob of this size stays below 1 MiB when it is encoded.
+    const MIB: usize = (1 << 20) - 8;
+
     simulate(async {
         let node = self::node().await;
         let actor = TestActor { pause: Duration::from_secs(10), ..TestActor::default() };
@@ -366,7 +396,7 @@ fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
             let receipts = (0..10).map(|_| tell(&node, &Blob(vec![0; len].into())));
             receipts.take_while(|receipt| *receipt == Receipt::Taken).count()
         };
-        const MIB: usize = (1 << 20) - 8;
+
         let mut all = Vec::new();
         for _ in 0..4 {
             all.push(taken(MIB));
@@ -374,7 +404,7 @@ fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
         }
         assert_eq!(all, [4, 4, 1, 0], "expected 1 handled, 4 in flight and 4 queued");
         sleep(Duration::from_secs(1000)).await;
-        assert_eq!(seen(&received), [MIB as u32; 9]);
+        assert_eq!(take_seen(&received), [MIB as u32; 9]);
         let mut all = Vec::new();
         for _ in 0..4 {
             all.push(taken(8 * MIB));
@@ -383,14 +413,15 @@ fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
         assert_eq!(all, [1, 1, 1, 0]);
         assert_eq!(taken(1), 0);
         sleep(Duration::from_secs(1000)).await;
-        assert_eq!(seen(&received), [8 * MIB as u32; 3]);
+        assert_eq!(take_seen(&received), [8 * MIB as u32; 3]);
     });
 }
 
 #[test]
 fn slow_request_does_not_delay_other_requests() {
     simulate(async {
-        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let node = self::node().await;
+        let answers = Arc::<RecordedAnswers>::default();
         node.register(HandlerRegistration::typed::<After>(
             1,
             0,
@@ -401,40 +432,34 @@ fn slow_request_does_not_delay_other_requests() {
             assert_eq!(ask(&node, &After(seconds), &answers, seconds), Receipt::Taken);
         }
         sleep(Duration::from_secs(5)).await;
-        assert_eq!(answers.all(), [(2, reply(2u64)), (3, reply(3u64))]);
+        assert_eq!(answers.take(), [(2, reply(2u64)), (3, reply(3u64))]);
         for n in 0..200 {
             assert_eq!(ask(&node, &After(0), &answers, n), Receipt::Taken);
         }
         settle().await;
-        assert_eq!(answers.all().len(), 200, "one slow request should leave 63 slots free");
+        assert_eq!(answers.take().len(), 200, "one slow request should leave 63 slots free");
         sleep(Duration::from_secs(1000)).await;
-        assert_eq!(answers.all(), [(1000, reply(1000u64))]);
+        assert_eq!(answers.take(), [(1000, reply(1000u64))]);
     });
 }
 
 #[test]
 fn expired_request_is_not_handled() {
     simulate(async {
-        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
-        let received = slow(&node, 1, Duration::from_secs(10));
-        let ask = |n: u32, within: Option<u64>| {
-            let until = within.map(|within| crate::runtime::clock::now() + Duration::from_secs(within));
-            let (bytes, answer) = (encoded(&Number(n)), Some(Answer::new(answers.clone(), n.into())));
-            let from = peer();
-            let arrived = IncomingMessage {
-                answer,
-                until,
-                ..IncomingMessage::new(&from, Number::KIND, Payload::Own(bytes))
-            };
-            assert_eq!(node.deliver(arrived), Receipt::Taken);
-        };
+        let node = self::node().await;
+        let answers = Arc::<RecordedAnswers>::default();
+        let received = serve_numbers(&node, 1, Duration::from_secs(10));
+
         // One request is being handled and 64 are in the mailbox, so the next requests stay in the queue.
-        (0..65).for_each(|n| ask(n, None));
+        for number in 0..65 {
+            ask_until(&node, number, answers.clone(), None);
+        }
         settle().await;
-        ask(65, Some(5));
-        ask(66, Some(5000));
+        ask_until(&node, 65, answers.clone(), Some(after(Duration::from_secs(5))));
+        ask_until(&node, 66, answers.clone(), Some(after(Duration::from_secs(5000))));
+
         sleep(Duration::from_secs(2000)).await;
-        assert_eq!(seen(&received), (0..65).chain([66]).collect::<Vec<_>>());
+        assert_eq!(take_seen(&received), (0..65).chain([66]).collect::<Vec<_>>());
         assert_eq!(dropped(&node, "expired"), 1);
     });
 }
@@ -442,11 +467,13 @@ fn expired_request_is_not_handled() {
 #[test]
 fn message_without_handler_or_unreadable_is_refused_and_counted() {
     simulate(async {
-        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let node = self::node().await;
+        let answers = Arc::<RecordedAnswers>::default();
         assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
-        let received = slow(&node, 1, Duration::ZERO);
+        let received = serve_numbers(&node, 1, Duration::ZERO);
         let give = |bytes: &'static [u8]| {
-            let (bytes, answer) = (Bytes::from_static(bytes), Some(Answer::new(answers.clone(), 2)));
+            let bytes = Bytes::from_static(bytes);
+            let answer = Some(Answer::new(answers.clone(), 2));
             let from = &peer();
             let arrived =
                 IncomingMessage { answer, ..IncomingMessage::new(from, Number::KIND, Payload::Own(bytes)) };
@@ -459,35 +486,38 @@ fn message_without_handler_or_unreadable_is_refused_and_counted() {
             let arrived = IncomingMessage {
                 reliable: false,
                 answer,
-                ..IncomingMessage::new(from, kind, Payload::Read(b"\x05"))
+                ..IncomingMessage::new(from, kind, Payload::Borrowed(b"\x05"))
             };
             assert_eq!(node.deliver(arrived), Receipt::NoHandler, "{kind:?}");
         }
         assert_eq!((dropped(&node, "undecodable"), dropped(&node, "no_handler")), (3, 4));
         assert_eq!(give(b"\x05"), Receipt::Taken);
         settle().await;
-        assert_eq!((seen(&received), answers.all()), (vec![5], vec![(2, reply(6u32))]));
+        assert_eq!((take_seen(&received), answers.take()), (vec![5], vec![(2, reply(6u32))]));
     });
 }
 
 #[test]
 fn panic_loses_only_the_message_that_caused_it() {
+    use Trouble::*;
+
     simulate(async {
-        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let node = self::node().await;
+        let answers = Arc::<RecordedAnswers>::default();
         let supervisor = node.local.supervisor.get().unwrap();
         let received = Rc::new(RefCell::new(Vec::new()));
         let kept = received.clone();
         let actor = supervisor
             .supervise("desk", 16, move || TestActor { seen: kept.clone(), ..TestActor::default() });
         node.register(HandlerRegistration::typed::<Trouble>(1, 0, None, actor.recipient()));
-        use Trouble::*;
+
         for trouble in [Read, Handle, Write, Refuse, Lengthen, Drop] {
             let receipt = if trouble == Read { Receipt::Undecodable } else { Receipt::Taken };
             assert_eq!(ask(&node, &trouble, &answers, 1), receipt);
             assert_eq!(tell(&node, &trouble), receipt);
             assert_eq!(ask(&node, &Nowhere, &answers, 2), Receipt::Taken);
             settle().await;
-            let mut all = answers.all();
+            let mut all = answers.take();
             assert_eq!(all.pop(), Some((2, reply(Nowhere))), "{trouble:?}");
             let report = all.pop().map(|(_, report)| report);
             match trouble {
@@ -506,7 +536,8 @@ fn panic_loses_only_the_message_that_caused_it() {
 #[test]
 fn stopped_handler_fails_all_waiting_requests() {
     simulate(async {
-        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let node = self::node().await;
+        let answers = Arc::<RecordedAnswers>::default();
         let actor = TestActor { pause: Duration::from_secs(1), ..TestActor::default() }.start();
         node.register(HandlerRegistration::typed::<Number>(1, 0, None, actor.clone().recipient()));
         for n in 0..100 {
@@ -515,7 +546,7 @@ fn stopped_handler_fails_all_waiting_requests() {
         settle().await;
         actor.do_send(Stop);
         sleep(Duration::from_secs(200)).await;
-        let all = answers.all();
+        let all = answers.take();
         let answered = all.iter().filter(|(_, answered)| *answered != HandlerResult::HandlerGone).count();
         let mut questions: Vec<_> = all.iter().map(|(question, _)| *question).collect();
         questions.sort_unstable();
@@ -524,7 +555,14 @@ fn stopped_handler_fails_all_waiting_requests() {
         assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
         assert!(node.handlers.table.read().typed.is_empty(), "the stopped handler should be removed");
         assert_eq!(*node.local.pumps.borrow(), 0);
-        assert_eq!(answers.all(), []);
+        assert_eq!(answers.take(), []);
+    });
+}
+
+#[test]
+fn handler_that_stopped_while_idle_refuses_the_next_message() {
+    simulate(async {
+        let node = self::node().await;
         let idle = TestActor::default().start();
         node.register(HandlerRegistration::typed::<Number>(2, 0, None, idle.clone().recipient()));
         settle().await;
@@ -542,7 +580,7 @@ fn stopped_handler_fails_all_waiting_requests() {
 fn replaced_handler_gets_only_its_queued_messages() {
     simulate(async {
         let node = self::node().await;
-        let first = slow(&node, 1, Duration::from_millis(10));
+        let first = serve_numbers(&node, 1, Duration::from_millis(10));
         for n in 0..100 {
             tell(&node, &Number(n));
         }
@@ -551,16 +589,16 @@ fn replaced_handler_gets_only_its_queued_messages() {
         node.register(HandlerRegistration::from_peer::<Number>(2, 0, actor.start().recipient()));
         assert_eq!(tell(&node, &Number(100)), Receipt::Taken);
         sleep(Duration::from_secs(10)).await;
-        assert_eq!(seen(&first), (0..100).collect::<Vec<_>>());
+        assert_eq!(take_seen(&first), (0..100).collect::<Vec<_>>());
         assert_eq!(*senders.borrow(), [NodeId::new("peer", 7)]);
         assert_eq!(*node.local.pumps.borrow(), 1, "the first handler's pump should have ended");
-        let third = slow(&node, 3, Duration::ZERO);
+        let third = serve_numbers(&node, 3, Duration::ZERO);
         // Removing the replaced handlers must not affect the third handler.
         node.handlers.remove(1, Backlog::Deliver);
         node.handlers.remove(2, Backlog::Deliver);
         assert_eq!(tell(&node, &Number(101)), Receipt::Taken);
         settle().await;
-        assert_eq!((seen(&third), senders.borrow().len()), (vec![101], 1));
+        assert_eq!((take_seen(&third), senders.borrow().len()), (vec![101], 1));
         node.handlers.remove(3, Backlog::Deliver);
         assert_eq!(tell(&node, &Number(102)), Receipt::NoHandler);
     });
@@ -569,17 +607,21 @@ fn replaced_handler_gets_only_its_queued_messages() {
 #[test]
 fn cancelled_handler_still_gets_the_messages_in_its_mailbox() {
     simulate(async {
-        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
-        let received = slow(&node, 1, Duration::from_millis(10));
+        let node = self::node().await;
+        let answers = Arc::<RecordedAnswers>::default();
+        let received = serve_numbers(&node, 1, Duration::from_millis(10));
         for n in 0..100 {
             ask(&node, &Number(n), &answers, u64::from(n));
         }
         settle().await;
         node.handlers.remove(1, Backlog::Discard);
         let gone: Vec<_> = (65..100).map(|n| (n, HandlerResult::HandlerGone)).collect();
-        assert_eq!(answers.all().split_off(1), gone);
+        assert_eq!(answers.take().split_off(1), gone);
         sleep(Duration::from_secs(10)).await;
-        assert_eq!((seen(&received).len(), answers.all().len(), *node.local.pumps.borrow()), (65, 64, 0));
+        assert_eq!(
+            (take_seen(&received).len(), answers.take().len(), *node.local.pumps.borrow()),
+            (65, 64, 0)
+        );
     });
 }
 
@@ -587,14 +629,14 @@ fn cancelled_handler_still_gets_the_messages_in_its_mailbox() {
 fn queued_messages_are_delivered_after_close() {
     simulate(async {
         let node = self::node().await;
-        let received = slow(&node, 1, Duration::from_millis(10));
+        let received = serve_numbers(&node, 1, Duration::from_millis(10));
         for n in 0..100 {
             tell(&node, &Number(n));
         }
         node.handlers.close();
         assert_eq!(tell(&node, &Number(100)), Receipt::NoHandler);
         sleep(Duration::from_secs(10)).await;
-        assert_eq!((seen(&received).len(), *node.local.pumps.borrow()), (100, 0));
+        assert_eq!((take_seen(&received).len(), *node.local.pumps.borrow()), (100, 0));
     });
 }
 
@@ -614,9 +656,9 @@ fn from_peer_handler_refuses_senders_without_a_name() {
         );
         settle().await;
         assert_eq!(*senders.borrow(), [stranger]);
-        let received = slow(&node, 2, Duration::ZERO);
+        let received = serve_numbers(&node, 2, Duration::ZERO);
         assert_eq!(deliver_from(&node, &nobody, &Number(7), None), Receipt::Taken);
         settle().await;
-        assert_eq!(seen(&received), [7]);
+        assert_eq!(take_seen(&received), [7]);
     });
 }

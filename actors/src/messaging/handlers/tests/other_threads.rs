@@ -10,27 +10,34 @@ use super::*;
 /// Records each answer with the thread that sent it.
 #[derive(Default)]
 struct ThreadAnswers {
-    all: Mutex<Vec<(u64, HandlerResult, ThreadId)>>,
-    more: Notify,
+    responses: Mutex<Vec<RecordedResponse>>,
+    recorded: Notify,
+}
+
+struct RecordedResponse {
+    request_number: u64,
+    result: HandlerResult,
+    thread: ThreadId,
 }
 
 impl AnswerSink for ThreadAnswers {
-    fn answer(&self, question: u64, answered: HandlerResult, _: Option<Instant>) -> Option<u64> {
-        self.all.lock().unwrap().push((question, answered, thread::current().id()));
-        self.more.notify_one();
+    fn answer(&self, request_number: u64, result: HandlerResult, _: Option<Instant>) -> Option<u64> {
+        let thread = thread::current().id();
+        self.responses.lock().unwrap().push(RecordedResponse { request_number, result, thread });
+        self.recorded.notify_one();
         None
     }
 }
 
 impl ThreadAnswers {
-    /// Waits until `questions` responses have been recorded, and returns them.
-    async fn to(&self, questions: usize) -> Vec<(u64, HandlerResult, ThreadId)> {
+    /// Waits until `count` responses have been recorded, and returns them.
+    async fn wait_for(&self, count: usize) -> Vec<RecordedResponse> {
         loop {
-            let more = self.more.notified();
-            if self.all.lock().unwrap().len() >= questions {
-                return std::mem::take(&mut *self.all.lock().unwrap());
+            let recorded = self.recorded.notified();
+            if self.responses.lock().unwrap().len() >= count {
+                return std::mem::take(&mut *self.responses.lock().unwrap());
             }
-            more.await;
+            recorded.await;
         }
     }
 }
@@ -47,34 +54,45 @@ impl Actor for StoppingCounter {
 
 impl Handler<Number> for StoppingCounter {
     type Result = u32;
-    fn handle(&mut self, Number(n): Number, ctx: &mut Context<Self>) -> u32 {
-        self.seen.lock().unwrap().push(n);
-        if n == self.last {
+    fn handle(&mut self, Number(number): Number, ctx: &mut Context<Self>) -> u32 {
+        self.seen.lock().unwrap().push(number);
+        if number == self.last {
             ctx.stop();
         }
-        n
+        number
     }
 }
 
+/// A node whose [`StoppingCounter`] runs on a separate arbiter.
+struct Fixture {
+    node: MessagingLocal,
+    answers: Arc<ThreadAnswers>,
+    seen: Arc<Mutex<Vec<u32>>>,
+    arbiter: Arbiter,
+}
+
 /// Starts a node whose counting handler runs on a separate thread, and sends 1,000 requests to that handler.
-async fn ask_elsewhere(last: u32) -> (MessagingLocal, Arc<ThreadAnswers>, Arc<Mutex<Vec<u32>>>, Arbiter) {
-    let (node, answers, arbiter) = (node().await, Arc::<ThreadAnswers>::default(), Arbiter::new());
+async fn ask_elsewhere(last: u32) -> Fixture {
+    let node = node().await;
+    let arbiter = Arbiter::new();
     let seen = Arc::<Mutex<Vec<u32>>>::default();
     let counter = StoppingCounter { seen: seen.clone(), last };
     let counter = StoppingCounter::start_in_arbiter(&arbiter.handle(), |_| counter);
     node.register(HandlerRegistration::typed::<Number>(1, 0, None, counter.recipient()));
+
     // Block the handler until its mailbox is full.
-    let (begin, gate) = mpsc::channel::<()>();
+    let (release, released) = mpsc::channel::<()>();
     arbiter.spawn_fn(move || {
-        let _ = gate.recv();
+        let _ = released.recv();
     });
-    for n in 0..1000 {
-        let answer = Answer::new(answers.clone(), u64::from(n));
-        assert_eq!(deliver_from(&node, &peer(), &Number(n), Some(answer)), Receipt::Taken);
+    let answers = Arc::<ThreadAnswers>::default();
+    for number in 0..1000 {
+        ask_until(&node, number, answers.clone(), None);
     }
     settle().await;
-    drop(begin);
-    (node, answers, seen, arbiter)
+    drop(release);
+
+    Fixture { node, answers, seen, arbiter }
 }
 
 /// Waits until all pumps have ended.
@@ -85,22 +103,25 @@ async fn pumps_end(node: &NodeLocal) {
 #[test]
 fn pump_moves_to_the_thread_of_its_handler_and_keeps_the_order() {
     simulate(async {
-        let (node, answers, seen, arbiter) = ask_elsewhere(u32::MAX).await;
-        let all = answers.to(1000).await;
+        let Fixture { node, answers, seen, arbiter } = ask_elsewhere(u32::MAX).await;
+        let all = answers.wait_for(1000).await;
         assert_eq!(*seen.lock().unwrap(), (0..1000).collect::<Vec<_>>());
-        assert!(all.iter().all(|(question, answer, _)| *answer == reply(*question as u32)));
-        let own = thread::current().id();
-        let answered_here = all.iter().filter(|(.., thread)| *thread == own).count();
+        assert!(all.iter().all(|response| response.result == reply(response.request_number as u32)));
+
+        let node_thread = thread::current().id();
+        let answered_here = all.iter().filter(|response| response.thread == node_thread).count();
         assert!(
             answered_here <= 64,
             "the pump should move during the first window, not after {answered_here}"
         );
+
         // Later messages are pumped on the handler's thread.
         for n in 1000..1100 {
             let answer = Answer::new(answers.clone(), n);
             deliver_from(&node, &peer(), &Number(n as u32), Some(answer));
         }
-        assert!(answers.to(100).await.iter().all(|(.., thread)| *thread != own));
+        assert!(answers.wait_for(100).await.iter().all(|response| response.thread != node_thread));
+
         // The handler still receives its queued messages after the node closes.
         tell(&node, &Number(1100));
         node.handlers.close();
@@ -113,12 +134,13 @@ fn pump_moves_to_the_thread_of_its_handler_and_keeps_the_order() {
 #[test]
 fn stopped_handler_on_another_thread_fails_each_request_once() {
     simulate(async {
-        let (node, answers, seen, arbiter) = ask_elsewhere(500).await;
-        let mut all = answers.to(1000).await;
+        let Fixture { node, answers, seen, arbiter } = ask_elsewhere(500).await;
+        let mut all = answers.wait_for(1000).await;
         pumps_end(&node.local).await;
-        all.sort_unstable_by_key(|(question, ..)| *question);
-        assert!(all.iter().map(|(question, ..)| *question).eq(0..1000));
-        let answered = all.iter().filter(|(_, answer, _)| *answer != HandlerResult::HandlerGone).count();
+
+        all.sort_unstable_by_key(|response| response.request_number);
+        assert!(all.iter().map(|response| response.request_number).eq(0..1000));
+        let answered = all.iter().filter(|response| response.result != HandlerResult::HandlerGone).count();
         assert_eq!((answered, seen.lock().unwrap().len()), (501, 501));
         assert_eq!(dropped(&node, "handler_gone"), 499);
         let answer = Answer::new(answers.clone(), 1);
@@ -140,47 +162,42 @@ impl Actor for Blocker {
 
 impl Handler<Number> for Blocker {
     type Result = u32;
-    fn handle(&mut self, Number(n): Number, _: &mut Context<Self>) -> u32 {
-        self.seen.lock().unwrap().push(n);
-        if n < 10 {
+    fn handle(&mut self, Number(number): Number, _: &mut Context<Self>) -> u32 {
+        self.seen.lock().unwrap().push(number);
+        if number < 10 {
             let _ = self.resume.recv();
         }
-        n
+        number
     }
 }
 
 #[test]
 fn request_that_expires_while_the_thread_is_blocked_is_not_handled() {
     simulate(async {
-        let (node, answers, arbiter) = (node().await, Arc::<ThreadAnswers>::default(), Arbiter::new());
-        let (seen, (begin, resume)) = (Arc::<Mutex<Vec<u32>>>::default(), mpsc::channel());
+        let node = node().await;
+        let answers = Arc::<ThreadAnswers>::default();
+        let arbiter = Arbiter::new();
+        let seen = Arc::<Mutex<Vec<u32>>>::default();
+        let (release, resume) = mpsc::channel();
         let blocker = Blocker { seen: seen.clone(), resume };
         let blocker = Blocker::start_in_arbiter(&arbiter.handle(), |_| blocker);
         node.register(HandlerRegistration::typed::<Number>(1, 0, None, blocker.recipient()));
-        let ask = |n: u32, until| {
-            let answer = Some(Answer::new(answers.clone(), n.into()));
-            let (from, bytes) = (peer(), encoded(&Number(n)));
-            let arrived = IncomingMessage {
-                answer,
-                until,
-                ..IncomingMessage::new(&from, Number::KIND, Payload::Own(bytes))
-            };
-            assert_eq!(node.deliver(arrived), Receipt::Taken);
-        };
-        let until = Some(Instant::now() + Duration::from_millis(300));
-        for (n, until) in [(1, None), (2, None), (11, until), (12, None), (13, until)] {
-            ask(n, until);
+
+        let deadline = Some(Instant::now() + Duration::from_millis(300));
+        for (n, deadline) in [(1, None), (2, None), (11, deadline), (12, None), (13, deadline)] {
+            ask_until(&node, n, answers.clone(), deadline);
         }
         settle().await;
 
         // The first result moves the pump to the blocked thread. The two cancellations then show as progress.
-        begin.send(()).unwrap();
+        release.send(()).unwrap();
         block_until(|| seen.lock().unwrap().len() == 2);
         settle().await;
         block_until(|| progress(&node) == 2);
 
-        begin.send(()).unwrap();
-        let answered: Vec<_> = answers.to(3).await.into_iter().map(|(question, ..)| question).collect();
+        release.send(()).unwrap();
+        let responses = answers.wait_for(3).await;
+        let answered: Vec<_> = responses.iter().map(|response| response.request_number).collect();
         assert_eq!((&answered, &*seen.lock().unwrap()), (&vec![1, 2, 12], &vec![1, 2, 12]));
         block_until(|| dropped(&node, "expired") == 2);
         arbiter.stop();
