@@ -2,6 +2,10 @@
 //!
 //! A share of each packet is reserved for application broadcasts. Most of that share goes to this node's own
 //! broadcasts, and the rest to forwarded broadcasts.
+//!
+//! In the names of this module, *news* is a membership update, and a *user* broadcast is an application
+//! broadcast. A *ticket* is a value that is queued with a broadcast. When the broadcast leaves the queue, the
+//! ticket is passed to the caller's `on_outcome` callback.
 
 mod announcements;
 pub mod duplicates;
@@ -45,6 +49,21 @@ pub enum MembershipUpdate {
     Written(Box<[u8]>),
 }
 
+impl MembershipUpdate {
+    /// Returns the size of the update in a packet, or `usize::MAX` if the update cannot be encoded.
+    #[inline]
+    fn encoded_len(&self, wire: Wire) -> usize {
+        match self {
+            Self::Written(bytes) => bytes.len(),
+            Self::Record(member) => {
+                let message = Message::Alive(Alive::of(member));
+                let encoded = wire.encoded(&message, usize::MAX);
+                encoded.map_or(usize::MAX, |bytes| bytes.len())
+            }
+        }
+    }
+}
+
 impl BroadcastBody for MembershipUpdate {
     fn write(&self, packer: &mut Packer<'_>) -> bool {
         match self {
@@ -72,6 +91,9 @@ const TICK: Duration = Duration::from_millis(16);
 /// once would take more rounds than this.
 const BACKLOG_ROUNDS: usize = 4;
 
+/// Framing of a packet body with a single message, in bytes: the message count and the message's length.
+const SINGLE_MESSAGE_OVERHEAD: usize = 1 + PART_OVERHEAD;
+
 /// Holds a node's broadcast queues and fills packets from them. `T` is a caller-supplied value that
 /// identifies an application broadcast when its outcome is reported.
 #[derive(Debug)]
@@ -81,6 +103,7 @@ pub struct Gossip<T> {
     /// prevents an attacker from choosing names that collide.
     key: u64,
     wire: Wire,
+    /// The buffer in which each packet body is built. Its length is the maximum size of a body.
     buf: Vec<u8>,
     announcements: Announcements,
     /// Number of broadcasts that this node has sent along the relay tree and for which it is still awaiting
@@ -94,11 +117,16 @@ impl<T> Gossip<T> {
     /// `overhead` is the size of a packet excluding its body, in bytes. `key` is a hash key and must be kept
     /// secret.
     pub fn new(config: &Config, overhead: usize, key: u64, now: Instant) -> Self {
-        let size = config.packet_size().saturating_sub(overhead).max(1 + PART_OVERHEAD);
-        let max_len = size - 1 - PART_OVERHEAD;
-        let queues = GossipQueues::new(config, max_len, now);
-        let announcements = Announcements::default();
-        Self { queues, key, wire: config.wire, buf: vec![0; size], announcements, relayed: 0 }
+        let body_size = config.packet_size().saturating_sub(overhead).max(SINGLE_MESSAGE_OVERHEAD);
+        let max_message_len = body_size - SINGLE_MESSAGE_OVERHEAD;
+        Self {
+            queues: GossipQueues::new(config, max_message_len, now),
+            key,
+            wire: config.wire,
+            buf: vec![0; body_size],
+            announcements: Announcements::default(),
+            relayed: 0,
+        }
     }
 
     /// Queues an update about a member, replacing any older update about the same instance of that member.
@@ -106,27 +134,43 @@ impl<T> Gossip<T> {
     ///
     /// # Errors
     /// Returns [`TooLarge`] if the update does not fit into a packet.
-    pub fn news(&mut self, about: &NodeId, news: MembershipUpdate, now: Instant) -> Result<usize, TooLarge> {
-        let mut hasher = SipHasher13::new_with_keys(self.key, 0);
-        about.hash(&mut hasher);
-        let name = NonZeroU32::new(hasher.finish() as u32).unwrap_or(NonZeroU32::MIN);
-        let len = match &news {
-            MembershipUpdate::Written(bytes) => bytes.len(),
-            MembershipUpdate::Record(member) => {
-                let written = self.wire.encoded(&Message::Alive(Alive::of(member)), usize::MAX);
-                written.map_or(usize::MAX, |bytes| bytes.len())
-            }
-        };
+    pub fn news(
+        &mut self,
+        member: &NodeId,
+        update: MembershipUpdate,
+        now: Instant,
+    ) -> Result<usize, TooLarge> {
+        let name = self.update_name(member);
+        let len = update.encoded_len(self.wire);
+
         if self.queues.updates.is_empty() {
             self.queues.since = now;
         }
-        let queued =
-            u32::try_from(now.saturating_duration_since(self.queues.since).as_millis() / TICK.as_millis())
-                .unwrap_or(u32::MAX);
-        let mut pruned = 0;
-        let ended = |_, end| pruned += usize::from(end == BroadcastOutcome::Pruned);
-        self.queues.updates.push_body(BroadcastOrigin::Own, Some(name), len, news, queued, ended)?;
-        Ok(pruned)
+        let elapsed = now.saturating_duration_since(self.queues.since);
+        let ticks = u32::try_from(elapsed.as_millis() / TICK.as_millis()).unwrap_or(u32::MAX);
+
+        let mut evicted = 0;
+        let count_eviction = |_, outcome| {
+            if outcome == BroadcastOutcome::Pruned {
+                evicted += 1;
+            }
+        };
+        self.queues.updates.push_body(
+            BroadcastOrigin::Own,
+            Some(name),
+            len,
+            update,
+            ticks,
+            count_eviction,
+        )?;
+        Ok(evicted)
+    }
+
+    /// Returns the name under which updates about `member` are queued, which is a keyed hash of its ID.
+    fn update_name(&self, member: &NodeId) -> NonZeroU32 {
+        let mut hasher = SipHasher13::new_with_keys(self.key, 0);
+        member.hash(&mut hasher);
+        NonZeroU32::new(hasher.finish() as u32).unwrap_or(NonZeroU32::MIN)
     }
 
     /// Queues an application broadcast from this node. An already queued broadcast is dropped if its name
@@ -140,12 +184,13 @@ impl<T> Gossip<T> {
         replaces: &[String],
         bytes: Bytes,
         ticket: Option<T>,
-        mut ended: impl FnMut(Option<T>, BroadcastOutcome),
+        mut on_outcome: impl FnMut(Option<T>, BroadcastOutcome),
     ) -> Result<(), TooLarge> {
+        // A broadcast that `push` refuses as too large must not replace any other broadcast.
         if bytes.len() <= self.queues.users.max_len() {
-            self.invalidate(None, replaces, &mut ended);
+            self.invalidate(None, replaces, &mut on_outcome);
         }
-        self.queues.users.push(BroadcastOrigin::Own, name, bytes, ticket, ended)
+        self.queues.users.push(BroadcastOrigin::Own, name, bytes, ticket, on_outcome)
     }
 
     /// Queues a peer's application broadcast for forwarding.
@@ -155,9 +200,9 @@ impl<T> Gossip<T> {
     pub fn forward(
         &mut self,
         bytes: Bytes,
-        ended: impl FnMut(Option<T>, BroadcastOutcome),
+        on_outcome: impl FnMut(Option<T>, BroadcastOutcome),
     ) -> Result<(), TooLarge> {
-        self.queues.users.push(BroadcastOrigin::Forwarded, None, bytes, None, ended)
+        self.queues.users.push(BroadcastOrigin::Forwarded, None, bytes, None, on_outcome)
     }
 
     /// Drops the queued application broadcasts whose name is `name` or is listed in `replaces`.
@@ -165,18 +210,19 @@ impl<T> Gossip<T> {
         &mut self,
         name: Option<&str>,
         replaces: &[String],
-        mut ended: impl FnMut(Option<T>, BroadcastOutcome),
+        mut on_outcome: impl FnMut(Option<T>, BroadcastOutcome),
     ) {
-        for name in name.into_iter().chain(replaces.iter().map(String::as_str)) {
-            self.queues.users.invalidate(name, &mut ended);
+        let replaced_names = replaces.iter().map(String::as_str);
+        for name in name.into_iter().chain(replaced_names) {
+            self.queues.users.invalidate(name, &mut on_outcome);
         }
     }
 
-    /// Queues an announcement that the local node `own` has received the broadcast `id`. A peer that missed
+    /// Queues an announcement that this node, `local_id`, has received the broadcast `id`. A peer that missed
     /// the broadcast can then request it. The announcement is piggybacked on packets that are sent for other
     /// reasons.
-    pub fn announce(&mut self, own: &NodeId, id: BroadcastId) {
-        self.announcements.add(own, id);
+    pub fn announce(&mut self, local_id: &NodeId, id: BroadcastId) {
+        self.announcements.add(local_id, id);
     }
 
     /// Discards all pending announcements of received broadcasts. Call this when any member uses a protocol
@@ -193,9 +239,10 @@ impl<T> Gossip<T> {
     /// Returns `true` if sending the queued membership updates would take several gossip rounds. With such a
     /// backlog, updates take many times longer than usual to reach all members.
     pub fn is_behind(&self, config: &Config) -> bool {
-        let round = config.gossip_nodes * config.packet_size();
-        let is_on = round > 0 && !config.gossip_interval.is_zero();
-        is_on && self.queues.updates.room(BroadcastOrigin::Own) > BACKLOG_ROUNDS * round
+        let bytes_per_round = config.gossip_nodes * config.packet_size();
+        let is_gossip_enabled = bytes_per_round > 0 && !config.gossip_interval.is_zero();
+        let queued_bytes = self.queues.updates.room(BroadcastOrigin::Own);
+        is_gossip_enabled && queued_bytes > BACKLOG_ROUNDS * bytes_per_round
     }
 
     /// Returns the number of queued membership updates and the number of pending application broadcasts. The
@@ -212,15 +259,18 @@ impl<T> Gossip<T> {
     /// Builds a packet body from the queued membership updates and application broadcasts.
     ///
     /// A quarter of the packet is reserved for application broadcasts. If either kind of message does not
-    /// fill its share, the other kind may use the remaining space.
+    /// fill its share, the other kind may use the remaining space. An entry leaves its queue after
+    /// `max_transmissions` packets.
     pub fn packet(
         &mut self,
-        limit: u32,
-        mut ended: impl FnMut(Ticket<T>, BroadcastOutcome),
+        max_transmissions: u32,
+        mut on_outcome: impl FnMut(Ticket<T>, BroadcastOutcome),
     ) -> Option<&[u8]> {
         let mut packer = Packer::body(&mut self.buf).speaking(self.wire);
         self.announcements.keep_room(&mut packer);
-        self.queues.fill(&mut packer, limit, &mut ended);
+        self.queues.fill(&mut packer, max_transmissions, &mut on_outcome);
+
+        // Announcements are only piggybacked, so they never cause a packet of their own.
         if packer.count() > 0 {
             self.announcements.fill(&mut packer);
         }
@@ -232,24 +282,25 @@ impl<T> Gossip<T> {
     pub fn packet_of(
         &mut self,
         message: &[u8],
-        limit: u32,
-        mut ended: impl FnMut(Ticket<T>, BroadcastOutcome),
+        max_transmissions: u32,
+        mut on_outcome: impl FnMut(Ticket<T>, BroadcastOutcome),
     ) -> Option<&[u8]> {
         let mut packer = Packer::body(&mut self.buf).speaking(self.wire);
         if !packer.push_encoded(message) {
             return None;
         }
+
         self.announcements.keep_room(&mut packer);
-        self.queues.fill(&mut packer, limit, &mut ended);
+        self.queues.fill(&mut packer, max_transmissions, &mut on_outcome);
         self.announcements.fill(&mut packer);
         packer.written()
     }
 
     /// Empties the queues and reports every broadcast as sent. Call this when the node has no peers to send
     /// to.
-    pub fn finish(&mut self, ended: impl FnMut(Option<T>, BroadcastOutcome)) {
+    pub fn finish(&mut self, on_outcome: impl FnMut(Option<T>, BroadcastOutcome)) {
         self.queues.updates.finish(|_, _| {});
-        self.queues.users.finish(ended);
+        self.queues.users.finish(on_outcome);
     }
 
     /// Returns the maximum size of one update or broadcast, in bytes.
@@ -265,8 +316,8 @@ impl<T> Gossip<T> {
         &mut self,
         messages: &[Message],
         piggyback: Piggyback,
-        limit: u32,
-        mut ended: impl FnMut(Ticket<T>, BroadcastOutcome),
+        max_transmissions: u32,
+        mut on_outcome: impl FnMut(Ticket<T>, BroadcastOutcome),
     ) -> Option<&[u8]> {
         let mut packer = Packer::body(&mut self.buf).speaking(self.wire);
         let (first, others) = messages.split_first()?;
@@ -276,9 +327,10 @@ impl<T> Gossip<T> {
         for message in others {
             packer.push(message);
         }
+
         if piggyback == Piggyback::Yes {
             self.announcements.keep_room(&mut packer);
-            self.queues.fill(&mut packer, limit, &mut ended);
+            self.queues.fill(&mut packer, max_transmissions, &mut on_outcome);
             self.announcements.fill(&mut packer);
         }
         packer.written()
@@ -313,13 +365,15 @@ fn sample<R: Rng + ?Sized>(
     filter: impl Fn(&Member) -> bool,
 ) -> Vec<Arc<Member>> {
     let local = view.local().clone();
-    view.members().sample(count, rng, |m| {
-        let wanted = match m.state {
+    view.members().sample(count, rng, |member| {
+        let is_eligible = match member.state {
             MemberState::Alive | MemberState::Suspect => true,
-            MemberState::Dead => now.saturating_duration_since(m.since) <= config.gossip_to_the_dead_time,
+            MemberState::Dead => {
+                now.saturating_duration_since(member.since) <= config.gossip_to_the_dead_time
+            }
             MemberState::Left => false,
         };
-        wanted && m.id != local.id && filter(m)
+        is_eligible && member.id != local.id && filter(member)
     })
 }
 
@@ -341,35 +395,77 @@ mod tests {
         Gossip::new(&Config { udp_buffer_size: 1401, ..Config::lan() }, 3, 7, Instant::now())
     }
 
-    fn queue_update(gossip: &mut Gossip<u32>, about: impl ToString, len: usize) {
-        let news = MembershipUpdate::Written(vec![b'n'; len].into());
-        gossip.news(&NodeId::new(about.to_string(), 1), news, Instant::now()).unwrap();
+    /// Queues an update about `member` that consists of `len` times the byte `n`.
+    fn queue_update(gossip: &mut Gossip<u32>, member: impl ToString, len: usize) {
+        let update = MembershipUpdate::Written(vec![b'n'; len].into());
+        gossip.news(&NodeId::new(member.to_string(), 1), update, Instant::now()).unwrap();
+    }
+
+    /// Creates a `Gossip` with more updates than the tests can send.
+    fn with_updates() -> Gossip<u32> {
+        let mut gossip = gossip();
+        for member in 0..1000 {
+            queue_update(&mut gossip, member, 50);
+        }
+        gossip
+    }
+
+    /// Queues `count` local application broadcasts, each of which consists of 50 times the byte `u`.
+    fn queue_broadcasts(gossip: &mut Gossip<u32>, count: usize) {
+        for _ in 0..count {
+            gossip.user(None, &[], vec![b'u'; 50].into(), None, |_, _| {}).unwrap();
+        }
+    }
+
+    /// Counts the bytes in the next packet that equal `wanted`.
+    fn share_of(gossip: &mut Gossip<u32>, wanted: u8) -> usize {
+        let packet = gossip.packet(100, |_, _| {}).unwrap();
+        packet.iter().filter(|byte| **byte == wanted).count()
+    }
+
+    /// Creates a codec and a `Gossip` for the smallest packet size, with the longest label and with
+    /// encryption.
+    fn with_smallest_packets() -> (PacketCodec, Gossip<u32>) {
+        let config = Config { udp_buffer_size: 1024, ..Config::lan() };
+        let label = Labels::new("l".repeat(255));
+        let key = [Key::from_bytes(&[1; 32]).unwrap()];
+        let packet_codec = PacketCodec::new(&config, label, Some(&key), EncryptionMode::Required).unwrap();
+        let gossip = Gossip::new(&config, packet_codec.overhead(), 7, Instant::now());
+        (packet_codec, gossip)
+    }
+
+    fn largest_ack() -> Message {
+        Message::Ack(Ack { seq: u32::MAX, payload: vec![7; Ack::MAX_PAYLOAD].into(), digest: None })
     }
 
     #[test]
     fn largest_ack_fits_the_smallest_packet_before_any_updates() {
-        let long = |c: char| NodeId::new(c.to_string().repeat(255), 1);
-        let config = Config { udp_buffer_size: 1024, ..Config::lan() };
-        let label = Labels::new("l".repeat(255));
-        let key = [Key::from_bytes(&[1; 32]).unwrap()];
-        let mut guard = PacketCodec::new(&config, label, Some(&key), EncryptionMode::Required).unwrap();
-        let mut gossip: Gossip<u32> = Gossip::new(&config, guard.overhead(), 7, Instant::now());
-        let ack =
-            Message::Ack(Ack { seq: u32::MAX, payload: vec![7; Ack::MAX_PAYLOAD].into(), digest: None });
-        let told = Dead::by(long('b').shared_name(), &long('a'), u32::MAX, Evidence::Hearsay);
-        let packet =
-            gossip.packet_with(&[ack.clone(), Message::Dead(told)], Piggyback::Yes, 8, |_, _| {}).unwrap();
+        let (_, mut gossip) = with_smallest_packets();
+        let long_id = |letter: &str| NodeId::new(letter.repeat(255), 1);
+        let dead = Dead::by(long_id("b").shared_name(), &long_id("a"), u32::MAX, Evidence::Hearsay);
+        let messages = [largest_ack(), Message::Dead(dead)];
+
+        let packet = gossip.packet_with(&messages, Piggyback::Yes, 8, |_, _| {}).unwrap();
         let parts: Vec<_> =
             PacketMessages::of(packet).unwrap().map(|part| codec::decode(part.unwrap())).collect();
-        assert_eq!(parts, [Ok(ack.clone())]);
-        // A full packet stays within the size limit, including its header and encryption overhead.
-        for n in 0..100_u32 {
-            queue_update(&mut gossip, n, 20);
+        assert_eq!(parts, [Ok(largest_ack())]);
+    }
+
+    #[test]
+    fn full_packet_stays_within_the_size_limit_after_encryption() {
+        let (mut packet_codec, mut gossip) = with_smallest_packets();
+        for member in 0..100_u32 {
+            queue_update(&mut gossip, member, 20);
         }
-        let (full, mut sealed) =
-            (gossip.packet_with(&[ack], Piggyback::Yes, 8, |_, _| {}).unwrap(), Vec::new());
-        guard.wrap(1, Some(2), full, &mut sealed).unwrap();
+
+        let body = gossip.packet_with(&[largest_ack()], Piggyback::Yes, 8, |_, _| {}).unwrap();
+        let mut sealed = Vec::new();
+        packet_codec.wrap(1, Some(2), body, &mut sealed).unwrap();
         assert!((1000..=1024).contains(&sealed.len()), "{}", sealed.len());
+    }
+
+    #[test]
+    fn ack_with_an_oversized_payload_is_rejected() {
         let larger =
             Message::Ack(Ack { seq: 1, payload: vec![7; Ack::MAX_PAYLOAD + 1].into(), digest: None });
         let bytes = codec::encoded(&larger, usize::MAX).unwrap();
@@ -417,7 +513,7 @@ mod tests {
     #[test]
     fn user_broadcasts_keep_a_quarter_of_each_packet() {
         let mut gossip = with_updates();
-        users(&mut gossip, 1000);
+        queue_broadcasts(&mut gossip, 1000);
         for _ in 0..20 {
             let packet = gossip.packet(8, |_, _| {}).unwrap();
             assert!(packet.len() <= 1400);
@@ -482,30 +578,10 @@ mod tests {
         assert!(targets(&view, &config, now, &mut Xoshiro256PlusPlus::seed_from_u64(1)).is_empty());
     }
 
-    /// Queues `count` local application broadcasts of 50 bytes each.
-    fn users(gossip: &mut Gossip<u32>, count: usize) {
-        for _ in 0..count {
-            gossip.user(None, &[], vec![b'u'; 50].into(), None, |_, _| {}).unwrap();
-        }
-    }
-
-    /// Counts the bytes in the next packet that equal `wanted`.
-    fn share_of(gossip: &mut Gossip<u32>, wanted: u8) -> usize {
-        gossip.packet(100, |_, _| {}).unwrap().iter().filter(|b| **b == wanted).count()
-    }
-
-    fn with_updates() -> Gossip<u32> {
-        let mut gossip = gossip();
-        for i in 0..1000 {
-            queue_update(&mut gossip, i, 50);
-        }
-        gossip
-    }
-
     #[test]
     fn user_broadcasts_keep_their_quarter_when_piggybacked() {
         let mut gossip = with_updates();
-        users(&mut gossip, 1000);
+        queue_broadcasts(&mut gossip, 1000);
         let ack = [Message::Ack(Ack { payload: vec![b'a'; 500].into(), ..Ack::bare(1) })];
         for _ in 0..20 {
             let packet = gossip.packet_with(&ack, Piggyback::Yes, 100, |_, _| {}).unwrap();
@@ -536,7 +612,7 @@ mod tests {
     #[test]
     fn updates_use_space_left_by_user_broadcasts() {
         let mut gossip = with_updates();
-        users(&mut gossip, 1);
+        queue_broadcasts(&mut gossip, 1);
         let packet = gossip.packet(100, |_, _| {}).unwrap();
         assert!(packet.len() > 1340 && packet.contains(&b'u'), "{} bytes", packet.len());
     }
@@ -545,7 +621,7 @@ mod tests {
     fn user_broadcasts_use_space_left_by_updates() {
         let mut gossip = gossip();
         queue_update(&mut gossip, 'x', 50);
-        users(&mut gossip, 1000);
+        queue_broadcasts(&mut gossip, 1000);
         let packet = gossip.packet(100, |_, _| {}).unwrap();
         assert!(packet.len() > 1340 && packet.contains(&b'n'), "{} bytes", packet.len());
     }
@@ -591,7 +667,7 @@ mod tests {
     fn large_update_is_not_starved_by_user_broadcasts() {
         let mut gossip = gossip();
         queue_update(&mut gossip, 'x', 1200);
-        users(&mut gossip, 1000);
+        queue_broadcasts(&mut gossip, 1000);
         for i in 1..=20 {
             assert_eq!(share_of(&mut gossip, b'n'), if i % 4 == 0 { 1200 } else { 0 }, "packet {i}");
         }

@@ -30,26 +30,34 @@ const RESERVE_DIVISOR: usize = 8;
 /// The broadcast IDs that are waiting to be announced, each with the number of times it is still to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
+    /// The ID of the local node, which each announcement names as its sender.
     own: Option<NodeId>,
     /// The broadcast IDs to announce, each with its remaining number of transmissions. Newly added IDs come
     /// first, followed by the IDs that have waited longest.
     waiting: VecDeque<(BroadcastId, u8)>,
-    /// Whether the previous packet reserved space for announcements.
+    /// Whether the latest packet was allowed to reserve space for announcements. The value alternates.
     had_room: bool,
 }
 
 impl Announcements {
-    /// Queues an announcement that the local node `own` has the broadcast `id`.
-    pub(super) fn add(&mut self, own: &NodeId, id: BroadcastId) {
-        if self.own.as_ref() != Some(own) {
-            self.own = Some(own.clone());
+    /// Queues an announcement that this node, `local_id`, has the broadcast `id`.
+    pub(super) fn add(&mut self, local_id: &NodeId, id: BroadcastId) {
+        if self.own.as_ref() != Some(local_id) {
+            self.own = Some(local_id.clone());
         }
+
         if self.waiting.len() == MAX_PENDING {
-            let most_sent =
-                self.waiting.iter().enumerate().min_by_key(|(_, (_, left))| *left).map(|(at, _)| at);
-            most_sent.and_then(|most_sent| self.waiting.remove(most_sent));
+            self.drop_most_announced();
         }
         self.waiting.push_front((id, TRANSMISSIONS));
+    }
+
+    fn drop_most_announced(&mut self) {
+        let remaining_counts = self.waiting.iter().map(|(_, remaining)| *remaining);
+        let most_announced = remaining_counts.enumerate().min_by_key(|(_, remaining)| *remaining);
+        if let Some((index, _)) = most_announced {
+            self.waiting.remove(index);
+        }
     }
 
     pub(super) fn clear(&mut self) {
@@ -60,34 +68,45 @@ impl Announcements {
     /// packet, because some membership updates need a whole packet.
     pub(super) fn keep_room(&mut self, packer: &mut Packer<'_>) {
         self.had_room = !self.had_room;
-        if self.had_room
-            && let Some((bytes, _)) = self.encoded(packer.room() / RESERVE_DIVISOR)
-        {
-            packer.keep_free(bytes.len() + PART_OVERHEAD);
+        if !self.had_room {
+            return;
+        }
+
+        let max_size = packer.room() / RESERVE_DIVISOR;
+        if let Some((message, _)) = self.encode(max_size) {
+            packer.keep_free(message.len() + PART_OVERHEAD);
         }
     }
 
-    /// Encodes an announcement with as many pending broadcast IDs as fit into `room` bytes. Returns the
-    /// message and the number of IDs in it, or `None` if the message would be empty.
-    fn encoded(&self, room: usize) -> Option<(Vec<u8>, usize)> {
-        let ids: Vec<_> = self.waiting.iter().take(MAX_IDS_PER_PACKET).map(|(id, _)| id.clone()).collect();
-        Some(native::encode_i_have(self.own.as_ref()?, &ids, room)).filter(|(_, count)| *count > 0)
-    }
-
-    /// Appends an announcement with as many pending broadcast IDs as fit into the packet.
+    /// Releases the reserved space, and appends an announcement with as many pending broadcast IDs as fit
+    /// into the packet.
     ///
     /// The announcement must be the last message in the packet. A peer that cannot decode it then still
     /// processes all the other messages.
     pub(super) fn fill(&mut self, packer: &mut Packer<'_>) {
         packer.keep_free(0);
-        let encoded = self.encoded(packer.room().saturating_sub(PART_OVERHEAD));
-        let Some((_, count)) = encoded.filter(|(bytes, _)| packer.push_encoded(bytes)) else { return };
-        for _ in 0..count {
-            let Some((id, left)) = self.waiting.pop_front() else { return };
-            if left > 1 {
-                self.waiting.push_back((id, left - 1));
+        let max_size = packer.room().saturating_sub(PART_OVERHEAD);
+        let Some((message, id_count)) = self.encode(max_size) else { return };
+        if !packer.push_encoded(&message) {
+            return;
+        }
+
+        // The announced IDs move to the back, so that the other IDs get their turn.
+        for _ in 0..id_count {
+            let Some((id, remaining)) = self.waiting.pop_front() else { return };
+            if remaining > 1 {
+                self.waiting.push_back((id, remaining - 1));
             }
         }
+    }
+
+    /// Encodes an announcement with as many pending broadcast IDs as fit into `max_size` bytes. Returns the
+    /// message and the number of IDs in it, or `None` if the message would be empty.
+    fn encode(&self, max_size: usize) -> Option<(Vec<u8>, usize)> {
+        let local_id = self.own.as_ref()?;
+        let ids: Vec<_> = self.waiting.iter().take(MAX_IDS_PER_PACKET).map(|(id, _)| id.clone()).collect();
+        let (message, id_count) = native::encode_i_have(local_id, &ids, max_size);
+        (id_count > 0).then_some((message, id_count))
     }
 }
 
@@ -102,8 +121,8 @@ mod tests {
     }
 
     impl Announcements {
-        fn left(&self) -> usize {
-            self.waiting.iter().map(|(_, left)| usize::from(*left)).sum()
+        fn remaining_transmissions(&self) -> usize {
+            self.waiting.iter().map(|(_, remaining)| usize::from(*remaining)).sum()
         }
     }
 
@@ -124,7 +143,9 @@ mod tests {
     fn new_ids_are_announced_first_then_the_longest_waiting() {
         let (mut announcements, own) = (Announcements::default(), NodeId::new("own", 1));
         assert_eq!(announced(&mut announcements, 1000), [0; 0]);
-        (0..5).for_each(|number| announcements.add(&own, id(number)));
+        for number in 0..5 {
+            announcements.add(&own, id(number));
+        }
         // This size fits three IDs.
         let size = 1 + PART_OVERHEAD + 1 + 12 + 15 + 8 + 2 * 9;
         assert_eq!(announced(&mut announcements, size), [4, 3, 2]);
@@ -138,7 +159,9 @@ mod tests {
     #[test]
     fn announcements_have_room_in_every_second_packet() {
         let (mut announcements, own) = (Announcements::default(), NodeId::new("own", 1));
-        (0..50).for_each(|number| announcements.add(&own, id(number)));
+        for number in 0..50 {
+            announcements.add(&own, id(number));
+        }
         let counts = [(); 4].map(|()| {
             let mut buf = vec![0; 1200];
             let mut packer = Packer::body(&mut buf);
@@ -151,7 +174,7 @@ mod tests {
         assert_eq!(counts.map(|(count, _)| count), [1, 0, 1, 0]);
         assert!(counts.iter().all(|(_, len)| (1180..=1200).contains(len)), "{counts:?}");
         assert!(
-            50 * usize::from(TRANSMISSIONS) - announcements.left() > 20,
+            50 * usize::from(TRANSMISSIONS) - announcements.remaining_transmissions() > 20,
             "each announcement carries several IDs"
         );
     }
@@ -159,7 +182,9 @@ mod tests {
     #[test]
     fn announcements_are_bounded() {
         let (mut announcements, own) = (Announcements::default(), NodeId::new("own", 1));
-        (0..2 * MAX_PENDING as u64).for_each(|number| announcements.add(&own, id(number)));
+        for number in 0..2 * MAX_PENDING as u64 {
+            announcements.add(&own, id(number));
+        }
         assert_eq!(announcements.waiting.len(), MAX_PENDING);
         assert_eq!(announcements.waiting[0].0, id(2 * MAX_PENDING as u64 - 1));
     }

@@ -13,7 +13,7 @@ use crate::util::timer_queue::TimerQueue;
 use crate::wire::relay::BroadcastId;
 
 /// Maximum number of missing broadcasts to track.
-const MAX: usize = 4096;
+const MAX_MISSING: usize = 4096;
 
 /// Maximum number of members that are remembered as having a particular missing broadcast.
 const MAX_ANNOUNCERS: usize = 8;
@@ -27,12 +27,15 @@ const REQUESTS_PER_ANNOUNCER: usize = 3;
 pub struct MissingBroadcasts {
     timeout: Duration,
     missing: SortedMap<BroadcastId, Missing>,
+    /// The time of the next request for each missing broadcast.
     due: TimerQueue<BroadcastId>,
 }
 
 #[derive(Debug, Default)]
 struct Missing {
+    /// The members that have announced the broadcast. The list is never empty.
     announcers: SmallVec<[NodeId; 2]>,
+    /// Number of requests that have been sent for the broadcast.
     asked: usize,
 }
 
@@ -46,12 +49,13 @@ impl MissingBroadcasts {
     /// Records that `announcer` has the broadcast `id`, which this node is missing.
     pub fn note(&mut self, id: BroadcastId, announcer: &NodeId, now: Instant) {
         if !self.missing.contains_key(&id) {
-            if self.missing.len() >= MAX {
+            if self.missing.len() >= MAX_MISSING {
                 return;
             }
             // Wait before requesting the broadcast, because its sender may be about to retry the relay.
             self.due.set(id.clone(), now + self.timeout);
         }
+
         let Missing { announcers, .. } = self.missing.entry(id).or_default();
         if announcers.len() < MAX_ANNOUNCERS && !announcers.contains(announcer) {
             announcers.push(announcer.clone());
@@ -65,22 +69,25 @@ impl MissingBroadcasts {
 
     /// Requests the missing broadcasts whose timeout has expired.
     ///
-    /// For each request, this calls `ask` with two arguments: a member that has the broadcast, and the
-    /// broadcast's ID. `is_received` must return `true` if a broadcast has already arrived. Such a broadcast
-    /// is not requested.
+    /// For each request, this calls `send_request` with two arguments: a member that has the broadcast, and
+    /// the broadcast's ID. `is_received` must return `true` if a broadcast has already arrived. Such a
+    /// broadcast is not requested.
     pub fn request(
         &mut self,
         now: Instant,
         is_received: impl Fn(&BroadcastId) -> bool,
-        mut ask: impl FnMut(&NodeId, BroadcastId),
+        mut send_request: impl FnMut(&NodeId, BroadcastId),
     ) {
         while let Some(id) = self.due.pop_due(now) {
             let Some(missing) = self.missing.get_mut(&id) else { continue };
-            if is_received(&id) || missing.asked >= REQUESTS_PER_ANNOUNCER * missing.announcers.len() {
+            let max_requests = REQUESTS_PER_ANNOUNCER * missing.announcers.len();
+            if is_received(&id) || missing.asked >= max_requests {
                 self.missing.remove(&id);
                 continue;
             }
-            ask(&missing.announcers[missing.asked % missing.announcers.len()], id.clone());
+
+            let announcer = &missing.announcers[missing.asked % missing.announcers.len()];
+            send_request(announcer, id.clone());
             missing.asked += 1;
             self.due.set(id, now + self.timeout);
         }
@@ -123,13 +130,13 @@ mod tests {
     #[test]
     fn missing_broadcasts_and_their_senders_are_bounded() {
         let (mut missing, now) = (MissingBroadcasts::new(TIMEOUT), Instant::now());
-        for number in 0..2 * MAX as u64 {
+        for number in 0..2 * MAX_MISSING as u64 {
             missing.note(id(number), &NodeId::new("a", 1), now);
             missing.note(id(0), &NodeId::new("b", number), now);
         }
         assert_eq!(
             (missing.missing.len(), missing.missing.get(&id(0)).unwrap().announcers.len()),
-            (MAX, MAX_ANNOUNCERS)
+            (MAX_MISSING, MAX_ANNOUNCERS)
         );
     }
 }

@@ -3,16 +3,17 @@
 
 use std::net::SocketAddr;
 
+use super::SINGLE_MESSAGE_OVERHEAD;
 use crate::gossip::ring::Segment;
 use crate::internal::SortedMap;
-use crate::membership::NodeId;
+use crate::membership::{Member, NodeId};
 use crate::wire::message::{Ack, Message, UserBroadcast};
 use crate::wire::native;
-use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
+use crate::wire::packet::packing::Packer;
 use crate::wire::relay::BroadcastId;
 
 /// The destination of a packet: a node's address and its instance ID, if known.
-pub(super) type Receiver = (SocketAddr, u64);
+pub(super) type Destination = (SocketAddr, u64);
 
 /// The pending messages for one peer.
 #[derive(Debug, Default)]
@@ -32,71 +33,99 @@ pub(super) struct Outgoing {
 
 /// The pending messages for all peers.
 #[derive(Debug, Default)]
-pub(super) struct Outbox(SortedMap<Receiver, Outgoing>);
+pub(super) struct Outbox(SortedMap<Destination, Outgoing>);
 
 impl Outbox {
-    pub(super) fn to(&mut self, receiver: Receiver) -> &mut Outgoing {
-        self.0.entry(receiver).or_default()
+    pub(super) fn for_destination(&mut self, destination: Destination) -> &mut Outgoing {
+        self.0.entry(destination).or_default()
+    }
+
+    #[inline]
+    pub(super) fn for_member(&mut self, member: &Member) -> &mut Outgoing {
+        self.for_destination((member.addr, member.id.run()))
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Drains the outbox into packet bodies of at most `size` bytes. `own` is the local node. `payload`
-    /// returns the stored broadcast for a broadcast ID.
+    /// Drains the outbox into packet bodies of at most `max_body_size` bytes, and passes each body to
+    /// `send_packet`. A message that is too large for a packet is dropped.
     pub(super) fn send<'a>(
         &mut self,
-        own: &NodeId,
-        size: usize,
-        payload: impl Fn(&BroadcastId) -> Option<&'a UserBroadcast>,
-        mut send: impl FnMut(Receiver, &[u8]),
+        local_id: &NodeId,
+        max_body_size: usize,
+        find_broadcast: impl Fn(&BroadcastId) -> Option<&'a UserBroadcast>,
+        mut send_packet: impl FnMut(Destination, &[u8]),
     ) {
-        let (mut buf, room) = (vec![0; size], size.saturating_sub(1 + PART_OVERHEAD));
-        for (receiver, outgoing) in std::mem::take(&mut self.0) {
-            let parts = outgoing.parts(own, room, &payload);
-            let mut parts = parts.iter().filter(|part| part.len() <= room).peekable();
-            while parts.peek().is_some() {
-                let mut packer = Packer::body(&mut buf);
-                while parts.next_if(|part| packer.push_encoded(part)).is_some() {}
+        let mut buffer = vec![0; max_body_size];
+        let max_message_size = max_body_size.saturating_sub(SINGLE_MESSAGE_OVERHEAD);
+
+        for (destination, outgoing) in std::mem::take(&mut self.0) {
+            let messages = outgoing.encode(local_id, max_message_size, &find_broadcast);
+            let mut unsent = messages.iter().filter(|message| message.len() <= max_message_size).peekable();
+            while unsent.peek().is_some() {
+                let mut packer = Packer::body(&mut buffer);
+                while let Some(message) = unsent.peek() {
+                    if !packer.push_encoded(message) {
+                        break;
+                    }
+                    unsent.next();
+                }
+
                 let Some(body) = packer.written() else { break };
-                send(receiver, body);
+                send_packet(destination, body);
             }
         }
     }
 }
 
 impl Outgoing {
-    /// Encodes the pending messages for one peer, limiting each message to `room` bytes where possible.
-    fn parts<'a>(
+    /// Encodes the pending messages for one peer. Only a relay message can exceed `max_size` bytes.
+    fn encode<'a>(
         &self,
-        own: &NodeId,
-        room: usize,
-        payload: impl Fn(&BroadcastId) -> Option<&'a UserBroadcast>,
+        local_id: &NodeId,
+        max_size: usize,
+        find_broadcast: impl Fn(&BroadcastId) -> Option<&'a UserBroadcast>,
     ) -> Vec<Vec<u8>> {
-        let acks = self
-            .acks
-            .iter()
-            .filter_map(|seq| native::encoded(&Message::Ack(Ack::bare(*seq)), room).ok().map(Vec::from));
-        let relays = self
-            .relays
-            .iter()
-            .filter_map(|(seq, segment, id)| native::encode_relay(*seq, *segment, payload(id)?).ok());
-        let mut parts: Vec<Vec<u8>> = acks.chain(relays).collect();
-        for (mut ids, encode) in [
-            (&self.has[..], native::encode_i_have as fn(&NodeId, &[BroadcastId], usize) -> _),
-            (&self.lacks[..], native::encode_graft),
-        ] {
-            while !ids.is_empty() {
-                let (bytes, count): (Vec<u8>, usize) = encode(own, ids, room);
-                // Skip an ID whose names are too long for any packet.
-                if count > 0 {
-                    parts.push(bytes);
-                }
-                ids = &ids[count.max(1)..];
+        let mut messages = Vec::new();
+        for seq in &self.acks {
+            let ack = Message::Ack(Ack::bare(*seq));
+            if let Ok(message) = native::encoded(&ack, max_size) {
+                messages.push(Vec::from(message));
             }
         }
-        parts
+
+        for (seq, segment, id) in &self.relays {
+            let Some(broadcast) = find_broadcast(id) else { continue };
+            if let Ok(message) = native::encode_relay(*seq, *segment, broadcast) {
+                messages.push(message);
+            }
+        }
+
+        // On the wire, an announcement is called IHAVE, and a request is called GRAFT.
+        append_id_messages(&mut messages, &self.has, |ids| native::encode_i_have(local_id, ids, max_size));
+        append_id_messages(&mut messages, &self.lacks, |ids| native::encode_graft(local_id, ids, max_size));
+        messages
+    }
+}
+
+/// Appends as many messages as are needed to list all `ids`. `encode` returns a message with the first IDs of
+/// a list, and the number of IDs that fitted into that message.
+fn append_id_messages(
+    messages: &mut Vec<Vec<u8>>,
+    mut ids: &[BroadcastId],
+    encode: impl Fn(&[BroadcastId]) -> (Vec<u8>, usize),
+) {
+    while !ids.is_empty() {
+        let (message, id_count) = encode(ids);
+        if id_count == 0 {
+            // Skip an ID whose names are too long for any packet.
+            ids = &ids[1..];
+        } else {
+            messages.push(message);
+            ids = &ids[id_count..];
+        }
     }
 }
 
@@ -115,10 +144,11 @@ mod tests {
 
     #[test]
     fn outbox_batches_messages_per_peer() {
-        let (own, to): (_, Receiver) = (NodeId::new("own", 1), ("127.0.0.1:1".parse().unwrap(), 5));
+        let own = NodeId::new("own", 1);
+        let to: Destination = ("127.0.0.1:1".parse().unwrap(), 5);
         let kept: Vec<_> = (0..10).map(broadcast).collect();
         let mut outbox = Outbox::default();
-        let outgoing = outbox.to(to);
+        let outgoing = outbox.for_destination(to);
         outgoing.acks = vec![7, 8];
         let ids: Vec<_> = (0..11).map(|number| BroadcastId::of(&broadcast(number))).collect();
         outgoing.relays = ids.iter().map(|id| (9, Segment::only(3), id.clone())).collect();

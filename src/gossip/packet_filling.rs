@@ -1,4 +1,8 @@
 //! Divides the space in a packet among membership updates, this node's broadcasts and forwarded broadcasts.
+//!
+//! Each of the three categories has a guaranteed *share* of the packet, and may also use the space that the
+//! other categories do not need. An entry that is larger than its category's share could wait forever, so it
+//! eventually gets a *reserve*: enough bytes for that entry.
 
 use std::num::NonZeroU32;
 use std::time::Instant;
@@ -12,6 +16,7 @@ use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 /// forwarded for peers are in turn guaranteed `1 / SHARE_DIVISOR` of the space for application broadcasts.
 const SHARE_DIVISOR: usize = 4;
 
+/// The queues from which packets are filled. `T` identifies one of this node's application broadcasts.
 #[derive(Debug)]
 pub(super) struct GossipQueues<T> {
     /// Membership updates, keyed by a hash of the member's ID. Each entry also stores the time at which it
@@ -22,6 +27,7 @@ pub(super) struct GossipQueues<T> {
     pub(super) updates: BroadcastQueue<u32, NonZeroU32, MembershipUpdate>,
     /// Time at which the update queue last became non-empty.
     pub(super) since: Instant,
+    /// Application broadcasts, both this node's own and forwarded ones.
     pub(super) users: BroadcastQueue<Option<T>>,
     /// Starvation counters for membership updates, this node's broadcasts and forwarded broadcasts, in that
     /// order. Each counter records how many consecutive packets had no space for the first entry of its
@@ -37,54 +43,74 @@ pub(super) struct GossipQueues<T> {
 #[derive(Debug)]
 struct FairShare {
     source: BroadcastOrigin,
+    /// The entry that was at the head of the queue before the current packet was filled. The value is the
+    /// result of [`BroadcastQueue::first`], so it changes when that entry is sent.
     first: Option<(u32, usize, u64)>,
+    /// Number of consecutive packets that had no space for the entry at the head of the queue.
     skipped: usize,
 }
 
 impl<T> GossipQueues<T> {
     /// Creates empty queues for entries of at most `max_len` bytes.
     pub(super) fn new(config: &Config, max_len: usize, now: Instant) -> Self {
+        let updates_share = FairShare::new(BroadcastOrigin::Own);
+        let own_share = FairShare::new(BroadcastOrigin::Own);
+        let forwarded_share = FairShare::new(BroadcastOrigin::Forwarded);
         Self {
             updates: BroadcastQueue::new(config.max_broadcasts, config.max_broadcast_bytes, max_len),
             since: now,
             users: BroadcastQueue::new(config.max_user_broadcasts, config.max_user_broadcast_bytes, max_len),
-            shares: [BroadcastOrigin::Own, BroadcastOrigin::Own, BroadcastOrigin::Forwarded]
-                .map(FairShare::new),
+            shares: [updates_share, own_share, forwarded_share],
         }
     }
 
-    /// Fills a packet with forwarded broadcasts, then this node's broadcasts, then membership updates. Each
-    /// category gets its guaranteed share of the packet, plus any space that the other categories do not
-    /// need. If the first entry of a queue has repeatedly been left out of packets, extra space is reserved
-    /// for that entry.
+    /// Fills a packet with forwarded broadcasts, then this node's broadcasts, then membership updates. Calls
+    /// `on_outcome` for each entry that has reached `max_transmissions` and leaves its queue.
     pub(super) fn fill(
         &mut self,
         packer: &mut Packer<'_>,
-        limit: u32,
-        ended: &mut dyn FnMut(Ticket<T>, BroadcastOutcome),
+        max_transmissions: u32,
+        on_outcome: &mut dyn FnMut(Ticket<T>, BroadcastOutcome),
     ) {
-        let Self { updates, since, users, shares: [updates_share, own, forwarded] } = self;
+        let Self { updates, since, users: broadcasts, shares } = self;
+        let [updates_share, own_share, forwarded_share] = shares;
         let room = packer.room();
-        let [updates_due, own_due, forwarded_due] =
-            [updates_share.due(updates, room), own.due(users, room), forwarded.due(users, room)];
-        if !users.is_empty() {
-            let user_room = share(room, updates.room(BroadcastOrigin::Own), own_due.max(forwarded_due))
-                .min(room - updates_due);
-            let forwarded_room = share(user_room, users.room(BroadcastOrigin::Own), forwarded_due);
-            let forwarded_room = forwarded_room.min(user_room.saturating_sub(own_due));
-            for (source, spare) in [
-                (BroadcastOrigin::Forwarded, room - forwarded_room),
-                (BroadcastOrigin::Own, room - user_room),
-            ] {
-                users.fill(packer, source, spare, limit, |ticket, end| ended(Ticket::User(ticket), end));
+        let updates_reserve = updates_share.begin_packet(updates, room);
+        let own_reserve = own_share.begin_packet(broadcasts, room);
+        let forwarded_reserve = forwarded_share.begin_packet(broadcasts, room);
+
+        if !broadcasts.is_empty() {
+            // Application broadcasts compete with membership updates for the whole packet.
+            let updates_demand = updates.room(BroadcastOrigin::Own);
+            let broadcasts_reserve = own_reserve.max(forwarded_reserve);
+            let broadcasts_room =
+                allowance(room, updates_demand, broadcasts_reserve).min(room - updates_reserve);
+
+            // Forwarded broadcasts compete with this node's broadcasts for that part of the packet.
+            let own_demand = broadcasts.room(BroadcastOrigin::Own);
+            let max_forwarded_room = broadcasts_room.saturating_sub(own_reserve);
+            let forwarded_room =
+                allowance(broadcasts_room, own_demand, forwarded_reserve).min(max_forwarded_room);
+
+            let limits =
+                [(BroadcastOrigin::Forwarded, forwarded_room), (BroadcastOrigin::Own, broadcasts_room)];
+            for (origin, limit) in limits {
+                let keep_free = room - limit;
+                broadcasts.fill(packer, origin, keep_free, max_transmissions, |ticket, outcome| {
+                    on_outcome(Ticket::User(ticket), outcome);
+                });
             }
         }
-        updates.fill(packer, BroadcastOrigin::Own, 0, limit, |queued, end| {
-            ended(Ticket::News(*since + TICK * queued), end);
+
+        // Membership updates may use all the remaining space.
+        updates.fill(packer, BroadcastOrigin::Own, 0, max_transmissions, |ticks, outcome| {
+            let queued_at = *since + TICK * ticks;
+            on_outcome(Ticket::News(queued_at), outcome);
         });
-        updates_share.note(updates);
-        own.note(users);
-        forwarded.note(users);
+
+        updates_share.end_packet(updates);
+        own_share.end_packet(broadcasts);
+        forwarded_share.end_packet(broadcasts);
     }
 }
 
@@ -93,36 +119,35 @@ impl FairShare {
         Self { source, first: None, skipped: 0 }
     }
 
-    /// Returns the number of bytes to reserve for the entry at the head of `queue`. Returns zero if the entry
-    /// has not been skipped repeatedly. Also returns zero if the entry does not fit into `room` bytes.
-    fn due<T, K: Ord + Clone, B: BroadcastBody>(
+    /// Remembers the entry at the head of `queue`, and returns the number of bytes to reserve for it. Returns
+    /// zero if the entry has not been skipped repeatedly, or if it does not fit into `room` bytes.
+    fn begin_packet<T, K: Ord + Clone, B: BroadcastBody>(
         &mut self,
         queue: &BroadcastQueue<T, K, B>,
         room: usize,
     ) -> usize {
         self.first = queue.first(self.source);
-        match self.first {
-            Some((_, len, _)) if self.skipped + 1 >= SHARE_DIVISOR && len + PART_OVERHEAD <= room => {
-                len + PART_OVERHEAD
-            }
-            _ => 0,
-        }
+        let Some((_, len, _)) = self.first else { return 0 };
+
+        let is_starved = self.skipped + 1 >= SHARE_DIVISOR;
+        let needed = len + PART_OVERHEAD;
+        if is_starved && needed <= room { needed } else { 0 }
     }
 
-    /// Updates the count of consecutive packets that had no space for the entry at the head of `queue`.
-    /// Called after each packet is filled. If a different entry moves to the head between two packets, it
-    /// inherits the count.
-    fn note<T, K: Ord + Clone, B: BroadcastBody>(&mut self, queue: &BroadcastQueue<T, K, B>) {
-        let stays = self.first.is_some() && queue.first(self.source) == self.first;
-        self.skipped = if stays { self.skipped + 1 } else { 0 };
+    /// Records whether the packet that was just filled has skipped the entry at the head of `queue`. If a
+    /// different entry moves to the head between two packets, it inherits the count of skips.
+    fn end_packet<T, K: Ord + Clone, B: BroadcastBody>(&mut self, queue: &BroadcastQueue<T, K, B>) {
+        let was_skipped = self.first.is_some() && queue.first(self.source) == self.first;
+        self.skipped = if was_skipped { self.skipped + 1 } else { 0 };
     }
 }
 
-/// Returns how many of the `room` available bytes in a packet one broadcast queue may use.
+/// Returns how many of the `room` available bytes in a packet one category may use.
 ///
-/// The competing queues need `others` bytes, and this queue gets the remainder. However, this queue always
-/// gets at least its guaranteed share. It also gets at least the `due` bytes that are reserved for its first
-/// entry.
-fn share(room: usize, others: usize, due: usize) -> usize {
-    room.saturating_sub(others).max(room / SHARE_DIVISOR).max(due)
+/// The category gets the bytes that its competitor does not need. However, it always gets at least its
+/// guaranteed share, and at least the `reserve` for its first entry.
+fn allowance(room: usize, competing_demand: usize, reserve: usize) -> usize {
+    let unneeded = room.saturating_sub(competing_demand);
+    let guaranteed_share = room / SHARE_DIVISOR;
+    unneeded.max(guaranteed_share).max(reserve)
 }

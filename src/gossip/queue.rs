@@ -23,50 +23,59 @@ old_names!(gossip::queue);
 /// 4. Newer entries come first.
 ///
 /// The key is stored twice per entry, and the queue holds an entry for every member while a cluster forms.
-/// The key is therefore packed into 8 bytes to save memory.
+/// The key is therefore packed into 8 bytes to save memory. The length and the number are stored with their
+/// bits inverted, so that higher values come first.
+///
+/// ```text
+/// origin (1 bit) | transmissions (9 bits) | !length (16 bits) | !number (38 bits)
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SendOrder(u64);
 
 impl SendOrder {
     /// Width in bits of the counter that records the order in which entries were queued. The counter wraps
     /// after 270 billion entries, which is harmless because no entry stays queued that long.
-    const NUMBER: u32 = 38;
-    const LEN: u32 = 16;
-    const SENT: u32 = 9;
+    const NUMBER_BITS: u32 = 38;
+    const LEN_BITS: u32 = 16;
+    const TRANSMISSIONS_BITS: u32 = 9;
+
+    const LEN_SHIFT: u32 = Self::NUMBER_BITS;
+    const TRANSMISSIONS_SHIFT: u32 = Self::LEN_SHIFT + Self::LEN_BITS;
+    const ORIGIN_SHIFT: u32 = Self::TRANSMISSIONS_SHIFT + Self::TRANSMISSIONS_BITS;
+
+    const NUMBER_MASK: u64 = (1 << Self::NUMBER_BITS) - 1;
     /// The highest transmission count that a sort key can store. It exceeds any retransmit limit that the
     /// configuration allows.
-    const MAX_SENT: u32 = (1 << Self::SENT) - 1;
+    const MAX_TRANSMISSIONS: u32 = (1 << Self::TRANSMISSIONS_BITS) - 1;
 
-    fn new(source: BroadcastOrigin, sent: u32, len: u16, number: u64) -> Self {
-        let upper = (source as u64) << Self::SENT | u64::from(sent);
-        let middle = upper << Self::LEN | u64::from(!len);
-        Self(middle << Self::NUMBER | (!number & Self::numbers()))
+    fn new(origin: BroadcastOrigin, transmissions: u32, len: u16, number: u64) -> Self {
+        let origin_field = (origin as u64) << Self::ORIGIN_SHIFT;
+        let transmissions_field = u64::from(transmissions) << Self::TRANSMISSIONS_SHIFT;
+        let len_field = u64::from(!len) << Self::LEN_SHIFT;
+        let number_field = !number & Self::NUMBER_MASK;
+        Self(origin_field | transmissions_field | len_field | number_field)
     }
 
-    const fn numbers() -> u64 {
-        (1 << Self::NUMBER) - 1
+    /// Returns the lowest possible sort key for a queue entry from `origin` with this number of transmissions
+    /// and a length of at most `max_len` bytes.
+    fn lowest(origin: BroadcastOrigin, transmissions: u32, max_len: u16) -> Self {
+        Self::new(origin, transmissions, max_len, u64::MAX)
     }
 
-    /// Returns the lowest possible sort key for a queue entry from `source` with `sent` transmissions and a
-    /// length of at most `len` bytes.
-    fn first(source: BroadcastOrigin, sent: u32, len: u16) -> Self {
-        Self::new(source, sent, len, u64::MAX)
+    fn origin(self) -> BroadcastOrigin {
+        if self.0 >> Self::ORIGIN_SHIFT == 0 { BroadcastOrigin::Own } else { BroadcastOrigin::Forwarded }
     }
 
-    fn source(self) -> BroadcastOrigin {
-        if self.0 >> 63 == 0 { BroadcastOrigin::Own } else { BroadcastOrigin::Forwarded }
-    }
-
-    fn sent(self) -> u32 {
-        (self.0 >> (Self::NUMBER + Self::LEN)) as u32 & Self::MAX_SENT
+    fn transmissions(self) -> u32 {
+        (self.0 >> Self::TRANSMISSIONS_SHIFT) as u32 & Self::MAX_TRANSMISSIONS
     }
 
     fn len(self) -> u16 {
-        !((self.0 >> Self::NUMBER) as u16)
+        !((self.0 >> Self::LEN_SHIFT) as u16)
     }
 
     fn number(self) -> u64 {
-        !self.0 & Self::numbers()
+        !self.0 & Self::NUMBER_MASK
     }
 }
 
@@ -137,7 +146,9 @@ crate::debug_as_display!(TooLarge);
 pub struct BroadcastQueue<T, K = Arc<str>, B = Box<[u8]>> {
     entries: SortedMap<SendOrder, Entry<T, K, B>>,
     names: SortedMap<K, SendOrder>,
+    /// The number for the sort key of the next entry that is queued.
     next: u64,
+    /// Total size of all entries, in bytes.
     bytes: usize,
     /// Packet space that the queued entries need, in bytes, indexed by origin.
     room: [usize; 2],
@@ -147,20 +158,21 @@ pub struct BroadcastQueue<T, K = Arc<str>, B = Box<[u8]>> {
 }
 
 impl<T, K: Ord + Clone> BroadcastQueue<T, K> {
-    /// Queues a broadcast, replacing any broadcast with the same name. Calls `ended` with the ticket of each
-    /// entry that is dropped.
+    /// Queues a broadcast, replacing any broadcast with the same name. Calls `on_outcome` with the ticket of
+    /// each entry that is dropped.
     ///
     /// # Errors
     /// Returns [`TooLarge`] if the broadcast does not fit into a packet. The queue is unchanged in that case.
     pub fn push(
         &mut self,
-        source: BroadcastOrigin,
+        origin: BroadcastOrigin,
         name: Option<K>,
         bytes: Bytes,
         ticket: T,
-        ended: impl FnMut(T, BroadcastOutcome),
+        on_outcome: impl FnMut(T, BroadcastOutcome),
     ) -> Result<(), TooLarge> {
-        self.push_body(source, name, bytes.len(), Vec::from(bytes).into(), ticket, ended)
+        let body = Vec::from(bytes).into_boxed_slice();
+        self.push_body(origin, name, body.len(), body, ticket, on_outcome)
     }
 }
 
@@ -186,130 +198,163 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
     /// Returns [`TooLarge`] if the broadcast does not fit into a packet.
     pub fn push_body(
         &mut self,
-        source: BroadcastOrigin,
+        origin: BroadcastOrigin,
         name: Option<K>,
         len: usize,
         body: B,
         ticket: T,
-        mut ended: impl FnMut(T, BroadcastOutcome),
+        mut on_outcome: impl FnMut(T, BroadcastOutcome),
     ) -> Result<(), TooLarge> {
-        let too_large = TooLarge { len, max: self.max_len };
-        let short = u16::try_from(len).map_err(|_| too_large)?;
-        if len > self.max_len {
-            return Err(too_large);
-        }
+        let len_u16 = match u16::try_from(len) {
+            Ok(len_u16) if len <= self.max_len => len_u16,
+            _ => return Err(TooLarge { len, max: self.max_len }),
+        };
+
         if let Some(name) = &name {
-            self.invalidate(name, &mut ended);
+            self.invalidate(name, &mut on_outcome);
         }
+
+        // Make space by dropping the entries that would be sent last.
         while self.entries.len() >= self.max_entries || self.bytes + len > self.max_bytes {
             let Some((&last, _)) = self.entries.last_key_value() else { break };
-            if last.source() < source {
-                ended(ticket, BroadcastOutcome::Pruned);
+            if origin == BroadcastOrigin::Forwarded && last.origin() == BroadcastOrigin::Own {
+                // A forwarded broadcast never displaces this node's own broadcasts.
+                on_outcome(ticket, BroadcastOutcome::Pruned);
                 return Ok(());
             }
             let Some(entry) = self.take(last) else { break };
-            ended(entry.ticket, BroadcastOutcome::Pruned);
+            on_outcome(entry.ticket, BroadcastOutcome::Pruned);
         }
-        let rank = SendOrder::new(source, 0, short, self.next);
+
+        let order = SendOrder::new(origin, 0, len_u16, self.next);
         self.next += 1;
-        self.put(rank, Entry { name, body, ticket });
+        self.put(order, Entry { name, body, ticket });
         Ok(())
     }
 
     /// Removes the broadcast with the given name.
-    pub fn invalidate<Q: Ord + ?Sized>(&mut self, name: &Q, mut ended: impl FnMut(T, BroadcastOutcome))
+    pub fn invalidate<Q: Ord + ?Sized>(&mut self, name: &Q, mut on_outcome: impl FnMut(T, BroadcastOutcome))
     where
         K: Borrow<Q>,
     {
-        let Some(&rank) = self.names.get(name) else { return };
-        if let Some(entry) = self.take(rank) {
-            ended(entry.ticket, BroadcastOutcome::Replaced);
+        let Some(&order) = self.names.get(name) else { return };
+        if let Some(entry) = self.take(order) {
+            on_outcome(entry.ticket, BroadcastOutcome::Replaced);
         }
     }
 
-    /// Fills a packet with broadcasts from `source`, leaving `spare` bytes free.
+    /// Fills a packet with broadcasts from `origin`, leaving `keep_free` bytes free.
     ///
     /// Entries with the fewest transmissions are added first, and entries that do not fit are skipped. Each
-    /// entry is added at most once. An entry is removed after `limit` transmissions.
+    /// entry is added at most once. An entry is removed after `max_transmissions` transmissions.
     pub fn fill(
         &mut self,
         packer: &mut Packer<'_>,
-        source: BroadcastOrigin,
-        spare: usize,
-        limit: u32,
-        mut ended: impl FnMut(T, BroadcastOutcome),
+        origin: BroadcastOrigin,
+        keep_free: usize,
+        max_transmissions: u32,
+        mut on_outcome: impl FnMut(T, BroadcastOutcome),
     ) {
-        let mut sent: Vec<(SendOrder, Entry<T, K, B>)> = Vec::new();
-        let mut from = SendOrder::first(source, 0, LEN_SENTINEL);
-        loop {
-            let room = packer.room().saturating_sub(spare).saturating_sub(PART_OVERHEAD);
-            let Some((&rank, _)) = self.entries.iter_from(&from).next() else { break };
-            if rank.source() != source || room == 0 {
-                break;
-            }
-            if usize::from(rank.len()) > room {
-                // Skip to the first short enough entry with the same transmission count, or else to the next
-                // count.
-                from = SendOrder::first(source, rank.sent(), room as u16);
-                continue;
-            }
-            let Some(entry) = self.take(rank) else { break };
-            if !entry.body.write(packer) {
-                self.put(rank, entry);
-                break;
-            }
-            sent.push((rank, entry));
-        }
-        for (rank, entry) in sent {
-            if rank.sent() + 1 >= limit.min(SendOrder::MAX_SENT) {
-                ended(entry.ticket, BroadcastOutcome::Sent);
+        let written = self.write_entries(packer, origin, keep_free);
+
+        // The written entries return to the queue only now, so that none is written twice.
+        for (order, entry) in written {
+            let transmissions = order.transmissions() + 1;
+            if transmissions >= max_transmissions.min(SendOrder::MAX_TRANSMISSIONS) {
+                on_outcome(entry.ticket, BroadcastOutcome::Sent);
             } else {
-                self.put(SendOrder::new(source, rank.sent() + 1, rank.len(), rank.number()), entry);
+                let next_order = SendOrder::new(origin, transmissions, order.len(), order.number());
+                self.put(next_order, entry);
             }
         }
+
         if self.is_empty() {
             // An emptied map keeps one allocation. Free it, because the queue is usually empty.
-            (self.entries, self.names) = (SortedMap::new(), SortedMap::new());
+            self.entries = SortedMap::new();
+            self.names = SortedMap::new();
         }
+    }
+
+    /// Writes the entries from `origin` that fit into the packet. Removes them from the queue, and returns
+    /// them.
+    #[inline]
+    fn write_entries(
+        &mut self,
+        packer: &mut Packer<'_>,
+        origin: BroadcastOrigin,
+        keep_free: usize,
+    ) -> Vec<(SendOrder, Entry<T, K, B>)> {
+        let mut written = Vec::new();
+        let mut cursor = SendOrder::lowest(origin, 0, LEN_SENTINEL);
+        while let Some((&order, _)) = self.entries.iter_from(&cursor).next() {
+            let room = packer.room().saturating_sub(keep_free).saturating_sub(PART_OVERHEAD);
+            if order.origin() != origin || room == 0 {
+                break;
+            }
+            if usize::from(order.len()) > room {
+                // Skip to the first short enough entry with the same transmission count, or else to the next
+                // count.
+                cursor = SendOrder::lowest(origin, order.transmissions(), room as u16);
+                continue;
+            }
+
+            let Some(entry) = self.take(order) else { break };
+            if !entry.body.write(packer) {
+                self.put(order, entry);
+                break;
+            }
+            written.push((order, entry));
+        }
+        written
     }
 
     /// Empties the queue and reports every entry as sent. Call this when the node has no peers to send to.
-    pub fn finish(&mut self, mut ended: impl FnMut(T, BroadcastOutcome)) {
-        (self.bytes, self.room, self.names) = (0, [0; 2], SortedMap::new());
+    pub fn finish(&mut self, mut on_outcome: impl FnMut(T, BroadcastOutcome)) {
+        self.bytes = 0;
+        self.room = [0; 2];
+        self.names = SortedMap::new();
         for (_, entry) in std::mem::take(&mut self.entries) {
-            ended(entry.ticket, BroadcastOutcome::Sent);
+            on_outcome(entry.ticket, BroadcastOutcome::Sent);
         }
     }
 
-    fn put(&mut self, rank: SendOrder, entry: Entry<T, K, B>) {
-        self.bytes += usize::from(rank.len());
-        self.room[rank.source() as usize] += usize::from(rank.len()) + PART_OVERHEAD;
+    fn put(&mut self, order: SendOrder, entry: Entry<T, K, B>) {
+        let len = usize::from(order.len());
+        self.bytes += len;
+        self.room[order.origin() as usize] += len + PART_OVERHEAD;
+
         if let Some(name) = &entry.name {
-            self.names.insert(name.clone(), rank);
+            self.names.insert(name.clone(), order);
         }
-        self.entries.insert(rank, entry);
+        self.entries.insert(order, entry);
     }
 
-    fn take(&mut self, rank: SendOrder) -> Option<Entry<T, K, B>> {
-        let entry = self.entries.remove(&rank)?;
-        self.bytes -= usize::from(rank.len());
-        self.room[rank.source() as usize] -= usize::from(rank.len()) + PART_OVERHEAD;
+    fn take(&mut self, order: SendOrder) -> Option<Entry<T, K, B>> {
+        let entry = self.entries.remove(&order)?;
         if let Some(name) = &entry.name {
             self.names.remove(name);
         }
+
+        let len = usize::from(order.len());
+        self.bytes -= len;
+        self.room[order.origin() as usize] -= len + PART_OVERHEAD;
         Some(entry)
     }
 
-    /// Describes the next broadcast from `source` that would be sent. Returns its transmission count, its
+    /// Describes the next broadcast from `origin` that would be sent. Returns its transmission count, its
     /// length in bytes, and its sequence number in the queue.
-    pub fn first(&self, source: BroadcastOrigin) -> Option<(u32, usize, u64)> {
-        let (&rank, _) = self.entries.iter_from(&SendOrder::first(source, 0, LEN_SENTINEL)).next()?;
-        (rank.source() == source).then(|| (rank.sent(), rank.len().into(), rank.number()))
+    pub fn first(&self, origin: BroadcastOrigin) -> Option<(u32, usize, u64)> {
+        let start = SendOrder::lowest(origin, 0, LEN_SENTINEL);
+        let (&order, _) = self.entries.iter_from(&start).next()?;
+        if order.origin() != origin {
+            return None;
+        }
+        Some((order.transmissions(), order.len().into(), order.number()))
     }
 
-    /// Returns the packet space that all entries from `source` need, in bytes.
-    pub fn room(&self, source: BroadcastOrigin) -> usize {
-        self.room[source as usize]
+    /// Returns the packet space that all entries from `origin` need, in bytes.
+    pub fn room(&self, origin: BroadcastOrigin) -> usize {
+        self.room[origin as usize]
     }
 
     /// Returns the number of entries.
@@ -342,35 +387,36 @@ mod tests {
         BroadcastQueue::new(100, 10_000, 1000)
     }
 
-    fn text(s: &str) -> Bytes {
-        Bytes::copy_from_slice(s.as_bytes())
+    fn text(text: &str) -> Bytes {
+        Bytes::copy_from_slice(text.as_bytes())
     }
 
-    /// Fills a packet that has `room` bytes for messages. Returns the messages and the entries that
-    /// completed.
-    fn packet(
-        queue: &mut BroadcastQueue<u32>,
-        room: usize,
-        limit: u32,
-    ) -> (Vec<String>, Vec<(u32, BroadcastOutcome)>) {
+    struct Packet {
+        messages: Vec<String>,
+        /// The tickets of the entries that have left the queue, with their outcomes.
+        outcomes: Vec<(u32, BroadcastOutcome)>,
+    }
+
+    /// Fills a packet that has `room` bytes for messages.
+    fn packet(queue: &mut BroadcastQueue<u32>, room: usize, max_transmissions: u32) -> Packet {
         let envelope = Envelope::new("").unwrap();
-        let mut buf = vec![0; room + 3];
-        let mut packer = Packer::new(&envelope, &mut buf);
-        let mut ended = Vec::new();
-        for source in [BroadcastOrigin::Own, BroadcastOrigin::Forwarded] {
-            queue.fill(&mut packer, source, 0, limit, |ticket, end| ended.push((ticket, end)));
+        let mut buffer = vec![0; room + 3];
+        let mut packer = Packer::new(&envelope, &mut buffer);
+        let mut outcomes = Vec::new();
+        for origin in [BroadcastOrigin::Own, BroadcastOrigin::Forwarded] {
+            queue.fill(&mut packer, origin, 0, max_transmissions, |ticket, outcome| {
+                outcomes.push((ticket, outcome));
+            });
         }
-        let packet = packer.finish().unwrap_or_default();
-        let parts = if packet.is_empty() {
-            Vec::new()
-        } else {
-            envelope
-                .parts(&packet)
-                .unwrap()
-                .map(|p| String::from_utf8(p.unwrap().to_vec()).unwrap())
-                .collect()
-        };
-        (parts, ended)
+
+        let mut messages = Vec::new();
+        if let Some(bytes) = packer.finish() {
+            for part in envelope.parts(&bytes).unwrap() {
+                let message = str::from_utf8(part.unwrap()).unwrap();
+                messages.push(message.to_owned());
+            }
+        }
+        Packet { messages, outcomes }
     }
 
     #[test]
@@ -379,9 +425,9 @@ mod tests {
         for (i, s) in ["old", "longer", "new"].into_iter().enumerate() {
             queue.push(BroadcastOrigin::Own, None, text(s), i as u32, |_, _| {}).unwrap();
         }
-        assert_eq!(packet(&mut queue, 1000, 9).0, ["longer", "new", "old"]);
+        assert_eq!(packet(&mut queue, 1000, 9).messages, ["longer", "new", "old"]);
         queue.push(BroadcastOrigin::Own, None, text("x"), 9, |_, _| {}).unwrap();
-        assert_eq!(packet(&mut queue, 1000, 9).0, ["x", "longer", "new", "old"]);
+        assert_eq!(packet(&mut queue, 1000, 9).messages, ["x", "longer", "new", "old"]);
     }
 
     #[test]
@@ -392,8 +438,12 @@ mod tests {
         }
         // The first entry uses 12 of the 20 bytes. The second needs 10 and is skipped. The third uses 5,
         // which leaves 3.
-        assert_eq!(packet(&mut queue, 20, 9).0, ["1234567890", "123"]);
-        assert_eq!(packet(&mut queue, 20, 9).0, ["12345678", "12", "123"], "unsent entries come first");
+        assert_eq!(packet(&mut queue, 20, 9).messages, ["1234567890", "123"]);
+        assert_eq!(
+            packet(&mut queue, 20, 9).messages,
+            ["12345678", "12", "123"],
+            "unsent entries come first"
+        );
         assert_eq!(queue.len(), 4);
     }
 
@@ -401,10 +451,10 @@ mod tests {
     fn an_entry_is_done_after_its_transmissions() {
         let mut queue = queue();
         queue.push(BroadcastOrigin::Own, None, text("a"), 7, |_, _| {}).unwrap();
-        assert_eq!(packet(&mut queue, 100, 3).1, []);
-        assert_eq!(packet(&mut queue, 100, 3).1, []);
-        assert_eq!(packet(&mut queue, 100, 3).1, [(7, BroadcastOutcome::Sent)]);
-        assert_eq!(packet(&mut queue, 100, 3).0, Vec::<String>::new());
+        assert_eq!(packet(&mut queue, 100, 3).outcomes, []);
+        assert_eq!(packet(&mut queue, 100, 3).outcomes, []);
+        assert_eq!(packet(&mut queue, 100, 3).outcomes, [(7, BroadcastOutcome::Sent)]);
+        assert_eq!(packet(&mut queue, 100, 3).messages, Vec::<String>::new());
         assert_eq!((queue.len(), queue.bytes()), (0, 0));
     }
 
@@ -415,15 +465,15 @@ mod tests {
         for i in 0..3 {
             queue
                 .push(BroadcastOrigin::Own, Some("x".into()), text(&format!("v{i}")), i, |t, e| {
-                    ended.push((t, e))
+                    ended.push((t, e));
                 })
                 .unwrap();
         }
         queue.push(BroadcastOrigin::Own, Some("y".into()), text("w"), 3, |_, _| {}).unwrap();
         assert_eq!(ended, [(0, BroadcastOutcome::Replaced), (1, BroadcastOutcome::Replaced)]);
-        assert_eq!(packet(&mut queue, 100, 9).0, ["v2", "w"]);
+        assert_eq!(packet(&mut queue, 100, 9).messages, ["v2", "w"]);
         queue.invalidate("x", |t, e| assert_eq!((t, e), (2, BroadcastOutcome::Replaced)));
-        assert_eq!(packet(&mut queue, 100, 9).0, ["w"]);
+        assert_eq!(packet(&mut queue, 100, 9).messages, ["w"]);
     }
 
     #[test]
@@ -436,7 +486,7 @@ mod tests {
         queue.push(BroadcastOrigin::Own, Some("b".into()), text("y"), 1, |_, _| {}).unwrap();
         packet(&mut queue, 3, 9);
         assert_eq!(queue.len(), 2);
-        let (mut sent, _) = packet(&mut queue, 100, 9);
+        let mut sent = packet(&mut queue, 100, 9).messages;
         sent.sort();
         assert_eq!(sent, ["x", "y"]);
     }
@@ -473,8 +523,8 @@ mod tests {
         assert_eq!(queue.first(BroadcastOrigin::Own), Some((1, 3, 0)));
         assert_eq!(queue.first(BroadcastOrigin::Forwarded), Some((0, 9, 1)));
         assert_eq!((queue.room(BroadcastOrigin::Own), queue.room(BroadcastOrigin::Forwarded)), (5, 11));
-        assert_eq!(packet(&mut queue, 11, 9).0, ["own"], "only one of the two fits");
-        assert_eq!(packet(&mut queue, 100, 9).0, ["own", "forwarded"]);
+        assert_eq!(packet(&mut queue, 11, 9).messages, ["own"], "only one of the two fits");
+        assert_eq!(packet(&mut queue, 100, 9).messages, ["own", "forwarded"]);
     }
 
     #[test]

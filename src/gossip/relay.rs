@@ -10,7 +10,7 @@
 //! Announcements repair the remaining losses. A node that receives a broadcast soon announces its ID to a few
 //! random members (lazy push), and then piggybacks the ID on packets to many more. A member that is missing
 //! an announced broadcast requests it. If still no relay arrives, the relays have missed that part of the
-//! ring, and the member relays the broadcast itself.
+//! ring, and the member *adopts* the broadcast: it relays the broadcast itself.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,7 +49,17 @@ const MAX_ANNOUNCE_BATCH: usize = 64;
 const MAX_ADOPTED: usize = 1024;
 
 /// Maximum number of retries of an unacknowledged relay.
-const MAX_REPEATS: u32 = 5;
+const MAX_RETRIES: u32 = 5;
+
+/// The delay between the retries of a relay doubles after this many retries.
+const RETRIES_PER_DOUBLING: u32 = 3;
+
+/// The sequence number of a relay message that needs no ack.
+const NO_ACK_SEQ: u32 = 0;
+
+/// Maximum encoding overhead of a broadcast in bytes, excluding its names and payload. The terms are the
+/// message type, the origin's instance ID, the sequence number and three length fields.
+const BROADCAST_OVERHEAD: usize = 1 + 8 + 9 + 1 + 1 + 3;
 
 /// The node state that [`Relays`] needs access to.
 #[doc(alias = "context")]
@@ -79,11 +89,13 @@ pub struct Relays<T> {
     /// is known to be high.
     ack_timeout: Duration,
     ring: Ring,
+    /// The broadcasts that this node has yet to relay, or whose relays are waiting for acks.
     open: SortedMap<BroadcastId, OpenRelay<T>>,
     /// Number of broadcasts in `open` that originate from this node.
     own: usize,
     /// Maps the sequence number of each unacknowledged relay to its broadcast.
     expected: SortedMap<u32, BroadcastId>,
+    /// For each broadcast, the time at which its unacknowledged relays are retried.
     repeats: TimerQueue<BroadcastId>,
     /// The broadcasts that the next call to [`Self::send`] will relay, grouped by ring segment. Broadcasts
     /// for the same segment go to the same members and share packets.
@@ -102,8 +114,11 @@ pub struct Relays<T> {
 
 #[derive(Debug)]
 struct OpenRelay<T> {
+    /// Identifies one of this node's own broadcasts. It is `None` for a peer's broadcast.
     ticket: Option<T>,
+    /// The parts whose relay messages have not been acknowledged yet.
     parts: Vec<Part>,
+    /// Number of retries so far.
     repeated: u32,
 }
 
@@ -111,9 +126,25 @@ struct OpenRelay<T> {
 /// subrange.
 #[derive(Debug)]
 struct Part {
+    /// The sequence number of the relay message, which the ack repeats.
     seq: u32,
     segment: Segment,
     to: NodeId,
+}
+
+impl Part {
+    /// Chooses the receiver of a retry. The first retry goes to the same member, if that member is still
+    /// alive or suspect. Any other retry goes to the next member of the part.
+    fn retry_receiver<'a>(&self, retry: u32, view: &'a View, ring: &'a Ring) -> Option<&'a Arc<Member>> {
+        if retry == 1
+            && let Some(member) = view.get(self.to.name())
+            && member.id == self.to
+            && member.state.is_present()
+        {
+            return Some(member);
+        }
+        ring.substitute(self.segment, &self.to)
+    }
 }
 
 impl<T> Relays<T> {
@@ -150,10 +181,12 @@ impl<T> Relays<T> {
     /// Returns `true` if this node's broadcasts can be sent along the relay tree. All members must support
     /// relaying. Gossip and probes must also be enabled, because their packets are used to repair losses.
     pub fn are_on(&mut self, view: &View, config: &Config) -> bool {
-        let intervals = [config.gossip_interval, config.probe_interval];
-        if config.gossip_nodes == 0 || intervals.contains(&Duration::ZERO) {
+        let is_gossip_enabled = config.gossip_nodes > 0 && !config.gossip_interval.is_zero();
+        let is_probing_enabled = !config.probe_interval.is_zero();
+        if !is_gossip_enabled || !is_probing_enabled {
             return false;
         }
+
         self.ring.follow(view, config.wire);
         self.ring.is_complete()
     }
@@ -167,7 +200,8 @@ impl<T> Relays<T> {
     /// Starts relaying one of this node's broadcasts to all peers.
     pub fn begin(&mut self, id: BroadcastId, ticket: T) {
         self.own += 1;
-        self.open_relay(Segment::all_but(self.ring.own()), id, Some(ticket));
+        let all_peers = Segment::all_but(self.ring.own());
+        self.open_relay(all_peers, id, Some(ticket));
     }
 
     /// Returns the number of this node's own broadcasts that are still waiting for relay acks.
@@ -194,15 +228,17 @@ impl<T> Relays<T> {
     /// do not all start relaying at once.
     pub fn adopt<R: Rng + ?Sized>(&mut self, id: BroadcastId, now: Instant, rng: &mut R) {
         if self.adopted.len() < MAX_ADOPTED {
-            self.adopted.set(id, now + self.ack_timeout.mul_f64(1.0 + rng.random::<f64>()));
+            let jitter_factor = 1.0 + rng.random::<f64>();
+            let deadline = now + self.ack_timeout.mul_f64(jitter_factor);
+            self.adopted.set(id, deadline);
         }
     }
 
     fn open_relay(&mut self, segment: Segment, id: BroadcastId, ticket: Option<T>) {
         // The entry already exists if this node began relaying on its own initiative and a relay message
         // arrived afterwards.
-        let new = OpenRelay { ticket, parts: Vec::new(), repeated: 0 };
-        self.open.entry(id.clone()).or_insert(new);
+        let relay = OpenRelay { ticket, parts: Vec::new(), repeated: 0 };
+        self.open.entry(id.clone()).or_insert(relay);
         self.fresh.entry(segment).or_default().push(id);
     }
 
@@ -212,16 +248,20 @@ impl<T> Relays<T> {
     #[doc(alias = "announce")]
     pub fn tell(&mut self, id: BroadcastId, now: Instant) {
         self.unannounced.push(id);
-        let due = if self.unannounced.len() > MAX_ANNOUNCE_BATCH { now } else { now + self.ack_timeout / 2 };
-        self.announce_at = Some(self.announce_at.map_or(due, |before| before.min(due)));
+
+        let is_batch_full = self.unannounced.len() > MAX_ANNOUNCE_BATCH;
+        let deadline = if is_batch_full { now } else { now + self.ack_timeout / 2 };
+        if self.announce_at.is_none_or(|scheduled| deadline < scheduled) {
+            self.announce_at = Some(deadline);
+        }
     }
 
     /// Queues an ack for the relay message `seq`, to be sent by the next [`Self::send`]. `sender` is the
     /// address and instance ID of the node that sent the relay message. Sequence number 0 is never
     /// acknowledged.
     pub fn acknowledge(&mut self, seq: u32, sender: (SocketAddr, u64)) {
-        if seq != 0 {
-            self.outbox.to(sender).acks.push(seq);
+        if seq != NO_ACK_SEQ {
+            self.outbox.for_destination(sender).acks.push(seq);
         }
     }
 
@@ -235,52 +275,65 @@ impl<T> Relays<T> {
     /// it.
     pub fn acknowledged(&mut self, seq: u32) -> Option<T> {
         let id = self.expected.remove(&seq)?;
-        let open = self.open.get_mut(&id)?;
-        open.parts.retain(|part| part.seq != seq);
-        if open.parts.is_empty() { self.close(&id) } else { None }
+        let relay = self.open.get_mut(&id)?;
+        relay.parts.retain(|part| part.seq != seq);
+        if relay.parts.is_empty() { self.close(&id) } else { None }
     }
 
     /// Stops relaying the given broadcasts, because newer broadcasts have replaced them.
-    pub fn replace(&mut self, ids: &[BroadcastId], mut ended: impl FnMut(T, BroadcastOutcome)) {
+    pub fn replace(&mut self, ids: &[BroadcastId], mut on_outcome: impl FnMut(T, BroadcastOutcome)) {
         self.unannounced.retain(|id| !ids.contains(id));
         for id in ids {
-            if let Some(ticket) = self.close(id) {
-                ended(ticket, BroadcastOutcome::Replaced);
-            }
+            self.close_and_report(id, BroadcastOutcome::Replaced, &mut on_outcome);
         }
     }
 
+    /// Stops relaying a broadcast. Returns its ticket if it is one of this node's own broadcasts.
     fn close(&mut self, id: &BroadcastId) -> Option<T> {
-        let open = self.open.remove(id)?;
-        self.own -= usize::from(open.ticket.is_some());
-        open.parts.iter().for_each(|part| drop(self.expected.remove(&part.seq)));
+        let relay = self.open.remove(id)?;
+        if relay.ticket.is_some() {
+            self.own -= 1;
+        }
+        for part in &relay.parts {
+            self.expected.remove(&part.seq);
+        }
         self.repeats.cancel(id);
-        open.ticket
+        relay.ticket
     }
 
-    /// Handles a request from `asker` for the broadcasts `ids`. If this node still has a requested broadcast,
-    /// it queues the broadcast for `asker`.
+    fn close_and_report(
+        &mut self,
+        id: &BroadcastId,
+        outcome: BroadcastOutcome,
+        on_outcome: &mut impl FnMut(T, BroadcastOutcome),
+    ) {
+        if let Some(ticket) = self.close(id) {
+            on_outcome(ticket, outcome);
+        }
+    }
+
+    /// Handles a request from `requester` for the broadcasts `ids`. If this node still has a requested
+    /// broadcast, it queues the broadcast for `requester`.
     ///
-    /// Each call to [`Self::send`] answers a member's requests with at most one packet of `size` bytes. This
-    /// limit guards against amplification attacks, in which the source address of a request is forged.
+    /// Each call to [`Self::send`] answers a member's requests with at most one packet of `max_body_size`
+    /// bytes. This limit guards against amplification attacks, in which the source address of a request is
+    /// forged.
     pub fn answer<R: ?Sized>(
         &mut self,
-        asker: &Member,
+        requester: &Member,
         ids: Vec<BroadcastId>,
-        size: usize,
+        max_body_size: usize,
         context: &Surroundings<'_, R>,
     ) {
-        let segment = Segment::only(place(&asker.id));
-        let outgoing = self.outbox.to((asker.addr, asker.id.run()));
+        let only_requester = Segment::only(place(&requester.id));
+        let outgoing = self.outbox.for_member(requester);
         for id in ids {
             let Some(broadcast) = context.recent.get(&id) else { continue };
-            let names = broadcast.kind.len() + broadcast.origin.name().len();
-            outgoing.answered +=
-                PART_OVERHEAD + RELAY_OVERHEAD + BROADCAST_OVERHEAD + names + broadcast.bytes.len();
-            if outgoing.answered >= size {
+            outgoing.answered += max_relay_size(broadcast);
+            if outgoing.answered >= max_body_size {
                 return;
             }
-            outgoing.relays.push((0, segment, id));
+            outgoing.relays.push((NO_ACK_SEQ, only_requester, id));
         }
     }
 
@@ -295,38 +348,73 @@ impl<T> Relays<T> {
     /// Sends all relay messages, acks, announcements and requests that are queued or due. Call this at the
     /// end of each event loop iteration.
     ///
-    /// - `send` is called with the destination address, destination instance ID and body of each packet. A
-    ///   body has at most `size` bytes.
+    /// - `send_packet` is called with the destination address, destination instance ID and body of each
+    ///   packet. A body has at most `max_body_size` bytes.
     /// - `is_received` must return `true` for broadcasts that have arrived.
-    /// - `ended` is called with the ticket of each of this node's own broadcasts that needs no more relays.
+    /// - `on_outcome` is called with the ticket of each of this node's own broadcasts that needs no more
+    ///   relays.
     pub fn send<R: Rng + ?Sized>(
         &mut self,
-        size: usize,
+        max_body_size: usize,
         context: &mut Surroundings<'_, R>,
         is_received: impl Fn(&BroadcastId) -> bool,
-        mut ended: impl FnMut(T, BroadcastOutcome),
-        mut send: impl FnMut(SocketAddr, u64, &[u8]),
+        mut on_outcome: impl FnMut(T, BroadcastOutcome),
+        mut send_packet: impl FnMut(SocketAddr, u64, &[u8]),
     ) {
-        let is_due = self.next_due().is_some_and(|at| at <= context.now);
-        if !is_due && self.fresh.is_empty() && self.outbox.is_empty() {
+        let is_timer_due = self.next_due().is_some_and(|deadline| deadline <= context.now);
+        if !is_timer_due && self.fresh.is_empty() && self.outbox.is_empty() {
             // Build the ring only when needed, because the view changes on every iteration while a cluster
             // forms.
             return;
         }
         self.ring.follow(context.view, context.config.wire);
-        self.repeat(context, &mut ended);
+
+        self.retry_unacknowledged(context, &mut on_outcome);
         self.relay_adopted(context);
-        self.relay(context, &mut ended);
+        self.relay_queued(context, &mut on_outcome);
         self.announce(context);
-        let Self { missing, outbox, .. } = self;
-        missing.request(context.now, is_received, |peer, id| {
-            if let Some(member) = context.view.get(peer.name()).filter(|member| member.id == *peer) {
-                outbox.to((member.addr, peer.run())).lacks.push(id);
+        self.request_missing(context, is_received);
+
+        if !self.outbox.is_empty() {
+            self.outbox.send(
+                &context.view.local().id,
+                max_body_size,
+                |id| context.recent.get(id),
+                |(addr, instance), body| send_packet(addr, instance, body),
+            );
+        }
+    }
+
+    /// Retries the relays that were not acknowledged in time.
+    fn retry_unacknowledged<R: ?Sized>(
+        &mut self,
+        context: &Surroundings<'_, R>,
+        on_outcome: &mut impl FnMut(T, BroadcastOutcome),
+    ) {
+        while let Some(id) = self.repeats.pop_due(context.now) {
+            let Some(relay) = self.open.get_mut(&id) else { continue };
+            relay.repeated += 1;
+            let retry = relay.repeated;
+
+            let is_retained = context.recent.get(&id).is_some();
+            if !is_retained {
+                self.close_and_report(&id, BroadcastOutcome::Pruned, on_outcome);
+                continue;
             }
-        });
-        if !outbox.is_empty() {
-            let (own, recent) = (&context.view.local().id, context.recent);
-            outbox.send(own, size, |id| recent.get(id), |(to, run), body| send(to, run, body));
+            if retry > MAX_RETRIES {
+                self.close_and_report(&id, BroadcastOutcome::Sent, on_outcome);
+                continue;
+            }
+
+            for part in &mut relay.parts {
+                let Some(receiver) = part.retry_receiver(retry, context.view, &self.ring) else { continue };
+                part.to = receiver.id.clone();
+                self.outbox.for_member(receiver).relays.push((part.seq, part.segment, id.clone()));
+            }
+
+            let backoff = Backoff::new(self.ack_timeout, Duration::MAX);
+            let delay = backoff.delay_after(retry / RETRIES_PER_DOUBLING);
+            self.repeats.set(id, context.now + delay);
         }
     }
 
@@ -334,36 +422,30 @@ impl<T> Relays<T> {
     /// has arrived for such a broadcast, this node relays it to all peers.
     fn relay_adopted<R: ?Sized>(&mut self, context: &Surroundings<'_, R>) {
         while let Some(id) = self.adopted.pop_due(context.now) {
-            let is_alone = context.recent.get(&id).is_some() && !context.recent.has_segment(&id);
-            if is_alone && self.rate_limit.take(context.now) {
-                self.look_after(Segment::all_but(self.ring.own()), id);
+            let is_retained = context.recent.get(&id).is_some();
+            if !is_retained || context.recent.has_segment(&id) {
+                continue;
+            }
+
+            if self.rate_limit.take(context.now) {
+                let all_peers = Segment::all_but(self.ring.own());
+                self.open_relay(all_peers, id, None);
             }
         }
     }
 
-    /// Splits the ring segment of each newly queued broadcast into parts, and sends the broadcast to one
-    /// member in each part.
-    fn relay<R: Rng + ?Sized>(
+    /// Relays the newly queued broadcasts, and starts their retry timers.
+    fn relay_queued<R: Rng + ?Sized>(
         &mut self,
         context: &mut Surroundings<'_, R>,
-        ended: &mut impl FnMut(T, BroadcastOutcome),
+        on_outcome: &mut impl FnMut(T, BroadcastOutcome),
     ) {
         for (segment, ids) in std::mem::take(&mut self.fresh) {
-            let mut ack_timeout = self.ack_timeout;
-            for part in self.ring.split(segment) {
-                let Some(to) = self.ring.delegate(part, context.rng, context.rtt).cloned() else { continue };
-                ack_timeout = ack_timeout.max(2 * (context.rtt)(&to.id).unwrap_or_default());
-                for id in &ids {
-                    let Some(open) = self.open.get_mut(id) else { continue };
-                    let seq = context.rng.random_range(1..=u32::MAX);
-                    open.parts.push(Part { seq, segment: part, to: to.id.clone() });
-                    self.expected.insert(seq, id.clone());
-                    self.outbox.to((to.addr, to.id.run())).relays.push((seq, part, id.clone()));
-                }
-            }
+            let ack_timeout = self.relay_to_segment(segment, &ids, context);
             for id in ids {
-                if self.open.get(&id).is_some_and(|open| open.parts.is_empty()) {
-                    self.close(&id).into_iter().for_each(|ticket| ended(ticket, BroadcastOutcome::Sent));
+                let has_no_receivers = self.open.get(&id).is_some_and(|relay| relay.parts.is_empty());
+                if has_no_receivers {
+                    self.close_and_report(&id, BroadcastOutcome::Sent, on_outcome);
                 } else {
                     self.repeats.set(id, context.now + ack_timeout);
                 }
@@ -371,49 +453,42 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Retries the relays that were not acknowledged in time.
-    fn repeat<R: Rng + ?Sized>(
+    /// Splits `segment` into parts, and queues the broadcasts `ids` for one member in each part. Returns how
+    /// long to wait for the acks of those members.
+    fn relay_to_segment<R: Rng + ?Sized>(
         &mut self,
+        segment: Segment,
+        ids: &[BroadcastId],
         context: &mut Surroundings<'_, R>,
-        ended: &mut impl FnMut(T, BroadcastOutcome),
-    ) {
-        while let Some(id) = self.repeats.pop_due(context.now) {
-            let Some(open) = self.open.get_mut(&id) else { continue };
-            open.repeated += 1;
-            let (again, is_kept) = (open.repeated, context.recent.get(&id).is_some());
-            if again > MAX_REPEATS || !is_kept {
-                let outcome = if is_kept { BroadcastOutcome::Sent } else { BroadcastOutcome::Pruned };
-                self.close(&id).into_iter().for_each(|ticket| ended(ticket, outcome));
-                continue;
+    ) -> Duration {
+        let mut ack_timeout = self.ack_timeout;
+        for part in self.ring.split(segment) {
+            let Some(receiver) = self.ring.delegate(part, context.rng, context.rtt) else { continue };
+            let rtt = (context.rtt)(&receiver.id).unwrap_or_default();
+            ack_timeout = ack_timeout.max(2 * rtt);
+
+            for id in ids {
+                let Some(relay) = self.open.get_mut(id) else { continue };
+                let seq = context.rng.random_range(1..=u32::MAX);
+                relay.parts.push(Part { seq, segment: part, to: receiver.id.clone() });
+                self.expected.insert(seq, id.clone());
+                self.outbox.for_member(receiver).relays.push((seq, part, id.clone()));
             }
-            for part in &mut open.parts {
-                let same =
-                    context.view.get(part.to.name()).filter(|m| m.id == part.to && m.state.is_present());
-                let to = match same.filter(|_| again == 1) {
-                    Some(same) => same,
-                    None => match self.ring.substitute(part.segment, &part.to) {
-                        Some(other) => other,
-                        None => continue,
-                    },
-                };
-                part.to = to.id.clone();
-                self.outbox.to((to.addr, to.id.run())).relays.push((part.seq, part.segment, id.clone()));
-            }
-            let delay = Backoff::new(self.ack_timeout, Duration::MAX).delay_after(again / 3);
-            self.repeats.set(id, context.now + delay);
         }
+        ack_timeout
     }
 
     /// Announces recent broadcasts to random members. Members that were recently declared dead can be chosen
     /// too. After a partition, such members may know other members that this node does not know.
     fn announce<R: Rng + ?Sized>(&mut self, context: &mut Surroundings<'_, R>) {
-        if self.announce_at.is_none_or(|due| due > context.now) {
+        if self.announce_at.is_none_or(|deadline| deadline > context.now) {
             return;
         }
-        let unannounced = std::mem::take(&mut self.unannounced);
         self.announce_at = None;
+        let ids = std::mem::take(&mut self.unannounced);
+
         let supports_relays = |member: &Member| context.config.wire.has_version_2(member.versions);
-        let targets: Vec<Arc<Member>> = super::sample(
+        let targets = super::sample(
             context.view,
             context.config,
             ANNOUNCE_FANOUT,
@@ -422,14 +497,31 @@ impl<T> Relays<T> {
             supports_relays,
         );
         for member in targets {
-            self.outbox.to((member.addr, member.id.run())).has.extend(unannounced.iter().cloned());
+            self.outbox.for_member(&member).has.extend(ids.iter().cloned());
         }
+    }
+
+    /// Requests the broadcasts that were announced to this node but have not arrived in time.
+    fn request_missing<R: ?Sized>(
+        &mut self,
+        context: &Surroundings<'_, R>,
+        is_received: impl Fn(&BroadcastId) -> bool,
+    ) {
+        self.missing.request(context.now, is_received, |announcer, id| {
+            if let Some(member) = context.view.get(announcer.name())
+                && member.id == *announcer
+            {
+                self.outbox.for_member(member).lacks.push(id);
+            }
+        });
     }
 }
 
-/// Maximum encoding overhead of a broadcast in bytes, excluding its names and payload. The terms are the
-/// message type, the origin's instance ID, the sequence number and three length fields.
-const BROADCAST_OVERHEAD: usize = 1 + 8 + 9 + 1 + 1 + 3;
+/// Returns an upper bound on the packet space that a relay message with `broadcast` needs, in bytes.
+fn max_relay_size(broadcast: &UserBroadcast) -> usize {
+    let names_len = broadcast.kind.len() + broadcast.origin.name().len();
+    PART_OVERHEAD + RELAY_OVERHEAD + BROADCAST_OVERHEAD + names_len + broadcast.bytes.len()
+}
 
 #[cfg(test)]
 mod tests;

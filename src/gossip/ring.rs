@@ -21,7 +21,7 @@ pub(crate) use places::Places;
 
 /// Default number of parts into which a node splits a ring segment when it relays a broadcast. The node sends
 /// the broadcast to one member in each part, and that member relays it to the rest of the part.
-const PARTS: usize = 4;
+const DEFAULT_PARTS: usize = 4;
 
 /// Target number of members in each part of a very large ring segment. To relay a broadcast, a node splits
 /// its segment into at most [`MAX_PARTS`] parts.
@@ -29,6 +29,7 @@ const PARTS: usize = 4;
 /// Using more parts reduces the number of hops. Only the first few nodes on a broadcast's path have such
 /// large segments.
 const MEMBERS_PER_PART: usize = 256;
+
 const MAX_PARTS: usize = 16;
 
 /// Number of random candidates to consider when choosing a member to relay a broadcast. The candidate with
@@ -69,12 +70,26 @@ impl Segment {
     pub fn contains(self, place: u64) -> bool {
         place.wrapping_sub(self.first) <= self.last.wrapping_sub(self.first)
     }
+
+    /// Returns the sides of the segment before and after `place`. An empty side is `None`. If the segment
+    /// does not contain `place`, the whole segment is the first side.
+    fn sides_of(self, place: u64) -> [Option<Self>; 2] {
+        if !self.contains(place) {
+            return [Some(self), None];
+        }
+
+        let before = Self { first: self.first, last: place.wrapping_sub(1) };
+        let after = Self { first: place.wrapping_add(1), last: self.last };
+        [(place != self.first).then_some(before), (place != self.last).then_some(after)]
+    }
 }
 
 /// The alive and suspect peers, sorted by ring position.
 #[derive(Debug, Default)]
 pub struct Ring {
+    /// Revision of the view from which the ring was built.
     rev: Option<u64>,
+    /// The local node's position.
     own: u64,
     places: Places,
     /// Whether all alive and suspect members support relayed broadcasts.
@@ -87,11 +102,15 @@ impl Ring {
         if self.rev == Some(view.rev()) {
             return;
         }
-        let local = view.local();
+
         let supports_relays = |member: &Member| wire.has_version_2(member.versions);
         self.places.follow(view, |member| member.state.is_present() && supports_relays(member));
+
+        // `places` omits the local node.
+        let local = view.local();
         self.complete = supports_relays(local) && self.places.len() + 1 >= view.alive_count();
-        (self.rev, self.own) = (Some(view.rev()), place(&local.id));
+        self.own = place(&local.id);
+        self.rev = Some(view.rev());
     }
 
     /// Returns `true` if there is at least one peer and all members support relayed broadcasts.
@@ -108,38 +127,41 @@ impl Ring {
     /// the segment, the ranges before and after it are split separately. The parts of each range differ in
     /// size by at most one member.
     pub fn split(&self, segment: Segment) -> Vec<Segment> {
-        let is_inside = segment.contains(self.own);
-        let (before, behind) = if is_inside {
-            (
-                Segment { last: self.own.wrapping_sub(1), ..segment },
-                Segment { first: self.own.wrapping_add(1), ..segment },
-            )
-        } else {
-            (segment, segment)
-        };
-        // A side is omitted if the local node is at an end of the segment or outside it.
-        let sides = [
-            (!is_inside || self.own != segment.first).then_some(before),
-            (is_inside && self.own != segment.last).then_some(behind),
-        ];
-        let counts = sides.map(|side| side.map_or(0, |side| self.count(side)));
-        let all: usize = counts.iter().sum();
-        let wanted = (all / MEMBERS_PER_PART).clamp(PARTS, MAX_PARTS);
-        let mut parts = Vec::with_capacity(wanted + 1);
-        for (side, count) in sides.into_iter().zip(counts) {
-            let Some(side) = side.filter(|_| count > 0) else { continue };
-            self.cut(side, count, (wanted * count).div_ceil(all).min(count), &mut parts);
+        let sides = segment.sides_of(self.own);
+        let member_counts = sides.map(|side| side.map_or(0, |side| self.count(side)));
+        let total_members: usize = member_counts.iter().sum();
+        let total_parts = (total_members / MEMBERS_PER_PART).clamp(DEFAULT_PARTS, MAX_PARTS);
+
+        // Each side gets parts in proportion to its members. Rounding up can add one part.
+        let mut parts = Vec::with_capacity(total_parts + 1);
+        for (side, member_count) in sides.into_iter().zip(member_counts) {
+            if let Some(side) = side
+                && member_count > 0
+            {
+                let part_count = (total_parts * member_count).div_ceil(total_members).min(member_count);
+                self.split_evenly(side, member_count, part_count, &mut parts);
+            }
         }
         parts
     }
 
-    /// Splits a segment of `count` members into `parts` parts.
-    fn cut(&self, segment: Segment, count: usize, parts: usize, into: &mut Vec<Segment>) {
+    /// Splits a segment of `member_count` members into `part_count` parts, and appends them to `parts`.
+    fn split_evenly(
+        &self,
+        segment: Segment,
+        member_count: usize,
+        part_count: usize,
+        parts: &mut Vec<Segment>,
+    ) {
         let mut first = segment.first;
-        for part in 1..=parts {
-            let next = self.from(segment).nth(count * part / parts).map(|(place, _)| *place);
-            let last = next.filter(|_| part < parts).map_or(segment.last, |next| next.wrapping_sub(1));
-            into.push(Segment { first, last });
+        for part in 1..=part_count {
+            // A part ends just before the first member of the next part.
+            let members_so_far = member_count * part / part_count;
+            let last = match self.peers_from(segment.first).nth(members_so_far) {
+                Some((next_place, _)) if part < part_count => next_place.wrapping_sub(1),
+                _ => segment.last,
+            };
+            parts.push(Segment { first, last });
             first = last.wrapping_add(1);
         }
     }
@@ -155,40 +177,49 @@ impl Ring {
         rtt: impl Fn(&NodeId) -> Option<Duration>,
     ) -> Option<&Arc<Member>> {
         let count = self.count(segment);
-        let drawn: Vec<_> = match count {
-            0 => return None,
-            1..=CANDIDATES => self.from(segment).take(count).collect(),
-            _ => (0..CANDIDATES).filter_map(|_| self.from(segment).nth(rng.random_range(0..count))).collect(),
-        };
-        let members = || drawn.iter().map(|(_, member)| member);
-        let alive = members().filter(|member| member.state == MemberState::Alive);
-        nearest(alive, &rtt).or_else(|| nearest(members(), &rtt))
+        if count == 0 {
+            return None;
+        }
+
+        let mut candidates = Vec::with_capacity(CANDIDATES);
+        for draw in 0..count.min(CANDIDATES) {
+            // In a small segment, every member is a candidate.
+            let index = if count <= CANDIDATES { draw } else { rng.random_range(0..count) };
+            if let Some((_, member)) = self.peers_from(segment.first).nth(index) {
+                candidates.push(member);
+            }
+        }
+
+        let alive = candidates.iter().copied().filter(|member| member.state == MemberState::Alive);
+        nearest(alive, &rtt).or_else(|| nearest(candidates.into_iter(), &rtt))
     }
 
-    /// Chooses a member of `segment` to relay a broadcast in place of the unresponsive member `silent`. The
-    /// next member in ring order is chosen, so repeated calls cycle through the whole segment.
-    pub fn substitute(&self, segment: Segment, silent: &NodeId) -> Option<&Arc<Member>> {
-        let behind = Segment { first: place(silent).wrapping_add(1), ..segment };
-        let is_last = !segment.contains(behind.first) || self.count(behind) == 0;
-        let from = if is_last { segment } else { behind };
-        (self.count(from) > 0).then(|| self.from(from).next()).flatten().map(|(_, member)| member)
+    /// Chooses a member of `segment` to relay a broadcast in place of the member `unresponsive`. The next
+    /// member in ring order is chosen, so repeated calls cycle through the whole segment.
+    pub fn substitute(&self, segment: Segment, unresponsive: &NodeId) -> Option<&Arc<Member>> {
+        let rest = Segment { first: place(unresponsive).wrapping_add(1), last: segment.last };
+        let has_successor = segment.contains(rest.first) && self.count(rest) > 0;
+        let candidates = if has_successor { rest } else { segment };
+        if self.count(candidates) == 0 {
+            return None;
+        }
+
+        let (_, member) = self.peers_from(candidates.first).next()?;
+        Some(member)
     }
 
     /// Returns the number of peers in `segment`.
     pub fn count(&self, segment: Segment) -> usize {
-        let below = |place| self.places.rank(place);
-        let up_to_last = self.places.partition_point(|(at, _)| *at <= segment.last);
-        if segment.first <= segment.last {
-            up_to_last - below(segment.first)
-        } else {
-            self.places.len() - below(segment.first) + up_to_last
-        }
+        let start = self.places.rank(segment.first);
+        let end = self.places.partition_point(|(place, _)| *place <= segment.last);
+        let wraps_around = segment.first > segment.last;
+        if wraps_around { self.places.len() - start + end } else { end - start }
     }
 
-    /// Iterates over all peers in ring order, starting at the beginning of `segment`.
-    fn from(&self, segment: Segment) -> impl Iterator<Item = &(u64, Arc<Member>)> {
-        let (before, from) = self.places.split_at(self.places.rank(segment.first));
-        from.iter().chain(before)
+    /// Iterates over all peers and their positions in ring order, starting at the position `start`.
+    fn peers_from(&self, start: u64) -> impl Iterator<Item = &(u64, Arc<Member>)> {
+        let (before, from_start) = self.places.split_at(self.places.rank(start));
+        from_start.iter().chain(before)
     }
 }
 
@@ -212,15 +243,19 @@ mod tests {
     use super::*;
     use crate::membership::{MemberMap, Versions};
 
-    pub(in crate::gossip) fn member(i: usize) -> Member {
-        let (id, addr) = (NodeId::new(format!("n{i}"), 7), SocketAddr::from(([127, 0, 0, 1], i as u16 + 1)));
+    fn member(index: usize) -> Member {
+        let id = NodeId::new(format!("n{index}"), 7);
+        let addr = SocketAddr::from(([127, 0, 0, 1], index as u16 + 1));
         Member::new(id, addr, 1, Instant::now())
     }
 
     /// Builds the ring as seen by member `own`.
     fn ring(own: usize, members: impl Iterator<Item = usize>) -> Ring {
         let mut map = MemberMap::new(3);
-        members.chain([own]).for_each(|i| drop(map.put(Arc::new(member(i)))));
+        for index in members.chain([own]) {
+            map.put(Arc::new(member(index)));
+        }
+
         let mut ring = Ring::default();
         ring.follow(&View::new(1, Arc::new(member(own)), map), Wire::Native);
         ring
@@ -233,6 +268,10 @@ mod tests {
             [u64::MAX - 2, u64::MAX - 1, 0, 1, 2].map(|at| segment.contains(at)),
             [false, true, true, true, false]
         );
+    }
+
+    #[test]
+    fn segment_can_cover_only_one_place_or_all_other_places() {
         for place in [0, 5, u64::MAX] {
             let rest = Segment::all_but(place);
             assert!(
@@ -245,27 +284,33 @@ mod tests {
     /// Relays a broadcast from member `origin`, where `knows(a, b)` determines whether `a` knows `b`. Returns
     /// the number of copies that each member received, and the number of hops.
     fn relayed(
-        n: usize,
+        member_count: usize,
         origin: usize,
         knows: impl Fn(usize, usize) -> bool,
     ) -> (BTreeMap<usize, usize>, usize) {
-        let rings: Vec<_> = (0..n).map(|i| ring(i, (0..n).filter(|other| knows(i, *other)))).collect();
-        let mut rng = Xoshiro256PlusPlus::seed_from_u64(n as u64);
-        let (mut got, mut hops) = (BTreeMap::new(), 0);
-        let mut holders = vec![(origin, Segment::all_but(rings[origin].own()))];
-        while !holders.is_empty() {
-            hops += 1;
-            for (at, segment) in std::mem::take(&mut holders) {
-                for part in rings[at].split(segment) {
-                    let to =
-                        rings[at].delegate(part, &mut rng, |_| None).expect("every part contains a member");
-                    let to: usize = to.name()[1..].parse().unwrap();
-                    *got.entry(to).or_insert(0) += 1;
-                    holders.push((to, part));
+        let ring_of = |own| ring(own, (0..member_count).filter(|other| knows(own, *other)));
+        let rings: Vec<_> = (0..member_count).map(ring_of).collect();
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(member_count as u64);
+
+        let mut copies = BTreeMap::new();
+        let mut rounds = 0;
+        let mut senders = vec![(origin, Segment::all_but(rings[origin].own()))];
+        while !senders.is_empty() {
+            rounds += 1;
+            for (sender, segment) in std::mem::take(&mut senders) {
+                let ring = &rings[sender];
+                for part in ring.split(segment) {
+                    let delegate =
+                        ring.delegate(part, &mut rng, |_| None).expect("every part contains a member");
+                    let receiver: usize = delegate.name()[1..].parse().unwrap();
+                    *copies.entry(receiver).or_insert(0) += 1;
+                    senders.push((receiver, part));
                 }
             }
         }
-        (got, hops - 1)
+
+        // Nothing is sent in the last round.
+        (copies, rounds - 1)
     }
 
     #[test]
@@ -314,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn segment_is_delegated_to_the_nearest_member_and_no_suspect() {
+    fn segment_is_delegated_to_the_nearest_member() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let ring = ring(0, 1..4);
         let all = Segment::all_but(ring.own());
@@ -324,15 +369,22 @@ mod tests {
         };
         assert_eq!(ring.delegate(all, &mut rng, rtt).unwrap().name(), "n2");
         assert!(ring.delegate(Segment::only(5), &mut rng, rtt).is_none());
+    }
 
+    #[test]
+    fn segment_is_not_delegated_to_a_nearer_suspect() {
         let mut members = MemberMap::new(3);
         for i in 0..3 {
             let mut member = member(i);
             member.state = if i == 1 { MemberState::Suspect } else { MemberState::Alive };
             members.put(Arc::new(member));
         }
-        let (mut ring, rtt) = (Ring::default(), |id: &NodeId| (id.name() == "n1").then_some(Duration::ZERO));
+        let mut ring = Ring::default();
         ring.follow(&View::new(1, Arc::new(member(0)), members), Wire::Native);
+
+        let all = Segment::all_but(ring.own());
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
+        let rtt = |id: &NodeId| (id.name() == "n1").then_some(Duration::ZERO);
         assert_eq!(ring.delegate(all, &mut rng, rtt).unwrap().name(), "n2");
     }
 
@@ -353,7 +405,9 @@ mod tests {
     #[test]
     fn a_ring_with_a_member_of_an_older_version_is_not_complete() {
         let mut members = MemberMap::new(3);
-        (0..3).for_each(|i| drop(members.put(Arc::new(member(i)))));
+        for index in 0..3 {
+            members.put(Arc::new(member(index)));
+        }
         let (mut ring, local) = (Ring::default(), Arc::new(member(0)));
         ring.follow(&View::new(1, local.clone(), members.clone()), Wire::Native);
         assert!(ring.is_complete());

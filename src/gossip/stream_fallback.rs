@@ -36,16 +36,20 @@ const MAX_MEMBERS: usize = 64;
 /// [request](super::missing) the retained broadcasts. `T` is the broadcast type.
 #[derive(Debug)]
 pub struct StreamFallback<T> {
+    /// The duration of [`SPAN`] probe intervals.
     span: Duration,
     max_entries: usize,
     max_bytes: usize,
+    /// The retained broadcasts, oldest first.
     recent: VecDeque<RecentBroadcast<T>>,
-    /// Index of the first entry in `recent`. Indices count all broadcasts that were ever retained, including
-    /// those that have since been discarded.
+    /// Serial number of the first entry in `recent`. Serial numbers count all broadcasts that were ever
+    /// retained, including those that have since been discarded.
     first: u64,
-    /// Maps the ID of each retained broadcast to its index in the sequence of all broadcasts ever retained.
+    /// The serial number of each retained broadcast.
     numbers: SortedMap<BroadcastId, u64>,
+    /// Total size of the retained broadcasts, in bytes.
     bytes: usize,
+    /// The members that currently receive broadcasts over streams.
     members: SortedMap<NodeId, FallbackMember>,
 }
 
@@ -54,8 +58,10 @@ struct RecentBroadcast<T> {
     id: BroadcastId,
     /// Whether this node is already responsible for relaying the broadcast to a segment of the ring.
     relayed: bool,
+    /// The time at which the broadcast is discarded.
     until: Instant,
     len: usize,
+    /// The name by which a newer broadcast can replace this broadcast.
     name: Option<Arc<str>>,
     /// The broadcast itself, or `None` if a newer broadcast has replaced it.
     broadcast: Option<T>,
@@ -63,8 +69,9 @@ struct RecentBroadcast<T> {
 
 #[derive(Debug)]
 struct FallbackMember {
+    /// The time at which the fallback ends.
     until: Instant,
-    /// Index of the next retained broadcast to send to the member over a stream.
+    /// Serial number of the next retained broadcast to send to the member over a stream.
     next: u64,
 }
 
@@ -88,25 +95,49 @@ impl<T> StreamFallback<T> {
     /// buffer is full.
     pub fn keep(&mut self, id: BroadcastId, name: Option<Arc<str>>, broadcast: T, len: usize, now: Instant) {
         self.expire(now);
-        let is_full =
-            |kept: &Self| kept.recent.len() >= kept.max_entries || kept.bytes + len > kept.max_bytes;
-        while is_full(self) && self.forget_first() {}
+        while !self.recent.is_empty() && !self.has_room(len) {
+            self.discard_oldest();
+        }
+
+        let number = self.next_number();
+        self.numbers.insert(id.clone(), number);
         self.bytes += len;
-        let (until, broadcast) = (now + self.span, Some(broadcast));
-        self.numbers.insert(id.clone(), self.first + self.recent.len() as u64);
-        self.recent.push_back(RecentBroadcast { id, relayed: false, until, len, name, broadcast });
+        self.recent.push_back(RecentBroadcast {
+            id,
+            relayed: false,
+            until: now + self.span,
+            len,
+            name,
+            broadcast: Some(broadcast),
+        });
+    }
+
+    fn has_room(&self, len: usize) -> bool {
+        self.recent.len() < self.max_entries && self.bytes + len <= self.max_bytes
+    }
+
+    /// Returns the serial number that the next retained broadcast will get.
+    fn next_number(&self) -> u64 {
+        self.first + self.recent.len() as u64
+    }
+
+    /// Returns the index of the broadcast `id` in `recent`.
+    fn index_of(&self, id: &BroadcastId) -> Option<usize> {
+        let number = self.numbers.get(id)?;
+        let index = number.checked_sub(self.first)?;
+        Some(index as usize)
     }
 
     /// Returns the broadcast `id` if it is still retained.
     pub fn get(&self, id: &BroadcastId) -> Option<&T> {
-        let at = self.numbers.get(id)?.checked_sub(self.first)?;
-        self.recent.get(at as usize)?.broadcast.as_ref()
+        let index = self.index_of(id)?;
+        self.recent.get(index)?.broadcast.as_ref()
     }
 
     /// Returns `true` if this node is responsible for relaying the broadcast `id` to a segment of the ring.
     pub fn has_segment(&self, id: &BroadcastId) -> bool {
-        let at = self.numbers.get(id).and_then(|number| number.checked_sub(self.first));
-        at.and_then(|at| self.recent.get(at as usize)).is_some_and(|recent| recent.relayed)
+        let Some(index) = self.index_of(id) else { return false };
+        self.recent.get(index).is_some_and(|entry| entry.relayed)
     }
 
     /// Makes this node responsible for relaying the broadcast `id` to a segment of the ring. Returns `false`
@@ -115,9 +146,11 @@ impl<T> StreamFallback<T> {
     /// A node accepts only one segment per broadcast. If it relayed a broadcast twice, every member below it
     /// in the relay tree would relay the duplicate too.
     pub fn take_on(&mut self, id: &BroadcastId) -> bool {
-        let at = self.numbers.get(id).and_then(|number| number.checked_sub(self.first));
-        let recent = at.and_then(|at| self.recent.get_mut(at as usize));
-        recent.is_some_and(|recent| !std::mem::replace(&mut recent.relayed, true))
+        let Some(index) = self.index_of(id) else { return false };
+        let Some(entry) = self.recent.get_mut(index) else { return false };
+        let is_first_segment = !entry.relayed;
+        entry.relayed = true;
+        is_first_segment
     }
 
     /// Drops the broadcasts whose name is `name` or is listed in `replaces`, and returns their IDs.
@@ -126,12 +159,13 @@ impl<T> StreamFallback<T> {
         if name.is_none() && replaces.is_empty() {
             return replaced;
         }
-        for recent in &mut self.recent {
-            let old = recent.name.as_deref();
-            if old.is_some_and(|old| name == Some(old) || replaces.iter().any(|name| name == old))
-                && recent.broadcast.take().is_some()
-            {
-                replaced.push(recent.id.clone());
+
+        for entry in &mut self.recent {
+            let Some(entry_name) = entry.name.as_deref() else { continue };
+            let is_replaced = name == Some(entry_name) || replaces.iter().any(|listed| listed == entry_name);
+            if is_replaced && entry.broadcast.is_some() {
+                entry.broadcast = None;
+                replaced.push(entry.id.clone());
             }
         }
         replaced
@@ -142,52 +176,68 @@ impl<T> StreamFallback<T> {
     pub fn add_member(&mut self, member: NodeId, now: Instant) {
         self.expire(now);
         if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&member) {
-            let last = self.members.iter().min_by_key(|(_, served)| served.until).map(|(id, _)| id.clone());
-            last.and_then(|last| self.members.remove(&last));
+            self.remove_member_that_expires_first();
         }
-        self.members.entry(member).or_insert(FallbackMember { until: now, next: 0 }).until = now + self.span;
+
+        // A member that is already listed keeps its progress, and only gets a later deadline.
+        let until = now + self.span;
+        let fallback = self.members.entry(member).or_insert(FallbackMember { until, next: 0 });
+        fallback.until = until;
+    }
+
+    fn remove_member_that_expires_first(&mut self) {
+        let earliest = self.members.iter().min_by_key(|(_, fallback)| fallback.until);
+        let Some(member) = earliest.map(|(member, _)| member.clone()) else { return };
+        self.members.remove(&member);
     }
 
     /// Catches up the members with failing UDP, which receive broadcasts over streams. For each such member,
-    /// calls `to` once per retained broadcast that the member has not been sent yet.
-    pub fn send_missing(&mut self, now: Instant, mut to: impl FnMut(&NodeId, &T)) {
+    /// calls `send` once per retained broadcast that the member has not been sent yet.
+    pub fn send_missing(&mut self, now: Instant, mut send: impl FnMut(&NodeId, &T)) {
         self.expire(now);
-        let next = self.first + self.recent.len() as u64;
-        for (member, served) in &mut self.members {
-            let given = served.next.saturating_sub(self.first) as usize;
-            let missing = self.recent.range(given..).filter_map(|recent| recent.broadcast.as_ref());
-            missing.for_each(|broadcast| to(member, broadcast));
-            served.next = next;
+
+        let next_number = self.next_number();
+        for (member, fallback) in &mut self.members {
+            let first_unsent = fallback.next.saturating_sub(self.first) as usize;
+            for entry in self.recent.range(first_unsent..) {
+                if let Some(broadcast) = &entry.broadcast {
+                    send(member, broadcast);
+                }
+            }
+            fallback.next = next_number;
         }
     }
 
     /// Returns the time of the next expiry. Either a retained broadcast expires then, or this node stops
     /// streaming broadcasts to a member.
     pub fn next_due(&self) -> Option<Instant> {
-        let members = self.members.values().map(|served| served.until);
-        members.chain(self.recent.front().map(|recent| recent.until)).min()
+        let member_deadlines = self.members.values().map(|fallback| fallback.until);
+        let broadcast_deadline = self.recent.front().map(|oldest| oldest.until);
+        member_deadlines.chain(broadcast_deadline).min()
     }
 
     /// Discards the broadcasts that have expired, and stops streaming to members whose fallback period has
     /// ended.
     pub fn expire(&mut self, now: Instant) {
-        while self.recent.front().is_some_and(|recent| recent.until <= now) {
-            self.forget_first();
+        while self.recent.front().is_some_and(|oldest| oldest.until <= now) {
+            self.discard_oldest();
         }
         if self.recent.is_empty() {
+            // An emptied queue would keep its allocation.
             self.recent = VecDeque::new();
         }
-        self.members.retain(|_, served| served.until > now);
+
+        self.members.retain(|_, fallback| fallback.until > now);
     }
 
-    fn forget_first(&mut self) -> bool {
-        let Some(recent) = self.recent.pop_front() else { return false };
-        if self.numbers.get(&recent.id) == Some(&self.first) {
-            self.numbers.remove(&recent.id);
+    fn discard_oldest(&mut self) {
+        let Some(oldest) = self.recent.pop_front() else { return };
+        // If the same ID was retained again, `numbers` refers to the later entry.
+        if self.numbers.get(&oldest.id) == Some(&self.first) {
+            self.numbers.remove(&oldest.id);
         }
         self.first += 1;
-        self.bytes -= recent.len;
-        true
+        self.bytes -= oldest.len;
     }
 }
 
@@ -209,13 +259,14 @@ mod tests {
         }
     }
 
-    fn given(fallback: &mut StreamFallback<u32>, now: Instant) -> Vec<(String, u32)> {
-        let mut given = Vec::new();
-        fallback.send_missing(now, |to, broadcast| given.push((to.name().to_owned(), *broadcast)));
-        given
+    /// Returns the broadcasts that are sent at `now`, each with the name of its receiver.
+    fn streamed(fallback: &mut StreamFallback<u32>, now: Instant) -> Vec<(String, u32)> {
+        let mut sent = Vec::new();
+        fallback.send_missing(now, |member, broadcast| sent.push((member.name().to_owned(), *broadcast)));
+        sent
     }
 
-    fn of(member: &str, broadcasts: &[u32]) -> Vec<(String, u32)> {
+    fn sent_to(member: &str, broadcasts: &[u32]) -> Vec<(String, u32)> {
         broadcasts.iter().map(|broadcast| (member.to_owned(), *broadcast)).collect()
     }
 
@@ -226,16 +277,16 @@ mod tests {
         for second in 0..6 {
             fallback.put(None, second as u32, 10, at(second));
         }
-        assert_eq!(given(&mut fallback, at(5)), [], "no member needs the fallback");
+        assert_eq!(streamed(&mut fallback, at(5)), [], "no member needs the fallback");
         fallback.add_member(id("x"), at(5));
-        assert_eq!(given(&mut fallback, at(5)), of("x", &[2, 3, 4, 5]));
+        assert_eq!(streamed(&mut fallback, at(5)), sent_to("x", &[2, 3, 4, 5]));
         fallback.put(None, 6, 10, at(6));
-        assert_eq!(given(&mut fallback, at(6)), of("x", &[6]));
+        assert_eq!(streamed(&mut fallback, at(6)), sent_to("x", &[6]));
         fallback.add_member(id("x"), at(8));
         fallback.put(None, 7, 10, at(11));
-        assert_eq!(given(&mut fallback, at(11)), of("x", &[7]));
+        assert_eq!(streamed(&mut fallback, at(11)), sent_to("x", &[7]));
         fallback.put(None, 8, 10, at(12));
-        assert_eq!(given(&mut fallback, at(12)), [], "the member has expired");
+        assert_eq!(streamed(&mut fallback, at(12)), [], "the member has expired");
     }
 
     #[test]
@@ -255,15 +306,17 @@ mod tests {
         }
         fallback.invalidate(Some("a"), &["b".to_owned()]);
         fallback.add_member(id("x"), now);
-        assert_eq!(given(&mut fallback, now), of("x", &[3, 4]));
+        assert_eq!(streamed(&mut fallback, now), sent_to("x", &[3, 4]));
     }
 
     #[test]
     fn kept_broadcast_is_found_by_id_and_has_at_most_one_segment() {
         let (mut recent, start) = (StreamFallback::new(&Config::lan()), Instant::now());
         let second = Duration::from_secs(1);
-        (0..10)
-            .for_each(|n| recent.put(Some("a".into()).filter(|_| n == 9), n, 10, start + second * (n / 5)));
+        for n in 0..10 {
+            let name = (n == 9).then(|| "a".into());
+            recent.put(name, n, 10, start + second * (n / 5));
+        }
         assert_eq!((recent.get(&number(3)), recent.get(&number(10))), (Some(&3), None));
         assert_eq!([3, 3, 4, 10].map(|n| recent.take_on(&number(n))), [true, false, true, false]);
         assert_eq!([3, 5, 10].map(|n| recent.has_segment(&number(n))), [true, false, false]);
@@ -275,13 +328,25 @@ mod tests {
     }
 
     #[test]
-    fn broadcasts_and_members_are_bounded() {
+    fn retained_broadcasts_are_bounded() {
         let config = Config { max_user_broadcasts: 16, max_user_broadcast_bytes: 65_536, ..Config::lan() };
-        let (mut fallback, now) = (StreamFallback::new(&config), Instant::now());
-        (0..100).for_each(|n| fallback.put(None, n, 10, now));
+        let mut fallback = StreamFallback::new(&config);
+        let now = Instant::now();
+        for n in 0..100 {
+            fallback.put(None, n, 10, now);
+        }
         assert_eq!((fallback.recent.len(), fallback.bytes), (16, 160));
-        (0..5).for_each(|n| fallback.put(None, n, 30_000, now));
+
+        for n in 0..5 {
+            fallback.put(None, n, 30_000, now);
+        }
         assert_eq!((fallback.recent.len(), fallback.bytes), (2, 60_000));
+    }
+
+    #[test]
+    fn members_served_over_streams_are_bounded() {
+        let mut fallback = StreamFallback::<u32>::new(&Config::lan());
+        let now = Instant::now();
         for n in 0..1000 {
             fallback.add_member(id(&n.to_string()), now + Duration::from_millis(n));
         }

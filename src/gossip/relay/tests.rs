@@ -12,191 +12,241 @@ use crate::membership::{MemberMap, MemberState};
 use crate::wire::message::Message;
 use crate::wire::native;
 use crate::wire::packet::packing::PacketMessages;
-use crate::wire::relay::{Relay, RelayMessage};
+use crate::wire::relay::{BroadcastIds, Relay, RelayMessage};
 
-const SIZE: usize = 1200;
+const MAX_BODY_SIZE: usize = 1200;
 
 /// One-way latency.
 const LATENCY: Duration = Duration::from_millis(1);
+
+/// Enough time for all retries and repairs.
+const LONG: Duration = Duration::from_secs(4);
 
 struct Node {
     view: View,
     relays: Relays<&'static str>,
     recent: StreamFallback<UserBroadcast>,
     seen: BTreeSet<BroadcastId>,
-    alive: bool,
+    is_alive: bool,
 }
 
-/// A simulated network. Each node's port is derived from its index.
+/// A packet between the nodes with the indices `sender` and `receiver`.
+struct Packet {
+    sender: usize,
+    receiver: usize,
+    body: Vec<u8>,
+}
+
+/// A simulated network. Each node's port and instance ID are its index plus one.
 struct Net {
     nodes: Vec<Node>,
     config: Config,
     rng: Xoshiro256PlusPlus,
     now: Instant,
     start: Instant,
+    /// The probability that a packet is lost.
     loss: f64,
-    in_flight: BTreeMap<(Instant, usize), (usize, usize, Vec<u8>)>,
+    /// The packets by their arrival time and serial number.
+    in_flight: BTreeMap<(Instant, usize), Packet>,
+    /// Number of packets that were sent, including lost packets.
     packets: usize,
+    /// Number of relay messages that have arrived.
     payloads: usize,
-    ended: Vec<(&'static str, BroadcastOutcome)>,
+    /// The reported outcome of each broadcast, with its ticket.
+    outcomes: Vec<(&'static str, BroadcastOutcome)>,
 }
 
-fn addr(i: usize) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], i as u16 + 1))
+fn addr(index: usize) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], index as u16 + 1))
 }
 
 impl Net {
-    fn new(n: usize, loss: f64, seed: u64) -> Self {
-        let (start, config) = (Instant::now(), Config::lan());
-        let member = |i: usize| Member::new(NodeId::new(format!("n{i}"), i as u64 + 1), addr(i), 1, start);
-        let mut map = MemberMap::new(3);
-        (0..n).for_each(|i| drop(map.put(Arc::new(member(i)))));
-        let node = |i| Node {
-            view: View::new(1, Arc::new(member(i)), map.clone()),
+    fn new(node_count: usize, loss: f64, seed: u64) -> Self {
+        let start = Instant::now();
+        let member = |index: usize| {
+            let id = NodeId::new(format!("n{index}"), index as u64 + 1);
+            Arc::new(Member::new(id, addr(index), 1, start))
+        };
+        let mut members = MemberMap::new(3);
+        for index in 0..node_count {
+            members.put(member(index));
+        }
+
+        let config = Config::lan();
+        let node = |index| Node {
+            view: View::new(1, member(index), members.clone()),
             relays: Relays::new(&config),
             recent: StreamFallback::new(&config),
             seen: BTreeSet::new(),
-            alive: true,
+            is_alive: true,
         };
-        let nodes = (0..n).map(node).collect();
-        let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let in_flight = BTreeMap::new();
         Self {
-            nodes,
+            nodes: (0..node_count).map(node).collect(),
             config,
-            rng,
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             now: start,
             start,
             loss,
-            in_flight,
+            in_flight: BTreeMap::new(),
             packets: 0,
             payloads: 0,
-            ended: Vec::new(),
+            outcomes: Vec::new(),
         }
     }
 
-    fn broadcast(&mut self, by: usize, number: u64, ticket: &'static str) -> BroadcastId {
-        let id = self.begin(by, number, ticket);
-        self.flush(by);
+    fn broadcast(&mut self, origin: usize, number: u64, ticket: &'static str) -> BroadcastId {
+        let id = self.begin(origin, number, ticket);
+        self.flush(origin);
         id
     }
 
-    /// Queues a broadcast without sending it yet.
-    fn begin(&mut self, by: usize, number: u64, ticket: &'static str) -> BroadcastId {
-        let Node { view, relays, recent, .. } = &mut self.nodes[by];
+    /// Queues a broadcast without sending it yet. The ticket is also the broadcast's name.
+    fn begin(&mut self, origin: usize, number: u64, ticket: &'static str) -> BroadcastId {
+        let Node { view, relays, recent, seen, .. } = &mut self.nodes[origin];
         let bytes = Bytes::from(vec![7; 100]);
         let broadcast = UserBroadcast { origin: view.local().id.clone(), id: number, kind: "".into(), bytes };
         let id = BroadcastId::of(&broadcast);
+
         assert!(relays.are_on(view, &self.config));
         recent.keep(id.clone(), Some(ticket.into()), broadcast, 100, self.now);
         assert!(recent.take_on(&id));
         relays.begin(id.clone(), ticket);
         relays.tell(id.clone(), self.now);
-        self.nodes[by].seen.insert(id.clone());
+        seen.insert(id.clone());
         id
     }
 
-    /// Sends everything that is due on node `i`.
-    fn flush(&mut self, i: usize) {
-        let Self { nodes, config, rng, now, in_flight, packets, ended, loss, .. } = self;
-        let Node { view, relays, recent, seen, .. } = &mut nodes[i];
+    /// Sends everything that is due on the node `sender`.
+    fn flush(&mut self, sender: usize) {
+        let Self { nodes, config, rng, now, in_flight, packets, outcomes, loss, .. } = self;
+        let Node { view, relays, recent, seen, .. } = &mut nodes[sender];
+
         let mut loss_rng = Xoshiro256PlusPlus::seed_from_u64(rng.random());
+        let send_packet = |addr: SocketAddr, instance: u64, body: &[u8]| {
+            assert_eq!(instance, u64::from(addr.port()));
+            *packets += 1;
+            let is_lost = loss_rng.random_bool(*loss);
+            if !is_lost {
+                let receiver = usize::from(addr.port()) - 1;
+                let packet = Packet { sender, receiver, body: body.to_vec() };
+                in_flight.insert((*now + LATENCY, *packets), packet);
+            }
+        };
+
         let mut context = Surroundings { view, config, recent, now: *now, rng, rtt: &|_| None };
-        relays.send(
-            SIZE,
-            &mut context,
-            |id| seen.contains(id),
-            |ticket, end| ended.push((ticket, end)),
-            |to, run, body| {
-                assert_eq!(run, u64::from(to.port()));
-                *packets += 1;
-                if !loss_rng.random_bool(*loss) {
-                    in_flight
-                        .insert((*now + LATENCY, *packets), (i, usize::from(to.port()) - 1, body.to_vec()));
-                }
-            },
-        );
+        let on_outcome = |ticket, outcome| outcomes.push((ticket, outcome));
+        relays.send(MAX_BODY_SIZE, &mut context, |id| seen.contains(id), on_outcome, send_packet);
     }
 
-    fn receive(&mut self, from: usize, to: usize, body: &[u8]) {
-        for part in PacketMessages::of(body).unwrap().map(Result::unwrap) {
-            let now = self.now;
-            let Node { view, relays, recent, seen, .. } = &mut self.nodes[to];
+    fn receive(&mut self, packet: Packet) {
+        let Packet { sender, receiver, body } = packet;
+        for part in PacketMessages::of(&body).unwrap().map(Result::unwrap) {
             match native::decode_relay(part).transpose().unwrap() {
-                Some(RelayMessage::Relay(Relay { seq, segment, broadcast })) => {
-                    self.payloads += 1;
-                    let id = BroadcastId::of(&broadcast);
-                    relays.acknowledge(seq, (addr(from), from as u64 + 1));
-                    if seen.insert(id.clone()) {
-                        recent.keep(id.clone(), None, broadcast, 100, now);
-                        relays.tell(id.clone(), now);
-                        if seq == 0 {
-                            relays.adopt(id.clone(), now, &mut self.rng);
-                        }
-                    }
-                    if seq != 0 && recent.take_on(&id) {
-                        relays.look_after(segment, id);
-                    }
-                }
-                Some(RelayMessage::IHave(have)) => {
-                    let lacks = have.ids.into_iter().filter(|id| !seen.contains(id));
-                    lacks.for_each(|id| relays.missing.note(id, &have.from, now));
-                }
-                Some(RelayMessage::Graft(graft)) => {
-                    let asker = view.get(graft.from.name()).unwrap().clone();
-                    let context = Surroundings {
-                        view,
-                        config: &self.config,
-                        recent,
-                        now,
-                        rng: &mut self.rng,
-                        rtt: &|_| None,
-                    };
-                    relays.answer(&asker, graft.ids, SIZE, &context);
-                }
+                Some(RelayMessage::Relay(relay)) => self.on_relay(sender, receiver, relay),
+                Some(RelayMessage::IHave(announcement)) => self.on_announcement(receiver, announcement),
+                Some(RelayMessage::Graft(request)) => self.on_request(receiver, request),
                 None => match native::decode(part).unwrap() {
-                    Message::Ack(ack) if relays.expects(ack.seq) => {
-                        let ended = relays.acknowledged(ack.seq);
-                        self.ended.extend(ended.map(|ticket| (ticket, BroadcastOutcome::Sent)));
-                    }
-                    Message::Ack(_) => {}
+                    Message::Ack(ack) => self.on_ack(receiver, ack.seq),
                     other => panic!("{other:?}"),
                 },
             }
         }
-        self.flush(to);
+        self.flush(receiver);
     }
 
-    /// Runs the network for at most `within`, and returns how long it was busy.
-    fn run(&mut self, within: Duration) -> Duration {
-        loop {
-            let arrives = self.in_flight.first_key_value().map(|((at, _), _)| *at);
-            let due =
-                |i: usize| self.nodes[i].relays.next_due().filter(|_| self.nodes[i].alive).map(|at| (at, i));
-            let timer = (0..self.nodes.len()).filter_map(due).min();
-            let next = arrives.into_iter().chain(timer.map(|(at, _)| at)).min();
-            let Some(next) = next.filter(|next| *next <= self.start + within) else { break };
-            self.now = next;
-            if arrives == Some(next) {
-                while self.in_flight.first_key_value().is_some_and(|((at, _), _)| *at <= next) {
-                    let (_, (from, to, body)) = self.in_flight.pop_first().unwrap();
-                    if self.nodes[to].alive {
-                        self.receive(from, to, &body);
-                    }
-                }
-            } else if let Some((_, i)) = timer {
-                self.flush(i);
+    fn on_relay(&mut self, sender: usize, receiver: usize, relay: Relay) {
+        let Relay { seq, segment, broadcast } = relay;
+        let Node { relays, recent, seen, .. } = &mut self.nodes[receiver];
+        self.payloads += 1;
+        relays.acknowledge(seq, (addr(sender), sender as u64 + 1));
+
+        let id = BroadcastId::of(&broadcast);
+        let is_response = seq == NO_ACK_SEQ;
+        let is_new = seen.insert(id.clone());
+        if is_new {
+            recent.keep(id.clone(), None, broadcast, 100, self.now);
+            relays.tell(id.clone(), self.now);
+            if is_response {
+                relays.adopt(id.clone(), self.now, &mut self.rng);
             }
         }
-        self.now - self.start
+
+        if !is_response && recent.take_on(&id) {
+            relays.look_after(segment, id);
+        }
     }
 
+    fn on_announcement(&mut self, receiver: usize, announcement: BroadcastIds) {
+        let Node { relays, seen, .. } = &mut self.nodes[receiver];
+        for id in announcement.ids {
+            if !seen.contains(&id) {
+                relays.missing.note(id, &announcement.from, self.now);
+            }
+        }
+    }
+
+    fn on_request(&mut self, receiver: usize, request: BroadcastIds) {
+        let Self { nodes, config, rng, now, .. } = self;
+        let Node { view, relays, recent, .. } = &mut nodes[receiver];
+        let requester = view.get(request.from.name()).unwrap().clone();
+        let context = Surroundings { view, config, recent, now: *now, rng, rtt: &|_| None };
+        relays.answer(&requester, request.ids, MAX_BODY_SIZE, &context);
+    }
+
+    fn on_ack(&mut self, receiver: usize, seq: u32) {
+        let relays = &mut self.nodes[receiver].relays;
+        if relays.expects(seq)
+            && let Some(ticket) = relays.acknowledged(seq)
+        {
+            self.outcomes.push((ticket, BroadcastOutcome::Sent));
+        }
+    }
+
+    /// Runs the network until it is idle, but at most until `limit` after its start. Returns the time of the
+    /// last event, measured from the start.
+    fn run(&mut self, limit: Duration) -> Duration {
+        let deadline = self.start + limit;
+        loop {
+            let arrival = self.next_arrival().filter(|time| *time <= deadline);
+            let timer = self.next_timer().filter(|(time, _)| *time <= deadline);
+            if let Some(arrival) = arrival
+                && timer.is_none_or(|(due, _)| arrival <= due)
+            {
+                self.now = arrival;
+                self.deliver_arrived_packets();
+            } else if let Some((due, node)) = timer {
+                self.now = due;
+                self.flush(node);
+            } else {
+                return self.now - self.start;
+            }
+        }
+    }
+
+    fn next_arrival(&self) -> Option<Instant> {
+        self.in_flight.keys().next().map(|(arrival, _)| *arrival)
+    }
+
+    /// Returns the earliest deadline of any live node, with the index of that node.
+    fn next_timer(&self) -> Option<(Instant, usize)> {
+        let live_nodes = self.nodes.iter().enumerate().filter(|(_, node)| node.is_alive);
+        live_nodes.filter_map(|(index, node)| Some((node.relays.next_due()?, index))).min()
+    }
+
+    fn deliver_arrived_packets(&mut self) {
+        while self.next_arrival().is_some_and(|arrival| arrival <= self.now) {
+            let (_, packet) = self.in_flight.pop_first().unwrap();
+            if self.nodes[packet.receiver].is_alive {
+                self.receive(packet);
+            }
+        }
+    }
+
+    /// Returns the number of live nodes that have not received the broadcast `id`.
     fn missed(&self, id: &BroadcastId) -> usize {
-        self.nodes.iter().filter(|node| node.alive && !node.seen.contains(id)).count()
+        self.nodes.iter().filter(|node| node.is_alive && !node.seen.contains(id)).count()
     }
 }
-
-const LONG: Duration = Duration::from_secs(4);
 
 #[test]
 fn broadcast_reaches_each_member_once_in_a_few_latencies() {
@@ -206,7 +256,7 @@ fn broadcast_reaches_each_member_once_in_a_few_latencies() {
         net.run(Duration::from_millis(10));
         assert_eq!((net.missed(&id), net.payloads), (0, n - 1));
         assert!(net.run(LONG) < Duration::from_millis(200), "nothing is retried");
-        assert_eq!(net.ended, [("a", BroadcastOutcome::Sent)]);
+        assert_eq!(net.outcomes, [("a", BroadcastOutcome::Sent)]);
         assert!(net.packets <= 4 * n, "{n} members, {} packets", net.packets);
     }
 }
@@ -221,7 +271,7 @@ fn lost_relays_are_repaired_with_few_extra_payloads() {
             let id = net.broadcast(7, 1, "a");
             net.run(LONG);
             (missed, all) = (missed + net.missed(&id), all + net.payloads);
-            assert_eq!(net.ended.len(), 1);
+            assert_eq!(net.outcomes.len(), 1);
         }
         assert!(missed <= 3, "loss {loss}: {missed} of 3,000 members missed the broadcast");
         assert!((all as f64) < payloads * 3000.0, "loss {loss}: {all} payloads for 3,000 members");
@@ -235,12 +285,12 @@ fn relays_route_around_crashed_members() {
     for seed in 0..10 {
         let mut net = Net::new(300, 0.0, seed);
         for i in 0..30 {
-            net.nodes[i * 10 + 3].alive = false;
+            net.nodes[i * 10 + 3].is_alive = false;
         }
         let id = net.broadcast(0, 1, "a");
         net.run(LONG);
         missed += net.missed(&id);
-        assert_eq!(net.ended, [("a", BroadcastOutcome::Sent)]);
+        assert_eq!(net.outcomes, [("a", BroadcastOutcome::Sent)]);
     }
     assert!(missed <= 3, "{missed} of 2,700 members missed the broadcast");
 }
@@ -279,7 +329,7 @@ fn an_answer_to_a_request_is_one_packet() {
     let asker = view.get("n3").unwrap().clone();
     let (config, now) = (&net.config, net.now);
     let context = Surroundings { view, config, recent, now, rng: &mut net.rng, rtt: &|_| None };
-    relays.answer(&asker, ids, SIZE, &context);
+    relays.answer(&asker, ids, MAX_BODY_SIZE, &context);
     let packets = net.packets;
     net.flush(0);
     assert_eq!(net.packets, packets + 1);

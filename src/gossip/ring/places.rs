@@ -1,4 +1,4 @@
-//! A list of members sorted by ring position.
+//! A list of members sorted by their position ("place") on the [hash ring](super).
 //!
 //! In a large cluster, the list is updated incrementally. Sorting 50,000 members takes milliseconds, and a
 //! cluster of that size changes about once per second.
@@ -17,6 +17,7 @@ const MAX_CHANGES: usize = 128;
 /// A subset of a view's peers, sorted by ring position.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
+    /// Each member with its position.
     list: Vec<(u64, Arc<Member>)>,
     /// The member map from which the sorted list of members was built. Keeping the map allows incremental
     /// updates. It is `None` if the map is too small to justify the memory.
@@ -24,45 +25,58 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    /// Updates this list of members so that it contains the peers in `view` that satisfy `wanted`. The
-    /// predicate `wanted` must be the same on every call.
-    pub(crate) fn follow(&mut self, view: &View, wanted: impl Fn(&Member) -> bool) {
-        let is_listed = |member: &&Arc<Member>| member.name() != view.local().name() && wanted(member);
-        let (old, new) = (self.of.take(), view.members());
-        match old.as_ref().and_then(|old| new.changes_since(old, MAX_CHANGES)) {
-            Some([removed, added]) => {
-                removed.into_iter().filter(is_listed).for_each(|member| self.remove(member));
-                added.into_iter().filter(is_listed).for_each(|member| self.insert(member));
+    /// Updates this list of members so that it contains the peers in `view` that satisfy `is_wanted`. That
+    /// predicate must be the same on every call.
+    pub(crate) fn follow(&mut self, view: &View, is_wanted: impl Fn(&Member) -> bool) {
+        let members = view.members();
+        let previous_members = self.of.take();
+        let changes =
+            previous_members.as_ref().and_then(|previous| members.changes_since(previous, MAX_CHANGES));
+
+        let is_listed = |member: &&Arc<Member>| member.name() != view.local().name() && is_wanted(member);
+        if let Some([removed, added]) = changes {
+            for member in removed.into_iter().filter(is_listed) {
+                self.remove(member);
             }
-            None => {
-                self.list = new.iter().filter(is_listed).map(|m| (place(&m.id), m.clone())).collect();
-                self.list.sort_unstable_by_key(|(place, _)| *place);
+            for member in added.into_iter().filter(is_listed) {
+                self.insert(member);
             }
+        } else {
+            let listed = members.iter().filter(is_listed);
+            self.list = listed.map(|member| (place(&member.id), member.clone())).collect();
+            self.list.sort_unstable_by_key(|(place, _)| *place);
         }
-        self.of = new.is_large().then(|| new.clone());
+
+        if members.is_large() {
+            self.of = Some(members.clone());
+        }
     }
 
     /// Frees this list of members if the cluster is small, because the list is then cheap to rebuild.
     pub(crate) fn free_if_small(&mut self) {
-        if self.of.is_none() {
+        let is_small = self.of.is_none();
+        if is_small {
             self.list = Vec::new();
         }
     }
 
     /// Returns the number of members whose ring position is below `place`.
     pub(crate) fn rank(&self, place: u64) -> usize {
-        self.list.partition_point(|(at, _)| *at < place)
+        self.list.partition_point(|(listed_place, _)| *listed_place < place)
     }
 
     fn insert(&mut self, member: &Arc<Member>) {
         let place = place(&member.id);
-        self.list.insert(self.rank(place), (place, member.clone()));
+        let index = self.rank(place);
+        self.list.insert(index, (place, member.clone()));
     }
 
     fn remove(&mut self, member: &Arc<Member>) {
-        let first = self.rank(place(&member.id));
-        if let Some(at) = self.list[first..].iter().position(|(_, listed)| Arc::ptr_eq(listed, member)) {
-            self.list.remove(first + at);
+        // Several members can have the same position, so the record may come after `start`.
+        let start = self.rank(place(&member.id));
+        let offset = self.list[start..].iter().position(|(_, listed)| Arc::ptr_eq(listed, member));
+        if let Some(offset) = offset {
+            self.list.remove(start + offset);
         }
     }
 }
