@@ -13,6 +13,9 @@ use crate::internal::Backoff;
 
 old_names!(sync::anti_entropy);
 
+/// The minimum delay between two anti-entropy exchanges is `push_pull_interval` divided by this number.
+const MIN_DELAY_DIVISOR: u32 = 6;
+
 /// Exponential backoff for the push/pull exchanges that a view mismatch triggers.
 #[derive(Debug)]
 pub struct AntiEntropyBackoff {
@@ -32,12 +35,14 @@ impl AntiEntropyBackoff {
     ///
     /// The delay doubles with each exchange, from a sixth of `push_pull_interval` up to the [interval of the
     /// periodic push/pull](Config::push_pull_pace).
-    pub fn begins(&mut self, config: &Config, members: usize, now: Instant) -> bool {
+    pub fn begins(&mut self, config: &Config, member_count: usize, now: Instant) -> bool {
         if now < self.next {
             return false;
         }
-        self.wait.set_max(config.push_pull_pace(members));
-        self.next = now + self.wait.next_delay();
+
+        self.wait.set_max(config.push_pull_pace(member_count));
+        let delay = self.wait.next_delay();
+        self.next = now + delay;
         true
     }
 
@@ -55,7 +60,7 @@ fn initial_backoff(config: &Config) -> Backoff {
 
 /// Returns the minimum delay between two anti-entropy exchanges.
 pub fn shortest_pause(config: &Config) -> Duration {
-    config.push_pull_interval / 6
+    config.push_pull_interval / MIN_DELAY_DIVISOR
 }
 
 #[cfg(test)]

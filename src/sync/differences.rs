@@ -26,7 +26,7 @@ use bytes::Bytes;
 use rand::{Rng, RngExt};
 use siphasher::sip::SipHasher13;
 
-use super::push_pull::some_records;
+use super::push_pull::encode_partial_state;
 use crate::membership::{Member, MemberMap, MemberState, View};
 use crate::wire::state::OwnBytes;
 use crate::wire::{Wire, WireError};
@@ -41,18 +41,28 @@ const MAX_BUCKETS: usize = 1024;
 /// Approximate maximum number of dead members whose records are requested in one exchange.
 const MAX_DEAD_REQUESTS: usize = 256;
 
+/// The hash of a member's name.
+type NameHash = u32;
+
+/// A [`NameHash`] in the upper 32 bits, and the fingerprint of the member's record in the lower 32 bits.
+/// Marks that are sorted are therefore also sorted by their name hashes.
+type Mark = u64;
+
 /// Returns `true` if a push/pull with `partner` should exchange only the differing records. The member table
 /// must be large, and both nodes must support this kind of exchange. A small table is sent in full, because
 /// that takes only one round trip.
 pub fn are_exchanged(view: &View, partner: &Member, wire: Wire) -> bool {
-    view.members().is_large() && [view.local(), partner].iter().all(|m| wire.has_version_3(m.versions))
+    view.members().is_large()
+        && wire.has_version_3(view.local().versions)
+        && wire.has_version_3(partner.versions)
 }
 
 /// Returns the summary of a member table: the members are grouped into buckets, and each bucket has a 4-byte
 /// digest.
 pub fn summary(members: &MemberMap) -> Bytes {
-    let buckets = (members.present() / MEMBERS_PER_BUCKET).clamp(1, MAX_BUCKETS);
-    digests(marks(members), buckets).into_iter().flat_map(u32::to_le_bytes).collect()
+    let bucket_count = (members.present() / MEMBERS_PER_BUCKET).clamp(1, MAX_BUCKETS);
+    let digests = bucket_digests(marks(members), bucket_count);
+    digests.into_iter().flat_map(u32::to_le_bytes).collect()
 }
 
 /// Compares the local member table with a peer's [`summary`], and returns the encoded comparison.
@@ -64,16 +74,21 @@ pub fn summary(members: &MemberMap) -> Bytes {
 /// # Errors
 /// Returns [`WireError::Malformed`] if `summary` is invalid.
 pub fn compare(members: &MemberMap, summary: &[u8]) -> Result<Bytes, WireError> {
-    let (theirs, []) = summary.as_chunks() else { return Err(WireError::Malformed) };
-    let mut differing = Buckets::none_of(theirs.len())?;
-    let mut marks: Vec<u64> = marks(members).collect();
-    for (bucket, ours) in digests(marks.iter().copied(), theirs.len()).into_iter().enumerate() {
-        differing.bits[bucket / 8] |= u8::from(ours != u32::from_le_bytes(theirs[bucket])) << (bucket % 8);
+    let (peer_digests, []) = summary.as_chunks() else { return Err(WireError::Malformed) };
+    let bucket_count = peer_digests.len();
+    let mut differing = BucketSet::empty(bucket_count)?;
+
+    let mut local_marks: Vec<Mark> = marks(members).collect();
+    let local_digests = bucket_digests(local_marks.iter().copied(), bucket_count);
+    for (bucket, local_digest) in local_digests.into_iter().enumerate() {
+        if local_digest != u32::from_le_bytes(peer_digests[bucket]) {
+            differing.insert(bucket);
+        }
     }
-    marks.retain(|mark| differing.has(name_of(*mark)));
-    marks.sort_unstable();
-    let head = (differing.count as u16).to_le_bytes().into_iter().chain(differing.bits);
-    Ok(head.chain(marks.into_iter().flat_map(u64::to_le_bytes)).collect())
+
+    local_marks.retain(|mark| differing.covers(name_hash_of(*mark)));
+    local_marks.sort_unstable();
+    Ok(encode_comparison(differing, local_marks))
 }
 
 /// Evaluates a peer's [comparison](compare) of the two member tables. Returns the local member records that
@@ -83,99 +98,158 @@ pub fn compare(members: &MemberMap, summary: &[u8]) -> Result<Bytes, WireError> 
 /// # Errors
 /// Returns [`WireError::Malformed`] if `comparison` is invalid.
 pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBytes, Bytes), WireError> {
-    let (differing, theirs) = Buckets::read(comparison)?;
-    let (mut own, mut wanted, mut is_same) = (Vec::new(), Vec::new(), vec![false; theirs.len()]);
-    let shares = view.count(MemberState::Dead).div_ceil(MAX_DEAD_REQUESTS) as u32;
-    let (share, agree) = (rng.random_range(0..shares.max(1)), differing.bits.iter().all(|bits| *bits == 0));
-    for (fingerprint, member) in view.members().fingerprinted().take_while(|_| !agree || shares > 0) {
-        let name = hash(member.name().as_bytes());
-        if member.state == MemberState::Dead && name % shares == share {
-            wanted.push(name);
+    let (differing, peer_marks) = decode_comparison(comparison)?;
+
+    // The dead members are divided into groups by their name hashes, and each exchange requests one group.
+    let dead_groups = view.count(MemberState::Dead).div_ceil(MAX_DEAD_REQUESTS) as u32;
+    let requested_group = rng.random_range(0..dead_groups.max(1));
+
+    if differing.is_empty() && peer_marks.is_empty() && dead_groups == 0 {
+        return Ok((encode_records(view, std::iter::empty()), Bytes::new()));
+    }
+
+    let mut to_send = Vec::new();
+    let mut to_request = Vec::new();
+    let mut is_peer_mark_matched = vec![false; peer_marks.len()];
+    for (fingerprint, member) in view.members().fingerprinted() {
+        let name_hash = hash_name(member);
+        if member.state == MemberState::Dead && name_hash % dead_groups == requested_group {
+            to_request.push(name_hash);
         }
-        if !differing.has(name) {
+        if !differing.covers(name_hash) {
             continue;
         }
+
         if member.state.is_gone() {
-            own.extend(theirs.binary_search_by_key(&name, |mark| name_of(*mark)).is_ok().then_some(member));
-        } else if let Ok(at) = theirs.binary_search(&mark(name, fingerprint)) {
-            is_same[at] = true;
+            let is_present_on_peer =
+                peer_marks.binary_search_by_key(&name_hash, |mark| name_hash_of(*mark)).is_ok();
+            if is_present_on_peer {
+                to_send.push(member);
+            }
+        } else if let Ok(index) = peer_marks.binary_search(&mark(name_hash, fingerprint)) {
+            is_peer_mark_matched[index] = true;
         } else {
-            own.push(member);
-            wanted.push(name);
+            // Either node may have the newer record.
+            to_send.push(member);
+            to_request.push(name_hash);
         }
     }
-    wanted.extend(theirs.iter().zip(is_same).filter(|(_, is_same)| !is_same).map(|(mark, _)| name_of(*mark)));
-    wanted.sort_unstable();
-    wanted.dedup();
-    Ok((records(view, own.into_iter()), wanted.into_iter().flat_map(u32::to_le_bytes).collect()))
+
+    for (mark, is_matched) in peer_marks.iter().zip(is_peer_mark_matched) {
+        if !is_matched {
+            to_request.push(name_hash_of(*mark));
+        }
+    }
+    to_request.sort_unstable();
+    to_request.dedup();
+
+    let records = encode_records(view, to_send.into_iter());
+    let request = to_request.into_iter().flat_map(u32::to_le_bytes).collect();
+    Ok((records, request))
 }
 
 /// Returns the member records that a peer has [requested](find), regardless of each member's state.
-pub fn wanted(view: &View, names: &[u8]) -> OwnBytes {
-    let (names, _) = names.as_chunks();
-    let is_wanted = |member: &&Arc<Member>| {
-        names.binary_search_by_key(&hash(member.name().as_bytes()), |name| u32::from_le_bytes(*name)).is_ok()
-    };
-    records(view, view.all().take_while(|_| !names.is_empty()).filter(is_wanted))
-}
-
-fn records<'a>(view: &View, members: impl Iterator<Item = &'a Arc<Member>>) -> OwnBytes {
-    some_records(view.local(), members, Wire::Native)
-}
-
-/// A set of buckets, stored as a bitmap.
-struct Buckets {
-    count: usize,
-    bits: Vec<u8>,
-}
-
-impl Buckets {
-    fn none_of(count: usize) -> Result<Self, WireError> {
-        let is_allowed = (1..=MAX_BUCKETS).contains(&count);
-        is_allowed.then(|| Self { count, bits: vec![0; count.div_ceil(8)] }).ok_or(WireError::Malformed)
+pub fn wanted(view: &View, request: &[u8]) -> OwnBytes {
+    let (name_hashes, _) = request.as_chunks();
+    if name_hashes.is_empty() {
+        return encode_records(view, std::iter::empty());
     }
 
-    /// Parses an encoded comparison into the set of differing buckets and the list of members in them. Each
-    /// member is a name hash combined with a fingerprint.
-    fn read(comparison: &[u8]) -> Result<(Self, Vec<u64>), WireError> {
-        let (count, rest) = comparison.split_first_chunk().ok_or(WireError::Malformed)?;
-        let mut buckets = Self::none_of(u16::from_le_bytes(*count).into())?;
-        let (bits, marks) = rest.split_at_checked(buckets.bits.len()).ok_or(WireError::Malformed)?;
-        buckets.bits.copy_from_slice(bits);
-        let (marks, []) = marks.as_chunks() else { return Err(WireError::Malformed) };
-        Ok((buckets, marks.iter().copied().map(u64::from_le_bytes).collect()))
+    let is_requested = |member: &&Arc<Member>| {
+        let name_hash = hash_name(member);
+        name_hashes.binary_search_by_key(&name_hash, |bytes| u32::from_le_bytes(*bytes)).is_ok()
+    };
+    encode_records(view, view.all().filter(is_requested))
+}
+
+fn encode_records<'a>(view: &View, members: impl Iterator<Item = &'a Arc<Member>>) -> OwnBytes {
+    encode_partial_state(view.local(), members, Wire::Native)
+}
+
+fn encode_comparison(differing: BucketSet, marks: Vec<Mark>) -> Bytes {
+    let bucket_count = (differing.bucket_count as u16).to_le_bytes();
+    let mark_bytes = marks.into_iter().flat_map(u64::to_le_bytes);
+    bucket_count.into_iter().chain(differing.bitmap).chain(mark_bytes).collect()
+}
+
+/// Returns the buckets that differ, and the peer's marks in those buckets.
+fn decode_comparison(comparison: &[u8]) -> Result<(BucketSet, Vec<Mark>), WireError> {
+    let (bucket_count, rest) = comparison.split_first_chunk().ok_or(WireError::Malformed)?;
+    let bucket_count = u16::from_le_bytes(*bucket_count);
+
+    let mut differing = BucketSet::empty(bucket_count.into())?;
+    let (bitmap, rest) = rest.split_at_checked(differing.bitmap.len()).ok_or(WireError::Malformed)?;
+    differing.bitmap.copy_from_slice(bitmap);
+
+    let (marks, []) = rest.as_chunks() else { return Err(WireError::Malformed) };
+    let marks = marks.iter().copied().map(u64::from_le_bytes).collect();
+    Ok((differing, marks))
+}
+
+/// A subset of the buckets of a summary.
+struct BucketSet {
+    /// Number of buckets in the summary.
+    bucket_count: usize,
+    bitmap: Vec<u8>,
+}
+
+impl BucketSet {
+    fn empty(bucket_count: usize) -> Result<Self, WireError> {
+        if !(1..=MAX_BUCKETS).contains(&bucket_count) {
+            return Err(WireError::Malformed);
+        }
+        Ok(Self { bucket_count, bitmap: vec![0; bucket_count.div_ceil(8)] })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.bitmap.iter().all(|byte| *byte == 0)
+    }
+
+    fn insert(&mut self, bucket: usize) {
+        let bit = 1 << (bucket % 8);
+        self.bitmap[bucket / 8] |= bit;
     }
 
     /// Returns `true` if the set contains the bucket for this name hash.
-    fn has(&self, name: u32) -> bool {
-        let bucket = bucket(name, self.count);
-        self.bits[bucket / 8] >> (bucket % 8) & 1 == 1
+    fn covers(&self, name_hash: NameHash) -> bool {
+        let bucket = bucket_of(name_hash, self.bucket_count);
+        let bit = 1 << (bucket % 8);
+        self.bitmap[bucket / 8] & bit != 0
     }
 }
 
-fn bucket(name: u32, buckets: usize) -> usize {
-    ((u64::from(name) * buckets as u64) >> 32) as usize
+/// Scales a name hash from the range `0..2^32` to the range `0..bucket_count`.
+fn bucket_of(name_hash: NameHash, bucket_count: usize) -> usize {
+    ((u64::from(name_hash) * bucket_count as u64) >> 32) as usize
 }
 
-fn digests(marks: impl Iterator<Item = u64>, buckets: usize) -> Vec<u32> {
-    let mut digests = vec![0; buckets];
-    // Rehash each mark. Becoming suspect flips the same fingerprint bit for every member, so two suspects
-    // would cancel out.
-    marks.for_each(|mark| digests[bucket(name_of(mark), buckets)] ^= hash(&mark.to_le_bytes()));
+fn bucket_digests(marks: impl Iterator<Item = Mark>, bucket_count: usize) -> Vec<u32> {
+    let mut digests = vec![0; bucket_count];
+    for mark in marks {
+        let bucket = bucket_of(name_hash_of(mark), bucket_count);
+        // Rehash each mark. Becoming suspect flips the same fingerprint bit for every member, so two suspects
+        // would cancel out.
+        digests[bucket] ^= hash(&mark.to_le_bytes());
+    }
     digests
 }
 
-fn marks(members: &MemberMap) -> impl Iterator<Item = u64> {
+/// Returns the marks of the alive and suspect members.
+fn marks(members: &MemberMap) -> impl Iterator<Item = Mark> {
     let present = members.fingerprinted().filter(|(_, member)| member.state.is_present());
-    present.map(|(fingerprint, member)| mark(hash(member.name().as_bytes()), fingerprint))
+    present.map(|(fingerprint, member)| mark(hash_name(member), fingerprint))
 }
 
-fn mark(name: u32, fingerprint: u32) -> u64 {
-    u64::from(name) << 32 | u64::from(fingerprint)
+fn mark(name_hash: NameHash, fingerprint: u32) -> Mark {
+    (u64::from(name_hash) << 32) | u64::from(fingerprint)
 }
 
-fn name_of(mark: u64) -> u32 {
+fn name_hash_of(mark: Mark) -> NameHash {
     (mark >> 32) as u32
+}
+
+fn hash_name(member: &Member) -> NameHash {
+    hash(member.name().as_bytes())
 }
 
 /// Hashes `bytes` without a secret key, so that all nodes compute the same value.
@@ -197,15 +271,19 @@ mod tests {
     use crate::membership::{NodeId, Versions};
     use crate::wire::state::State;
 
-    fn member(i: usize, run: u64, incarnation: u32, state: MemberState) -> Arc<Member> {
-        let (addr, now) = (([127, 0, 0, 1], 1).into(), Instant::now());
-        Arc::new(Member::new(NodeId::new(format!("n{i}"), run), addr, 1, now).turned(state, incarnation, now))
+    fn member(index: usize, run: u64, incarnation: u32, state: MemberState) -> Arc<Member> {
+        let id = NodeId::new(format!("n{index}"), run);
+        let now = Instant::now();
+        let member = Member::new(id, ([127, 0, 0, 1], 1).into(), 1, now);
+        Arc::new(member.turned(state, incarnation, now))
     }
 
-    /// Creates a table of `n` alive members with the given hash key.
-    fn table(n: usize, key: u64) -> MemberMap {
+    /// Creates a table of `len` alive members with the given hash key.
+    fn table(len: usize, key: u64) -> MemberMap {
         let mut members = MemberMap::new(key);
-        (0..n).for_each(|i| drop(members.put(member(i, 7, 1, MemberState::Alive))));
+        for index in 0..len {
+            members.put(member(index, 7, 1, MemberState::Alive));
+        }
         members
     }
 
@@ -215,21 +293,24 @@ mod tests {
     }
 
     /// Returns the names in an encoded state, excluding the sender.
-    fn names(own: &OwnBytes) -> BTreeSet<String> {
-        let bytes = [&State::head(&own.header, 0)[..], &own.members].concat();
+    fn names(encoded: &OwnBytes) -> BTreeSet<String> {
+        let mut bytes = State::head(&encoded.header, 0);
+        bytes.extend_from_slice(&encoded.members);
         let mut state = State::decode(bytes.into(), "").unwrap().unwrap();
-        std::iter::from_fn(|| state.next_member()).skip(1).map(|told| told.alive.id.name().into()).collect()
+        let records = std::iter::from_fn(|| state.next_member());
+        records.skip(1).map(|record| record.alive.id.name().into()).collect()
     }
 
     /// Runs an exchange. Returns the names sent in each direction and the total size in bytes.
     fn exchange(initiator: &View, peer: &View, seed: u64) -> ([BTreeSet<String>; 2], usize) {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let summary = summary(initiator.members());
         let comparison = compare(peer.members(), &summary).unwrap();
-        let (there, list) =
-            find(initiator, &comparison, &mut Xoshiro256PlusPlus::seed_from_u64(seed)).unwrap();
-        let back = wanted(peer, &list);
-        let bytes = [&summary, &comparison, &there.members, &list, &back.members].map(Bytes::len);
-        ([names(&there), names(&back)], bytes.iter().sum())
+        let (pushed, request) = find(initiator, &comparison, &mut rng).unwrap();
+        let pulled = wanted(peer, &request);
+
+        let sizes = [&summary, &comparison, &pushed.members, &request, &pulled.members].map(Bytes::len);
+        ([names(&pushed), names(&pulled)], sizes.iter().sum())
     }
 
     #[test]
@@ -272,10 +353,15 @@ mod tests {
     fn bytes_grow_with_the_differences_and_not_with_the_members() {
         let (a, mut b) = (view(table(50_000, 1)), table(50_000, 2));
         // Only one side remembers these members.
-        (50_000..60_000).for_each(|i| drop(b.put(member(i, 7, 1, MemberState::Left))));
+        for index in 50_000..60_000 {
+            b.put(member(index, 7, 1, MemberState::Left));
+        }
         let (names, bytes) = exchange(&a, &view(b.clone()), 0);
         assert!(names.iter().all(BTreeSet::is_empty) && bytes < 4500, "{bytes}");
-        (1..=10).for_each(|i| drop(b.put(member(i, 8, 2, MemberState::Alive))));
+
+        for index in 1..=10 {
+            b.put(member(index, 8, 2, MemberState::Alive));
+        }
         let (names, bytes) = exchange(&a, &view(b), 0);
         assert!(names.iter().all(|names| names.len() == 10) && bytes < 10_000, "{bytes}");
     }
@@ -284,7 +370,9 @@ mod tests {
     fn many_dead_members_are_asked_for_some_at_a_time() {
         let [a, b] = [MemberState::Dead, MemberState::Left].map(|state| {
             let mut members = table(600, 1);
-            (600..1600).for_each(|i| drop(members.put(member(i, 7, 1, state))));
+            for index in 600..1600 {
+                members.put(member(index, 7, 1, state));
+            }
             view(members)
         });
         let answers: Vec<_> = (0..30).map(|seed| exchange(&a, &b, seed).0[1].clone()).collect();
@@ -293,15 +381,27 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow without optimization; .ci/run quick runs it"]
-    fn malformed_summary_or_comparison_is_rejected_or_harmless() {
-        let (own, mut rng) = (view(table(100, 1)), Xoshiro256PlusPlus::seed_from_u64(1));
+    fn malformed_summary_is_rejected() {
+        let members = table(100, 1);
         for len in [0, 3, 5, 4 * MAX_BUCKETS + 4] {
-            assert_eq!(compare(own.members(), &vec![0; len]), Err(WireError::Malformed), "{len}");
+            assert_eq!(compare(&members, &vec![0; len]), Err(WireError::Malformed), "{len}");
         }
+    }
+
+    #[test]
+    fn malformed_comparison_is_rejected() {
+        let own = view(table(100, 1));
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         for bytes in [&[][..], &[1], &[0, 0], &[9, 0, 1], &[1, 0, 1, 7], &[255, 255]] {
             assert_eq!(find(&own, bytes, &mut rng), Err(WireError::Malformed), "{bytes:?}");
         }
+    }
+
+    #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
+    fn randomly_damaged_message_is_rejected_or_harmless() {
+        let own = view(table(100, 1));
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let whole = compare(own.members(), &[0; 40]).unwrap();
         for _ in 0..2000 {
             let mut bytes = whole[..rng.random_range(1..=whole.len())].to_vec();

@@ -9,7 +9,8 @@
 //!
 //! A map with a TTL [drops old writes](LwwMap::expire_writes) without tombstones, and rejects them
 //! afterwards. Replicas expire writes at different moments, so they compare only the writes after a common
-//! cutoff. All times are in microseconds since the Unix epoch.
+//! cutoff. An [evicting](LwwMap::evicting) map also drops writes to stay within a memory budget. All times
+//! are in microseconds since the Unix epoch.
 
 use std::collections::BTreeSet;
 use std::hash::Hasher;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 pub use self::comparison::{Digest, Page};
-use self::eviction::{Cutoffs, EXTRA_MEMORY, Eviction};
+use self::eviction::{Cutoffs, EXTRA_MEMORY, Eviction, Rank};
 use self::memory::Usage;
 use self::table::{Slot, Table};
 
@@ -55,8 +56,13 @@ struct Version {
 }
 
 impl Version {
+    fn is_tombstone(&self) -> bool {
+        self.value.is_none()
+    }
+
     fn size(&self, key: &[u8]) -> usize {
-        OVERHEAD + key.len() + self.value.as_ref().map_or(0, |value| value.len())
+        let value_len = self.value.as_ref().map_or(0, |value| value.len());
+        OVERHEAD + key.len() + value_len
     }
 
     /// Hashes the write. This function is part of the wire protocol and must not change.
@@ -66,6 +72,7 @@ impl Version {
         hasher.write(&(key.len() as u64).to_le_bytes());
         hasher.write(key);
         if let Some(value) = &self.value {
+            // The marker distinguishes an empty value from a tombstone.
             hasher.write(&[1]);
             hasher.write(value);
         }
@@ -97,7 +104,7 @@ impl Write {
         Self { key: key.into(), version: Version { time, value: value.map(Into::into) } }
     }
 
-    fn of((key, version): (&EcoBytes, &Version)) -> Self {
+    fn from_entry((key, version): (&EcoBytes, &Version)) -> Self {
         Self { key: key.clone(), version: version.clone() }
     }
 
@@ -161,24 +168,40 @@ pub enum Applied {
     Removed,
 }
 
+impl Applied {
+    /// Returns the effect of storing `version` for a key that has the version `current`.
+    fn by_storing(version: &Version, current: Option<&Version>) -> Self {
+        let current_value = current.and_then(|current| current.value.as_ref());
+        if version.value.as_ref() == current_value {
+            Self::Unchanged
+        } else if version.is_tombstone() {
+            Self::Removed
+        } else {
+            Self::Written
+        }
+    }
+}
+
 /// One node's replica of a last-write-wins map. Two replicas are equal if they hold the same writes.
 #[derive(Clone, Debug, Default)]
 pub struct LwwMap {
     entries: Table,
-    /// An index of the map's entries by timestamp. It always contains the tombstones. If `indexes_values` is
-    /// set, it also contains the entries that have a value.
+    /// An index of the map's entries by timestamp. It contains the tombstones. If `indexes_values` is set, it
+    /// also contains the entries that have a value. It stays empty in an evicting map, which has its own
+    /// indexes.
     by_time: BTreeSet<(u64, EcoBytes)>,
     indexes_values: bool,
     /// The expiry cutoff. Writes with an earlier timestamp have been dropped and are rejected.
     expired_before: u64,
     totals: Totals,
+    /// The additional state of an [evicting](Self::evicting) map.
     eviction: Option<Box<Eviction>>,
 }
 
 impl PartialEq for LwwMap {
     fn eq(&self, other: &Self) -> bool {
         self.entries.len() == other.entries.len()
-            && self.entries.unordered().all(|entry| other.entries.get(entry.0) == Some(entry))
+            && self.entries.unordered().all(|(key, version)| other.entries.get(key) == Some((key, version)))
     }
 }
 
@@ -198,16 +221,20 @@ struct Totals {
 impl Totals {
     fn add(&mut self, key: &[u8], version: &Version, hash: u64) {
         self.usage = self.usage.plus(Usage::of(key, version));
-        self.tombstones += usize::from(version.value.is_none());
+        if version.is_tombstone() {
+            self.tombstones += 1;
+        }
         self.checksum = self.checksum.wrapping_add(hash);
-        add(&mut self.sums, hash);
+        add_to_bucket(&mut self.sums, hash);
     }
 
     fn subtract(&mut self, key: &[u8], version: &Version, hash: u64) {
         self.usage = self.usage.minus(Usage::of(key, version));
-        self.tombstones -= usize::from(version.value.is_none());
+        if version.is_tombstone() {
+            self.tombstones -= 1;
+        }
         self.checksum = self.checksum.wrapping_sub(hash);
-        subtract(&mut self.sums, hash);
+        subtract_from_bucket(&mut self.sums, hash);
     }
 }
 
@@ -223,17 +250,17 @@ impl LwwMap {
 
     /// Returns the latest write to `key`, which may be a tombstone.
     pub fn get(&self, key: &[u8]) -> Option<Write> {
-        self.entries.get(key).map(Write::of)
+        self.entries.get(key).map(Write::from_entry)
     }
 
     /// Iterates over the latest write to each key that has a value, in key order.
     pub fn entries(&self) -> impl Iterator<Item = Write> {
-        self.entries.ordered(None).filter(|(_, version)| version.value.is_some()).map(Write::of)
+        self.entries.ordered(None).filter(|(_, version)| !version.is_tombstone()).map(Write::from_entry)
     }
 
     /// Iterates over all values and tombstones, in key order.
     pub fn writes(&self) -> impl Iterator<Item = Write> {
-        self.entries.ordered(None).map(Write::of)
+        self.entries.ordered(None).map(Write::from_entry)
     }
 
     /// Returns the number of keys that have a value.
@@ -261,8 +288,8 @@ impl LwwMap {
     ///
     /// This method runs in constant time. Removing a key never increases the result.
     pub fn memory(&self) -> usize {
-        let extra = if self.eviction.is_some() { self.entries.len() * EXTRA_MEMORY } else { 0 };
-        self.totals.usage.memory(self.indexes_values) + extra
+        let eviction_memory = if self.eviction.is_some() { self.entries.len() * EXTRA_MEMORY } else { 0 };
+        self.totals.usage.memory(self.indexes_values) + eviction_memory
     }
 
     /// Returns the expiry cutoff, in microseconds since the Unix epoch. This replica has dropped all writes
@@ -274,7 +301,10 @@ impl LwwMap {
     /// Returns the time of the oldest write in an [expiring](Self::expiring) map, or of the oldest tombstone
     /// in any other map.
     pub fn oldest_indexed(&self) -> Option<u64> {
-        self.by_time.first().map(|(time, _)| *time).or_else(|| self.eviction.as_ref()?.oldest())
+        match &self.eviction {
+            Some(eviction) => eviction.oldest(),
+            None => self.by_time.first().map(|(time, _)| *time),
+        }
     }
 
     /// Returns the time of the write that has `count` older writes. The map must be
@@ -283,28 +313,30 @@ impl LwwMap {
         self.by_time.iter().nth(count).map(|(time, _)| *time)
     }
 
-    /// Returns a time up to `before` to which the map can expire while it drops little more than `max` writes.
-    pub fn limit_expiry(&self, before: u64, max: usize) -> u64 {
+    /// Limits the work of one expiry. Returns the cutoff `before`, or an earlier cutoff if that is necessary
+    /// to drop little more than `max_writes` writes.
+    pub fn limit_expiry(&self, before: u64, max_writes: usize) -> u64 {
         if self.oldest_indexed().is_none_or(|oldest| oldest >= before) {
             return before;
         }
 
-        let limit = |time: u64| before.min(time.saturating_add(1));
-        match &self.eviction {
-            Some(eviction) => eviction.nth_before(before, max).map_or(before, limit),
-            None => nth_before(self.by_time.iter().map(|(time, _)| *time), before, max).map_or(before, limit),
+        let last_dropped = match &self.eviction {
+            Some(eviction) => eviction.nth_before(before, max_writes),
+            None => nth_before(self.by_time.iter().map(|(time, _)| *time), before, max_writes),
+        };
+        match last_dropped {
+            Some(time) => before.min(time.saturating_add(1)),
+            None => before,
         }
     }
 
+    /// Iterates over the entries that `index` lists with a time before `cutoff`.
     fn indexed_before<'a>(
         &'a self,
         index: &'a BTreeSet<(u64, EcoBytes)>,
-        time: u64,
+        cutoff: u64,
     ) -> impl Iterator<Item = (&'a EcoBytes, &'a Version)> {
-        index
-            .iter()
-            .take_while(move |(indexed, _)| *indexed < time)
-            .filter_map(|(_, key)| self.entries.get(key))
+        index.iter().take_while(move |(time, _)| *time < cutoff).filter_map(|(_, key)| self.entries.get(key))
     }
 
     /// Creates a write at time `now`, without [applying](Self::apply) it.
@@ -313,7 +345,8 @@ impl LwwMap {
     /// runs ahead. Its timestamp is therefore raised above `now` if necessary. The timestamp is never below
     /// [`expired_before`](Self::expired_before).
     pub fn write(&self, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
-        self.write_at(self.entries.find(key), key, value, now)
+        let slot = self.entries.find(key);
+        self.write_at(slot, key, value, now)
     }
 
     /// [Creates](Self::write) a write and [applies](Self::apply) it, with a single lookup. Also returns the
@@ -328,19 +361,24 @@ impl LwwMap {
         now: u64,
         room: Room,
     ) -> Result<(Applied, Key), NoRoom> {
-        let now = self.eviction.as_mut().map_or(now, |eviction| eviction.next_write_time(now));
+        let time = match &mut self.eviction {
+            Some(eviction) => eviction.next_write_time(now),
+            None => now,
+        };
         let slot = self.entries.find(key);
-        let write = self.write_at(slot, key, value, now);
-        let key = write.shared_key();
-        Ok((self.apply_at(slot, write, room)?, key))
+        let write = self.write_at(slot, key, value, time);
+
+        let stored_key = write.shared_key();
+        let applied = self.apply_at(slot, write, room)?;
+        Ok((applied, stored_key))
     }
 
     fn write_at(&self, slot: Slot, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
         match self.entries.at(slot) {
             // Sharing the stored key saves an allocation for as long as the caller keeps the write.
-            Some((key, known)) => {
-                let time = now.max(known.time.saturating_add(1));
-                Write { key: key.clone(), version: Version { time, value: value.map(Into::into) } }
+            Some((stored_key, current)) => {
+                let time = now.max(current.time.saturating_add(1));
+                Write { key: stored_key.clone(), version: Version { time, value: value.map(Into::into) } }
             }
             None => Write::new(key, value, now.max(self.expired_before)),
         }
@@ -352,7 +390,8 @@ impl LwwMap {
     /// Returns [`NoRoom`] and leaves the map unchanged if [`size`](Self::size) would grow by more than `room`
     /// bytes.
     pub fn merge(&mut self, write: Write, room: usize) -> Result<bool, NoRoom> {
-        Ok(!matches!(self.apply(write, Room::Size(room))?, Applied::Outdated | Applied::Expired))
+        let applied = self.apply(write, Room::Size(room))?;
+        Ok(!matches!(applied, Applied::Outdated | Applied::Expired))
     }
 
     /// Stores a write unless it is outdated or expired, and returns its effect.
@@ -361,64 +400,95 @@ impl LwwMap {
     /// Returns [`NoRoom`] and leaves the map unchanged if the map would grow by more than `room`. Removing a
     /// key that has a value never fails.
     pub fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
-        self.apply_at(self.entries.find(&write.key), write, room)
+        let slot = self.entries.find(&write.key);
+        self.apply_at(slot, write, room)
     }
 
-    fn apply_at(&mut self, slot: Slot, Write { key, version }: Write, room: Room) -> Result<Applied, NoRoom> {
+    fn apply_at(&mut self, slot: Slot, write: Write, room: Room) -> Result<Applied, NoRoom> {
+        let Write { key, version } = write;
         if version.time < self.expired_before {
             return Ok(Applied::Expired);
         }
+
         // The index must share the stored allocation of a known key.
-        let (stored_key, known) = self.entries.at(slot).unzip();
+        let (stored_key, current) = self.entries.at(slot).unzip();
         let key = stored_key.cloned().unwrap_or(key);
-        if known.is_some_and(|known| *known >= version) {
+        if current.is_some_and(|current| *current >= version) {
             return Ok(Applied::Outdated);
         }
-        let rank = match self.eviction.as_ref().map(|eviction| eviction.admit(&version)) {
-            // The write is evicted on arrival, but still overrides the older write.
-            Some(None) => {
-                let had_value = self.take(&key).is_some_and(|known| known.value.is_some());
-                return Ok(if had_value { Applied::Removed } else { Applied::Outdated });
-            }
-            rank => rank.flatten(),
-        };
 
-        let before = self.totals.usage;
-        let replaced = known.map_or_else(Usage::default, |known| Usage::of(&key, known));
-        let after = before.minus(replaced).plus(Usage::of(&key, &version));
-        let (before, after, room) = match room {
-            Room::Size(room) => (before.size, after.size, room),
-            Room::Memory(room) => {
-                (before.memory(self.indexes_values), after.memory(self.indexes_values), room)
-            }
-        };
-        if after.saturating_sub(before) > room {
-            return Err(NoRoom(after - before));
+        let rank = self.eviction.as_ref().and_then(|eviction| eviction.admit(&version));
+        let is_evicted_on_arrival = self.eviction.is_some() && rank.is_none();
+        if is_evicted_on_arrival {
+            // The write is not stored, but still overrides the older write.
+            let removed = self.take(&key);
+            let had_value = removed.is_some_and(|removed| !removed.is_tombstone());
+            return Ok(if had_value { Applied::Removed } else { Applied::Outdated });
         }
 
-        let applied = match &version.value {
-            value if value.as_ref() == known.and_then(|known| known.value.as_ref()) => Applied::Unchanged,
-            Some(_) => Applied::Written,
-            None => Applied::Removed,
-        };
-        if let Some(known) = known {
-            let hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(&key, known));
-            self.totals.subtract(&key, known, hash.unwrap_or_else(|| known.hash(&key)));
-            if self.eviction.is_none() && (self.indexes_values || known.value.is_none()) {
-                self.by_time.remove(&(known.time, key.clone()));
-            }
-        }
+        self.check_room(&key, current, &version, room)?;
+        let applied = Applied::by_storing(&version, current);
 
-        let hash = version.hash(&key);
-        self.totals.add(&key, &version, hash);
-        if let Some((eviction, rank)) = self.eviction.as_mut().zip(rank) {
-            eviction.add(&key, &version, rank, hash);
-        } else if self.indexes_values || version.value.is_none() {
-            self.by_time.insert((version.time, key.clone()));
-        }
+        self.untrack(slot);
+        self.track(&key, &version, rank);
         self.entries.set(slot, key, version);
         self.update_cached_sums();
         Ok(applied)
+    }
+
+    /// Checks that replacing `current` with `version` does not grow the map by more than `room`.
+    fn check_room(
+        &self,
+        key: &[u8],
+        current: Option<&Version>,
+        version: &Version,
+        room: Room,
+    ) -> Result<(), NoRoom> {
+        let freed = current.map_or_else(Usage::default, |current| Usage::of(key, current));
+        let added = Usage::of(key, version);
+        let before = self.totals.usage;
+        let after = before.minus(freed).plus(added);
+
+        let check_growth = |old_bytes: usize, new_bytes: usize, max_growth: usize| {
+            let growth = new_bytes.saturating_sub(old_bytes);
+            if growth > max_growth { Err(NoRoom(growth)) } else { Ok(()) }
+        };
+        match room {
+            Room::Size(max_growth) => check_growth(before.size, after.size, max_growth),
+            Room::Memory(max_growth) => {
+                let memory_before = before.memory(self.indexes_values);
+                let memory_after = after.memory(self.indexes_values);
+                check_growth(memory_before, memory_after, max_growth)
+            }
+        }
+    }
+
+    /// Adds a write to the totals and the indexes. Only the writes of an evicting map have a `rank`.
+    fn track(&mut self, key: &EcoBytes, version: &Version, rank: Option<Rank>) {
+        let hash = version.hash(key);
+        self.totals.add(key, version, hash);
+
+        if let (Some(eviction), Some(rank)) = (&mut self.eviction, rank) {
+            eviction.add(key, version, rank, hash);
+        } else if self.belongs_in_time_index(version) {
+            self.by_time.insert((version.time, key.clone()));
+        }
+    }
+
+    /// Removes the entry at `slot`, if there is one, from the totals and the indexes. It stays in the table.
+    fn untrack(&mut self, slot: Slot) {
+        let Some((key, version)) = self.entries.at(slot) else { return };
+        let stored_hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(key, version));
+        let hash = stored_hash.unwrap_or_else(|| version.hash(key));
+        self.totals.subtract(key, version, hash);
+
+        if self.belongs_in_time_index(version) {
+            self.by_time.remove(&(version.time, key.clone()));
+        }
+    }
+
+    fn belongs_in_time_index(&self, version: &Version) -> bool {
+        self.eviction.is_none() && (self.indexes_values || version.is_tombstone())
     }
 
     /// Drops the entry for `key` without leaving a tombstone. Another replica can restore the entry.
@@ -426,11 +496,14 @@ impl LwwMap {
         self.take(key);
     }
 
+    /// Removes an entry from the table, the totals and the indexes.
     fn take(&mut self, key: &[u8]) -> Option<Version> {
         let (key, version) = self.entries.remove(key)?;
-        let hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(&key, &version));
-        self.totals.subtract(&key, &version, hash.unwrap_or_else(|| version.hash(&key)));
-        if self.eviction.is_none() && (self.indexes_values || version.value.is_none()) {
+        let stored_hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(&key, &version));
+        let hash = stored_hash.unwrap_or_else(|| version.hash(&key));
+        self.totals.subtract(&key, &version, hash);
+
+        if self.belongs_in_time_index(&version) {
             self.by_time.remove(&(version.time, key));
         }
         self.update_cached_sums();
@@ -448,52 +521,60 @@ impl LwwMap {
     /// Drops the tombstones older than `before`. Afterwards, a removed value can reappear if it is merged
     /// from a replica that missed the removal.
     pub fn expire(&mut self, before: u64) {
-        let mut from = Bound::Unbounded;
-        while let Some((time, key)) = self.by_time.range((from, Bound::Unbounded)).next().cloned()
+        // The loop changes the index, so it keeps a cursor instead of an iterator.
+        let mut cursor = Bound::Unbounded;
+        while let Some((time, key)) = self.by_time.range((cursor, Bound::Unbounded)).next().cloned()
             && time < before
         {
-            if !self.indexes_values || self.entries.get(&key).is_some_and(|(_, known)| known.value.is_none())
-            {
+            let has_only_tombstones_indexed = !self.indexes_values;
+            if has_only_tombstones_indexed || self.has_tombstone(&key) {
                 self.take(&key);
             }
-            from = Bound::Excluded((time, key));
+            cursor = Bound::Excluded((time, key));
         }
+    }
+
+    fn has_tombstone(&self, key: &[u8]) -> bool {
+        self.entries.get(key).is_some_and(|(_, version)| version.is_tombstone())
     }
 
     /// Drops all values and tombstones older than `before`, and rejects such writes from then on.
     ///
     /// Calls `on_expired` for each dropped value. Never lowers [`expired_before`](Self::expired_before).
     pub fn expire_writes(&mut self, before: u64, mut on_expired: impl FnMut(Key)) {
-        if self.indexes_values && self.oldest_indexed().is_none_or(|oldest| oldest >= before) {
+        let has_nothing_to_drop =
+            self.indexes_values && self.oldest_indexed().is_none_or(|oldest| oldest >= before);
+        if has_nothing_to_drop {
             self.expired_before = self.expired_before.max(before);
             return;
         }
 
+        // The keys are collected first, because `older_than` finds nothing once the cutoff has been raised.
         let keys: Vec<_> = self.older_than(before).map(|(key, _)| key.clone()).collect();
         self.expired_before = self.expired_before.max(before);
         for key in keys {
-            if self.take(&key).is_some_and(|version| version.value.is_some()) {
+            let Some(version) = self.take(&key) else { continue };
+            if !version.is_tombstone() {
                 on_expired(Key(key));
             }
         }
     }
 
-    /// Lowers [`expired_before`](Self::expired_before) to `to`, and never raises it.
+    /// Lowers [`expired_before`](Self::expired_before) to `cutoff`, and never raises it.
     ///
     /// A clock that runs ahead makes writes expire too early. Call this method after correcting the clock, so
     /// that other replicas can restore those writes.
-    pub fn reset_expired_before(&mut self, to: u64) {
-        self.expired_before = self.expired_before.min(to);
+    pub fn reset_expired_before(&mut self, cutoff: u64) {
+        self.expired_before = self.expired_before.min(cutoff);
     }
 
+    /// Iterates over the entries that were written before `time`, with the best index that the map has.
     fn older_than(&self, time: u64) -> Box<dyn Iterator<Item = (&EcoBytes, &Version)> + '_> {
         if time <= self.expired_before {
             Box::new(std::iter::empty())
         } else if self.eviction.is_some() {
-            Box::new(
-                self.before_cutoffs(Cutoffs::written_before(time))
-                    .filter_map(|(key, _)| self.entries.get(key)),
-            )
+            let old_writes = self.before_cutoffs(Cutoffs::written_before(time));
+            Box::new(old_writes.filter_map(|(key, _)| self.entries.get(key)))
         } else if self.indexes_values {
             Box::new(self.indexed_before(&self.by_time, time))
         } else {
@@ -502,24 +583,28 @@ impl LwwMap {
     }
 }
 
-/// Returns the one of the ascending `times` that has `count` earlier ones, if it is below `before`.
-fn nth_before(times: impl Iterator<Item = u64>, before: u64, count: usize) -> Option<u64> {
-    times.take_while(|time| *time < before).nth(count)
+/// Returns the item at `index` of the ascending `times`, if that time is below `before`.
+fn nth_before(times: impl Iterator<Item = u64>, before: u64, index: usize) -> Option<u64> {
+    times.take_while(|time| *time < before).nth(index)
 }
 
-/// Returns the bucket for `hash`. `count` must be a power of two, or zero if there are no buckets.
-fn bucket(hash: u64, count: usize) -> usize {
-    hash as usize & count.wrapping_sub(1)
+/// Returns the bucket for `hash`. `bucket_count` must be a power of two, or zero if there are no buckets.
+fn bucket_of(hash: u64, bucket_count: usize) -> usize {
+    hash as usize & bucket_count.wrapping_sub(1)
 }
 
-fn add(sums: &mut [u64], hash: u64) {
-    if let Some(sum) = sums.get_mut(bucket(hash, sums.len())) {
+/// Adds `hash` to the sum of its bucket. Does nothing if `sums` is empty.
+fn add_to_bucket(sums: &mut [u64], hash: u64) {
+    let bucket = bucket_of(hash, sums.len());
+    if let Some(sum) = sums.get_mut(bucket) {
         *sum = sum.wrapping_add(hash);
     }
 }
 
-fn subtract(sums: &mut [u64], hash: u64) {
-    if let Some(sum) = sums.get_mut(bucket(hash, sums.len())) {
+/// Subtracts `hash` from the sum of its bucket. Does nothing if `sums` is empty.
+fn subtract_from_bucket(sums: &mut [u64], hash: u64) {
+    let bucket = bucket_of(hash, sums.len());
+    if let Some(sum) = sums.get_mut(bucket) {
         *sum = sum.wrapping_sub(hash);
     }
 }

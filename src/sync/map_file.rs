@@ -22,6 +22,9 @@ const MAGIC: &[u8; 8] = b"MLSHMAP\n";
 
 const VERSION: u32 = 1;
 
+/// Size of the checksum at the end of a file, in bytes.
+const CHECKSUM_LEN: usize = size_of::<u32>();
+
 /// The saved state of one replica of a map. Durations are in microseconds, and times are in microseconds
 /// since the Unix epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,6 +81,7 @@ impl MapFile {
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.put_u32_le(VERSION);
+
         put_bytes(&mut out, self.name.as_bytes());
         put_bytes(&mut out, self.label.as_bytes());
         put_bytes(&mut out, &self.types);
@@ -89,13 +93,16 @@ impl MapFile {
             out.put_u64_le(last_sync);
             out.put_u64_le(provisional_before);
         });
+
         out.put_u64_le(self.writes.len() as u64);
         for write in &self.writes {
             put_bytes(&mut out, write.key());
             out.put_u64_le(write.time());
             put_option(&mut out, write.value(), put_bytes);
         }
-        out.put_u32_le(crc32fast::hash(&out));
+
+        let checksum = crc32fast::hash(&out);
+        out.put_u32_le(checksum);
         out
     }
 
@@ -110,18 +117,22 @@ impl MapFile {
             let is_truncated = !bytes.is_empty() && MAGIC.starts_with(bytes);
             return Err(if is_truncated { MapFileError::Damaged } else { MapFileError::NotAMapFile });
         };
-        let (version, rest) = rest.split_first_chunk().ok_or(MapFileError::Damaged)?;
+
         // The version comes first, because a later format may have another checksum.
-        let version = u32::from_le_bytes(*version);
-        if version > VERSION {
-            return Err(MapFileError::LaterVersion(version));
+        let (version, rest) = rest.split_first_chunk().ok_or(MapFileError::Damaged)?;
+        match u32::from_le_bytes(*version) {
+            VERSION => {}
+            0 => return Err(MapFileError::Damaged),
+            later => return Err(MapFileError::LaterVersion(later)),
         }
-        let (contents, checksum) = rest.split_last_chunk::<4>().ok_or(MapFileError::Damaged)?;
-        let checked = &bytes[..bytes.len() - checksum.len()];
-        if version != VERSION || crc32fast::hash(checked) != u32::from_le_bytes(*checksum) {
+
+        let (contents, checksum) = rest.split_last_chunk::<CHECKSUM_LEN>().ok_or(MapFileError::Damaged)?;
+        let checked_bytes = &bytes[..bytes.len() - CHECKSUM_LEN];
+        if crc32fast::hash(checked_bytes) != u32::from_le_bytes(*checksum) {
             return Err(MapFileError::Damaged);
         }
-        Reader(contents).file().ok_or(MapFileError::Damaged)
+
+        Reader { rest: contents }.read_file().ok_or(MapFileError::Damaged)
     }
 }
 
@@ -131,53 +142,79 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 fn put_option<T>(out: &mut Vec<u8>, value: Option<T>, put: impl FnOnce(&mut Vec<u8>, T)) {
-    out.put_u8(value.is_some().into());
-    if let Some(value) = value {
-        put(out, value);
+    match value {
+        None => out.put_u8(0),
+        Some(value) => {
+            out.put_u8(1);
+            put(out, value);
+        }
     }
 }
 
 /// A reader over the remaining bytes of a map file. Each method returns `None` for malformed input.
-struct Reader<'a>(&'a [u8]);
+struct Reader<'a> {
+    rest: &'a [u8],
+}
 
 impl<'a> Reader<'a> {
-    fn file(mut self) -> Option<MapFile> {
+    fn read_file(mut self) -> Option<MapFile> {
+        // The fields are read in the order in which they are listed here.
         let file = MapFile {
-            name: self.string()?,
-            label: self.string()?,
-            types: self.bytes()?.to_vec(),
-            ttl: self.option(Self::number)?,
-            expired_before: self.number()?,
-            last_sync: self.number()?,
-            origin: self.number()?,
-            gap: self.option(|reader| Some((reader.number()?, reader.number()?)))?,
-            writes: (0..self.number()?).map(|_| self.write()).collect::<Option<_>>()?,
+            name: self.read_string()?,
+            label: self.read_string()?,
+            types: self.read_bytes()?.to_vec(),
+            ttl: self.read_option(Self::read_u64)?,
+            expired_before: self.read_u64()?,
+            last_sync: self.read_u64()?,
+            origin: self.read_u64()?,
+            gap: self.read_option(Self::read_gap)?,
+            writes: self.read_writes()?,
         };
-        self.0.is_empty().then_some(file)
+        self.rest.is_empty().then_some(file)
     }
 
-    fn write(&mut self) -> Option<Write> {
-        let (key, time) = (self.bytes()?, self.number()?);
-        Some(Write::new(key, self.option(Self::bytes)?, time))
+    fn read_gap(&mut self) -> Option<(u64, u64)> {
+        let last_sync = self.read_u64()?;
+        let provisional_before = self.read_u64()?;
+        Some((last_sync, provisional_before))
     }
 
-    fn number(&mut self) -> Option<u64> {
-        Some(u64::from_le_bytes(self.0.split_off(..8)?.try_into().ok()?))
+    fn read_writes(&mut self) -> Option<Vec<Write>> {
+        // The count may be false, so it must not determine an allocation.
+        let count = self.read_u64()?;
+        let mut writes = Vec::new();
+        for _ in 0..count {
+            let key = self.read_bytes()?;
+            let time = self.read_u64()?;
+            let value = self.read_option(Self::read_bytes)?;
+            writes.push(Write::new(key, value, time));
+        }
+        Some(writes)
     }
 
-    fn bytes(&mut self) -> Option<&'a [u8]> {
-        let len = usize::try_from(self.number()?).ok()?;
-        self.0.split_off(..len)
+    fn read_u64(&mut self) -> Option<u64> {
+        let (bytes, rest) = self.rest.split_first_chunk()?;
+        self.rest = rest;
+        Some(u64::from_le_bytes(*bytes))
     }
 
-    fn string(&mut self) -> Option<String> {
-        str::from_utf8(self.bytes()?).ok().map(str::to_owned)
+    fn read_bytes(&mut self) -> Option<&'a [u8]> {
+        let len = self.read_u64()?;
+        let len = usize::try_from(len).ok()?;
+        self.rest.split_off(..len)
     }
 
-    fn option<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
-        match self.0.split_off_first()? {
+    fn read_string(&mut self) -> Option<String> {
+        let bytes = self.read_bytes()?;
+        str::from_utf8(bytes).ok().map(str::to_owned)
+    }
+
+    /// Reads an optional field. Returns `Some(None)` if the field is absent.
+    fn read_option<T>(&mut self, read_value: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
+        let tag = self.rest.split_off_first()?;
+        match tag {
             0 => Some(None),
-            1 => read(self).map(Some),
+            1 => read_value(self).map(Some),
             _ => None,
         }
     }

@@ -1,4 +1,7 @@
 //! Push/pull: the exchange of full membership state with a random peer.
+//!
+//! This module encodes the local node's *state*, which is its list of member records. It also has the
+//! `admit*` checks, which decide whether a peer's state may be merged.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,10 +11,13 @@ use rand::Rng;
 
 use crate::config::Config;
 use crate::membership::table::Members;
-use crate::membership::{Member, MemberState, NodeId, Versions, View};
+use crate::membership::{Member, MemberState, NodeId, View, canonical};
 use crate::wire::Wire;
 use crate::wire::message::{Alive, Remembered};
 use crate::wire::state::{OwnBytes, Refusal, State, StateHeader};
+
+/// Estimated size of one encoded member record, in bytes. It determines the initial capacity of a buffer.
+const ESTIMATED_RECORD_SIZE: usize = 48;
 
 /// Caches the node's encoded push/pull state, and re-encodes it only after a change.
 #[derive(Debug, Default)]
@@ -26,30 +32,37 @@ struct EncodedState {
     /// The time at which this encoding becomes stale. The encoding includes a dead or departed member that
     /// must be omitted after this time.
     until: Option<Instant>,
+    /// The header and the encoded member records.
     own: OwnBytes,
+}
+
+impl EncodedState {
+    fn is_current(&self, members: &Members, now: Instant) -> bool {
+        self.version == members.version() && self.until.is_none_or(|until| now <= until)
+    }
 }
 
 impl OwnState {
     /// Returns this node's encoded push/pull state, which includes all known members. For HashiCorp's wire
     /// format, use [`OwnState::at`] instead.
-    pub fn get(&mut self, members: &Members, join: bool) -> OwnBytes {
+    pub fn get(&mut self, members: &Members, is_join: bool) -> OwnBytes {
         // No member can have expired by the node's own start time.
-        self.at(members, join, members.local().since)
+        self.at(members, is_join, members.local().since)
     }
 
     /// Returns the encoded state as of `now`.
     ///
     /// HashiCorp's memberlist forgets a member some time after it dies or leaves. In HashiCorp's wire format,
     /// the state omits these forgotten members.
-    pub fn at(&mut self, members: &Members, join: bool, now: Instant) -> OwnBytes {
-        let is_valid = |written: &EncodedState| {
-            written.version == members.version() && written.until.is_none_or(|until| now <= until)
-        };
-        let written = self.cached.take().filter(is_valid).unwrap_or_else(|| encode(members, now));
-        let mut own = written.own.clone();
-        self.cached = Some(written);
-        own.header.join = join;
-        own
+    pub fn at(&mut self, members: &Members, is_join: bool, now: Instant) -> OwnBytes {
+        if self.cached.as_ref().is_some_and(|cached| !cached.is_current(members, now)) {
+            self.forget();
+        }
+        let cached = self.cached.get_or_insert_with(|| encode_full_state(members, now));
+
+        let mut state = cached.own.clone();
+        state.header.join = is_join;
+        state
     }
 
     /// Frees the cached push/pull state, because it may not be needed again for a long time.
@@ -65,47 +78,57 @@ impl OwnState {
 /// treat the record as a new update. If a node had since rejoined under the same name, the peer would declare
 /// that node dead.
 fn included_until(member: &Member, config: &Config) -> Option<Instant> {
-    let forgets = config.wire.forgets_the_dead_early() && member.state.is_gone();
-    forgets.then(|| member.since + config.gossip_to_the_dead_time)
+    let will_be_forgotten = config.wire.forgets_the_dead_early() && member.state.is_gone();
+    will_be_forgotten.then(|| member.since + config.gossip_to_the_dead_time)
 }
 
-fn encode(members: &Members, now: Instant) -> EncodedState {
-    let (local, config) = (members.local(), members.config());
-    let (mut bytes, mut count, mut first) = (Vec::with_capacity(48 * members.members().len()), 0, None);
+/// Encodes the local node's record, followed by the records of all other members that are included at `now`.
+fn encode_full_state(members: &Members, now: Instant) -> EncodedState {
+    let local = members.local();
+    let config = members.config();
+    let mut bytes = Vec::with_capacity(ESTIMATED_RECORD_SIZE * members.members().len());
+    let mut record_count = 0;
     let mut append = |member: &Member| {
-        let mut alive = Alive::of(member);
+        let mut record = record_of(member);
         if config.wire.checks_versions_of_the_dead() && member.state != MemberState::Alive {
             // HashiCorp's memberlist uses these versions only for its compatibility check.
-            alive.versions = local.versions;
+            record.alive.versions = local.versions;
         }
-        config.wire.append_remembered(&Remembered { alive, state: member.state }, &mut bytes);
-        count += 1;
+        config.wire.append_remembered(&record, &mut bytes);
+        record_count += 1;
     };
+
     append(local);
+    let mut earliest_expiry = None;
     for member in members.members().iter().filter(|member| member.name() != local.name()) {
-        let until = included_until(member, config);
-        if until.is_none_or(|until| now <= until) {
-            first = first.into_iter().chain(until).min();
-            append(member);
+        if let Some(expiry) = included_until(member, config) {
+            if now > expiry {
+                continue;
+            }
+            if earliest_expiry.is_none_or(|earliest| expiry < earliest) {
+                earliest_expiry = Some(expiry);
+            }
         }
+        append(member);
     }
+
     // In a large cluster, many concurrent exchanges each hold an encoded state.
     bytes.shrink_to_fit();
-    let own = OwnBytes { header: header(local, count), members: bytes.into() };
-    EncodedState { version: members.version(), until: first, own }
+    let state = OwnBytes { header: header(local, record_count), members: bytes.into() };
+    EncodedState { version: members.version(), until: earliest_expiry, own: state }
 }
 
 /// Checks that a peer's protocol versions are compatible with the local node's. The peer's state may list
 /// other members with incompatible versions, but these do not fail the exchange.
 pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
-    let own: Versions = members.local().versions;
+    // In HashiCorp's wire format, the sender cannot always be identified. Its versions are then unknown.
     if header.from.is_anybody() {
         return Ok(());
     }
-    if !header.versions.is_sound() || !own.can_talk_to(header.versions) {
-        return Err(Refusal::Version);
-    }
-    Ok(())
+
+    let local_versions = members.local().versions;
+    let is_compatible = header.versions.is_sound() && local_versions.can_talk_to(header.versions);
+    if is_compatible { Ok(()) } else { Err(Refusal::Version) }
 }
 
 /// Checks that the peer's address is within the allowed networks.
@@ -113,8 +136,8 @@ pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
 /// # Errors
 /// Returns [`Refusal::Address`] if the address is not allowed.
 pub fn admit_address(members: &Members, peer: &Alive) -> Result<(), Refusal> {
-    let ip = peer.addr.ip();
-    if members.config().allows(ip) || peer.id == members.local().id { Ok(()) } else { Err(Refusal::Address) }
+    let is_allowed = members.config().allows(peer.addr.ip()) || peer.id == members.local().id;
+    if is_allowed { Ok(()) } else { Err(Refusal::Address) }
 }
 
 /// Checks that no other node already uses the peer's name.
@@ -123,12 +146,12 @@ pub fn admit_address(members: &Members, peer: &Alive) -> Result<(), Refusal> {
 /// Returns [`Refusal::NameTaken`] if the member table has a conflicting member. A conflicting member is
 /// another instance that has the same name but a different address, and is alive or suspect.
 pub fn admit_name(members: &Members, peer: &Alive) -> Result<(), Refusal> {
-    let taken = members.members().get(peer.id.name()).is_some_and(|held| {
-        held.state.is_present()
-            && held.id.run() != peer.id.run()
-            && held.addr != crate::membership::member::canonical(peer.addr)
-    });
-    if taken { Err(Refusal::NameTaken) } else { Ok(()) }
+    let Some(member) = members.members().get(peer.id.name()) else { return Ok(()) };
+    let is_other_instance = member.id.run() != peer.id.run();
+    if is_other_instance && member.state.is_present() && member.addr != canonical(peer.addr) {
+        return Err(Refusal::NameTaken);
+    }
+    Ok(())
 }
 
 /// Checks that the local node's name is not already in use in the peer's cluster.
@@ -143,9 +166,10 @@ pub fn admit_state(local: &Member, peer: &State) -> Result<(), Refusal> {
 /// Returns the conflicting member because of which [`admit_state`] refuses the peer's state.
 pub fn rival<'a>(local: &Member, peer: &'a State) -> Option<&'a Alive> {
     for Remembered { alive, state } in peer.namesakes() {
-        let (run, own) = (alive.id.run(), local.id.run());
-        let namesake = alive.id.name() == local.name() && (run != own || own == NodeId::ANY_RUN);
-        if namesake && state.is_present() && crate::membership::member::canonical(alive.addr) != local.addr {
+        // The wildcard does not identify an instance, so it does not show that the record is this node's.
+        let is_local_instance = alive.id.run() == local.id.run() && local.id.run() != NodeId::ANY_RUN;
+        let is_namesake = alive.id.name() == local.name() && !is_local_instance;
+        if is_namesake && state.is_present() && canonical(alive.addr) != local.addr {
             return Some(alive);
         }
     }
@@ -155,46 +179,64 @@ pub fn rival<'a>(local: &Member, peer: &'a State) -> Option<&'a Alive> {
 /// Returns the sorted 4-byte fingerprints of all members in `view`. A node sends this list to a peer, and the
 /// peer replies with the [members that are not in the list](rest).
 pub fn known(view: &View) -> Bytes {
-    let mut known: Vec<u32> = view.members().fingerprinted().map(|(fingerprint, _)| fingerprint).collect();
-    known.sort_unstable();
-    known.into_iter().flat_map(u32::to_le_bytes).collect()
+    let mut fingerprints: Vec<u32> =
+        view.members().fingerprinted().map(|(fingerprint, _)| fingerprint).collect();
+    fingerprints.sort_unstable();
+    fingerprints.into_iter().flat_map(u32::to_le_bytes).collect()
 }
 
 /// Returns this node's push/pull state without the members that a peer already knows. `known` is the peer's
 /// list of [member fingerprints](known).
 pub fn rest(members: &Members, known: &[u8]) -> OwnBytes {
-    let known: Vec<u32> = known.as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect();
+    let (chunks, _) = known.as_chunks();
+    let known: Vec<u32> = chunks.iter().copied().map(u32::from_le_bytes).collect();
+
     // An unsorted list is harmless: the peer merely receives members that it already knows.
-    let rest =
-        members.members().fingerprinted().filter(|(known_as, _)| known.binary_search(known_as).is_err());
-    some_records(members.local(), rest.map(|(_, member)| member), members.config().wire)
+    let unknown_members = members
+        .members()
+        .fingerprinted()
+        .filter(|(fingerprint, _)| known.binary_search(fingerprint).is_err())
+        .map(|(_, member)| member);
+    encode_partial_state(members.local(), unknown_members, members.config().wire)
 }
 
-/// Encodes a state that contains the local node's record followed by `others`.
-pub(super) fn some_records<'a>(
+/// Encodes a state that contains the local node's record followed by the records of `members`.
+pub(super) fn encode_partial_state<'a>(
     local: &Member,
-    others: impl Iterator<Item = &'a Arc<Member>>,
+    members: impl Iterator<Item = &'a Arc<Member>>,
     wire: Wire,
 ) -> OwnBytes {
-    let (mut bytes, mut count) = (Vec::new(), 0);
-    let mut append = |member: &Member| {
-        wire.append_remembered(&Remembered { alive: Alive::of(member), state: member.state }, &mut bytes);
-        count += 1;
-    };
-    append(local);
-    others.filter(|member| member.id != local.id).for_each(|member| append(member));
-    OwnBytes { header: header(local, count), members: bytes.into() }
+    let mut bytes = Vec::new();
+    wire.append_remembered(&record_of(local), &mut bytes);
+
+    let mut record_count = 1;
+    for member in members.filter(|member| member.id != local.id) {
+        wire.append_remembered(&record_of(member), &mut bytes);
+        record_count += 1;
+    }
+    OwnBytes { header: header(local, record_count), members: bytes.into() }
 }
 
-fn header(local: &Member, members: u32) -> StateHeader {
-    let (from, versions) = (local.id.clone(), local.versions);
-    StateHeader { from, versions, join: false, tentative: false, members, user_len: 0 }
+fn record_of(member: &Member) -> Remembered {
+    Remembered { alive: Alive::of(member), state: member.state }
+}
+
+fn header(local: &Member, record_count: u32) -> StateHeader {
+    StateHeader {
+        from: local.id.clone(),
+        versions: local.versions,
+        join: false,
+        tentative: false,
+        members: record_count,
+        user_len: 0,
+    }
 }
 
 /// Picks a random alive peer for the next push/pull.
 pub fn partner<R: Rng + ?Sized>(view: &View, rng: &mut R) -> Option<Arc<Member>> {
     let local = view.local().clone();
-    view.members().sample(1, rng, |m| m.state == MemberState::Alive && m.id != local.id).pop()
+    let is_alive_peer = |member: &Member| member.state == MemberState::Alive && member.id != local.id;
+    view.members().sample(1, rng, is_alive_peer).pop()
 }
 
 #[cfg(test)]
@@ -205,30 +247,35 @@ mod tests {
     use rand::rngs::Xoshiro256PlusPlus;
 
     use super::*;
-    use crate::membership::{Evidence, VersionRange};
+    use crate::membership::{Evidence, VersionRange, Versions};
     use crate::wire::message::{Dead, Suspect};
 
-    fn table(n: usize) -> (Members, Xoshiro256PlusPlus, Instant) {
-        table_of(Config::lan(), n)
+    fn table(len: usize) -> (Members, Xoshiro256PlusPlus, Instant) {
+        table_of(Config::lan(), len)
     }
 
-    fn table_of(config: Config, n: usize) -> (Members, Xoshiro256PlusPlus, Instant) {
-        let (now, mut rng) = (Instant::now(), Xoshiro256PlusPlus::seed_from_u64(1));
-        let member = |name: &str, i: u8| {
-            Member::new(NodeId::new(name, 1), (std::net::Ipv4Addr::new(10, 0, 0, i), 1).into(), 1, now)
+    /// Creates a table of `len` alive members: the local node `self`, and the peers `n1`, `n2` and so on.
+    fn table_of(config: Config, len: usize) -> (Members, Xoshiro256PlusPlus, Instant) {
+        let now = Instant::now();
+        let member = |name: &str, host: u8| {
+            let addr = ([10, 0, 0, host], 1).into();
+            Member::new(NodeId::new(name, 1), addr, 1, now)
         };
+
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let mut table = Members::new(Arc::new(config), member("self", 1), 0);
-        for i in 1..n {
-            let alive = Alive::of(&member(&format!("n{i}"), 1 + i as u8));
-            let decision = table.alive(&alive, now, &mut rng).unwrap();
+        for index in 1..len {
+            let peer = member(&format!("n{index}"), 1 + index as u8);
+            let decision = table.alive(&Alive::of(&peer), now, &mut rng).unwrap();
             table.apply(decision, now);
         }
         (table, rng, now)
     }
 
-    fn read(own: &OwnBytes) -> State {
-        let mut bytes = State::head(&own.header, 0);
-        bytes.extend_from_slice(&own.members);
+    /// Decodes a state as the node `n1` would.
+    fn read(encoded: &OwnBytes) -> State {
+        let mut bytes = State::head(&encoded.header, 0);
+        bytes.extend_from_slice(&encoded.members);
         State::decode(bytes.into(), "n1").unwrap().unwrap()
     }
 
@@ -276,13 +323,13 @@ mod tests {
     }
 
     /// Decodes a state in HashiCorp's wire format into names, states and versions.
-    fn told(own: &OwnBytes) -> Vec<(String, MemberState, Versions)> {
+    fn hashicorp_records(encoded: &OwnBytes) -> Vec<(String, MemberState, Versions)> {
         let wire = Wire::HashiCorp;
-        let bytes = [&State::head_on(wire, &own.header, 0)[..], &own.members].concat();
-        let begun = State::begin_on(wire, bytes.into(), "10.0.0.1:1".parse().unwrap()).unwrap().unwrap();
-        let mut state = begun.check(usize::MAX, "reader").unwrap().unwrap();
+        let bytes = [&State::head_on(wire, &encoded.header, 0)[..], &encoded.members].concat();
+        let unchecked = State::begin_on(wire, bytes.into(), "10.0.0.1:1".parse().unwrap()).unwrap().unwrap();
+        let mut state = unchecked.check(usize::MAX, "reader").unwrap().unwrap();
         std::iter::from_fn(|| state.next_member())
-            .map(|m| (m.alive.id.name().to_owned(), m.state, m.alive.versions))
+            .map(|record| (record.alive.id.name().to_owned(), record.state, record.alive.versions))
             .collect()
     }
 
@@ -302,8 +349,8 @@ mod tests {
             table.apply(decision, at);
         }
         let mut names = |now| -> Vec<String> {
-            let told = told(&own.at(&table, false, now));
-            let mut names: Vec<_> = told.into_iter().map(|(name, ..)| name).collect();
+            let records = hashicorp_records(&own.at(&table, false, now));
+            let mut names: Vec<_> = records.into_iter().map(|(name, ..)| name).collect();
             names.sort();
             names
         };
@@ -345,8 +392,8 @@ mod tests {
             };
             table.apply(decision.unwrap(), now);
         }
-        let mut told = told(&OwnState::default().at(&table, false, now));
-        told.sort_by_key(|(_, state, _)| *state as u32);
+        let mut records = hashicorp_records(&OwnState::default().at(&table, false, now));
+        records.sort_by_key(|(_, state, _)| *state as u32);
         let expected = [
             ("self", MemberState::Alive, own),
             ("alive", MemberState::Alive, other),
@@ -354,7 +401,7 @@ mod tests {
             ("dead", MemberState::Dead, own),
             ("left", MemberState::Left, own),
         ];
-        assert_eq!(told, expected.map(|(name, state, versions)| (name.to_owned(), state, versions)));
+        assert_eq!(records, expected.map(|(name, state, versions)| (name.to_owned(), state, versions)));
     }
 
     #[test]

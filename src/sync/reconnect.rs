@@ -17,7 +17,6 @@
 //! exchanges does not grow with the cluster size.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::seq::SliceRandom;
@@ -41,6 +40,12 @@ const NODES_PER_TARGET: usize = 20;
 /// a ping. If a seed address has no known live member, another attempt in each cycle contacts that address.
 const ATTEMPT_CYCLE: u32 = 4;
 
+/// The position in the cycle of the attempt that opens a stream.
+const DIAL_TURN: u32 = 0;
+
+/// The position in the cycle of the attempt that contacts a missing seed.
+const SEED_TURN: u32 = ATTEMPT_CYCLE / 2;
+
 /// Maximum number of recently failed members that get priority for reconnection attempts. They are contacted
 /// in random order.
 const MAX_RECENT_DEATHS: usize = 16;
@@ -48,7 +53,7 @@ const MAX_RECENT_DEATHS: usize = 16;
 /// Scales the random delay between a successful reconnection attempt and its push/pull. The maximum delay is
 /// this duration multiplied by the number of live members, capped at `heal_interval`. The delay keeps nodes
 /// from all starting a push/pull at once when a partition heals.
-const PAUSE_PER_MEMBER: Duration = Duration::from_millis(10);
+const DELAY_PER_MEMBER: Duration = Duration::from_millis(10);
 
 /// The target of a reconnect attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,14 +91,14 @@ impl ReconnectAttempt {
     /// Returns `true` if this reconnection attempt can be cancelled. That is the case once the target has
     /// stopped being missing from the cluster. It is also the case once the local node has left.
     pub fn is_over(&self, view: &View) -> bool {
-        let back = match &self.whom {
+        let is_no_longer_missing = match &self.whom {
             ReconnectTarget::Member(name) => {
                 view.is_on_probation(name)
                     || view.get(name).is_none_or(|member| member.state != MemberState::Dead)
             }
             ReconnectTarget::Seed => view.alive().any(|member| member.addr == self.addr),
         };
-        back || view.local().state.is_gone()
+        is_no_longer_missing || view.local().state.is_gone()
     }
 }
 
@@ -101,7 +106,9 @@ impl ReconnectAttempt {
 #[derive(Debug)]
 pub struct Reconnect {
     interval: Duration,
+    /// The time of the next attempt, or `None` if reconnection is disabled.
     next: Option<Instant>,
+    /// Counts the attempts from a random start. It determines the position in the [cycle](ATTEMPT_CYCLE).
     attempts: u32,
     /// The members that were most recently declared dead. This list and `rest` may include members that have
     /// since returned.
@@ -116,18 +123,16 @@ pub struct Reconnect {
 impl Reconnect {
     /// Creates a schedule whose first attempt is due after one `heal_interval`, ± 50 %.
     pub fn new(config: &Config, now: Instant, rng: &mut impl Rng) -> Self {
-        let interval = config.heal_interval;
-        let attempts = rng.random_range(0..ATTEMPT_CYCLE);
-        let mut heal = Self {
-            interval,
+        let mut reconnect = Self {
+            interval: config.heal_interval,
             next: None,
-            attempts,
+            attempts: rng.random_range(0..ATTEMPT_CYCLE),
             latest: Vec::new(),
             rest: Vec::new(),
             at_seeds: Vec::new(),
         };
-        heal.schedule(now, rng);
-        heal
+        reconnect.schedule(now, rng);
+        reconnect
     }
 
     /// Returns the time at which [`Reconnect::on_time`] should next be called, or `None` if `heal_interval`
@@ -142,8 +147,10 @@ impl Reconnect {
         if self.interval.is_zero() {
             return;
         }
+
         if self.latest.len() == MAX_RECENT_DEATHS {
-            self.latest.swap_remove(rng.random_range(0..MAX_RECENT_DEATHS));
+            let evicted_index = rng.random_range(0..MAX_RECENT_DEATHS);
+            self.latest.swap_remove(evicted_index);
         }
         self.latest.push(name);
     }
@@ -171,72 +178,131 @@ impl Reconnect {
         if view.local().state.is_gone() {
             return None;
         }
-        // Members on probation are reachable, so they do not count as missing. Neither do restored
-        // members, because a node that has left must not rejoin through them after a restart.
-        let dead = view.count(MemberState::Dead) - view.on_probation().len() - view.restored().len();
-        let seeds = seeds().missing(view, &mut self.at_seeds);
-        let missing = dead + seeds.len();
-        let present = view.alive_count().max(1);
-        if missing == 0 || rng.random_range(0..present) >= NODES_PER_TARGET.saturating_mul(missing) {
+
+        // This is the number of members that satisfy `is_missing`.
+        let missing_members =
+            view.count(MemberState::Dead) - view.on_probation().len() - view.restored().len();
+        let missing_seeds = seeds().missing(view, &mut self.at_seeds);
+        let target_count = missing_members + missing_seeds.len();
+        if target_count == 0 {
             return None;
         }
-        self.attempts = self.attempts.wrapping_add(1);
-        let (other, seed) =
-            (self.attempts.is_multiple_of(ATTEMPT_CYCLE), self.attempts % ATTEMPT_CYCLE == ATTEMPT_CYCLE / 2);
-        let pause = PAUSE_PER_MEMBER
-            .saturating_mul(u32::try_from(present).unwrap_or(u32::MAX))
-            .min(self.interval)
-            .mul_f64(rng.random::<f64>());
-        if !seeds.is_empty() && (dead == 0 || seed) {
-            // Prefer seeds that were never members. Only a seed attempt can find them, whereas dead members
-            // are also tried by name.
-            let is_known = |addr: &SocketAddr| view.all().any(|member| member.addr == *addr);
-            let unknown: Vec<_> = seeds.iter().copied().filter(|addr| !is_known(addr)).collect();
-            let seeds =
-                if unknown.is_empty() || rng.random_range(0..ATTEMPT_CYCLE) == 0 { seeds } else { unknown };
-            let addr = seeds[rng.random_range(0..seeds.len())];
-            let (whom, way) = (ReconnectTarget::Seed, ReconnectMethod::Dial);
-            return Some(ReconnectAttempt { whom, addr, way, pause });
+
+        // Only about `NODES_PER_TARGET` of the live nodes make an attempt for each target.
+        let live_count = view.alive_count().max(1);
+        let is_selected = rng.random_range(0..live_count) < NODES_PER_TARGET.saturating_mul(target_count);
+        if !is_selected {
+            return None;
         }
-        let (name, addr) = self.next_dead(view, rng)?;
-        let way = if other { ReconnectMethod::Dial } else { ReconnectMethod::Ping };
-        Some(ReconnectAttempt { whom: ReconnectTarget::Member(name), addr, way, pause })
+
+        self.attempts = self.attempts.wrapping_add(1);
+        let turn = self.attempts % ATTEMPT_CYCLE;
+        let pause = self.push_pull_delay(live_count, rng);
+
+        if !missing_seeds.is_empty() && (missing_members == 0 || turn == SEED_TURN) {
+            let addr = choose_seed(&missing_seeds, view, rng);
+            return Some(ReconnectAttempt {
+                whom: ReconnectTarget::Seed,
+                addr,
+                way: ReconnectMethod::Dial,
+                pause,
+            });
+        }
+
+        let (name, addr) = self.choose_member(view, rng)?;
+        let method = if turn == DIAL_TURN { ReconnectMethod::Dial } else { ReconnectMethod::Ping };
+        Some(ReconnectAttempt { whom: ReconnectTarget::Member(name), addr, way: method, pause })
+    }
+
+    /// Draws the delay between reaching a target and starting a push/pull with it.
+    fn push_pull_delay(&self, live_count: usize, rng: &mut impl Rng) -> Duration {
+        let live_count = u32::try_from(live_count).unwrap_or(u32::MAX);
+        let max_delay = DELAY_PER_MEMBER.saturating_mul(live_count).min(self.interval);
+        max_delay.mul_f64(rng.random::<f64>())
     }
 
     /// Returns the dead member that the next reconnection attempt should contact.
     ///
     /// Attempts alternate between two lists: the members that died recently, and all dead members in shuffled
     /// order. Every dead member is therefore tried eventually, even if new deaths keep occurring.
-    fn next_dead(&mut self, view: &View, rng: &mut impl Rng) -> Option<(Name, SocketAddr)> {
-        let is_missing = |member: &&Arc<Member>| {
-            member.state == MemberState::Dead
-                && !view.is_on_probation(member.name())
-                && !view.restored().contains(member.name())
-        };
-        let dead = |name: &Name| view.get(name).filter(is_missing);
-        while self.attempts.is_multiple_of(2) && !self.latest.is_empty() {
-            let name = self.latest.swap_remove(rng.random_range(0..self.latest.len()));
-            if let Some(member) = dead(&name) {
-                return Some((name, member.addr));
+    fn choose_member(&mut self, view: &View, rng: &mut impl Rng) -> Option<(Name, SocketAddr)> {
+        let prefers_recent_death = self.attempts.is_multiple_of(2);
+        if prefers_recent_death && let Some(target) = self.take_recent_death(view, rng) {
+            return Some(target);
+        }
+        if let Some(target) = self.continue_pass(view) {
+            return Some(target);
+        }
+
+        self.start_pass(view, rng);
+        self.continue_pass(view)
+    }
+
+    /// Takes a random member that died recently and is still missing.
+    fn take_recent_death(&mut self, view: &View, rng: &mut impl Rng) -> Option<(Name, SocketAddr)> {
+        while !self.latest.is_empty() {
+            let index = rng.random_range(0..self.latest.len());
+            let name = self.latest.swap_remove(index);
+            if let Some(addr) = addr_if_missing(&name, view) {
+                return Some((name, addr));
             }
         }
-        for _ in 0..2 {
-            while let Some(name) = self.rest.pop() {
-                if let Some(member) = dead(&name) {
-                    return Some((name, member.addr));
-                }
+        None
+    }
+
+    /// Starts a pass over all missing members, in random order.
+    fn start_pass(&mut self, view: &View, rng: &mut impl Rng) {
+        let missing = view.all().filter(|member| is_missing(member, view));
+        self.rest = missing.map(|member| member.id.shared_name().clone()).collect();
+        self.rest.shuffle(rng);
+    }
+
+    /// Takes the next member of the current pass that is still missing.
+    fn continue_pass(&mut self, view: &View) -> Option<(Name, SocketAddr)> {
+        while let Some(name) = self.rest.pop() {
+            if let Some(addr) = addr_if_missing(&name, view) {
+                return Some((name, addr));
             }
-            let all = view.all().filter(is_missing);
-            self.rest = all.map(|member| member.id.shared_name().clone()).collect();
-            self.rest.shuffle(rng);
         }
         None
     }
 
     fn schedule(&mut self, now: Instant, rng: &mut impl Rng) {
-        let pause = self.interval.mul_f64(rng.random_range(0.5..1.5));
-        self.next = (!self.interval.is_zero()).then(|| now + pause);
+        let jitter_factor = rng.random_range(0.5..1.5);
+        let delay = self.interval.mul_f64(jitter_factor);
+        self.next = if self.interval.is_zero() { None } else { Some(now + delay) };
     }
+}
+
+/// Picks one of `missing_seeds`, which must not be empty.
+///
+/// Most attempts go to the seeds that were never members. Only a seed attempt can find them, whereas dead
+/// members are also tried by name.
+fn choose_seed(missing_seeds: &[SocketAddr], view: &View, rng: &mut impl Rng) -> SocketAddr {
+    let has_member = |addr: &SocketAddr| view.all().any(|member| member.addr == *addr);
+    let unknown_seeds: Vec<_> = missing_seeds.iter().copied().filter(|addr| !has_member(addr)).collect();
+
+    let considers_all_seeds = unknown_seeds.is_empty() || rng.random_range(0..ATTEMPT_CYCLE) == 0;
+    let candidates = if considers_all_seeds { missing_seeds } else { &unknown_seeds };
+    let index = rng.random_range(0..candidates.len());
+    candidates[index]
+}
+
+/// Returns `true` if this node should try to reconnect to `member`. That applies to dead members, with two
+/// exceptions:
+///
+/// - A member on probation (flap damping) is reachable.
+/// - A restored member is known only from before this node's restart. A node that has left must not rejoin
+///   through such a member.
+fn is_missing(member: &Member, view: &View) -> bool {
+    member.state == MemberState::Dead
+        && !view.is_on_probation(member.name())
+        && !view.restored().contains(member.name())
+}
+
+fn addr_if_missing(name: &Name, view: &View) -> Option<SocketAddr> {
+    let member = view.get(name)?;
+    is_missing(member, view).then_some(member.addr)
 }
 
 #[cfg(test)]

@@ -1,8 +1,12 @@
 //! Maps that evict entries instead of refusing writes.
 //!
 //! Eviction leaves no tombstones. As with a TTL, a replica raises a cutoff time, drops the writes before it,
-//! and ignores them from then on. Each replica has its own [`Cutoffs`], so two replicas compare only the writes
-//! that both of them keep. All times are in microseconds since the Unix epoch.
+//! and ignores them from then on. Each replica has its own [`Cutoffs`], so two replicas compare only the
+//! writes that both of them keep. All times are in microseconds since the Unix epoch.
+//!
+//! The map's [`Policy`] gives each entry a [`Rank`], which consists of an expiry time and a *class*. The
+//! entries of the *protected* class are evicted after those of the *unprotected* class. An *item* of the
+//! application, such as a session, may be stored in two entries, which are called *twins*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +16,14 @@ use serde::{Deserialize, Serialize};
 use super::memory::{INDEX_ENTRY, Usage};
 use super::{Key, LwwMap, Version, nth_before};
 
+/// One minute, in microseconds.
+const MINUTE: u64 = 60 * 1_000_000;
+
 /// How long an expired entry is kept. It may still override older writes on a replica that is cut off.
-const EXPIRED_RETENTION: u64 = 3600 * 1_000_000;
+const EXPIRED_RETENTION: u64 = 60 * MINUTE;
 
 /// Replaces [`EXPIRED_RETENTION`] if protected entries would be evicted otherwise.
-const MIN_EXPIRED_RETENTION: u64 = 60 * 1_000_000;
+const MIN_EXPIRED_RETENTION: u64 = MINUTE;
 
 /// The number of long-expired entries after which [`LwwMap::evict`] leaves the rest to later calls.
 const MAX_EXPIRED_PER_CALL: usize = 1024;
@@ -29,13 +36,14 @@ const UNPROTECTED_DIVISOR: usize = 16;
 /// unprotected entries are [new](NEW_AGE).
 const NEW_UNPROTECTED_DIVISOR: usize = 4;
 
-/// Enough time to fill in a login form.
-const NEW_AGE: u64 = 120 * 1_000_000;
+/// An entry counts as new for this long after its write. That is enough time to fill in a login form.
+const NEW_AGE: u64 = 2 * MINUTE;
 
-const IDLE_AGE: u64 = 3600 * 1_000_000;
+/// An entry counts as idle if it has not been written for this long.
+const IDLE_AGE: u64 = 60 * MINUTE;
 
 /// How far a local write may be dated ahead, to follow the writes of a replica with a faster clock.
-const MAX_LEAD: u64 = 900 * 1_000_000;
+const MAX_LEAD: u64 = 15 * MINUTE;
 
 /// Describes the entries of an [evicting](LwwMap::evicting) map. The functions must give the same results on
 /// all replicas.
@@ -46,18 +54,26 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Creates a policy. `rank` gets a value. `twin` gets a key, and returns the key of the other entry that may
-    /// hold the same item. An item counts as evicted only when both entries are gone.
+    /// Creates a policy. `rank` gets a value. `twin` gets a key, and returns the key of the other entry that
+    /// may hold the same item. An item counts as evicted only when both entries are gone.
     pub const fn new(rank: fn(value: &[u8]) -> Rank, twin: fn(key: &[u8]) -> Vec<u8>) -> Self {
         Self { rank, twin }
     }
 
-    fn rank(&self, version: &Version) -> Rank {
-        let rank = version.value.as_deref().map_or(Rank::Unprotected { expires: 0 }, self.rank);
-        match rank {
+    /// Returns the rank of a write. A write never expires before its own time.
+    fn rank_of(&self, version: &Version) -> Rank {
+        let Some(value) = &version.value else { return Rank::Unprotected { expires: version.time } };
+        match (self.rank)(value) {
             Rank::Unprotected { expires } => Rank::Unprotected { expires: expires.max(version.time) },
             Rank::Protected { expires } => Rank::Protected { expires: expires.max(version.time) },
         }
+    }
+
+    /// Returns the rank of a write that has a value and has not expired at `now`.
+    fn live_rank(&self, version: &Version, now: u64) -> Option<Rank> {
+        let rank = self.rank_of(version);
+        let is_live = !version.is_tombstone() && rank.expires() > now;
+        is_live.then_some(rank)
     }
 }
 
@@ -69,7 +85,8 @@ impl PartialEq for Policy {
 
 impl Eq for Policy {}
 
-/// The class of an entry, and the time at which it expires. Within a class, the oldest write is evicted first.
+/// The class of an entry, and the time at which it expires. Within a class, the oldest write is evicted
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rank {
@@ -124,12 +141,14 @@ impl Cutoffs {
         Self { expired: 0, unprotected: time, protected: time }
     }
 
-    fn is_before_class(&self, rank: Rank, time: u64) -> bool {
-        time < if rank.is_protected() { self.protected } else { self.unprotected }
+    /// Returns `true` if a write is older than the cutoff of its class.
+    fn excludes_by_write_time(&self, rank: Rank, write_time: u64) -> bool {
+        let cutoff = if rank.is_protected() { self.protected } else { self.unprotected };
+        write_time < cutoff
     }
 
-    fn excludes(&self, rank: Rank, time: u64) -> bool {
-        self.is_before_class(rank, time) || rank.expires() < self.expired
+    fn excludes(&self, rank: Rank, write_time: u64) -> bool {
+        self.excludes_by_write_time(rank, write_time) || rank.expires() < self.expired
     }
 }
 
@@ -143,8 +162,8 @@ pub struct Evicted {
     pub protected: u64,
 }
 
-/// The memory that an entry needs in addition to that of an expiring map, in bytes. It covers the index by expiry,
-/// and the hash in the index of the entry's class.
+/// The memory that an entry needs in addition to that of an expiring map, in bytes. It covers the index by
+/// expiry, and the hash in the index of the entry's class.
 pub(super) const EXTRA_MEMORY: usize = INDEX_ENTRY + 20;
 
 /// The entries of one class.
@@ -153,23 +172,40 @@ struct Class {
     /// The hash of each write, by its time and key. A comparison with a much smaller replica leaves out most
     /// entries, and would stall its thread if it had to look them up.
     by_time: BTreeMap<(u64, EcoBytes), u64>,
+    /// The memory that the entries use, in bytes.
     memory: usize,
 }
 
 impl Class {
+    /// Returns the time of the oldest write.
     fn oldest(&self) -> Option<u64> {
-        self.by_time.first_key_value().map(|((time, _), _)| *time)
+        let ((time, _), _) = self.by_time.first_key_value()?;
+        Some(*time)
     }
 
-    fn newest_before(&self, time: u64) -> u64 {
-        let newest = self.by_time.last_key_value().filter(|((newest, _), _)| *newest < time);
-        let newest = newest.or_else(|| self.by_time.range(..(time, EcoBytes::new())).next_back());
+    /// Iterates over the times of all writes, in ascending order.
+    fn times(&self) -> impl Iterator<Item = u64> {
+        self.by_time.keys().map(|(time, _)| *time)
+    }
+
+    /// Returns the time of the newest write before `limit`, or 0 if there is no such write.
+    fn newest_before(&self, limit: u64) -> u64 {
+        // The newest write usually qualifies, which saves a search.
+        if let Some(((time, _), _)) = self.by_time.last_key_value()
+            && *time < limit
+        {
+            return *time;
+        }
+
+        let end = (limit, EcoBytes::new());
+        let newest = self.by_time.range(..end).next_back();
         newest.map_or(0, |((time, _), _)| *time)
     }
 
-    fn before(&self, time: u64) -> impl Iterator<Item = (&EcoBytes, u64)> {
-        let old = self.by_time.iter().take_while(move |((written, _), _)| *written < time);
-        old.map(|((_, key), hash)| (key, *hash))
+    /// Iterates over the keys and hashes of the writes before `cutoff`.
+    fn written_before(&self, cutoff: u64) -> impl Iterator<Item = (&EcoBytes, u64)> {
+        let old_writes = self.by_time.iter().take_while(move |((time, _), _)| *time < cutoff);
+        old_writes.map(|((_, key), hash)| (key, *hash))
     }
 }
 
@@ -188,76 +224,119 @@ pub(super) struct Eviction {
 impl Eviction {
     /// Returns the rank of a write, or `None` if the write is before the cutoffs.
     pub(super) fn admit(&self, version: &Version) -> Option<Rank> {
-        Some(self.policy.rank(version)).filter(|rank| !self.cutoffs.excludes(*rank, version.time))
+        let rank = self.policy.rank_of(version);
+        if self.cutoffs.excludes(rank, version.time) { None } else { Some(rank) }
     }
 
+    /// Returns `true` if a write is before the given `cutoffs`, which need not be this replica's own.
     pub(super) fn excludes(&self, cutoffs: &Cutoffs, version: &Version) -> bool {
-        *cutoffs != Cutoffs::default() && cutoffs.excludes(self.policy.rank(version), version.time)
+        if *cutoffs == Cutoffs::default() {
+            return false;
+        }
+        let rank = self.policy.rank_of(version);
+        cutoffs.excludes(rank, version.time)
     }
 
     pub(super) fn add(&mut self, key: &EcoBytes, version: &Version, rank: Rank, hash: u64) {
         self.by_expiry.insert((rank.expires(), key.clone()));
-        let class = self.class(rank);
+
+        let class = self.class_mut(rank);
         class.by_time.insert((version.time, key.clone()), hash);
         class.memory += Usage::of(key, version).indexed + EXTRA_MEMORY;
     }
 
-    /// Returns the hash of the write.
+    /// Removes a write from the indexes, and returns its hash.
     pub(super) fn remove(&mut self, key: &EcoBytes, version: &Version) -> Option<u64> {
-        let rank = self.policy.rank(version);
+        let rank = self.policy.rank_of(version);
         self.by_expiry.remove(&(rank.expires(), key.clone()));
-        let class = self.class(rank);
+
+        let class = self.class_mut(rank);
         class.memory -= Usage::of(key, version).indexed + EXTRA_MEMORY;
         class.by_time.remove(&(version.time, key.clone()))
     }
 
-    fn class(&mut self, rank: Rank) -> &mut Class {
+    fn class_mut(&mut self, rank: Rank) -> &mut Class {
         if rank.is_protected() { &mut self.protected } else { &mut self.unprotected }
     }
 
+    /// Returns the time of the oldest write in either class.
     pub(super) fn oldest(&self) -> Option<u64> {
-        self.unprotected.oldest().into_iter().chain(self.protected.oldest()).min()
+        earliest(self.unprotected.oldest(), self.protected.oldest())
     }
 
     /// Returns the earliest time below `before` at which one of the classes has more than `count` writes.
     pub(super) fn nth_before(&self, before: u64, count: usize) -> Option<u64> {
-        let of = |class: &Class| nth_before(class.by_time.keys().map(|(time, _)| *time), before, count);
-        of(&self.unprotected).into_iter().chain(of(&self.protected)).min()
+        let unprotected = nth_before(self.unprotected.times(), before, count);
+        let protected = nth_before(self.protected.times(), before, count);
+        earliest(unprotected, protected)
     }
 
     /// Returns the time of a local write. No two are equal, because a cutoff cannot separate equal times.
     pub(super) fn next_write_time(&mut self, now: u64) -> u64 {
         // With its own clock, a replica that is behind would write entries that are evicted first.
         let limit = now.saturating_add(MAX_LEAD);
-        let newest = self.unprotected.newest_before(limit).max(self.protected.newest_before(limit));
+        let newest_stored = self.unprotected.newest_before(limit).max(self.protected.newest_before(limit));
+        let after_newest = self.last_local_write.max(newest_stored).saturating_add(1);
 
+        // A write before the cutoffs would be evicted on arrival.
         let cutoff = self.cutoffs.unprotected.max(self.cutoffs.expired);
-        self.last_local_write = now.max(cutoff).max(self.last_local_write.max(newest).saturating_add(1));
+        self.last_local_write = now.max(cutoff).max(after_newest);
         self.last_local_write
     }
 
     /// Returns the part of the budget that is reserved for unprotected entries.
-    fn reserve(&self, budget: usize, now: u64) -> usize {
-        let are_new = self.unprotected.oldest().is_some_and(|time| now.saturating_sub(time) < NEW_AGE);
+    fn unprotected_reserve(&self, budget: usize, now: u64) -> usize {
+        let are_all_new =
+            self.unprotected.oldest().is_some_and(|oldest| now.saturating_sub(oldest) < NEW_AGE);
+        let divisor = if are_all_new && self.is_evicting_idle_entries(now) {
+            NEW_UNPROTECTED_DIVISOR
+        } else {
+            UNPROTECTED_DIVISOR
+        };
+        budget / divisor
+    }
+
+    fn is_evicting_idle_entries(&self, now: u64) -> bool {
+        let Some(oldest) = self.protected.oldest() else { return false };
+        let is_idle = now.saturating_sub(oldest) >= IDLE_AGE;
         // A cutoff just before the oldest entry shows that the map is over its capacity.
-        let evicts_idle = self.protected.oldest().is_some_and(|time| {
-            now.saturating_sub(time) >= IDLE_AGE && time.saturating_sub(self.cutoffs.protected) < IDLE_AGE
-        });
-        budget / if are_new && evicts_idle { NEW_UNPROTECTED_DIVISOR } else { UNPROTECTED_DIVISOR }
+        let is_over_capacity = oldest.saturating_sub(self.cutoffs.protected) < IDLE_AGE;
+        is_idle && is_over_capacity
     }
 
     /// Returns the cutoffs that evict the least valuable entry, or `None` if the map is empty.
     fn next_cutoffs(&self, budget: usize, now: u64) -> Option<Cutoffs> {
-        let (mut cutoffs, unprotected) = (Cutoffs::default(), &self.unprotected);
-        let exceeds_share = unprotected.memory > self.reserve(budget, now) && unprotected.by_time.len() > 1;
-        let (expires, _) = self.by_expiry.first()?;
-        match self.protected.oldest().filter(|_| !exceeds_share) {
-            None => cutoffs.unprotected = unprotected.oldest()?.checked_add(1)?,
-            Some(_) if *expires < now.saturating_sub(MIN_EXPIRED_RETENTION) => cutoffs.expired = expires + 1,
-            Some(time) => (cutoffs.protected, cutoffs.unprotected) = (time.checked_add(1)?, time + 1),
-        }
+        let (earliest_expiry, _) = self.by_expiry.first()?;
+        let reserve = self.unprotected_reserve(budget, now);
+        let exceeds_reserve = self.unprotected.memory > reserve && self.unprotected.by_time.len() > 1;
+
+        let cutoffs = if exceeds_reserve || self.protected.by_time.is_empty() {
+            let oldest = self.unprotected.oldest()?;
+            Cutoffs { unprotected: oldest.checked_add(1)?, ..Cutoffs::default() }
+        } else if *earliest_expiry < now.saturating_sub(MIN_EXPIRED_RETENTION) {
+            Cutoffs { expired: earliest_expiry + 1, ..Cutoffs::default() }
+        } else {
+            let oldest = self.protected.oldest()?;
+            Cutoffs::written_before(oldest.checked_add(1)?)
+        };
         Some(self.cutoffs.max(cutoffs))
     }
+
+    /// Returns the cutoffs that drop the entries that expired before `before`, but little more than
+    /// [`MAX_EXPIRED_PER_CALL`] of them.
+    fn expiry_cutoffs(&self, before: u64) -> Cutoffs {
+        let expiry_times = self.by_expiry.iter().map(|(time, _)| *time);
+        let expired = match nth_before(expiry_times, before, MAX_EXPIRED_PER_CALL) {
+            Some(last_dropped) => last_dropped + 1,
+            None => before,
+        };
+        self.cutoffs.max(Cutoffs { expired, ..Cutoffs::default() })
+    }
+}
+
+/// Returns the earlier of two times, or the only one that exists.
+fn earliest(first: Option<u64>, second: Option<u64>) -> Option<u64> {
+    first.into_iter().chain(second).min()
 }
 
 impl LwwMap {
@@ -285,78 +364,101 @@ impl LwwMap {
         self.eviction.as_ref().map_or_else(Evicted::default, |eviction| eviction.evicted)
     }
 
-    /// Returns the part of the [`memory`](Self::memory) that protected entries use, or `None` unless the map is
-    /// [evicting](Self::evicting).
+    /// Returns the part of the [`memory`](Self::memory) that protected entries use, or `None` unless the map
+    /// is [evicting](Self::evicting).
     pub fn protected_memory(&self) -> Option<usize> {
         self.eviction.as_ref().map(|eviction| eviction.protected.memory)
     }
 
-    /// Drops up to about 1,000 entries that expired over an hour ago. Then evicts entries in the following order, until the
-    /// [`memory`](Self::memory) is at most `budget`:
+    /// Drops up to about 1,000 entries that expired over an hour ago. Then evicts entries in the following
+    /// order, until the [`memory`](Self::memory) is at most `budget`:
     ///
-    /// 1. Unprotected entries, while they use more than a sixteenth of the budget. Those of the last two minutes may
-    ///    use a quarter, if the map is already evicting protected entries that are an hour old.
+    /// 1. Unprotected entries, while they use more than a sixteenth of the budget. Those of the last two
+    ///    minutes may use a quarter, if the map is already evicting protected entries that are an hour old.
     /// 2. Entries that expired over a minute ago.
     /// 3. Protected entries.
     ///
     /// Calls `on_dropped` for each dropped value. Does nothing unless the map is [evicting](Self::evicting).
     pub fn evict(&mut self, budget: usize, now: u64, mut on_dropped: impl FnMut(Key)) {
-        let fits = self.memory() <= budget;
+        let is_within_budget = self.memory() <= budget;
         let Some(eviction) = &mut self.eviction else { return };
-        // The clock was set back, and other replicas can restore what has expired too early.
         if eviction.cutoffs.expired > now {
-            (eviction.cutoffs, eviction.last_local_write) = (Cutoffs::default(), 0);
+            // The clock was set back, and other replicas can restore what has expired too early.
+            eviction.cutoffs = Cutoffs::default();
+            eviction.last_local_write = 0;
         }
 
-        let before = now.saturating_sub(EXPIRED_RETENTION);
-        if fits && eviction.by_expiry.first().is_none_or(|(expires, _)| *expires >= before) {
-            eviction.cutoffs.expired = eviction.cutoffs.expired.max(before);
+        let expired_before = now.saturating_sub(EXPIRED_RETENTION);
+        if is_within_budget
+            && eviction.by_expiry.first().is_none_or(|(expires, _)| *expires >= expired_before)
+        {
+            // There is nothing to drop.
+            eviction.cutoffs.expired = eviction.cutoffs.expired.max(expired_before);
             return;
         }
 
-        let last = nth_before(eviction.by_expiry.iter().map(|(time, _)| *time), before, MAX_EXPIRED_PER_CALL);
-        let expired = Cutoffs { expired: last.map_or(before, |last| last + 1), ..Cutoffs::default() };
-        let mut next = Some(eviction.cutoffs.max(expired));
-        while let Some(cutoffs) = next {
+        let cutoffs = eviction.expiry_cutoffs(expired_before);
+        self.raise_cutoffs(cutoffs, now, &mut on_dropped);
+
+        while self.memory() > budget
+            && let Some(eviction) = &self.eviction
+            && let Some(cutoffs) = eviction.next_cutoffs(budget, now)
+        {
             self.raise_cutoffs(cutoffs, now, &mut on_dropped);
-            let eviction = self.eviction.as_ref().filter(|_| self.memory() > budget);
-            next = eviction.and_then(|eviction| eviction.next_cutoffs(budget, now));
         }
     }
 
+    /// Drops the entries before `cutoffs`, and counts the items that are lost before their expiry.
     fn raise_cutoffs(&mut self, cutoffs: Cutoffs, now: u64, on_dropped: &mut impl FnMut(Key)) {
         let keys: Vec<_> = self.before_cutoffs(cutoffs).map(|(key, _)| key.clone()).collect();
         let Some(eviction) = &mut self.eviction else { return };
         eviction.cutoffs = cutoffs;
-        let (policy, mut evicted) = (eviction.policy, eviction.evicted);
-        let live_rank = |version: &Version| {
-            Some(policy.rank(version)).filter(|rank| version.value.is_some() && rank.expires() > now)
-        };
+
+        let policy = eviction.policy;
+        let mut evicted = eviction.evicted;
         for key in keys {
-            let Some(version) = self.take(&key).filter(|version| version.value.is_some()) else { continue };
-            let has_twin =
-                || self.entries.get(&(policy.twin)(&key)).and_then(|twin| live_rank(twin.1)).is_some();
-            match live_rank(&version).filter(|_| !has_twin()) {
-                Some(Rank::Unprotected { .. }) => evicted.unprotected += 1,
-                Some(Rank::Protected { .. }) => evicted.protected += 1,
-                None => {}
+            let Some(version) = self.take(&key) else { continue };
+            if version.is_tombstone() {
+                continue;
+            }
+
+            if let Some(rank) = policy.live_rank(&version, now)
+                && !self.has_live_twin(policy, &key, now)
+            {
+                match rank {
+                    Rank::Unprotected { .. } => evicted.unprotected += 1,
+                    Rank::Protected { .. } => evicted.protected += 1,
+                }
             }
             on_dropped(Key(key));
         }
-        self.eviction.iter_mut().for_each(|eviction| eviction.evicted = evicted);
+
+        if let Some(eviction) = &mut self.eviction {
+            eviction.evicted = evicted;
+        }
+    }
+
+    fn has_live_twin(&self, policy: &Policy, key: &[u8], now: u64) -> bool {
+        let twin_key = (policy.twin)(key);
+        let Some((_, twin)) = self.entries.get(&twin_key) else { return false };
+        policy.live_rank(twin, now).is_some()
     }
 
     /// Iterates once over each entry of an evicting map that is before `cutoffs`, with its key and its hash.
     pub(super) fn before_cutoffs(&self, cutoffs: Cutoffs) -> impl Iterator<Item = (&EcoBytes, u64)> {
         self.eviction.iter().flat_map(move |eviction| {
-            let expired = self.indexed_before(&eviction.by_expiry, cutoffs.expired);
-            expired
+            let unprotected = eviction.unprotected.written_before(cutoffs.unprotected);
+            let protected = eviction.protected.written_before(cutoffs.protected);
+
+            // Skip the expired entries that one of the classes already yields.
+            let expired = self
+                .indexed_before(&eviction.by_expiry, cutoffs.expired)
                 .filter(move |(_, version)| {
-                    !cutoffs.is_before_class(eviction.policy.rank(version), version.time)
+                    let rank = eviction.policy.rank_of(version);
+                    !cutoffs.excludes_by_write_time(rank, version.time)
                 })
-                .map(|(key, version)| (key, version.hash(key)))
-                .chain(eviction.unprotected.before(cutoffs.unprotected))
-                .chain(eviction.protected.before(cutoffs.protected))
+                .map(|(key, version)| (key, version.hash(key)));
+            expired.chain(unprotected).chain(protected)
         })
     }
 }

@@ -16,9 +16,25 @@ const ROOTS: usize = 1024;
 /// each node uses only 5 of its 11 slots.
 pub(super) const INDEX_ENTRY: usize = 61;
 
+/// The memory of the cached bucket sums, in bytes.
+const SUMS_MEMORY: usize = BUCKETS * size_of::<u64>();
+
+/// The header that `EcoBytes` stores in each heap allocation, in bytes.
+const ECO_HEADER: usize = 16;
+
+/// The allocator maps whole pages for allocations of at least this size.
+const MMAP_THRESHOLD: usize = 128 << 10;
+const PAGE_SIZE: usize = 4096;
+const MMAP_OVERHEAD: usize = 16;
+
+/// The allocator adds this overhead to each smaller allocation, and then rounds up to the alignment.
+const MALLOC_OVERHEAD: usize = 8;
+const MALLOC_ALIGNMENT: usize = 16;
+
 /// The size and memory use of a set of writes, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
+    /// The sum of the [sizes](super::Write::size) of the writes.
     pub(super) size: usize,
     /// The memory that the writes use in a map whose time index contains only tombstones.
     plain: usize,
@@ -28,15 +44,16 @@ pub(super) struct Usage {
 
 impl Usage {
     pub(super) fn of(key: &[u8], version: &Version) -> Self {
-        // Each leaf has a copy of one key.
-        let entry = ENTRY_MEMORY + allocation(key) + key.len() / MIN_LEAF;
-        let value = version.value.as_deref().map_or(0, allocation);
-        // Charge at least the size of a tombstone's index entry for each value, so that replacing the value
-        // with a tombstone never needs more memory.
+        // The table has a copy of one key for each leaf, and a leaf has at least `MIN_LEAF` entries.
+        let separator_share = key.len() / MIN_LEAF;
+        let entry_memory = ENTRY_MEMORY + heap_memory(key) + separator_share;
+        let value_memory = version.value.as_deref().map_or(0, heap_memory);
         Self {
             size: version.size(key),
-            plain: entry + value.max(INDEX_ENTRY),
-            indexed: entry + value + INDEX_ENTRY,
+            // Charge at least the size of a tombstone's index entry for each value, so that replacing the
+            // value with a tombstone never needs more memory.
+            plain: entry_memory + value_memory.max(INDEX_ENTRY),
+            indexed: entry_memory + value_memory + INDEX_ENTRY,
         }
     }
 
@@ -59,19 +76,26 @@ impl Usage {
     /// Returns the memory use of a map that holds exactly these writes.
     pub(super) fn memory(self, indexes_values: bool) -> usize {
         // Add the size of the cached bucket sums gradually as the map grows, so that no single write is
-        // charged for the whole cache.
-        const SUMS: usize = BUCKETS * size_of::<u64>();
-        let sums = (self.size / (CACHE_SUMS_FROM / 2 / SUMS)).min(SUMS);
-        ROOTS + sums + if indexes_values { self.indexed } else { self.plain }
+        // charged for the whole cache. The charge is complete at the smallest size at which the cache can
+        // exist.
+        const SIZE_PER_CHARGED_BYTE: usize = CACHE_SUMS_FROM / 2 / SUMS_MEMORY;
+        let sums_memory = (self.size / SIZE_PER_CHARGED_BYTE).min(SUMS_MEMORY);
+
+        let writes_memory = if indexes_values { self.indexed } else { self.plain };
+        ROOTS + sums_memory + writes_memory
     }
 }
 
-/// Returns the heap memory of a key or value, including its 16-byte header.
-fn allocation(bytes: &[u8]) -> usize {
-    const MMAP_THRESHOLD: usize = 128 << 10;
-    match bytes.len() + 16 {
-        _ if bytes.len() <= EcoBytes::INLINE_LIMIT => 0,
-        size @ ..MMAP_THRESHOLD => (size + 8).next_multiple_of(16),
-        size => (size + 16).next_multiple_of(4096),
+/// Returns the heap memory of a key or value. Short keys and values are stored inline, and need none.
+fn heap_memory(bytes: &[u8]) -> usize {
+    if bytes.len() <= EcoBytes::INLINE_LIMIT {
+        return 0;
+    }
+
+    let requested = ECO_HEADER + bytes.len();
+    if requested < MMAP_THRESHOLD {
+        (requested + MALLOC_OVERHEAD).next_multiple_of(MALLOC_ALIGNMENT)
+    } else {
+        (requested + MMAP_OVERHEAD).next_multiple_of(PAGE_SIZE)
     }
 }

@@ -1,3 +1,5 @@
+//! Tests merging and comparison. The helpers in this file are shared with the submodules.
+
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -11,46 +13,65 @@ mod memory;
 
 const SEEDS: u64 = 300;
 
+/// Creates and stores a local write, and returns it.
 fn put(map: &mut LwwMap, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
     let write = map.write(key, value, now);
     assert_eq!(map.merge(write.clone(), usize::MAX), Ok(true));
     write
 }
 
-fn of(writes: impl IntoIterator<Item = Write>) -> LwwMap {
+fn merge_all(map: &mut LwwMap, writes: impl IntoIterator<Item = Write>) {
+    for write in writes {
+        map.merge(write, usize::MAX).unwrap();
+    }
+}
+
+fn map_of(writes: impl IntoIterator<Item = Write>) -> LwwMap {
     let mut map = LwwMap::default();
-    writes.into_iter().for_each(|write| _ = map.merge(write, usize::MAX).unwrap());
+    merge_all(&mut map, writes);
     map
 }
 
 /// Generates random writes with few distinct keys and times, so that many conflict and some tie. The values
 /// resemble those of a map, a set (empty) or a counter (8 bytes).
 fn random_writes(rng: &mut Xoshiro256PlusPlus) -> Vec<Write> {
-    let (keys, len) = (rng.random_range(1..40), [20, 0, 8][rng.random_range(0..3)]);
-    let count = rng.random_range(0..120);
-    let mut draw = |_| {
-        let value = rng.random_bool(0.7).then(|| vec![rng.random_range(0..3); len]);
-        LwwMap::default().write(&[rng.random_range(0..keys)], value.as_deref(), rng.random_range(0..6))
-    };
-    (0..count).map(&mut draw).collect()
+    let key_count = rng.random_range(1..40);
+    let value_len = [20, 0, 8][rng.random_range(0..3)];
+    let write_count = rng.random_range(0..120);
+
+    let mut writes = Vec::new();
+    for _ in 0..write_count {
+        let has_value = rng.random_bool(0.7);
+        let value = has_value.then(|| vec![rng.random_range(0..3); value_len]);
+        let key = [rng.random_range(0..key_count)];
+        let time = rng.random_range(0..6);
+        writes.push(LwwMap::default().write(&key, value.as_deref(), time));
+    }
+    writes
 }
 
-/// Syncs `to` from `from` page by page, as nodes do. Returns the number of writes transferred.
-fn pull(to: &mut LwwMap, from: &LwwMap, max: usize) -> usize {
-    let (digest, mut after, mut count) = (to.digest(usize::MAX), None::<Vec<u8>>, 0);
+/// Syncs `target` from `source` page by page, as nodes do. Returns the number of writes transferred.
+fn pull(target: &mut LwwMap, source: &LwwMap, max_page_size: usize) -> usize {
+    let digest = target.digest(usize::MAX);
+    let mut cursor: Option<Vec<u8>> = None;
+    let mut transferred = 0;
     loop {
-        let page = from.page(&digest, after.as_deref(), max);
-        assert!(page.writes.len() <= 1 || page.writes.iter().map(Write::size).sum::<usize>() <= max);
-        count += page.writes.len();
-        page.writes.into_iter().for_each(|write| _ = to.merge(write, usize::MAX).unwrap());
-        let Some(next) = page.next else { return count };
-        after = Some(next);
+        let page = source.page(&digest, cursor.as_deref(), max_page_size);
+        let page_size: usize = page.writes.iter().map(Write::size).sum();
+        assert!(page.writes.len() <= 1 || page_size <= max_page_size);
+
+        transferred += page.writes.len();
+        merge_all(target, page.writes);
+        if page.next.is_none() {
+            return transferred;
+        }
+        cursor = page.next;
     }
 }
 
-fn merged(one: &LwwMap, other: &LwwMap) -> LwwMap {
-    let mut both = one.clone();
-    pull(&mut both, other, 100);
+fn merged(first: &LwwMap, second: &LwwMap) -> LwwMap {
+    let mut both = first.clone();
+    pull(&mut both, second, 100);
     both
 }
 
@@ -63,8 +84,8 @@ fn merging_writes_depends_neither_on_their_order_nor_on_repetition() {
         let mut again: Vec<_> =
             writes.iter().flat_map(|write| vec![write.clone(); rng.random_range(1..4)]).collect();
         again.shuffle(rng);
-        let map = of(writes.clone());
-        assert_eq!(map, of(again), "seed {seed}");
+        let map = map_of(writes.clone());
+        assert_eq!(map, map_of(again), "seed {seed}");
 
         let latest = |key: u8| writes.iter().filter(|write| write.key() == [key]).max_by_key(|w| &w.version);
         let expected: Vec<_> = (0..=u8::MAX).filter_map(latest).cloned().collect();
@@ -81,10 +102,10 @@ fn merging_copies_is_commutative_associative_and_idempotent() {
     for seed in 0..SEEDS {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
         let writes = [random_writes(rng), random_writes(rng), random_writes(rng)];
-        let [a, b, c] = writes.clone().map(of);
+        let [a, b, c] = writes.clone().map(map_of);
         assert_eq!(merged(&a, &b), merged(&b, &a), "seed {seed}");
         assert_eq!(merged(&merged(&a, &b), &b), merged(&a, &b), "seed {seed}");
-        let all = of(writes.concat());
+        let all = map_of(writes.concat());
         assert_eq!(merged(&merged(&a, &b), &c), all, "seed {seed}");
         assert_eq!(merged(&a, &merged(&b, &c)), all, "seed {seed}");
         assert_eq!(a.checksum() == b.checksum(), a == b, "seed {seed}");
@@ -96,7 +117,7 @@ fn write_outranks_one_from_a_clock_that_is_ahead() {
     let mut map = LwwMap::default();
     let ahead = put(&mut map, b"k", Some(b"z"), 1_000_000);
     let later = put(&mut map, b"k", Some(b"a"), 5);
-    assert_eq!(of([later, ahead]).get(b"k").unwrap().value(), Some(&b"a"[..]));
+    assert_eq!(map_of([later, ahead]).get(b"k").unwrap().value(), Some(&b"a"[..]));
     assert_eq!(put(&mut map, b"other", None, 6).version.time, 6, "other keys are not affected");
 }
 
@@ -111,7 +132,7 @@ fn tombstone_blocks_older_values_until_it_expires() {
     assert_eq!(map.merge(value, usize::MAX), Ok(false));
     assert_eq!((map.len(), map.tombstones()), (1, 1));
     map.expire(21);
-    assert_eq!(map, of([again]), "the tombstone has expired");
+    assert_eq!(map, map_of([again]), "the tombstone has expired");
 }
 
 #[test]
@@ -130,7 +151,9 @@ fn full_map_refuses_only_what_makes_it_grow() {
 #[ignore = "slow without optimization; .ci/run quick runs it"]
 fn small_difference_transfers_few_entries() {
     let mut map = LwwMap::default();
-    (0..100_000_u32).for_each(|n| drop(put(&mut map, &n.to_be_bytes(), Some(b"some value"), 1)));
+    for number in 0..100_000_u32 {
+        put(&mut map, &number.to_be_bytes(), Some(b"some value"), 1);
+    }
     let mut behind = map.clone();
     assert_eq!(pull(&mut behind, &map, 256 << 10), 0);
     put(&mut map, &7_u32.to_be_bytes(), None, 2);

@@ -1,14 +1,15 @@
 //! The journal of a large map: the changes since its [`MapFile`], the *base*, was written.
 //!
-//! A journal starts with the 8 bytes `MLSHJNL\n` and its format version as a `u32`, which is 1. Records follow:
+//! A journal starts with the 8 bytes `MLSHJNL\n` and its format version as a `u32`, which is 1. Records
+//! follow:
 //!
 //! | record | encoding |
 //! |---|---|
 //! | base | the byte 0, the checksum of a base as a `u32`, and the CRC-32 of those five bytes |
 //! | changes | the byte 1, a length as a `u32`, and a map file of that length with only the changed entries |
 //!
-//! Integers are little-endian. A journal applies only to a base that one of its records names. It is therefore
-//! discarded after a release without journals has replaced the base.
+//! Integers are little-endian. A journal applies only to a base that one of its records names. It is
+//! therefore discarded after a release without journals has replaced the base.
 
 use bytes::BufMut;
 
@@ -16,32 +17,42 @@ use super::{MapFile, MapFileError};
 
 const MAGIC: &[u8; 8] = b"MLSHJNL\n";
 const VERSION: u32 = 1;
-const BASE: u8 = 0;
-const CHANGES: u8 = 1;
+const BASE_RECORD: u8 = 0;
+const CHANGES_RECORD: u8 = 1;
 
-/// Returns the checksum that identifies an encoded base.
+/// Every record starts with its kind and a `u32`.
+const RECORD_HEADER_LEN: usize = 1 + size_of::<u32>();
+
+/// Maximum number of possible records that are checked after a damaged record.
+const MAX_CANDIDATES: usize = 8;
+
+/// Returns the checksum that identifies an encoded base, which is stored in its last four bytes.
 pub fn checksum_of(base: &[u8]) -> u32 {
     base.last_chunk().copied().map_or(0, u32::from_le_bytes)
 }
 
 /// Returns the beginning of a journal for the base with this checksum.
-pub fn start(base: u32) -> Vec<u8> {
-    [MAGIC, &VERSION.to_le_bytes()[..], &base_record(base)].concat()
+pub fn start(base_checksum: u32) -> Vec<u8> {
+    let version = VERSION.to_le_bytes();
+    let record = base_record(base_checksum);
+    [MAGIC, &version[..], &record].concat()
 }
 
 /// Returns a record that makes a journal apply to the base with this checksum too. Append it before that base
 /// replaces the current base.
-pub fn base_record(base: u32) -> Vec<u8> {
-    let mut record = vec![BASE];
-    record.put_u32_le(base);
-    record.put_u32_le(crc32fast::hash(&record));
+pub fn base_record(base_checksum: u32) -> Vec<u8> {
+    let mut record = vec![BASE_RECORD];
+    record.put_u32_le(base_checksum);
+    let record_checksum = crc32fast::hash(&record);
+    record.put_u32_le(record_checksum);
     record
 }
 
 /// Returns a record with the writes of `changes`. The other fields of `changes` replace those of the base.
 pub fn changes_record(changes: &MapFile) -> Vec<u8> {
     let file = changes.to_bytes();
-    [&[CHANGES], &u32::try_from(file.len()).unwrap_or(u32::MAX).to_le_bytes()[..], &file].concat()
+    let len = u32::try_from(file.len()).unwrap_or(u32::MAX).to_le_bytes();
+    [&[CHANGES_RECORD], &len[..], &file].concat()
 }
 
 /// The outcome of [`replay`].
@@ -62,57 +73,82 @@ pub enum Replay {
 /// Returns a [`MapFileError`] if the bytes are not a journal, have a later format version, or have a damaged
 /// record before an intact one.
 pub fn replay(base: &mut MapFile, checksum: u32, journal: &[u8]) -> Result<Replay, MapFileError> {
-    let header = journal.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk);
-    let (version, mut rest) = header.ok_or(MapFileError::DamagedJournal)?;
-    match u32::from_le_bytes(*version) {
-        VERSION => {}
-        0 => return Err(MapFileError::DamagedJournal),
-        later => return Err(MapFileError::LaterVersion(later)),
-    }
-    let (mut bases, mut all_changes) = (Vec::new(), Vec::new());
-    while let Some((record, after)) = read_record(rest) {
+    let mut unread = strip_header(journal)?;
+    let mut base_checksums = Vec::new();
+    let mut all_changes = Vec::new();
+    while let Some((record, rest)) = read_record(unread) {
         match record {
-            Record::Base(checksum) => bases.push(checksum),
+            Record::Base(base_checksum) => base_checksums.push(base_checksum),
             Record::Changes(changes) => all_changes.push(changes),
         }
-        rest = after;
+        unread = rest;
     }
+
     // The first record is written atomically, and a power failure can damage only the last record.
-    if bases.is_empty() || has_intact_changes(rest) {
+    if base_checksums.is_empty() || has_intact_changes(unread) {
         return Err(MapFileError::DamagedJournal);
     }
-    if !bases.contains(&checksum) {
+    if !base_checksums.contains(&checksum) {
         return Ok(Replay::OtherBase);
     }
+
+    // The writes accumulate, and all other fields are replaced.
     for mut changes in all_changes {
-        base.writes.append(&mut changes.writes);
-        *base = MapFile { writes: std::mem::take(&mut base.writes), ..changes };
+        let mut writes = std::mem::take(&mut base.writes);
+        writes.append(&mut changes.writes);
+        *base = MapFile { writes, ..changes };
     }
-    Ok(if rest.is_empty() { Replay::Complete } else { Replay::Torn })
+    Ok(if unread.is_empty() { Replay::Complete } else { Replay::Torn })
+}
+
+/// Checks the magic bytes and the format version, and returns the records that follow them.
+fn strip_header(journal: &[u8]) -> Result<&[u8], MapFileError> {
+    let rest = journal.strip_prefix(MAGIC).ok_or(MapFileError::DamagedJournal)?;
+    let (version, records) = rest.split_first_chunk().ok_or(MapFileError::DamagedJournal)?;
+    match u32::from_le_bytes(*version) {
+        VERSION => Ok(records),
+        0 => Err(MapFileError::DamagedJournal),
+        later => Err(MapFileError::LaterVersion(later)),
+    }
 }
 
 enum Record {
+    /// The checksum of a base to which the journal applies.
     Base(u32),
     Changes(MapFile),
 }
 
+/// Returns the first record and the bytes after it, or `None` if that record is missing or damaged.
 fn read_record(bytes: &[u8]) -> Option<(Record, &[u8])> {
-    let (&[kind, number @ ..], rest) = bytes.split_first_chunk::<5>()?;
-    let number = u32::from_le_bytes(number);
-    if kind == CHANGES {
-        let (file, rest) = rest.split_at_checked(usize::try_from(number).ok()?)?;
-        return Some((Record::Changes(MapFile::read(file).ok()?), rest));
+    let (&[kind, len_or_checksum @ ..], body) = bytes.split_first_chunk::<RECORD_HEADER_LEN>()?;
+    let len_or_checksum = u32::from_le_bytes(len_or_checksum);
+    match kind {
+        CHANGES_RECORD => {
+            let len = usize::try_from(len_or_checksum).ok()?;
+            let (file, rest) = body.split_at_checked(len)?;
+            let changes = MapFile::read(file).ok()?;
+            Some((Record::Changes(changes), rest))
+        }
+        BASE_RECORD => {
+            // The comparison with a newly encoded record verifies the record's own CRC.
+            let expected = base_record(len_or_checksum);
+            let rest = bytes.strip_prefix(expected.as_slice())?;
+            Some((Record::Base(len_or_checksum), rest))
+        }
+        _ => None,
     }
-    Some((Record::Base(number), bytes.strip_prefix(&base_record(number)[..])?))
 }
 
 /// Returns whether one of the next few records after a damaged record is intact. Their positions are unknown,
 /// so this searches for the magic bytes of their map files.
 fn has_intact_changes(bytes: &[u8]) -> bool {
-    const MAX_CANDIDATES: usize = 8;
-    let starts =
-        (0..bytes.len()).filter(|at| bytes.get(at + 5..).is_some_and(|file| file.starts_with(super::MAGIC)));
-    starts.take(MAX_CANDIDATES).any(|at| read_record(&bytes[at..]).is_some())
+    let looks_like_changes = |record: &&[u8]| {
+        let body = record.get(RECORD_HEADER_LEN..);
+        body.is_some_and(|body| body.starts_with(super::MAGIC))
+    };
+    let suffixes = (0..bytes.len()).map(|start| &bytes[start..]);
+    let mut candidates = suffixes.filter(looks_like_changes).take(MAX_CANDIDATES);
+    candidates.any(|candidate| read_record(candidate).is_some())
 }
 
 #[cfg(test)]

@@ -1,3 +1,5 @@
+//! Tests the encoding of map files, and the detection of damage.
+
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 

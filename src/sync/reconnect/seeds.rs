@@ -25,7 +25,7 @@ pub enum SeedIdentity {
     Member(Name),
 }
 
-/// The seeds that a node remembers.
+/// The seeds that a node remembers, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct Seeds(VecDeque<(SocketAddr, SeedIdentity)>);
 
@@ -36,42 +36,51 @@ impl Seeds {
     }
 
     /// Adds an address with the given identity as the most recent seed.
-    pub fn note_as(&mut self, addr: SocketAddr, mut meant: SeedIdentity) {
+    pub fn note_as(&mut self, addr: SocketAddr, mut identity: SeedIdentity) {
+        let Self(seeds) = self;
         let addr = canonical(addr);
-        if let Some(at) = self.0.iter().position(|(known, _)| *known == addr)
-            && let Some((_, before)) = self.0.remove(at)
+
+        let old_index = seeds.iter().position(|(seed_addr, _)| *seed_addr == addr);
+        if let Some(index) = old_index
+            && let Some((_, old_identity)) = seeds.remove(index)
         {
-            meant = meant.min(before);
+            // The variant that is declared first takes precedence.
+            identity = identity.min(old_identity);
         }
-        if self.0.len() == MAX_SEEDS {
-            self.0.pop_front();
+
+        if seeds.len() == MAX_SEEDS {
+            seeds.pop_front();
         }
-        self.0.push_back((addr, meant));
+        seeds.push_back((addr, identity));
     }
 
     /// Updates the seeds after a DNS lookup of `host` has returned `addrs`. Seed addresses from earlier
     /// lookups of `host` are removed if they are not in `addrs`. If this removes the host's last seed
     /// address, the first address in `addrs` is added in its place.
     pub fn looked_up(&mut self, host: &str, port: u16, addrs: &[SocketAddr]) {
+        let Self(seeds) = self;
         let host = SeedIdentity::Host(host.into(), port);
-        let before = self.0.len();
-        self.0.retain(|(addr, meant)| *meant != host || addrs.contains(addr));
-        if self.0.len() < before
-            && !self.0.iter().any(|(_, meant)| *meant == host)
-            && let Some(addr) = addrs.first()
-        {
+
+        let old_len = seeds.len();
+        seeds.retain(|(addr, identity)| *identity != host || addrs.contains(addr));
+
+        let has_lost_last_addr = seeds.len() < old_len && seeds.iter().all(|(_, identity)| *identity != host);
+        if has_lost_last_addr && let Some(addr) = addrs.first() {
             self.note_as(*addr, host);
         }
     }
 
     /// Iterates over the seed addresses, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = SocketAddr> {
-        self.0.iter().map(|(addr, _)| *addr)
+        let Self(seeds) = self;
+        seeds.iter().map(|(addr, _)| *addr)
     }
 
     /// Returns the identity expected at `addr`, or `None` if the address is not a seed.
     pub fn meant(&self, addr: SocketAddr) -> Option<&SeedIdentity> {
-        self.0.iter().find(|(known, _)| *known == addr).map(|(_, meant)| meant)
+        let Self(seeds) = self;
+        let (_, identity) = seeds.iter().find(|(seed_addr, _)| *seed_addr == addr)?;
+        Some(identity)
     }
 
     /// Returns the seed addresses that this node should try to reconnect to. An address is included if it has
@@ -81,36 +90,52 @@ impl Seeds {
     /// - An address that was recorded for a specific member is excluded while that member is in the member
     ///   table.
     ///
-    /// `cached` holds the members that were previously found at seed addresses. Checking them first usually
-    /// avoids a scan of the member table.
-    pub(super) fn missing(&self, view: &View, cached: &mut Vec<Name>) -> Vec<SocketAddr> {
-        let is_missing = |(addr, meant): &&(SocketAddr, SeedIdentity)| match meant {
-            // A known member is tried by name, at its current address.
-            SeedIdentity::Member(name) => {
-                (view.get(name).is_none() || view.restored().contains(name)) && view.local().addr != *addr
+    /// `cached_members` holds the members that were previously found at seed addresses. Checking them first
+    /// usually avoids a scan of the member table.
+    pub(super) fn missing(&self, view: &View, cached_members: &mut Vec<Name>) -> Vec<SocketAddr> {
+        let Self(seeds) = self;
+        let mut missing: Vec<_> = seeds
+            .iter()
+            .filter(|(addr, identity)| *addr != view.local().addr && !is_tried_by_name(identity, view))
+            .map(|(addr, _)| *addr)
+            .collect();
+
+        // A member stays in the cache for as long as it accounts for a seed address.
+        cached_members.retain(|name| {
+            let Some(member) = view.get(name) else { return false };
+            remove_addr_unless_dead(&mut missing, member)
+        });
+
+        for member in view.all() {
+            if missing.is_empty() {
+                break;
             }
-            SeedIdentity::Anybody | SeedIdentity::Host(..) => view.local().addr != *addr,
-        };
-        let mut missing: Vec<_> = self.0.iter().filter(is_missing).map(|(addr, _)| *addr).collect();
-        cached.retain(|name| view.get(name).is_some_and(|member| found(&mut missing, member)));
-        let mut all = view.all();
-        while !missing.is_empty()
-            && let Some(member) = all.next()
-        {
-            if found(&mut missing, member) {
-                cached.push(member.id.shared_name().clone());
+            let was_removed = remove_addr_unless_dead(&mut missing, member);
+            if was_removed {
+                cached_members.push(member.id.shared_name().clone());
             }
         }
         missing
     }
 }
 
+/// Returns `true` if the seed stands for a member that this node has learned of since its restart.
+/// Reconnection tries such a member by name, at its current address.
+fn is_tried_by_name(identity: &SeedIdentity, view: &View) -> bool {
+    match identity {
+        SeedIdentity::Member(name) => view.get(name).is_some() && !view.restored().contains(name),
+        SeedIdentity::Anybody | SeedIdentity::Host(..) => false,
+    }
+}
+
 /// Removes the member's address from `missing` unless the member is dead. Returns `true` if an address was
 /// removed.
-fn found(missing: &mut Vec<SocketAddr>, member: &Member) -> bool {
-    let before = missing.len();
-    if member.state != MemberState::Dead {
-        missing.retain(|addr| *addr != member.addr);
+fn remove_addr_unless_dead(missing: &mut Vec<SocketAddr>, member: &Member) -> bool {
+    if member.state == MemberState::Dead {
+        return false;
     }
-    missing.len() < before
+
+    let old_len = missing.len();
+    missing.retain(|addr| *addr != member.addr);
+    missing.len() < old_len
 }

@@ -1,4 +1,7 @@
+//! Tests the choice of reconnection targets, and the list of seeds.
+
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -8,50 +11,50 @@ use crate::membership::{MemberMap, Name, NodeId};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-fn addr(i: usize) -> SocketAddr {
-    SocketAddr::from(([10, 0, (i / 250) as u8, (i % 250) as u8 + 1], 7946))
+fn addr(index: usize) -> SocketAddr {
+    SocketAddr::from(([10, 0, (index / 250) as u8, (index % 250) as u8 + 1], 7946))
 }
 
-/// Creates node 0's view, with peers in the given states.
+/// Creates the view of the node `n0`, with the peers `n1`, `n2` and so on in the given states.
 fn view(states: impl IntoIterator<Item = MemberState>, now: Instant) -> View {
-    let mut roster = MemberMap::new(3);
+    let mut members = MemberMap::new(3);
     let local = Arc::new(Member::new(NodeId::new("n0", 7), addr(0), 1, now));
-    roster.put(local.clone());
-    for (i, state) in states.into_iter().enumerate() {
-        let member = Member::new(NodeId::new(format!("n{}", i + 1), 7), addr(i + 1), 1, now);
-        roster.put(Arc::new(member.turned(state, 1, now)));
+    members.put(local.clone());
+    for (index, state) in (1..).zip(states) {
+        let member = Member::new(NodeId::new(format!("n{index}"), 7), addr(index), 1, now);
+        members.put(Arc::new(member.turned(state, 1, now)));
     }
-    View::new(1, local, roster)
+    View::new(1, local, members)
 }
 
-fn states(present: usize, dead: usize, left: usize) -> Vec<MemberState> {
-    let of = |state, n| std::iter::repeat_n(state, n);
-    of(MemberState::Alive, present)
-        .chain(of(MemberState::Dead, dead))
-        .chain(of(MemberState::Left, left))
-        .collect()
+fn states(alive: usize, dead: usize, left: usize) -> Vec<MemberState> {
+    [vec![MemberState::Alive; alive], vec![MemberState::Dead; dead], vec![MemberState::Left; left]].concat()
 }
 
+/// A reconnection schedule with its clock and its random number generator.
 struct Search {
-    heal: Reconnect,
+    reconnect: Reconnect,
     now: Instant,
     rng: Xoshiro256PlusPlus,
 }
 
 impl Search {
     fn new(seed: u64) -> Self {
-        let (now, mut rng) = (Instant::now(), Xoshiro256PlusPlus::seed_from_u64(seed));
-        Self { heal: Reconnect::new(&Config::lan(), now, &mut rng), now, rng }
+        let now = Instant::now();
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let reconnect = Reconnect::new(&Config::lan(), now, &mut rng);
+        Self { reconnect, now, rng }
     }
 
     /// Advances the clock to the next timer and returns its attempt.
     fn next(&mut self, view: &View, seeds: &Seeds) -> Option<ReconnectAttempt> {
-        self.now = self.heal.due().expect("reconnects are enabled");
-        self.heal.on_time(view, || seeds.clone(), self.now, &mut self.rng)
+        self.now = self.reconnect.due().expect("reconnects are enabled");
+        self.reconnect.on_time(view, || seeds.clone(), self.now, &mut self.rng)
     }
 
-    fn attempts(&mut self, n: usize, view: &View, seeds: &Seeds) -> Vec<ReconnectAttempt> {
-        (0..n).filter_map(|_| self.next(view, seeds)).collect()
+    /// Runs for the given number of intervals, and returns the attempts that were made.
+    fn attempts(&mut self, intervals: usize, view: &View, seeds: &Seeds) -> Vec<ReconnectAttempt> {
+        (0..intervals).filter_map(|_| self.next(view, seeds)).collect()
     }
 }
 
@@ -60,7 +63,9 @@ fn missing_seeds_are_those_without_a_present_or_left_member() {
     use rand::RngExt;
     let (mut rng, now) = (Xoshiro256PlusPlus::seed_from_u64(4), Instant::now());
     let mut seeds = Seeds::default();
-    [0, 2, 3, 5, 99].into_iter().for_each(|i| seeds.note(addr(i)));
+    for index in [0, 2, 3, 5, 99] {
+        seeds.note(addr(index));
+    }
     let (mut cached, mut counts) = (Vec::new(), BTreeSet::new());
     for _ in 0..500 {
         let all = [MemberState::Alive, MemberState::Suspect, MemberState::Dead, MemberState::Left];
@@ -139,11 +144,11 @@ fn attempts_average_five_seconds_with_jitter() {
 fn an_interval_of_zero_is_never_due() {
     let mut search = Search::new(3);
     let config = Config { heal_interval: Duration::ZERO, ..Config::lan() };
-    search.heal = Reconnect::new(&config, search.now, &mut search.rng);
-    search.heal.died("x".into(), &mut search.rng);
-    assert_eq!(search.heal.due(), None);
+    search.reconnect = Reconnect::new(&config, search.now, &mut search.rng);
+    search.reconnect.died("x".into(), &mut search.rng);
+    assert_eq!(search.reconnect.due(), None);
     let view = view(states(3, 1, 0), search.now);
-    assert_eq!(search.heal.on_time(&view, Seeds::default, search.now, &mut search.rng), None);
+    assert_eq!(search.reconnect.on_time(&view, Seeds::default, search.now, &mut search.rng), None);
 }
 
 #[test]
@@ -153,7 +158,7 @@ fn each_of_ten_thousand_dead_is_tried_even_if_others_die_all_the_time() {
     let mut tried = BTreeSet::new();
     for i in 0..25_000 {
         // The same ten members die repeatedly.
-        search.heal.died(format!("n{}", 4 + i % 10).into(), &mut search.rng);
+        search.reconnect.died(format!("n{}", 4 + i % 10).into(), &mut search.rng);
         if let Some(ReconnectAttempt { whom: ReconnectTarget::Member(name), .. }) =
             search.next(&view, &Seeds::default())
         {
@@ -171,7 +176,7 @@ fn latest_deaths_are_tried_soon_and_in_random_order() {
             let view = view(states(3, 1000, 0), search.now);
             search.attempts(1, &view, &Seeds::default());
             for i in 0..8 {
-                search.heal.died(format!("n{}", 10 + i).into(), &mut search.rng);
+                search.reconnect.died(format!("n{}", 10 + i).into(), &mut search.rng);
             }
             let tried = search.attempts(16, &view, &Seeds::default());
             let late: Vec<_> = (10..18).map(|i| format!("n{i}")).collect();
@@ -240,9 +245,9 @@ fn slow_attempt_costs_no_other_member_a_turn() {
         let attempt = search.next(&view, &Seeds::default()).expect("dead members exist");
         tried.insert(attempt.addr);
         if attempt.way == ReconnectMethod::Dial {
-            let due = search.heal.due().expect("reconnects are enabled");
-            search.heal.wait(due, &mut search.rng);
-            assert!(search.heal.due().is_some_and(|next| next > due));
+            let due = search.reconnect.due().expect("reconnects are enabled");
+            search.reconnect.wait(due, &mut search.rng);
+            assert!(search.reconnect.due().is_some_and(|next| next > due));
         }
     }
     assert_eq!(tried.len(), 50);

@@ -1,3 +1,5 @@
+//! Checks the table against a `BTreeMap`.
+
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -9,18 +11,21 @@ use super::*;
 /// Returns a test key. Depending on `number`, keys are shorter or longer than the 16-byte prefix, share their
 /// whole prefix, or differ only in trailing zeros.
 fn key(number: u32) -> EcoBytes {
-    let mut key = vec![0; [0, 13, 20][number as usize % 3]];
+    let leading_zeros = [0, 13, 20][number as usize % 3];
+    let mut key = vec![0; leading_zeros];
     key.extend(((number / 6) as u16).to_be_bytes());
-    key.extend((number % 2 == 1).then_some(0));
+    if number % 2 == 1 {
+        key.push(0);
+    }
     key.into()
 }
 
 fn assert_matches(table: &Table, model: &BTreeMap<EcoBytes, Version>, after: &[u8]) {
     assert_eq!((table.len(), table.unordered().count()), (model.len(), model.len()));
     assert!(table.ordered(None).eq(model));
-    assert!(
-        table.ordered(Some(after)).eq(model.range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded)))
-    );
+    let model_after = model.range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded));
+    assert!(table.ordered(Some(after)).eq(model_after));
+
     for leaf in &table.leaves {
         let len = leaf.entries.len();
         assert!(len < MAX_LEAF && (len >= MIN_LEAF || table.leaves.len() == 1), "a leaf has {len} entries");

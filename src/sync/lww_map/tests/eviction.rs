@@ -1,4 +1,4 @@
-//! Evicting maps.
+//! Tests the order in which evicting maps drop their entries, and the comparison of such maps.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -9,18 +9,33 @@ use crate::sync::lww_map::{Applied, LwwMap, Room, Write};
 const MINUTE: u64 = 60_000_000;
 const NOW: u64 = 1000 * MINUTE;
 
-/// A value has its class and its expiry in minutes. The lowest bit of a key selects one of two twins.
-static POLICY: Policy = Policy::new(
-    |value| {
-        let expires = u64::from(u16::from_le_bytes([value[1], value[2]])) * MINUTE;
-        if value[0] == 1 { Rank::Protected { expires } } else { Rank::Unprotected { expires } }
-    },
-    |key| vec![key[0], key[1] ^ 1],
-);
+static POLICY: Policy = Policy::new(rank, twin);
 
-fn write(key: u16, is_protected: bool, written: u64, expires: u16) -> Write {
-    let [low, high] = expires.to_le_bytes();
-    Write::new(&key.to_be_bytes(), Some(&[is_protected.into(), low, high]), written * MINUTE)
+/// A value consists of one byte for its class, and two bytes for its expiry in minutes.
+fn rank(value: &[u8]) -> Rank {
+    let is_protected = value[0] == 1;
+    let minutes = u16::from_le_bytes([value[1], value[2]]);
+    let expires = u64::from(minutes) * MINUTE;
+    if is_protected { Rank::Protected { expires } } else { Rank::Unprotected { expires } }
+}
+
+/// The lowest bit of a key selects one of two twins.
+fn twin(key: &[u8]) -> Vec<u8> {
+    vec![key[0], key[1] ^ 1]
+}
+
+fn protected(key: u16, written_minute: u64, expiry_minute: u16) -> Write {
+    write(key, true, written_minute, expiry_minute)
+}
+
+fn unprotected(key: u16, written_minute: u64, expiry_minute: u16) -> Write {
+    write(key, false, written_minute, expiry_minute)
+}
+
+fn write(key: u16, is_protected: bool, written_minute: u64, expiry_minute: u16) -> Write {
+    let [low, high] = expiry_minute.to_le_bytes();
+    let value = [is_protected.into(), low, high];
+    Write::new(&key.to_be_bytes(), Some(&value), written_minute * MINUTE)
 }
 
 fn apply(map: &mut LwwMap, write: Write) -> Applied {
@@ -29,7 +44,9 @@ fn apply(map: &mut LwwMap, write: Write) -> Applied {
 
 fn map_of(writes: impl IntoIterator<Item = Write>) -> LwwMap {
     let mut map = LwwMap::evicting(&POLICY);
-    writes.into_iter().for_each(|write| _ = apply(&mut map, write));
+    for write in writes {
+        apply(&mut map, write);
+    }
     map
 }
 
@@ -43,13 +60,13 @@ fn evict_next(map: &mut LwwMap) -> Vec<u16> {
 #[test]
 fn unprotected_entries_go_first_then_expired_ones_and_then_the_oldest() {
     let mut map = map_of([
-        write(2, true, 10, 2000),
-        write(4, true, 20, 2000),
-        write(6, true, 30, 990),
-        write(8, false, 40, 2000),
-        write(10, false, 50, 2000),
-        write(12, false, 60, 2000),
-        write(14, true, 70, 900),
+        protected(2, 10, 2000),
+        protected(4, 20, 2000),
+        protected(6, 30, 990),
+        unprotected(8, 40, 2000),
+        unprotected(10, 50, 2000),
+        unprotected(12, 60, 2000),
+        protected(14, 70, 900),
     ]);
     let order: Vec<_> = (0..7).flat_map(|_| evict_next(&mut map)).collect();
     // Key 14 expired over an hour ago, and key 12 has the share of the unprotected entries.
@@ -59,19 +76,19 @@ fn unprotected_entries_go_first_then_expired_ones_and_then_the_oldest() {
 
 #[test]
 fn item_counts_as_evicted_only_with_its_last_entry() {
-    let mut map = map_of([write(2, true, 10, 2000), write(3, true, 20, 2000)]);
+    let mut map = map_of([protected(2, 10, 2000), protected(3, 20, 2000)]);
     assert_eq!((evict_next(&mut map), map.evicted().protected), (vec![2], 0));
     assert_eq!((evict_next(&mut map), map.evicted().protected), (vec![3], 1));
 }
 
 #[test]
 fn evicted_write_stays_evicted_and_overrides_an_older_one() {
-    let mut map = map_of([write(2, true, 10, 2000), write(4, true, 20, 2000)]);
+    let mut map = map_of([protected(2, 10, 2000), protected(4, 20, 2000)]);
     evict_next(&mut map);
-    assert_eq!(apply(&mut map, write(2, true, 10, 2000)), Applied::Outdated);
-    assert_eq!(apply(&mut map, write(4, true, 30, 31)), Applied::Removed);
+    assert_eq!(apply(&mut map, protected(2, 10, 2000)), Applied::Outdated);
+    assert_eq!(apply(&mut map, protected(4, 30, 31)), Applied::Removed);
     assert!(map.is_empty());
-    assert_eq!(apply(&mut map, write(2, true, 40, 2000)), Applied::Written);
+    assert_eq!(apply(&mut map, protected(2, 40, 2000)), Applied::Written);
 }
 
 #[test]
@@ -85,42 +102,43 @@ fn writes_in_one_microsecond_are_evicted_one_by_one() {
 
 #[test]
 fn local_write_outlives_earlier_writes_of_a_clock_that_is_under_15_minutes_ahead() {
-    let mut map = map_of([write(2, true, 1014, 2000), write(4, true, 1015, 2000)]);
+    let mut map = map_of([protected(2, 1014, 2000), protected(4, 1015, 2000)]);
     map.set(&6_u16.to_be_bytes(), Some(&[1, 255, 255]), NOW, Room::Memory(usize::MAX)).unwrap();
     assert_eq!(Vec::from_iter((0..3).flat_map(|_| evict_next(&mut map))), [2, 6, 4]);
 }
 
 #[test]
 fn new_unprotected_entries_get_a_quarter_of_a_map_that_evicts_idle_entries() {
-    // The minutes of the last evicted, the protected and the unprotected writes, and the number of the latter.
-    for (evicted, protected, unprotected, count, is_kept) in [
+    // The minutes of the last evicted, the protected and the unprotected writes, and the number of the
+    // latter.
+    for (evicted_at, protected_at, unprotected_at, count, is_kept) in [
         (880, 940, 999, 950, true),
         (879, 940, 999, 950, false),
         (900, 941, 999, 950, false),
         (880, 940, 998, 950, false),
         (880, 940, 999, 1050, false),
     ] {
-        let mut map = map_of([write(0, true, evicted, 2000)]);
+        let mut map = map_of([protected(0, evicted_at, 2000)]);
         evict_next(&mut map);
         for key in 1..=4000 {
-            let time = if key > count { protected } else { unprotected };
+            let time = if key > count { protected_at } else { unprotected_at };
             apply(&mut map, write(2 * key, key > count, time, 2000));
         }
         assert_eq!(
             !evict_next(&mut map).contains(&2),
             is_kept,
-            "{evicted} {protected} {unprotected} {count}"
+            "{evicted_at} {protected_at} {unprotected_at} {count}"
         );
     }
 }
 
 #[test]
 fn entries_that_a_wrong_clock_has_dropped_can_be_restored() {
-    let mut map = map_of([write(2, true, 10, 2000)]);
+    let mut map = map_of([protected(2, 10, 2000)]);
     map.evict(usize::MAX, 3 * NOW, drop);
-    assert_eq!(apply(&mut map, write(2, true, 10, 2000)), Applied::Outdated);
+    assert_eq!(apply(&mut map, protected(2, 10, 2000)), Applied::Outdated);
     map.evict(usize::MAX, NOW, drop);
-    assert_eq!(apply(&mut map, write(2, true, 10, 2000)), Applied::Written);
+    assert_eq!(apply(&mut map, protected(2, 10, 2000)), Applied::Written);
 }
 
 #[test]
@@ -142,7 +160,7 @@ fn replicas_with_different_budgets_transfer_only_what_both_keep() {
         let (since, cutoffs) = (rng.random_range(0..NOW), one.cutoffs().max(other.cutoffs()));
         assert_eq!(one.checksum_within(since, cutoffs), other.checksum_within(since, cutoffs));
 
-        let missing = write(1000, true, 1000, 2000);
+        let missing = protected(1000, 1000, 2000);
         apply(other, missing.clone());
         let page = other.page_within(since, cutoffs, &one.digest_within(since, cutoffs, 2048), None, 1 << 20);
         assert!(page.writes.contains(&missing));

@@ -20,9 +20,11 @@ impl Model {
         if self.writes.get(write.key()).is_some_and(|known| *known >= version) {
             return Applied::Outdated;
         }
-        let old = self.writes.insert(write.key().to_vec(), version).and_then(|(_, value)| value);
+
+        let replaced = self.writes.insert(write.key().to_vec(), version);
+        let old_value = replaced.and_then(|(_, value)| value);
         match write.value() {
-            value if value == old.as_deref() => Applied::Unchanged,
+            value if value == old_value.as_deref() => Applied::Unchanged,
             Some(_) => Applied::Written,
             None => Applied::Removed,
         }
@@ -47,15 +49,21 @@ impl Model {
 
 /// Returns a random key. The keys vary in length, share long prefixes, and may differ only in trailing zeros.
 fn random_key(rng: &mut Xoshiro256PlusPlus) -> Vec<u8> {
-    let mut key = vec![0; [0, 1, 7, 14, 15, 16, 40][rng.random_range(0..7)]];
-    key.extend((0..rng.random_range(0..3)).map(|_| [0, 1, 255][rng.random_range(0..3)]));
+    let leading_zeros = [0, 1, 7, 14, 15, 16, 40][rng.random_range(0..7)];
+    let mut key = vec![0; leading_zeros];
+    let suffix_len = rng.random_range(0..3);
+    for _ in 0..suffix_len {
+        let byte = [0, 1, 255][rng.random_range(0..3)];
+        key.push(byte);
+    }
     key
 }
 
-fn all_pages(map: &LwwMap, since: u64, other: &Digest, max: usize) -> Vec<Write> {
-    let (mut writes, mut after) = (Vec::new(), None::<Vec<u8>>);
+fn all_pages(map: &LwwMap, since: u64, other: &Digest, max_page_size: usize) -> Vec<Write> {
+    let mut writes = Vec::new();
+    let mut after: Option<Vec<u8>> = None;
     loop {
-        let page = map.page_since(since, other, after.as_deref(), max);
+        let page = map.page_since(since, other, after.as_deref(), max_page_size);
         writes.extend(page.writes);
         if page.next.is_none() {
             return writes;
@@ -67,17 +75,11 @@ fn all_pages(map: &LwwMap, since: u64, other: &Digest, max: usize) -> Vec<Write>
 
 /// Performs one random operation on both the map and the model.
 fn step(rng: &mut Xoshiro256PlusPlus, map: &mut LwwMap, model: &mut Model, now: u64) {
-    let (key, time) = (random_key(rng), now.saturating_sub(rng.random_range(0..60)));
+    let key = random_key(rng);
+    let age = rng.random_range(0..60);
+    let time = now.saturating_sub(age);
     match rng.random_range(0..60) {
-        0 => {
-            let mut expired = Vec::new();
-            map.expire_writes(time, |key| expired.push(key.to_vec()));
-            expired.sort();
-            let old = model.writes.iter().filter(|(_, (written, value))| *written < time && value.is_some());
-            assert_eq!(expired, old.map(|(key, _)| key.clone()).collect::<Vec<_>>());
-            model.writes.retain(|_, (written, _)| *written >= time);
-            model.expired_before = model.expired_before.max(time);
-        }
+        0 => expire_writes_in_both(map, model, time),
         1 => {
             map.expire(time);
             model.writes.retain(|_, (written, value)| *written >= time || value.is_some());
@@ -101,6 +103,20 @@ fn step(rng: &mut Xoshiro256PlusPlus, map: &mut LwwMap, model: &mut Model, now: 
     }
 }
 
+fn expire_writes_in_both(map: &mut LwwMap, model: &mut Model, before: u64) {
+    let mut expired_keys = Vec::new();
+    map.expire_writes(before, |key| expired_keys.push(key.to_vec()));
+    expired_keys.sort();
+
+    let old_values = model.writes.iter().filter(|(_, (time, value))| *time < before && value.is_some());
+    let expected_keys: Vec<_> = old_values.map(|(key, _)| key.clone()).collect();
+    assert_eq!(expired_keys, expected_keys);
+
+    model.writes.retain(|_, (time, _)| *time >= before);
+    model.expired_before = model.expired_before.max(before);
+}
+
+/// Checks `map` against the model. `empty` is an empty map of the same kind as `map`.
 fn assert_matches(map: &LwwMap, model: &Model, empty: &LwwMap, since: u64) {
     let writes = model.since(0);
     assert!(map.writes().eq(writes.iter().cloned()));
@@ -111,12 +127,12 @@ fn assert_matches(map: &LwwMap, model: &Model, empty: &LwwMap, since: u64) {
     assert_eq!(map.oldest_indexed(), indexed.map(Write::time).min());
 
     let mut rebuilt = empty.clone();
-    writes.into_iter().for_each(|write| _ = rebuilt.merge(write, usize::MAX));
+    merge_all(&mut rebuilt, writes);
     assert_eq!(map.memory(), rebuilt.memory(), "the estimate does not depend on history");
 
     let digest = map.digest_since(since, usize::MAX);
     assert_eq!(digest, model.digest(since, digest.0.len()));
-    assert_eq!(digest, of(model.since(since)).digest(usize::MAX));
+    assert_eq!(digest, map_of(model.since(since)).digest(usize::MAX));
     assert_eq!(map.checksum_since(since), model.digest(since, 1).0[0]);
     assert_eq!(all_pages(map, since, &model.digest(since, BUCKETS), 100), []);
     assert!(all_pages(map, since, &Digest::default(), 100) == model.since(since));
@@ -148,8 +164,8 @@ fn map_matches_a_model_under_random_operations() {
 fn copies_that_expire_at_different_times_converge_on_recent_writes() {
     for seed in 0..SEEDS {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
-        let (mut early, mut late) = (LwwMap::expiring(), of(random_writes(rng)));
-        random_writes(rng).into_iter().for_each(|write| _ = early.merge(write, usize::MAX));
+        let (mut early, mut late) = (LwwMap::expiring(), map_of(random_writes(rng)));
+        merge_all(&mut early, random_writes(rng));
         let since = rng.random_range(0..7);
         early.expire_writes(since, drop);
 

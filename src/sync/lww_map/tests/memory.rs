@@ -11,7 +11,8 @@ const ALLOCATOR_OVERHEAD: i64 = 16;
 fn measured(build: impl FnOnce() -> LwwMap) -> (LwwMap, usize) {
     let mut map = LwwMap::default();
     let heap = measure(|| map = build());
-    (map, usize::try_from(heap.bytes_current + ALLOCATOR_OVERHEAD * heap.count_current).unwrap())
+    let heap_bytes = heap.bytes_current + ALLOCATOR_OVERHEAD * heap.count_current;
+    (map, usize::try_from(heap_bytes).unwrap())
 }
 
 fn key(number: u64, len: usize) -> Vec<u8> {
@@ -20,20 +21,26 @@ fn key(number: u64, len: usize) -> Vec<u8> {
     key
 }
 
+/// Number of distinct keys in a [`Workload`].
+const COUNT: u64 = 5_000;
+
+/// Calls its argument once for each write, with the number of the key and whether the write has a value.
+type Workload = fn(&mut dyn FnMut(u64, bool));
+
+/// Maps consecutive numbers to distinct numbers that are spread over the whole range.
+fn scattered(number: u64) -> u64 {
+    number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
 #[test]
 #[ignore = "slow without optimization; .ci/run quick runs it"]
 fn estimate_is_a_close_upper_bound_of_the_heap() {
-    const COUNT: u64 = 5_000;
-    type Workload = fn(&mut dyn FnMut(u64, bool));
-    fn scattered(number: u64) -> u64 {
-        number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-    }
     let workloads: [(&str, Workload); 4] = [
         ("ascending", |write| (0..COUNT).for_each(|number| write(number, true))),
         ("scattered", |write| (0..COUNT).for_each(|number| write(scattered(number), true))),
         ("overwritten", |write| (0..3 * COUNT).for_each(|number| write(scattered(number % COUNT), true))),
         ("removed", |write| {
-            (0..2 * COUNT).for_each(|number| write(scattered(number % COUNT), number < COUNT))
+            (0..2 * COUNT).for_each(|number| write(scattered(number % COUNT), number < COUNT));
         }),
     ];
     for empty in [LwwMap::default(), LwwMap::expiring()] {
