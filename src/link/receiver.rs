@@ -1,4 +1,8 @@
-//! The receiving end of a link.
+//! The receiving end of a [link](super), which accepts each message at most once and in order.
+//!
+//! Messages are numbered separately in each *lane* (priority class). Each lane uses one of two kinds of
+//! connection, its *carrier*. The receiver records which numbers have arrived, and which of those messages it
+//! has refused. It reports both in acknowledgements, and again in the handshake of each new connection.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -53,20 +57,55 @@ pub struct LinkAck {
     pub refused: Vec<(u64, Receipt)>,
 }
 
+/// The record of the messages that have arrived on one lane.
 #[derive(Debug, Default)]
 struct ReceiveLane {
+    /// The sequence number of the next expected message.
     next: u64,
     /// All messages with a lower sequence number have been acknowledged on the current connection.
     acked: u64,
+    /// The sequence numbers of the latest rejected messages, with the reasons, in ascending order.
     refused: VecDeque<(u64, Receipt)>,
     /// The lowest sequence number for which the receiver still remembers whether it rejected the message.
     forgotten: u64,
 }
 
+impl ReceiveLane {
+    /// Continues the lane on a new connection, and reports which of the sender's `unsettled` messages have
+    /// arrived. `has_full_history` is `false` if this receiver has no record of an earlier connection.
+    fn resume(&mut self, unsettled: &SentRange, has_full_history: bool) -> ReceivedRange {
+        let is_range_empty = unsettled.first == unsettled.next;
+        let remembers_range = has_full_history && self.forgotten <= unsettled.first;
+        let knows_outcomes = is_range_empty || remembers_range;
+        if knows_outcomes {
+            // Messages that the sender has abandoned will not arrive.
+            self.next = self.next.max(unsettled.first);
+        } else {
+            // Higher numbers were never sent.
+            self.next = unsettled.next;
+            // Keep the range unknown, because the sender may miss this response and ask again.
+            self.forgotten = unsettled.next;
+            self.refused.clear();
+        }
+        self.acked = self.next;
+
+        // The sender has settled all messages before its range.
+        while self.refused.front().is_some_and(|(number, _)| *number < unsettled.first) {
+            self.refused.pop_front();
+        }
+        ReceivedRange {
+            next: knows_outcomes.then_some(self.next),
+            refused: self.refused.iter().copied().collect(),
+        }
+    }
+}
+
 /// The receiving end of a link, which tracks the messages that have arrived from one peer.
 #[derive(Debug, Default)]
 pub struct LinkReceiver {
+    /// Serial number of the current link.
     link: u64,
+    /// The record of each lane, indexed by [`Lane`].
     tracks: [ReceiveLane; 3],
     /// Serial number of the most recent connection of each kind (main and bulk).
     connections: [Option<u64>; 2],
@@ -89,90 +128,83 @@ impl LinkReceiver {
     /// [`StaleConnection::Gap`] if the handshake message `hello` has invalid sequence numbers. That includes
     /// a `hello` that reports fewer sent messages than this receiver has received.
     pub fn begin(&mut self, hello: &Hello) -> Result<Vec<ReceivedRange>, StaleConnection> {
-        let known = match hello.link.cmp(&self.link) {
+        let previous_connection = match hello.link.cmp(&self.link) {
             Ordering::Less => return Err(StaleConnection::Replaced),
             Ordering::Equal => self.connections[hello.carrier as usize],
             Ordering::Greater => None,
         };
-        if known.is_some_and(|known| known >= hello.connection) {
+        if previous_connection.is_some_and(|previous| previous >= hello.connection) {
             return Err(StaleConnection::Replaced);
         }
-        let lanes = hello.carrier.lanes();
-        let fits = |(lane, sent): (&Lane, &SentRange)| {
-            sent.first <= sent.next
-                && sent.next <= MAX_NUMBER
-                && (known.is_none() || self.tracks[*lane as usize].next <= sent.next)
-        };
-        if hello.answers > MAX_NUMBER
-            || hello.lanes.len() != lanes.len()
-            || !lanes.iter().zip(&hello.lanes).all(fits)
-        {
+        if !is_well_formed(hello) {
             return Err(StaleConnection::Gap);
         }
-        // The sender may have completed a handshake on a connection that this receiver does not know. The
-        // receiver then has no record of the messages sent on that connection.
-        let remembers = known.is_some_and(|known| known >= hello.welcomed);
+        if previous_connection.is_some() && self.has_received_more_than_sent(hello) {
+            return Err(StaleConnection::Gap);
+        }
+
         // Modify state only after the hello has been validated.
         if hello.link > self.link {
             *self = Self { link: hello.link, ..Self::default() };
         }
         self.connections[hello.carrier as usize] = Some(hello.connection);
-        let received = |(lane, sent): (&Lane, &SentRange)| {
-            let track = &mut self.tracks[*lane as usize];
-            let is_known = sent.first == sent.next || remembers && track.forgotten <= sent.first;
-            if !is_known {
-                // Keep the range unknown, because the sender may miss this response and ask again.
-                track.forgotten = sent.next;
-                track.refused.clear();
-            }
-            // Higher numbers were never sent, and messages that the sender has abandoned will not arrive.
-            track.next = if is_known { track.next.max(sent.first) } else { sent.next };
-            track.acked = track.next;
-            while track.refused.front().is_some_and(|(number, _)| *number < sent.first) {
-                track.refused.pop_front();
-            }
-            ReceivedRange {
-                next: is_known.then_some(track.next),
-                refused: track.refused.iter().copied().collect(),
-            }
-        };
-        Ok(lanes.iter().zip(&hello.lanes).map(received).collect())
+
+        // The sender may have completed a handshake on a connection that this receiver does not know. The
+        // receiver then has no record of the messages sent on that connection.
+        let has_full_history = previous_connection.is_some_and(|previous| previous >= hello.welcomed);
+        let mut received_ranges = Vec::with_capacity(hello.lanes.len());
+        for (lane, unsettled) in hello.carrier.lanes().iter().zip(&hello.lanes) {
+            let received = self.tracks[*lane as usize].resume(unsettled, has_full_history);
+            received_ranges.push(received);
+        }
+        Ok(received_ranges)
     }
 
-    /// Checks the sequence number of a message that arrived on the connection `at`, and returns whether the
-    /// message is new or a duplicate.
+    fn has_received_more_than_sent(&self, hello: &Hello) -> bool {
+        let mut lanes = hello.carrier.lanes().iter().zip(&hello.lanes);
+        lanes.any(|(lane, sent)| self.tracks[*lane as usize].next > sent.next)
+    }
+
+    /// Checks the sequence number of a message that arrived on `connection`, and returns whether the message
+    /// is new or a duplicate.
     ///
     /// # Errors
     /// Returns [`StaleConnection`] if the message must be discarded and the connection closed.
-    pub fn receive(&self, at: ConnectionId, lane: Lane, number: u64) -> Result<Received, StaleConnection> {
-        if !self.is_current(at) {
+    pub fn receive(
+        &self,
+        connection: ConnectionId,
+        lane: Lane,
+        number: u64,
+    ) -> Result<Received, StaleConnection> {
+        if !self.is_current(connection) {
             return Err(StaleConnection::Replaced);
         }
-        let next = self.tracks[lane as usize].next;
-        match number {
-            _ if lane.carrier() != at.carrier || number > next => Err(StaleConnection::Gap),
-            _ if number == next => Ok(Received::New),
-            _ => Ok(Received::Again),
+
+        let expected = self.tracks[lane as usize].next;
+        if lane.carrier() != connection.carrier || number > expected {
+            return Err(StaleConnection::Gap);
         }
+        if number == expected { Ok(Received::New) } else { Ok(Received::Again) }
     }
 
-    /// Returns `true` if the connection `at` has not been replaced.
-    pub fn is_current(&self, at: ConnectionId) -> bool {
-        self.link == at.link && self.connections[at.carrier as usize] == Some(at.connection)
+    /// Returns `true` if the connection `id` has not been replaced.
+    pub fn is_current(&self, id: ConnectionId) -> bool {
+        self.link == id.link && self.connections[id.carrier as usize] == Some(id.connection)
     }
 
     /// Records whether the next message on `lane` was accepted or rejected, and advances the expected
     /// sequence number.
     #[inline]
     pub fn settle(&mut self, lane: Lane, receipt: Receipt) {
-        let track = &mut self.tracks[lane as usize];
+        let record = &mut self.tracks[lane as usize];
         if receipt != Receipt::Taken {
-            if track.refused.len() == MAX_REFUSED {
-                track.forgotten = track.refused.pop_front().map_or(0, |(number, _)| number + 1);
+            if record.refused.len() == MAX_REFUSED {
+                let evicted = record.refused.pop_front();
+                record.forgotten = evicted.map_or(0, |(number, _)| number + 1);
             }
-            track.refused.push_back((track.next, receipt));
+            record.refused.push_back((record.next, receipt));
         }
-        track.next += 1;
+        record.next += 1;
     }
 
     /// Returns `true` if an acknowledgement must be sent before the next message on `lane` is handled.
@@ -181,22 +213,31 @@ impl LinkReceiver {
     /// the sender. One more rejection would evict that entry.
     #[doc(alias = "needs_ack")]
     pub fn is_sated(&self, lane: Lane) -> bool {
-        let track = &self.tracks[lane as usize];
-        track.refused.len() == MAX_REFUSED && track.refused.front().is_some_and(|(n, _)| *n >= track.acked)
+        let record = &self.tracks[lane as usize];
+        let is_full = record.refused.len() == MAX_REFUSED;
+        is_full && record.refused.front().is_some_and(|(oldest, _)| *oldest >= record.acked)
     }
 
     /// Returns an acknowledgement for the messages that have arrived on `lane`. Returns `None` if all of them
     /// have already been acknowledged on the current connection.
     pub fn ack(&mut self, lane: Lane) -> Option<LinkAck> {
-        let track = &mut self.tracks[lane as usize];
-        if track.acked == track.next {
+        let record = &mut self.tracks[lane as usize];
+        if record.acked == record.next {
             return None;
         }
-        let from = track.refused.partition_point(|(number, _)| *number < track.acked);
-        let refused = track.refused.range(from..).copied().collect();
-        track.acked = track.next;
-        Some(LinkAck { lane, next: track.next, refused })
+
+        let first_unreported = record.refused.partition_point(|(number, _)| *number < record.acked);
+        let refused = record.refused.range(first_unreported..).copied().collect();
+        record.acked = record.next;
+        Some(LinkAck { lane, next: record.next, refused })
     }
+}
+
+/// Returns `true` if `hello` has one valid range for each lane of its carrier, and no number is too high.
+fn is_well_formed(hello: &Hello) -> bool {
+    let has_all_lanes = hello.lanes.len() == hello.carrier.lanes().len();
+    let has_valid_ranges = hello.lanes.iter().all(|sent| sent.first <= sent.next && sent.next <= MAX_NUMBER);
+    has_all_lanes && has_valid_ranges && hello.answers <= MAX_NUMBER
 }
 
 #[cfg(test)]
@@ -205,22 +246,32 @@ mod tests {
     use super::*;
     use crate::membership::NodeId;
 
+    /// Creates the handshake of a main connection on which `first..next` of the ordered lane are unsettled.
     fn hello(connection: u64, first: u64, next: u64) -> Hello {
-        let (from, to) = (NodeId::new("a", 1), NodeId::new("b", 2));
-        let lanes = vec![SentRange { first: 0, next: 0 }, SentRange { first, next }];
-        let (carrier, welcomed) = (Carrier::Main, connection - 1);
-        Hello { from, to, link: 1, carrier, connection, welcomed, lanes, answers: 0, longest_answer: 0 }
+        Hello {
+            from: NodeId::new("a", 1),
+            to: NodeId::new("b", 2),
+            link: 1,
+            carrier: Carrier::Main,
+            connection,
+            welcomed: connection - 1,
+            lanes: vec![SentRange { first: 0, next: 0 }, SentRange { first, next }],
+            answers: 0,
+            longest_answer: 0,
+        }
     }
 
+    /// Receives a message on the ordered lane. Message number 2 is refused.
     fn receive(
         incoming: &mut LinkReceiver,
         connection: u64,
         number: u64,
     ) -> Result<Received, StaleConnection> {
-        let at = ConnectionId { link: 1, carrier: Carrier::Main, connection };
-        let received = incoming.receive(at, Lane::Ordered, number)?;
+        let id = ConnectionId { link: 1, carrier: Carrier::Main, connection };
+        let received = incoming.receive(id, Lane::Ordered, number)?;
         if received == Received::New {
-            incoming.settle(Lane::Ordered, if number == 2 { Receipt::Busy } else { Receipt::Taken });
+            let receipt = if number == 2 { Receipt::Busy } else { Receipt::Taken };
+            incoming.settle(Lane::Ordered, receipt);
         }
         Ok(received)
     }

@@ -20,6 +20,7 @@ const RESET_AFTER: Duration = Duration::from_secs(10);
 /// from all reconnecting at the same time.
 #[derive(Clone, Debug)]
 pub struct RedialBackoff {
+    /// The upper bound of the next random delay.
     bound: Backoff,
     due: Option<Instant>,
 }
@@ -36,13 +37,18 @@ impl RedialBackoff {
         self.due
     }
 
-    /// Starts a backoff after a failed connection attempt or a lost connection. For a lost connection, `up`
-    /// is the time at which it was established. For a failed attempt, `up` is `None`.
-    pub fn failed(&mut self, up: Option<Instant>, now: Instant, rng: &mut impl Rng) {
-        if up.is_some_and(|up| now.saturating_duration_since(up) >= RESET_AFTER) {
+    /// Starts a backoff after a failed connection attempt or a lost connection. For a lost connection,
+    /// `connected_at` is the time at which it was established. For a failed attempt, it is `None`.
+    pub fn failed(&mut self, connected_at: Option<Instant>, now: Instant, rng: &mut impl Rng) {
+        let was_stable =
+            connected_at.is_some_and(|since| now.saturating_duration_since(since) >= RESET_AFTER);
+        if was_stable {
             self.bound.reset();
         }
-        self.due = Some(now + self.bound.next_delay().mul_f64(rng.random::<f64>()));
+
+        let max_delay = self.bound.next_delay();
+        let delay = max_delay.mul_f64(rng.random::<f64>());
+        self.due = Some(now + delay);
     }
 
     /// Resets the backoff and makes any pending reconnection attempt due immediately. Call this when the peer
@@ -66,7 +72,7 @@ mod tests {
 
     use super::*;
 
-    fn after(failures: u32) -> RedialBackoff {
+    fn after_failures(failures: u32) -> RedialBackoff {
         let mut redial = RedialBackoff::default();
         for _ in 0..failures {
             redial.bound.next_delay();
@@ -80,7 +86,7 @@ mod tests {
         let longest = |failures: u32, up: Option<Duration>, rng: &mut Xoshiro256PlusPlus| {
             let now = start + Duration::from_secs(100);
             let one = |_| {
-                let mut redial = after(failures);
+                let mut redial = after_failures(failures);
                 redial.failed(up.map(|up| now - up), now, rng);
                 redial.due().unwrap() - now
             };
@@ -95,7 +101,7 @@ mod tests {
     #[test]
     fn peer_that_is_seen_again_is_dialled_at_once() {
         let (mut rng, now) = (Xoshiro256PlusPlus::seed_from_u64(1), Instant::now());
-        let mut redial = after(9);
+        let mut redial = after_failures(9);
         redial.failed(None, now, &mut rng);
         redial.hurry(now);
         assert_eq!(redial.due(), Some(now));

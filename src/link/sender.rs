@@ -1,9 +1,17 @@
-//! The sending end of a link.
+//! The sending end of a [link](super), which keeps each message until it is *settled*: until its outcome has
+//! been reported.
+//!
+//! Messages are queued and numbered separately in each *lane* (priority class). Each lane uses one of two
+//! kinds of connection, its *carrier*. After a reconnect, the messages that the receiver is missing are sent
+//! again.
 
 use std::collections::VecDeque;
 
 use super::{Carrier, Lane, ReceivedRange, SentRange};
 use crate::wire::message::Receipt;
+
+/// While messages are paused, each limit of the send buffer grows by `1 / PAUSE_HEADROOM_DIVISOR`.
+const PAUSE_HEADROOM_DIVISOR: usize = 4;
 
 /// The send buffer is full (backpressure). Retry after the peer has acknowledged earlier messages.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -35,6 +43,7 @@ pub enum DeliveryOutcome {
 /// followed by unsent messages.
 #[derive(Debug)]
 struct SendLane<T> {
+    /// Each message with its size in bytes.
     waiting: VecDeque<(T, usize)>,
     /// Sequence number of the first message in `waiting`.
     first: u64,
@@ -59,24 +68,26 @@ pub struct LinkSender<T> {
     lanes: [SendLane<T>; 3],
     /// Number of buffered messages.
     count: usize,
+    /// Total size of the buffered messages.
     bytes: usize,
+    /// Maximum number of buffered messages.
     max: usize,
     max_bytes: usize,
 }
 
 impl<T> LinkSender<T> {
-    /// Creates a sender that buffers at most `max` messages and `max_bytes` bytes. An empty buffer also
-    /// accepts one message larger than `max_bytes`.
-    pub fn new(max: usize, max_bytes: usize) -> Self {
-        Self { lanes: Default::default(), count: 0, bytes: 0, max, max_bytes }
+    /// Creates a sender that buffers at most `max_messages` messages and `max_bytes` bytes. An empty buffer
+    /// also accepts one message larger than `max_bytes`.
+    pub fn new(max_messages: usize, max_bytes: usize) -> Self {
+        Self { lanes: Default::default(), count: 0, bytes: 0, max: max_messages, max_bytes }
     }
 
     /// Sets the sequence number to assign to the next message on `lane`. Does nothing if any message that was
     /// sent on the lane is still unacknowledged.
     pub fn begin_at(&mut self, lane: Lane, number: u64) {
-        let track = &mut self.lanes[lane as usize];
-        if track.sent == 0 {
-            track.first = number;
+        let queue = &mut self.lanes[lane as usize];
+        if queue.sent == 0 {
+            queue.first = number;
         }
     }
 
@@ -88,8 +99,10 @@ impl<T> LinkSender<T> {
 
     /// Returns `true` if no messages are buffered for the given kind of connection.
     pub fn is_empty(&self, carrier: Carrier) -> bool {
-        let is_empty = |track: &SendLane<T>| track.waiting.is_empty() && track.paused.is_empty();
-        carrier.lanes().iter().all(|lane| is_empty(&self.lanes[*lane as usize]))
+        carrier.lanes().iter().all(|lane| {
+            let queue = &self.lanes[*lane as usize];
+            queue.waiting.is_empty() && queue.paused.is_empty()
+        })
     }
 
     /// Returns `true` if every message sent over the given kind of connection has been acknowledged or
@@ -100,8 +113,8 @@ impl<T> LinkSender<T> {
 
     /// Returns `true` if the message with the sequence number `number` on `lane` has been sent.
     pub fn was_sent(&self, lane: Lane, number: u64) -> bool {
-        let track = &self.lanes[lane as usize];
-        number < track.first + track.sent as u64
+        let queue = &self.lanes[lane as usize];
+        number < queue.first + queue.sent as u64
     }
 
     /// Returns `true` if a message is ready to be sent on the current connection.
@@ -112,8 +125,8 @@ impl<T> LinkSender<T> {
     /// Returns the highest-priority lane that has a message ready for the current connection.
     fn next_lane(&self, carrier: Carrier) -> Option<Lane> {
         carrier.lanes().iter().copied().find(|lane| {
-            let track = &self.lanes[*lane as usize];
-            track.sent_on_connection < track.waiting.len()
+            let queue = &self.lanes[*lane as usize];
+            queue.sent_on_connection < queue.waiting.len()
         })
     }
 
@@ -127,11 +140,15 @@ impl<T> LinkSender<T> {
             return true;
         }
 
-        let more = if self.lanes.iter().all(|track| track.paused.is_empty()) { 0 } else { 4 };
-        let with = |max: usize| max + max.checked_div(more).unwrap_or(0);
+        let has_paused = self.lanes.iter().any(|queue| !queue.paused.is_empty());
+        let with_headroom =
+            |limit: usize| if has_paused { limit + limit / PAUSE_HEADROOM_DIVISOR } else { limit };
+        let max_messages = with_headroom(self.max);
+        let max_bytes = with_headroom(self.max_bytes);
+
         // One oversized message must not keep out the messages that add no bytes.
-        let fits = self.bytes + bytes <= with(self.max_bytes) || self.count == 0 || bytes == 0;
-        self.count < with(self.max) && fits
+        let size_fits = self.bytes + bytes <= max_bytes || self.count == 0 || bytes == 0;
+        self.count < max_messages && size_fits
     }
 
     /// Appends a message of `bytes` bytes to `lane`.
@@ -154,10 +171,11 @@ impl<T> LinkSender<T> {
     /// # Errors
     /// Returns [`SendBufferFull`] and the message if the buffer is full.
     pub fn push_paused(&mut self, lane: Lane, message: T, bytes: usize) -> Result<(), (SendBufferFull, T)> {
-        let over = self.bytes + bytes > self.max_bytes && self.count > 0;
-        if self.count >= self.max || over {
+        let exceeds_max_bytes = self.bytes + bytes > self.max_bytes && self.count > 0;
+        if self.count >= self.max || exceeds_max_bytes {
             return Err((SendBufferFull, message));
         }
+
         self.count += 1;
         self.bytes += bytes;
         self.lanes[lane as usize].paused.push_back((message, bytes));
@@ -167,20 +185,27 @@ impl<T> LinkSender<T> {
     /// Holds back the unsent messages for which `should_pause` returns `true`. Other messages continue to be
     /// sent, and may overtake the paused messages.
     pub fn pause(&mut self, mut should_pause: impl FnMut(&mut T) -> bool) {
-        for track in &mut self.lanes {
-            for (mut message, bytes) in track.waiting.split_off(track.sent) {
-                let queue = if should_pause(&mut message) { &mut track.paused } else { &mut track.waiting };
-                queue.push_back((message, bytes));
+        for queue in &mut self.lanes {
+            let unsent = queue.waiting.split_off(queue.sent);
+            for (mut message, bytes) in unsent {
+                if should_pause(&mut message) {
+                    queue.paused.push_back((message, bytes));
+                } else {
+                    queue.waiting.push_back((message, bytes));
+                }
             }
         }
     }
 
     /// Resumes the paused messages for which `should_resume` returns `true`, preserving their order.
     pub fn resume(&mut self, should_resume: impl Fn(&T) -> bool) {
-        for track in &mut self.lanes {
-            for (message, bytes) in std::mem::take(&mut track.paused) {
-                let queue = if should_resume(&message) { &mut track.waiting } else { &mut track.paused };
-                queue.push_back((message, bytes));
+        for queue in &mut self.lanes {
+            for (message, bytes) in std::mem::take(&mut queue.paused) {
+                if should_resume(&message) {
+                    queue.waiting.push_back((message, bytes));
+                } else {
+                    queue.paused.push_back((message, bytes));
+                }
             }
         }
     }
@@ -190,18 +215,21 @@ impl<T> LinkSender<T> {
     #[inline]
     pub fn next(&mut self, carrier: Carrier) -> Option<(Lane, u64, &mut T)> {
         let lane = self.next_lane(carrier)?;
-        let track = &mut self.lanes[lane as usize];
-        let number = track.first + track.sent_on_connection as u64;
-        track.sent_on_connection += 1;
-        track.sent = track.sent.max(track.sent_on_connection);
-        let (message, _) = track.waiting.get_mut(track.sent_on_connection - 1)?;
+        let queue = &mut self.lanes[lane as usize];
+        let index = queue.sent_on_connection;
+        queue.sent_on_connection += 1;
+        queue.sent = queue.sent.max(queue.sent_on_connection);
+
+        let number = queue.first + index as u64;
+        let (message, _) = queue.waiting.get_mut(index)?;
         Some((lane, number, message))
     }
 
-    /// Returns the number of unacknowledged messages on `lane` that were sent with a sequence number below `next`.
+    /// Returns the number of unacknowledged messages on `lane` that were sent with a sequence number below
+    /// `next`.
     pub fn in_flight(&self, lane: Lane, next: u64) -> usize {
-        let track = &self.lanes[lane as usize];
-        next.saturating_sub(track.first).min(track.sent as u64) as usize
+        let queue = &self.lanes[lane as usize];
+        next.saturating_sub(queue.first).min(queue.sent as u64) as usize
     }
 
     /// Handles an acknowledgement of all messages on `lane` with sequence numbers below `next`.
@@ -219,28 +247,37 @@ impl<T> LinkSender<T> {
         refused: &[(u64, Receipt)],
         mut report: impl FnMut(T, (Lane, u64), DeliveryOutcome),
     ) -> Result<(), InvalidAck> {
-        let track = &self.lanes[lane as usize];
-        let settled = next.checked_sub(track.first).ok_or(InvalidAck)?;
-        if settled > track.sent_on_connection as u64 {
+        let queue = &self.lanes[lane as usize];
+        let acked_count = next.checked_sub(queue.first).ok_or(InvalidAck)?;
+        if acked_count > queue.sent_on_connection as u64 {
             return Err(InvalidAck);
         }
-        self.settle(lane, next, refused, &mut report);
+        self.settle_received(lane, next, refused, &mut report);
         Ok(())
     }
 
-    fn settle(
+    /// Removes the messages with sequence numbers below `next`, and reports each as accepted or refused.
+    fn settle_received(
         &mut self,
         lane: Lane,
         next: u64,
-        refused: &[(u64, Receipt)],
+        mut refusals: &[(u64, Receipt)],
         report: &mut impl FnMut(T, (Lane, u64), DeliveryOutcome),
     ) {
-        let mut refused = refused.iter().peekable();
         while self.lanes[lane as usize].first < next {
             let Some((message, number)) = self.pop(lane) else { return };
-            while refused.next_if(|(refused, _)| *refused < number).is_some() {}
-            let receipt = refused.next_if(|(refused, _)| *refused == number).map(|(_, receipt)| *receipt);
-            report(message, (lane, number), DeliveryOutcome::Receipt(receipt.unwrap_or(Receipt::Taken)));
+
+            // The refusals are in ascending order. Skip those of earlier messages.
+            while let [(refused_number, _), later_refusals @ ..] = refusals
+                && *refused_number < number
+            {
+                refusals = later_refusals;
+            }
+            let receipt = match refusals.first() {
+                Some((refused_number, receipt)) if *refused_number == number => *receipt,
+                _ => Receipt::Taken,
+            };
+            report(message, (lane, number), DeliveryOutcome::Receipt(receipt));
         }
     }
 
@@ -248,11 +285,11 @@ impl<T> LinkSender<T> {
     /// one range for each lane that uses the connection kind `carrier`. The ranges are sent in the
     /// [`Hello`](super::Hello) handshake of a new connection.
     pub fn sent(&self, carrier: Carrier) -> Vec<SentRange> {
-        let of = |lane: &Lane| {
-            let track = &self.lanes[*lane as usize];
-            SentRange { first: track.first, next: track.first + track.sent as u64 }
+        let sent_range = |lane: &Lane| {
+            let queue = &self.lanes[*lane as usize];
+            SentRange { first: queue.first, next: queue.first + queue.sent as u64 }
         };
-        carrier.lanes().iter().map(of).collect()
+        carrier.lanes().iter().map(sent_range).collect()
     }
 
     /// Handles the receiver's handshake response on a new connection.
@@ -267,19 +304,22 @@ impl<T> LinkSender<T> {
     pub fn welcomed(
         &mut self,
         carrier: Carrier,
-        lanes: &[ReceivedRange],
+        received_ranges: &[ReceivedRange],
         mut report: impl FnMut(T, (Lane, u64), DeliveryOutcome),
     ) -> Result<(), InvalidAck> {
-        let sent = self.sent(carrier);
-        let fits = |(received, sent): (&ReceivedRange, &SentRange)| {
-            received.next.is_none_or(|next| (sent.first..=sent.next).contains(&next))
-        };
-        if lanes.len() != sent.len() || !lanes.iter().zip(&sent).all(fits) {
+        let sent_ranges = self.sent(carrier);
+        if received_ranges.len() != sent_ranges.len() {
             return Err(InvalidAck);
         }
-        for (lane, received) in carrier.lanes().iter().zip(lanes) {
+        for (received, sent) in received_ranges.iter().zip(&sent_ranges) {
+            if received.next.is_some_and(|next| next < sent.first || next > sent.next) {
+                return Err(InvalidAck);
+            }
+        }
+
+        for (lane, received) in carrier.lanes().iter().zip(received_ranges) {
             match received.next {
-                Some(next) => self.settle(*lane, next, &received.refused, &mut report),
+                Some(next) => self.settle_received(*lane, next, &received.refused, &mut report),
                 None => self.settle_in_doubt(*lane, &mut report),
             }
             self.lanes[*lane as usize].sent_on_connection = 0;
@@ -309,23 +349,29 @@ impl<T> LinkSender<T> {
         mut should_remove: impl FnMut(Lane, &T) -> bool,
         mut report: impl FnMut(Lane, T),
     ) {
-        for (at, lane) in Lane::ALL.into_iter().enumerate() {
-            let track = &mut self.lanes[at];
-            let mut unsent = track.waiting.iter().skip(track.sent).chain(&track.paused);
-            if !unsent.any(|(message, _)| should_remove(lane, message)) {
+        for lane in Lane::ALL {
+            let queue = &mut self.lanes[lane as usize];
+            let mut candidates = queue.waiting.iter().skip(queue.sent).chain(&queue.paused);
+            if !candidates.any(|(message, _)| should_remove(lane, message)) {
                 continue;
             }
-            let waiting = track.waiting.split_off(track.sent).into_iter().map(|held| (held, false));
-            let paused = std::mem::take(&mut track.paused).into_iter().map(|held| (held, true));
-            for ((message, bytes), is_paused) in waiting.chain(paused) {
-                let track = &mut self.lanes[at];
-                match should_remove(lane, &message) {
-                    true => {
-                        self.release(bytes);
-                        report(lane, message);
-                    }
-                    false if is_paused => track.paused.push_back((message, bytes)),
-                    false => track.waiting.push_back((message, bytes)),
+
+            let unsent = queue.waiting.split_off(queue.sent);
+            let paused = std::mem::take(&mut queue.paused);
+            for (message, bytes) in unsent {
+                if should_remove(lane, &message) {
+                    self.release(bytes);
+                    report(lane, message);
+                } else {
+                    self.lanes[lane as usize].waiting.push_back((message, bytes));
+                }
+            }
+            for (message, bytes) in paused {
+                if should_remove(lane, &message) {
+                    self.release(bytes);
+                    report(lane, message);
+                } else {
+                    self.lanes[lane as usize].paused.push_back((message, bytes));
                 }
             }
         }
@@ -333,32 +379,40 @@ impl<T> LinkSender<T> {
 
     /// Closes the link and reports the outcome of every buffered message.
     pub fn end(&mut self, mut report: impl FnMut(Lane, T, DeliveryOutcome)) {
-        for (lane, track) in Lane::ALL.into_iter().zip(&mut self.lanes) {
-            let sent = std::mem::take(&mut track.sent);
-            (track.first, track.sent_on_connection) = (track.first + sent as u64, 0);
-            let paused = std::mem::take(&mut track.paused);
-            let all = std::mem::take(&mut track.waiting).into_iter().chain(paused);
-            for (at, (message, _)) in all.enumerate() {
-                let outcome = if at < sent { DeliveryOutcome::InDoubt } else { DeliveryOutcome::Unsent };
+        for (lane, queue) in Lane::ALL.into_iter().zip(&mut self.lanes) {
+            let sent_count = queue.sent;
+            queue.first += sent_count as u64;
+            queue.sent = 0;
+            queue.sent_on_connection = 0;
+
+            let waiting = std::mem::take(&mut queue.waiting);
+            let paused = std::mem::take(&mut queue.paused);
+            for (index, (message, _)) in waiting.into_iter().chain(paused).enumerate() {
+                let outcome =
+                    if index < sent_count { DeliveryOutcome::InDoubt } else { DeliveryOutcome::Unsent };
                 report(lane, message, outcome);
             }
         }
-        (self.count, self.bytes) = (0, 0);
+
+        self.count = 0;
+        self.bytes = 0;
     }
 
     /// Removes the first message of a lane, and returns it with its sequence number.
     #[inline]
     fn pop(&mut self, lane: Lane) -> Option<(T, u64)> {
-        let track = &mut self.lanes[lane as usize];
-        let (message, bytes) = track.waiting.pop_front()?;
-        let number = track.first;
-        track.first += 1;
-        track.sent = track.sent.saturating_sub(1);
-        track.sent_on_connection = track.sent_on_connection.saturating_sub(1);
+        let queue = &mut self.lanes[lane as usize];
+        let (message, bytes) = queue.waiting.pop_front()?;
+        let number = queue.first;
+
+        queue.first += 1;
+        queue.sent = queue.sent.saturating_sub(1);
+        queue.sent_on_connection = queue.sent_on_connection.saturating_sub(1);
         self.release(bytes);
         Some((message, number))
     }
 
+    /// Subtracts a removed message of `bytes` bytes from the totals.
     fn release(&mut self, bytes: usize) {
         self.count -= 1;
         self.bytes -= bytes;
@@ -369,18 +423,27 @@ impl<T> LinkSender<T> {
 mod tests {
     use super::*;
 
+    /// Each message with its sequence number and its outcome.
     type Reports = Vec<(u32, u64, DeliveryOutcome)>;
 
-    fn filled(n: u32) -> LinkSender<u32> {
+    /// Creates a sender with a capacity of ten messages, and queues the messages `0..count` on the ordered
+    /// lane.
+    fn filled(count: u32) -> LinkSender<u32> {
         let mut out = LinkSender::new(10, 1000);
-        for i in 0..n {
-            out.push(Lane::Ordered, i, 10).unwrap();
+        for message in 0..count {
+            out.push(Lane::Ordered, message, 10).unwrap();
         }
         out
     }
 
-    fn send(out: &mut LinkSender<u32>, n: usize) -> Vec<(u64, u32)> {
-        std::iter::from_fn(|| out.next(Carrier::Main).map(|(_, number, m)| (number, *m))).take(n).collect()
+    /// Sends up to `max_count` messages on the main connection, and returns each after its sequence number.
+    fn send(out: &mut LinkSender<u32>, max_count: usize) -> Vec<(u64, u32)> {
+        let mut sent = Vec::new();
+        for _ in 0..max_count {
+            let Some((_, number, message)) = out.next(Carrier::Main) else { break };
+            sent.push((number, *message));
+        }
+        sent
     }
 
     fn received(next: impl Into<Option<u64>>) -> ReceivedRange {
@@ -431,7 +494,7 @@ mod tests {
         send(&mut out, 2);
         let mut reports = Reports::new();
         out.welcomed(Carrier::Main, &[received(None), received(None)], |m, (_, n), s| {
-            reports.push((m, n, s))
+            reports.push((m, n, s));
         })
         .unwrap();
         assert_eq!(reports, [(0, 0, DeliveryOutcome::InDoubt), (1, 1, DeliveryOutcome::InDoubt)]);
@@ -473,9 +536,13 @@ mod tests {
     }
 
     #[test]
-    fn send_buffer_is_bounded_but_takes_a_single_large_message() {
+    fn send_buffer_is_bounded() {
         let mut out = filled(10);
         assert_eq!(out.push(Lane::Urgent, 1, 0), Err((SendBufferFull, 1)));
+    }
+
+    #[test]
+    fn empty_send_buffer_takes_a_single_large_message() {
         let mut out = filled(0);
         out.push(Lane::Bulk, 1, 5000).unwrap();
         assert_eq!(out.push(Lane::Bulk, 2, 1), Err((SendBufferFull, 2)));
