@@ -8,16 +8,19 @@ use std::collections::VecDeque;
 /// queue.
 #[derive(Debug)]
 pub struct BoundedQueue<T> {
+    /// Each item with its size in bytes.
     items: VecDeque<(T, usize)>,
+    /// Total size of all items.
     bytes: usize,
+    /// Maximum number of items.
     max: usize,
     max_bytes: usize,
 }
 
 impl<T> BoundedQueue<T> {
-    /// Creates a queue that holds at most `max` items and `max_bytes` bytes in total.
-    pub fn new(max: usize, max_bytes: usize) -> Self {
-        Self { items: VecDeque::new(), bytes: 0, max, max_bytes }
+    /// Creates a queue that holds at most `max_items` items and `max_bytes` bytes in total.
+    pub fn new(max_items: usize, max_bytes: usize) -> Self {
+        Self { items: VecDeque::new(), bytes: 0, max: max_items, max_bytes }
     }
 
     /// Returns whether an item of size `bytes` fits. An empty queue accepts an item of any size, because an

@@ -18,17 +18,18 @@ pub(crate) fn seconds(since: Instant) -> f64 {
 
 /// Formats the elapsed time, such as `2m 10s`.
 pub(crate) fn format_elapsed(since: Instant) -> String {
-    rounded(elapsed(since))
+    format_two_units(elapsed(since))
 }
 
 /// Formats the two largest units of a duration. Milliseconds are shown only below one second.
-fn rounded(span: Duration) -> String {
-    let span = match span.as_secs() {
-        0 => Duration::from_millis(span.subsec_millis().into()),
+fn format_two_units(duration: Duration) -> String {
+    let truncated = match duration.as_secs() {
+        0 => Duration::from_millis(duration.subsec_millis().into()),
         seconds => Duration::from_secs(seconds),
     };
-    let units = humantime::format_duration(span).to_string();
-    units.split(' ').take(2).collect::<Vec<_>>().join(" ")
+    let all_units = humantime::format_duration(truncated).to_string();
+    let largest_units: Vec<_> = all_units.split(' ').take(2).collect();
+    largest_units.join(" ")
 }
 
 #[cfg(test)]
@@ -45,7 +46,7 @@ mod tests {
             (3_600_000, "1h"),
             (2 * 86_400_000 + 3_723_000, "2days 1h"),
         ] {
-            assert_eq!(rounded(Duration::from_millis(millis)), expected);
+            assert_eq!(format_two_units(Duration::from_millis(millis)), expected);
         }
     }
 

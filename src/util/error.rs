@@ -21,15 +21,16 @@ macro_rules! debug_as_display {
 
 /// Writes an error's message followed by the messages of its causes. A cause is skipped if its message has
 /// already been written.
-pub fn write_with_causes(error: &dyn Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+pub fn write_with_causes(error: &dyn Error, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut text = error.to_string();
-    for cause in iter::successors(error.source(), |&cause| cause.source()) {
-        let cause = cause.to_string();
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
+    let causes = iter::successors(error.source(), |&cause| cause.source());
+    for cause in causes {
+        let message = cause.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
         }
     }
-    f.write_str(&text)
+    formatter.write_str(&text)
 }
 
 #[cfg(test)]

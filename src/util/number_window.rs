@@ -3,6 +3,7 @@
 /// A bitmap of the last `64 * WORDS` sequence numbers, up to and including the highest number seen.
 #[derive(Clone, Debug)]
 pub(crate) struct NumberWindow<const WORDS: usize> {
+    /// The highest sequence number that the window covers.
     top: u64,
     /// Bit `n % SIZE` is set if `n` has been seen.
     seen: [u64; WORDS],
@@ -21,29 +22,41 @@ impl<const WORDS: usize> NumberWindow<WORDS> {
         self.top
     }
 
-    fn place(number: u64) -> (usize, u64) {
-        ((number % Self::SIZE / 64) as usize, 1 << (number % 64))
+    /// Returns the index of the word in `seen` that has the bit for `number`, and the mask of that bit.
+    fn word_and_mask(number: u64) -> (usize, u64) {
+        let bit_index = number % Self::SIZE;
+        let word = (bit_index / 64) as usize;
+        let mask = 1 << (number % 64);
+        (word, mask)
     }
 
     /// Returns whether the sequence number `number` has not been seen yet. Numbers older than the window are
     /// treated as already seen.
     pub(crate) fn is_new(&self, number: u64) -> bool {
-        let (word, bit) = Self::place(number);
-        number > self.top || self.top - number < Self::SIZE && self.seen[word] & bit == 0
+        if number > self.top {
+            return true;
+        }
+
+        let is_in_window = self.top - number < Self::SIZE;
+        let (word, mask) = Self::word_and_mask(number);
+        is_in_window && self.seen[word] & mask == 0
     }
 
     /// Marks a sequence number as seen. The caller must first check that the number [is new](Self::is_new).
     pub(crate) fn note(&mut self, number: u64) {
-        if number.saturating_sub(self.top) >= Self::SIZE {
+        // The numbers that enter the window reuse the bits of the numbers that leave it.
+        let advance = number.saturating_sub(self.top);
+        if advance >= Self::SIZE {
             self.seen = [0; WORDS];
         } else {
-            for before in self.top..number {
-                let (word, bit) = Self::place(before + 1);
-                self.seen[word] &= !bit;
+            for previous in self.top..number {
+                let (word, mask) = Self::word_and_mask(previous + 1);
+                self.seen[word] &= !mask;
             }
         }
         self.top = self.top.max(number);
-        let (word, bit) = Self::place(number);
-        self.seen[word] |= bit;
+
+        let (word, mask) = Self::word_and_mask(number);
+        self.seen[word] |= mask;
     }
 }

@@ -21,22 +21,25 @@ pub struct TokenBucket {
 }
 
 /// The capacity of a token bucket, expressed as the time needed to refill an empty bucket.
-const SECOND: Duration = Duration::from_secs(1);
+const BUCKET_CAPACITY: Duration = Duration::from_secs(1);
 
 impl TokenBucket {
     /// Creates a bucket that allows `rate` events per second. A rate of 0 is treated as 1.
     pub fn new(rate: usize) -> Self {
-        Self { refill_interval: SECOND / u32::try_from(rate.max(1)).unwrap_or(u32::MAX), full_at: None }
+        let rate = u32::try_from(rate.max(1)).unwrap_or(u32::MAX);
+        Self { refill_interval: Duration::from_secs(1) / rate, full_at: None }
     }
 
     /// Takes a token at `now`, and returns whether a token was available.
     pub fn take(&mut self, now: Instant) -> bool {
-        let full_at = self.full_at.map_or(now, |full_at| full_at.max(now)) + self.refill_interval;
-        let allowed = full_at <= now + SECOND;
-        if allowed {
-            self.full_at = Some(full_at);
+        // Each token that is taken postpones the time at which the bucket is full again.
+        let full_at = self.full_at.map_or(now, |full_at| full_at.max(now));
+        let postponed = full_at + self.refill_interval;
+        let is_allowed = postponed <= now + BUCKET_CAPACITY;
+        if is_allowed {
+            self.full_at = Some(postponed);
         }
-        allowed
+        is_allowed
     }
 }
 
@@ -48,7 +51,7 @@ const MAX_KEYS: usize = 1024;
 #[derive(Debug)]
 pub struct KeyedRateLimit<K> {
     interval: Duration,
-    /// The time of each key's last event.
+    /// The time of each key's last event. The queue's "next due" time is therefore that of the oldest event.
     last: TimerQueue<K>,
 }
 
@@ -60,20 +63,27 @@ impl<K: Ord + Clone> KeyedRateLimit<K> {
 
     /// Returns whether an event for `key` is allowed at `now`.
     pub fn allows(&self, key: &K, now: Instant) -> bool {
-        let is_over = |last| now.saturating_duration_since(last) >= self.interval;
         match self.last.get(key) {
-            Some(last) => is_over(last),
-            None => self.last.len() < MAX_KEYS || self.last.next_due().is_some_and(is_over),
+            Some(last_event) => self.has_expired(last_event, now),
+            None => self.last.len() < MAX_KEYS || self.has_expired_key(now),
         }
     }
 
     /// Records an event for `key` at `now`. Further events for that key are denied until the interval has
     /// elapsed.
     pub fn note(&mut self, key: K, now: Instant) {
-        while self.last.next_due().is_some_and(|last| now.saturating_duration_since(last) >= self.interval) {
+        while self.has_expired_key(now) {
             self.last.pop();
         }
         self.last.set(key, now);
+    }
+
+    fn has_expired_key(&self, now: Instant) -> bool {
+        self.last.next_due().is_some_and(|oldest_event| self.has_expired(oldest_event, now))
+    }
+
+    fn has_expired(&self, event_time: Instant, now: Instant) -> bool {
+        now.saturating_duration_since(event_time) >= self.interval
     }
 }
 
@@ -82,8 +92,21 @@ impl<K: Ord + Clone> KeyedRateLimit<K> {
 struct LogWindow {
     /// The end of the rate-limiting interval. An interval starts when its first line is logged.
     until: Option<Instant>,
+    /// Number of lines that were logged in the interval.
     logged: u32,
+    /// Number of suppressed lines that have not been reported yet.
     left_out: u64,
+}
+
+impl LogWindow {
+    #[inline]
+    fn has_ended(&self, now: Instant) -> bool {
+        self.until.is_none_or(|until| until <= now)
+    }
+
+    fn has_suppressed_lines(&self) -> bool {
+        self.left_out > 0
+    }
 }
 
 /// A rate limiter for log lines, with a separate limit for each of `N` log categories.
@@ -106,49 +129,48 @@ impl<const N: usize> LogRateLimit<N> {
         Self { interval, windows: SortedMap::new() }
     }
 
-    /// Decides whether a line in log category `kind` may be logged at `now`, given a limit of `most` lines
-    /// per interval.
+    /// Decides whether a line in `category` may be logged at `now`, given a limit of `max_lines` lines per
+    /// interval.
     ///
     /// Returns `None` if the line must be suppressed. Otherwise, returns the number of previously suppressed
     /// lines that have not been reported yet.
     #[doc(alias = "allow")]
-    pub fn say(&mut self, kind: usize, most: u32, now: Instant) -> Option<u64> {
-        let interval = self.interval;
-        if kind >= N {
+    pub fn say(&mut self, category: usize, max_lines: u32, now: Instant) -> Option<u64> {
+        if category >= N {
             return None;
         }
-        let window = self.windows.entry(kind).or_default();
-        if window.until.is_none_or(|until| until <= now) {
-            let left_out = window.left_out;
-            *window = LogWindow { until: Some(now + interval), logged: 1, left_out: 0 };
-            return Some(left_out);
-        }
-        if window.logged < most {
+
+        let window = self.windows.entry(category).or_default();
+        if window.has_ended(now) {
+            let suppressed = window.left_out;
+            *window = LogWindow { until: Some(now + self.interval), logged: 1, left_out: 0 };
+            Some(suppressed)
+        } else if window.logged < max_lines {
             window.logged += 1;
-            return Some(0);
+            Some(0)
+        } else {
+            window.left_out += 1;
+            None
         }
-        window.left_out += 1;
-        None
     }
 
-    /// Returns `true` if log category `kind` has no active rate-limiting interval at `now`. In that case, the
-    /// next line in the category starts a new interval.
-    pub fn is_over(&self, kind: usize, now: Instant) -> bool {
-        let until = self.windows.get(&kind).and_then(|window| window.until);
-        until.is_none_or(|until| until <= now)
+    /// Returns `true` if `category` has no active rate-limiting interval at `now`. In that case, the next
+    /// line in the category starts a new interval.
+    pub fn is_over(&self, category: usize, now: Instant) -> bool {
+        self.windows.get(&category).is_none_or(|window| window.has_ended(now))
     }
 
-    /// Returns the number of lines in log category `kind` that were suppressed and have not been reported
-    /// yet.
+    /// Returns the number of lines in `category` that were suppressed and have not been reported yet.
     #[doc(alias = "suppressed")]
-    pub fn unsaid(&self, kind: usize) -> u64 {
-        self.windows.get(&kind).map_or(0, |window| window.left_out)
+    pub fn unsaid(&self, category: usize) -> u64 {
+        self.windows.get(&category).map_or(0, |window| window.left_out)
     }
 
     /// Returns the earliest time at which [`LogRateLimit::left_out`] will have suppressed lines to report.
     /// Returns `None` if there are no such lines.
     pub fn due(&self) -> Option<Instant> {
-        self.windows.values().filter(|window| window.left_out > 0).filter_map(|window| window.until).min()
+        let unreported = self.windows.values().filter(|window| window.has_suppressed_lines());
+        unreported.filter_map(|window| window.until).min()
     }
 
     /// Finds a log category that has suppressed lines and whose rate-limiting interval has ended. Returns the
@@ -157,9 +179,11 @@ impl<const N: usize> LogRateLimit<N> {
     /// The summary is treated as the first line of a new interval, so a continuing flood is reported once per
     /// interval.
     pub fn left_out(&mut self, now: Instant) -> Option<(usize, u64)> {
-        let over = |window: &LogWindow| window.left_out > 0 && window.until.is_none_or(|until| until <= now);
-        let (&kind, _) = self.windows.iter().find(|(_, window)| over(window))?;
-        Some((kind, self.say(kind, 0, now)?))
+        let (&category, _) =
+            self.windows.iter().find(|(_, window)| window.has_suppressed_lines() && window.has_ended(now))?;
+        // The first line of an interval is allowed whatever the limit is.
+        let suppressed = self.say(category, 0, now)?;
+        Some((category, suppressed))
     }
 
     /// Finds a log category that has unreported suppressed lines. Returns the category and the number of
@@ -169,8 +193,9 @@ impl<const N: usize> LogRateLimit<N> {
     /// shutdown.
     #[doc(alias = "flush")]
     pub fn last_words(&mut self) -> Option<(usize, u64)> {
-        let (kind, window) = self.windows.iter_mut().find(|(_, window)| window.left_out > 0)?;
-        Some((*kind, std::mem::take(&mut window.left_out)))
+        let (category, window) = self.windows.iter_mut().find(|(_, window)| window.has_suppressed_lines())?;
+        let suppressed = std::mem::take(&mut window.left_out);
+        Some((*category, suppressed))
     }
 }
 

@@ -2,30 +2,54 @@
 
 use crate::keyring::Key;
 
+/// Minimum length of a random-looking string that is treated as a key, in characters.
+const MIN_SECRET_LEN: usize = 16;
+
 /// Redacts every word in `text` that could be an encryption key, because users may paste a key into the wrong
 /// place.
 pub fn without_secrets(text: &str) -> String {
-    let is_separator = |c: char| c.is_whitespace() || "\"'`,:".contains(c);
-    let shown = text.split_inclusive(is_separator).map(|piece| {
+    let mut redacted = String::new();
+    for piece in text.split_inclusive(is_separator) {
         let word = piece.trim_end_matches(is_separator);
-        let end = &piece[word.len()..];
-        if may_be_secret(word) { format!("(not shown: it could be a key){end}") } else { piece.to_owned() }
-    });
-    shown.collect()
+        if may_be_secret(word) {
+            let separator = &piece[word.len()..];
+            redacted.push_str("(not shown: it could be a key)");
+            redacted.push_str(separator);
+        } else {
+            redacted.push_str(piece);
+        }
+    }
+    redacted
+}
+
+fn is_separator(character: char) -> bool {
+    character.is_whitespace() || "\"'`,:".contains(character)
 }
 
 /// Returns whether `word` is an encryption key or resembles one. Near matches are included, because a key
 /// with one character missing is still secret.
 fn may_be_secret(word: &str) -> bool {
-    let is_random = |part: &str| {
-        let has = |kind: fn(&char) -> bool| part.chars().any(|c| kind(&c));
-        let is_mixed = has(char::is_ascii_uppercase) && has(char::is_ascii_lowercase);
-        part.len() >= 16
-            && has(char::is_ascii_digit)
-            && (is_mixed || part.chars().all(|c| c.is_ascii_hexdigit()))
-    };
     // A leading `//` is the part of a URL after the scheme, not a path.
     let word = word.strip_prefix("//").unwrap_or(word);
-    let mut parts = word.split(|c: char| !c.is_ascii_alphanumeric() && !"+/=".contains(c));
-    word.parse::<Key>().is_ok() || !word.starts_with('/') && parts.any(is_random)
+    if word.parse::<Key>().is_ok() {
+        return true;
+    }
+
+    let is_path = word.starts_with('/');
+    let mut base64_runs = word.split(|character| !is_base64(character));
+    !is_path && base64_runs.any(looks_random)
+}
+
+fn is_base64(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "+/=".contains(character)
+}
+
+/// Returns whether `text` resembles random bytes in Base64 or in hexadecimal digits.
+fn looks_random(text: &str) -> bool {
+    let has_digit = text.bytes().any(|byte| byte.is_ascii_digit());
+    let has_uppercase = text.bytes().any(|byte| byte.is_ascii_uppercase());
+    let has_lowercase = text.bytes().any(|byte| byte.is_ascii_lowercase());
+    let has_mixed_case = has_uppercase && has_lowercase;
+    let is_hexadecimal = text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    text.len() >= MIN_SECRET_LEN && has_digit && (has_mixed_case || is_hexadecimal)
 }

@@ -16,11 +16,12 @@ pub struct Shown<'a>(pub &'a str, pub usize);
 
 impl Display for Shown<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, c) in self.0.chars().enumerate() {
-            if i == self.1 {
+        let Self(text, max_chars) = *self;
+        for (index, character) in text.chars().enumerate() {
+            if index == max_chars {
                 return f.write_char('…');
             }
-            write!(f, "{}", c.escape_debug())?;
+            write!(f, "{}", character.escape_debug())?;
         }
         Ok(())
     }
@@ -33,11 +34,12 @@ pub fn name(name: &str) -> Shown<'_> {
 
 /// Formats a list as `a, b and c`, or as `a, b, c, d, e and 12 more` if it is long.
 pub fn list<T: Display>(items: impl ExactSizeIterator<Item = T>) -> String {
-    let more = items.len().saturating_sub(MAX_ITEMS);
+    let omitted = items.len().saturating_sub(MAX_ITEMS);
     let mut words: Vec<String> = items.take(MAX_ITEMS).map(|item| item.to_string()).collect();
-    if more > 0 {
-        words.push(format!("{more} more"));
+    if omitted > 0 {
+        words.push(format!("{omitted} more"));
     }
+
     match words.split_last() {
         None => "nobody".into(),
         Some((last, [])) => last.clone(),

@@ -8,7 +8,9 @@ use crate::internal::{SortedMap, SortedSet};
 /// ordered by key.
 #[derive(Clone, Debug)]
 pub struct TimerQueue<K> {
+    /// The deadline of each key.
     timers: SortedMap<K, Instant>,
+    /// The same timers, earliest first.
     order: SortedSet<(Instant, K)>,
 }
 
@@ -20,18 +22,18 @@ impl<K> Default for TimerQueue<K> {
 
 impl<K: Ord + Clone> TimerQueue<K> {
     /// Sets the timer for `key`, replacing any existing timer.
-    pub fn set(&mut self, key: K, at: Instant) {
-        if let Some(before) = self.timers.insert(key.clone(), at) {
-            self.order.remove(&(before, key.clone()));
+    pub fn set(&mut self, key: K, deadline: Instant) {
+        if let Some(old_deadline) = self.timers.insert(key.clone(), deadline) {
+            self.order.remove(&(old_deadline, key.clone()));
         }
-        self.order.insert((at, key));
+        self.order.insert((deadline, key));
     }
 
     /// Cancels the timer of `key`.
     pub fn cancel(&mut self, key: &K) {
-        if let Some(at) = self.timers.remove(key) {
-            self.order.remove(&(at, key.clone()));
-            self.shrink();
+        if let Some(deadline) = self.timers.remove(key) {
+            self.order.remove(&(deadline, key.clone()));
+            self.free_if_empty();
         }
     }
 
@@ -52,7 +54,7 @@ impl<K: Ord + Clone> TimerQueue<K> {
 
     /// Returns the earliest deadline.
     pub fn next_due(&self) -> Option<Instant> {
-        self.order.first().map(|(at, _)| *at)
+        self.order.first().map(|(deadline, _)| *deadline)
     }
 
     /// Returns the key of the earliest timer, whether or not it is due.
@@ -62,26 +64,26 @@ impl<K: Ord + Clone> TimerQueue<K> {
 
     /// Returns the key of the earliest timer if it is due at `now`.
     pub fn first_due(&self, now: Instant) -> Option<&K> {
-        self.order.first().filter(|(at, _)| *at <= now).map(|(_, key)| key)
+        self.order.first().filter(|(deadline, _)| *deadline <= now).map(|(_, key)| key)
     }
 
     /// Removes the earliest timer and returns its key, if it is due at `now`.
     pub fn pop_due(&mut self, now: Instant) -> Option<K> {
-        self.first_due(now)?;
-        self.pop()
+        let is_due = self.first_due(now).is_some();
+        if is_due { self.pop() } else { None }
     }
 
     /// Removes the earliest timer and returns its key, whether or not it is due.
     pub fn pop(&mut self) -> Option<K> {
         let (_, key) = self.order.pop_first()?;
         self.timers.remove(&key);
-        self.shrink();
+        self.free_if_empty();
         Some(key)
     }
 
     /// Frees the queue's memory if the queue is empty. An emptied map would otherwise keep one
     /// allocation. That memory adds up, because most queues are empty in an idle cluster.
-    fn shrink(&mut self) {
+    fn free_if_empty(&mut self) {
         if self.is_empty() {
             *self = Self::default();
         }
