@@ -34,12 +34,14 @@ impl Backoff {
 
     /// Returns the delay after a number of doublings, for callers that count their failures themselves.
     pub fn delay_after(&self, doublings: u32) -> Duration {
-        self.first.saturating_mul(2u32.saturating_pow(doublings)).min(self.max)
+        let factor = 2u32.saturating_pow(doublings);
+        self.first.saturating_mul(factor).min(self.max)
     }
 
     /// Changes the maximum, which also applies to the next delay.
     pub fn set_max(&mut self, max: Duration) {
-        (self.max, self.next) = (max, self.next.min(max));
+        self.max = max;
+        self.next = self.next.min(max);
     }
 
     /// Returns to the first delay.

@@ -10,26 +10,32 @@ pub fn sort_by_key<T, K: Ord>(items: &mut [T], key: impl Fn(&T) -> K) {
     for item in &*items {
         keys.push(key(item));
     }
-    for (index, other) in swaps_that_sort(keys.len(), &|one, other| keys[one].cmp(&keys[other])) {
-        items.swap(index, other);
+
+    let compare = |left: usize, right: usize| keys[left].cmp(&keys[right]);
+    for (target, source) in swaps_that_sort(keys.len(), &compare) {
+        items.swap(target, source);
     }
 }
 
-/// Returns the swaps that sort `len` items, given a comparison of the items at two indices.
+/// Returns the swaps that sort `len` items, given a comparison of the items at two indices. This function is
+/// not generic, so its sorting algorithm is generated only once.
 fn swaps_that_sort(len: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec<(usize, usize)> {
+    // `sources[target]` is the current index of the item that belongs at the index `target`.
     let mut sources: Vec<usize> = (0..len).collect();
-    sources.sort_by(|one, other| compare(*one, *other));
+    sources.sort_by(|left, right| compare(*left, *right));
+
+    // Follow each cycle of the permutation once. A finished index is marked as its own source.
     let mut swaps = Vec::new();
     for start in 0..len {
-        // Follow each cycle of the permutation once, and mark its places as done.
-        let mut index = start;
+        let mut target = start;
         loop {
-            let source = std::mem::replace(&mut sources[index], index);
+            let source = sources[target];
+            sources[target] = target;
             if source == start {
                 break;
             }
-            swaps.push((index, source));
-            index = source;
+            swaps.push((target, source));
+            target = source;
         }
     }
     swaps

@@ -8,9 +8,14 @@ const MAX_MESSAGE_LEN: usize = 500;
 
 /// Returns the message of a panic, shortened if it is very long.
 pub fn panic_message(payload: &(dyn Any + Send)) -> String {
-    let text =
-        payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(|s| &**s));
-    text.unwrap_or("no panic message").chars().take(MAX_MESSAGE_LEN).collect()
+    let message = if let Some(literal) = payload.downcast_ref::<&str>() {
+        literal
+    } else if let Some(formatted) = payload.downcast_ref::<String>() {
+        formatted.as_str()
+    } else {
+        "no panic message"
+    };
+    message.chars().take(MAX_MESSAGE_LEN).collect()
 }
 
 /// Converts a caught panic into the text of an error.

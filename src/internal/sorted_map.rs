@@ -10,12 +10,13 @@ use self::iter::{Iter, IterMut};
 
 /// The maximum number of entries in a chunk. An insertion or a removal moves at most this many entries.
 const MAX_CHUNK: usize = 32;
+const HALF_CHUNK: usize = MAX_CHUNK / 2;
 
 /// A map that iterates in the order of its keys. Its methods behave like those of `BTreeMap`.
 ///
 /// The compiler generates a whole B-tree for each combination of key and value types, and a node has dozens
-/// of such combinations. This map is a list of short sorted vectors, which needs a fraction of that code. A
-/// hash map is no alternative, because simulations need a reproducible order.
+/// of such combinations. This map is a list of short sorted vectors, called *chunks*, which needs a fraction
+/// of that code. A hash map is no alternative, because simulations need a reproducible order.
 ///
 /// Splitting a full chunk shifts the list of chunks, so use `BTreeMap` for millions of entries.
 #[derive(Clone)]
@@ -30,6 +31,10 @@ pub struct SortedMap<K, V> {
 struct Position {
     chunk: usize,
     index: usize,
+}
+
+impl Position {
+    const FIRST: Self = Self { chunk: 0, index: 0 };
 }
 
 impl<K, V> SortedMap<K, V> {
@@ -97,57 +102,75 @@ impl<K, V> SortedMap<K, V> {
 
     /// Removes the entry with the lowest key.
     pub fn pop_first(&mut self) -> Option<(K, V)> {
-        if self.is_empty() { None } else { Some(self.remove_at(&mut Position { chunk: 0, index: 0 })) }
+        if self.is_empty() {
+            return None;
+        }
+        let mut position = Position::FIRST;
+        Some(self.remove_at(&mut position))
     }
 
     /// Removes the entries for which `keep` returns false. It visits the entries in ascending order.
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
         // Entries are removed one at a time, so that the map stays valid if `keep` panics.
-        let mut at = Position { chunk: 0, index: 0 };
-        while let Some(chunk) = self.chunks.get_mut(at.chunk) {
-            if let Some((key, value)) = chunk.get_mut(at.index) {
-                if keep(key, value) { at.index += 1 } else { drop(self.remove_at(&mut at)) }
+        let mut position = Position::FIRST;
+        while let Some(chunk) = self.chunks.get_mut(position.chunk) {
+            let Some((key, value)) = chunk.get_mut(position.index) else {
+                position = Position { chunk: position.chunk + 1, index: 0 };
+                continue;
+            };
+            if keep(key, value) {
+                position.index += 1;
             } else {
-                at = Position { chunk: at.chunk + 1, index: 0 };
+                self.remove_at(&mut position);
             }
         }
     }
 
-    fn value_at(&mut self, at: Position) -> &mut V {
-        &mut self.chunks[at.chunk][at.index].1
+    fn value_at(&mut self, position: Position) -> &mut V {
+        let (_, value) = &mut self.chunks[position.chunk][position.index];
+        value
     }
 
-    fn insert_at(&mut self, mut at: Position, key: K, value: V) -> &mut V {
-        if self.chunks.get(at.chunk).is_none_or(|chunk| chunk.len() == MAX_CHUNK) {
-            at = self.add_chunk(at);
+    fn insert_at(&mut self, mut position: Position, key: K, value: V) -> &mut V {
+        let needs_chunk = self.chunks.get(position.chunk).is_none_or(|chunk| chunk.len() == MAX_CHUNK);
+        if needs_chunk {
+            position = self.add_chunk(position);
         }
-        self.chunks[at.chunk].insert(at.index, (key, value));
+
+        self.chunks[position.chunk].insert(position.index, (key, value));
         self.len += 1;
-        self.value_at(at)
+        self.value_at(position)
     }
 
-    /// Creates the first chunk, or splits the full chunk at `at`. Returns where `at` is afterwards.
-    fn add_chunk(&mut self, at: Position) -> Position {
-        const HALF: usize = MAX_CHUNK / 2;
-        let Some(full) = self.chunks.get_mut(at.chunk) else {
+    /// Creates the first chunk, or splits the full chunk at `position`. Returns where `position` is
+    /// afterwards.
+    fn add_chunk(&mut self, position: Position) -> Position {
+        let Some(full_chunk) = self.chunks.get_mut(position.chunk) else {
             self.chunks = vec![Vec::new()];
-            return at;
+            return position;
         };
-        let upper = full.split_off(HALF);
-        self.chunks.insert(at.chunk + 1, upper);
-        if at.index > HALF { Position { chunk: at.chunk + 1, index: at.index - HALF } } else { at }
+
+        let upper_half = full_chunk.split_off(HALF_CHUNK);
+        self.chunks.insert(position.chunk + 1, upper_half);
+        if position.index > HALF_CHUNK {
+            Position { chunk: position.chunk + 1, index: position.index - HALF_CHUNK }
+        } else {
+            position
+        }
     }
 
-    /// Removes an entry. Afterwards `at` is the place between the entry's former neighbours.
-    fn remove_at(&mut self, at: &mut Position) -> (K, V) {
-        let entry = self.chunks[at.chunk].remove(at.index);
+    /// Removes an entry. Afterwards `position` is the place between the entry's former neighbours.
+    fn remove_at(&mut self, position: &mut Position) -> (K, V) {
+        let Position { chunk, index } = *position;
+        let entry = self.chunks[chunk].remove(index);
         self.len -= 1;
-        if at.chunk > 0
-            && let Some(offset) = self.merge_if_sparse(at.chunk - 1)
-        {
-            *at = Position { chunk: at.chunk - 1, index: offset + at.index };
+
+        // Try to merge the chunk with the previous chunk, or else with the next chunk.
+        let offset_in_previous = if chunk > 0 { self.merge_if_sparse(chunk - 1) } else { None };
+        if let Some(offset) = offset_in_previous {
+            *position = Position { chunk: chunk - 1, index: offset + index };
         } else {
-            self.merge_if_sparse(at.chunk);
+            self.merge_if_sparse(chunk);
         }
         entry
     }
@@ -155,13 +178,16 @@ impl<K, V> SortedMap<K, V> {
     /// Appends the next chunk to `chunk` if either is empty, or if both together are at most half full.
     /// Returns the former length of `chunk` in that case. This keeps memory use proportional to the length.
     fn merge_if_sparse(&mut self, chunk: usize) -> Option<usize> {
-        let (lower, upper) = (self.chunks[chunk].len(), self.chunks.get(chunk + 1)?.len());
-        if lower > 0 && upper > 0 && lower + upper > MAX_CHUNK / 2 {
+        let lower_len = self.chunks[chunk].len();
+        let upper_len = self.chunks.get(chunk + 1)?.len();
+        let is_sparse = lower_len == 0 || upper_len == 0 || lower_len + upper_len <= HALF_CHUNK;
+        if !is_sparse {
             return None;
         }
-        let mut moved = self.chunks.remove(chunk + 1);
-        self.chunks[chunk].append(&mut moved);
-        Some(lower)
+
+        let mut upper = self.chunks.remove(chunk + 1);
+        self.chunks[chunk].append(&mut upper);
+        Some(lower_len)
     }
 }
 
@@ -171,9 +197,14 @@ impl<K: Ord, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let Some((_, lower)) = self.chunks.split_last() else { return Err(Position { chunk: 0, index: 0 }) };
-        let chunk = lower.partition_point(|chunk| chunk[chunk.len() - 1].0.borrow() < key);
-        match self.chunks[chunk].binary_search_by(|(other, _)| other.borrow().cmp(key)) {
+        // A key that comes after all other chunks belongs in the last chunk.
+        let Some((_, other_chunks)) = self.chunks.split_last() else { return Err(Position::FIRST) };
+        let chunk = other_chunks.partition_point(|entries| {
+            let (highest_key, _) = &entries[entries.len() - 1];
+            highest_key.borrow() < key
+        });
+
+        match self.chunks[chunk].binary_search_by(|(stored_key, _)| stored_key.borrow().cmp(key)) {
             Ok(index) => Ok(Position { chunk, index }),
             Err(index) => Err(Position { chunk, index }),
         }
@@ -192,7 +223,8 @@ impl<K: Ord, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        Some(self.get_key_value(key)?.1)
+        let (_, value) = self.get_key_value(key)?;
+        Some(value)
     }
 
     /// Returns the entry for `key`.
@@ -200,8 +232,8 @@ impl<K: Ord, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let Ok(at) = self.search(key) else { return None };
-        let (key, value) = &self.chunks[at.chunk][at.index];
+        let Ok(position) = self.search(key) else { return None };
+        let (key, value) = &self.chunks[position.chunk][position.index];
         Some((key, value))
     }
 
@@ -210,23 +242,27 @@ impl<K: Ord, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let Ok(at) = self.search(key) else { return None };
-        Some(self.value_at(at))
+        let Ok(position) = self.search(key) else { return None };
+        Some(self.value_at(position))
     }
 
     /// Returns the entries whose keys are at least `start`, in ascending order.
     pub fn iter_from(&self, start: &K) -> Iter<'_, K, V> {
-        let (Ok(at) | Err(at)) = self.search(start);
-        let mut chunks = self.chunks[at.chunk..].iter();
-        Iter { entries: chunks.next().map_or([].iter(), |chunk| chunk[at.index..].iter()), chunks }
+        let (Ok(position) | Err(position)) = self.search(start);
+        let mut chunks = self.chunks[position.chunk..].iter();
+        let entries = match chunks.next() {
+            Some(first_chunk) => first_chunk[position.index..].iter(),
+            None => [].iter(),
+        };
+        Iter { entries, chunks }
     }
 
     /// Sets the value for `key`, and returns the previous value. An existing key is not replaced.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.search(&key) {
-            Ok(at) => Some(mem::replace(self.value_at(at), value)),
-            Err(at) => {
-                self.insert_at(at, key, value);
+            Ok(position) => Some(mem::replace(self.value_at(position), value)),
+            Err(position) => {
+                self.insert_at(position, key, value);
                 None
             }
         }
@@ -234,7 +270,7 @@ impl<K: Ord, V> SortedMap<K, V> {
 
     /// Looks `key` up, so that a missing value can be inserted without a second search.
     pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {
-        Entry { at: self.search(&key), key, map: self }
+        Entry { position: self.search(&key), key, map: self }
     }
 
     /// Removes the entry for `key`, and returns its value.
@@ -242,7 +278,8 @@ impl<K: Ord, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        Some(self.remove_entry(key)?.1)
+        let (_, value) = self.remove_entry(key)?;
+        Some(value)
     }
 
     /// Removes the entry for `key`, and returns it.
@@ -250,8 +287,8 @@ impl<K: Ord, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let Ok(mut at) = self.search(key) else { return None };
-        Some(self.remove_at(&mut at))
+        let Ok(mut position) = self.search(key) else { return None };
+        Some(self.remove_at(&mut position))
     }
 }
 
@@ -259,15 +296,16 @@ impl<K: Ord, V> SortedMap<K, V> {
 pub struct Entry<'a, K, V> {
     map: &'a mut SortedMap<K, V>,
     key: K,
-    at: Result<Position, Position>,
+    /// The position of the key's entry, or the position at which to insert it as an error.
+    position: Result<Position, Position>,
 }
 
 impl<'a, K, V> Entry<'a, K, V> {
     /// Returns the key's value, after inserting the result of `create` if there was none.
     pub fn or_insert_with(self, create: impl FnOnce() -> V) -> &'a mut V {
-        match self.at {
-            Ok(at) => self.map.value_at(at),
-            Err(at) => self.map.insert_at(at, self.key, create()),
+        match self.position {
+            Ok(position) => self.map.value_at(position),
+            Err(position) => self.map.insert_at(position, self.key, create()),
         }
     }
 

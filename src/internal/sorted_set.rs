@@ -7,47 +7,51 @@ use super::SortedMap;
 
 /// The keys of a [`SortedMap`] without values. Its methods behave like those of `BTreeSet`.
 #[derive(Clone, PartialEq, Eq)]
-pub struct SortedSet<T>(SortedMap<T, ()>);
+pub struct SortedSet<T> {
+    map: SortedMap<T, ()>,
+}
 
 impl<T> SortedSet<T> {
     /// Creates an empty set, without allocating.
     pub const fn new() -> Self {
-        Self(SortedMap::new())
+        Self { map: SortedMap::new() }
     }
 
     /// Returns the number of items.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.map.len()
     }
 
     /// Returns whether the set has no items.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.map.is_empty()
     }
 
     /// Removes all items, and frees the set's memory.
     pub fn clear(&mut self) {
-        self.0.clear();
+        self.map.clear();
     }
 
     /// Returns the items in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = &T> + Clone {
-        self.0.keys()
+        self.map.keys()
     }
 
     /// Returns the lowest item.
     pub fn first(&self) -> Option<&T> {
-        Some(self.0.first_key_value()?.0)
+        let (item, ()) = self.map.first_key_value()?;
+        Some(item)
     }
 
     /// Removes the lowest item.
     pub fn pop_first(&mut self) -> Option<T> {
-        Some(self.0.pop_first()?.0)
+        let (item, ()) = self.map.pop_first()?;
+        Some(item)
     }
 
     /// Removes the items for which `keep` returns false.
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
-        self.0.retain(|item, ()| keep(item));
+        self.map.retain(|item, ()| keep(item));
     }
 }
 
@@ -57,7 +61,7 @@ impl<T: Ord> SortedSet<T> {
     where
         T: Borrow<Q>,
     {
-        self.0.contains_key(item)
+        self.map.contains_key(item)
     }
 
     /// Returns the stored item that is equal to `item`.
@@ -65,12 +69,13 @@ impl<T: Ord> SortedSet<T> {
     where
         T: Borrow<Q>,
     {
-        Some(self.0.get_key_value(item)?.0)
+        let (stored_item, ()) = self.map.get_key_value(item)?;
+        Some(stored_item)
     }
 
     /// Adds an item, and returns whether it is new.
     pub fn insert(&mut self, item: T) -> bool {
-        self.0.insert(item, ()).is_none()
+        self.map.insert(item, ()).is_none()
     }
 
     /// Removes an item, and returns whether the set had it.
@@ -78,7 +83,7 @@ impl<T: Ord> SortedSet<T> {
     where
         T: Borrow<Q>,
     {
-        self.0.remove(item).is_some()
+        self.map.remove(item).is_some()
     }
 }
 

@@ -1,3 +1,5 @@
+//! Checks `SortedMap` against a `BTreeMap`, and checks the invariants of its chunks.
+
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -29,7 +31,7 @@ fn behaves_like_a_btree_map() {
             match rng.random_range(0..100) {
                 0..40 if is_growing => assert_eq!(map.insert(key, step), model.insert(key, step)),
                 40..70 if is_growing => {
-                    assert_eq!(map.entry(key).or_insert(step), model.entry(key).or_insert(step))
+                    assert_eq!(map.entry(key).or_insert(step), model.entry(key).or_insert(step));
                 }
                 0..80 => assert_eq!(map.remove_entry(&key), model.remove_entry(&key)),
                 80..85 => assert_eq!(map.pop_first(), model.pop_first()),
