@@ -468,7 +468,9 @@ impl LwwMap {
         let hash = version.hash(key);
         self.totals.add(key, version, hash);
 
-        if let (Some(eviction), Some(rank)) = (&mut self.eviction, rank) {
+        if let Some(eviction) = &mut self.eviction
+            && let Some(rank) = rank
+        {
             eviction.add(key, version, rank, hash);
         } else if self.belongs_in_time_index(version) {
             self.by_time.insert((version.time, key.clone()));
