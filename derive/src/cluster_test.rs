@@ -12,9 +12,11 @@ pub(crate) fn expand(
     function: TokenStream,
 ) -> Result<TokenStream> {
     let seeds = seeds(arguments)?;
+
     let tokens: Vec<_> = function.into_iter().collect();
     let is_async = |token: &TokenTree| matches!(token, TokenTree::Ident(word) if word == "async");
-    let (attributes, function) = tokens.split_at(tokens.iter().position(is_async).unwrap_or(tokens.len()));
+    let function_start = tokens.iter().position(is_async).unwrap_or(tokens.len());
+    let (attributes, function) = tokens.split_at(function_start);
     let [_async, _fn, TokenTree::Ident(name), TokenTree::Group(parameters), result @ .., _body] = function
     else {
         return Err(usage());
@@ -22,6 +24,7 @@ pub(crate) fn expand(
     if parameters.stream().is_empty() {
         return Err(usage());
     }
+
     let is_failure =
         if result.is_empty() { quote!(|_| false) } else { quote!(::core::result::Result::is_err) };
     Ok(quote! {

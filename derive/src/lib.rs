@@ -5,6 +5,7 @@
 
 use proc_macro2::TokenStream;
 use quote::quote;
+use syn::meta::ParseNestedMeta;
 use syn::{DeriveInput, Error, Ident, LitInt, LitStr, Result, Token, parse_macro_input};
 
 mod cluster_test;
@@ -59,76 +60,84 @@ impl Attributes {
     fn of(input: &DeriveInput) -> Result<Self> {
         let mut attributes = Self::default();
         for attribute in input.attrs.iter().filter(|attribute| attribute.path().is_ident("peer_message")) {
-            attribute.parse_nested_meta(|meta| {
-                if meta.path.is_ident("kind") {
-                    attributes.kind = Some(meta.value()?.parse()?);
-                } else if meta.path.is_ident("version") {
-                    attributes.version = Some(meta.value()?.parse()?);
-                } else if meta.path.is_ident("lane") {
-                    attributes.lane = Some(meta.value()?.parse()?);
-                } else if meta.path.is_ident("json") {
-                    if !meta.input.is_empty() && !meta.input.peek(Token![,]) {
-                        return Err(meta.error("`json` takes no value; write `#[peer_message(json)]`"));
-                    }
-                    attributes.is_json = true;
-                } else {
-                    return Err(meta.error("unknown attribute; expected `json`, `version`, `kind` or `lane`"));
-                }
-                Ok(())
-            })?;
+            attribute.parse_nested_meta(|meta| attributes.add(&meta))?;
         }
         Ok(attributes)
     }
+
+    fn add(&mut self, meta: &ParseNestedMeta<'_>) -> Result<()> {
+        if meta.path.is_ident("kind") {
+            self.kind = Some(meta.value()?.parse()?);
+        } else if meta.path.is_ident("version") {
+            self.version = Some(meta.value()?.parse()?);
+        } else if meta.path.is_ident("lane") {
+            self.lane = Some(meta.value()?.parse()?);
+        } else if meta.path.is_ident("json") {
+            if !meta.input.is_empty() && !meta.input.peek(Token![,]) {
+                return Err(meta.error("`json` takes no value; write `#[peer_message(json)]`"));
+            }
+            self.is_json = true;
+        } else {
+            return Err(meta.error("unknown attribute; expected `json`, `version`, `kind` or `lane`"));
+        }
+        Ok(())
+    }
+}
+
+fn explicit_kind(kind: &LitStr, version: Option<&LitInt>) -> Result<String> {
+    if let Some(version) = version {
+        let why = "`kind` and `version` cannot be combined; include the version in `kind`";
+        return Err(Error::new_spanned(version, why));
+    }
+
+    let len = kind.value().len();
+    if len == 0 || len > MAX_KIND {
+        return Err(Error::new_spanned(kind, format!("KIND must be 1 to {MAX_KIND} bytes long, not {len}")));
+    }
+    Ok(kind.value())
+}
+
+fn generated_kind(package: Option<&str>, name: &Ident, version: Option<&LitInt>) -> Result<String> {
+    let Some(package) = package else {
+        let why =
+            "cannot generate a KIND because CARGO_PKG_NAME is not set; add `#[peer_message(kind = \"..\")]`";
+        return Err(Error::new_spanned(name, why));
+    };
+    let version: u32 = match version {
+        Some(version) => version.base10_parse()?,
+        None => 1,
+    };
+
+    let kind = format!("{package}.{name}/{version}");
+    if kind.len() > MAX_NUMBERED_KIND {
+        let why = format!(
+            "the generated KIND {kind:?} is too long: {} bytes (max {MAX_NUMBERED_KIND}); \
+             set a shorter KIND with `#[peer_message(kind = \"..\")]`",
+            kind.len()
+        );
+        return Err(Error::new_spanned(name, why));
+    }
+    Ok(kind)
 }
 
 fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
     let Attributes { kind, version, lane, is_json } = Attributes::of(input)?;
-    let name = &input.ident;
     if !input.generics.params.is_empty() {
         let why = "cannot derive `PeerMessage` for a generic type, because a KIND names one type; \
                 implement it manually for each concrete type";
         return Err(Error::new_spanned(&input.generics, why));
     }
-    let kind = match (kind, version, package) {
-        (Some(_), Some(version), _) => {
-            return Err(Error::new_spanned(
-                version,
-                "`kind` and `version` cannot be combined; include the version in `kind`",
-            ));
-        }
-        (Some(kind), None, _) => {
-            let len = kind.value().len();
-            if len == 0 || len > MAX_KIND {
-                return Err(Error::new_spanned(
-                    kind,
-                    format!("KIND must be 1 to {MAX_KIND} bytes long, not {len}"),
-                ));
-            }
-            kind.value()
-        }
-        (None, version, Some(package)) => {
-            let version = version.map_or(Ok(1), |version| version.base10_parse::<u32>())?;
-            let kind = format!("{package}.{name}/{version}");
-            if kind.len() > MAX_NUMBERED_KIND {
-                let why = format!(
-                    "the generated KIND {kind:?} is too long: {} bytes (max {MAX_NUMBERED_KIND}); \
-                        set a shorter KIND with `#[peer_message(kind = \"..\")]`",
-                    kind.len()
-                );
-                return Err(Error::new_spanned(name, why));
-            }
-            kind
-        }
-        (None, _, None) => {
-            let why = "cannot generate a KIND because CARGO_PKG_NAME is not set; add `#[peer_message(kind = \
-                \"..\")]`";
-            return Err(Error::new_spanned(name, why));
-        }
+
+    let name = &input.ident;
+    let kind = match kind {
+        Some(kind) => explicit_kind(&kind, version.as_ref())?,
+        None => generated_kind(package, name, version.as_ref())?,
     };
     let lane = lane.map(|lane| {
         quote! { const LANE: ::actix_memberlist::Lane = ::actix_memberlist::Lane::#lane; }
     });
     let json = is_json.then(|| quote! { const IS_JSON: bool = true; });
+
     Ok(quote! {
         #[automatically_derived]
         impl ::actix_memberlist::PeerMessage for #name {
