@@ -41,6 +41,12 @@ impl Config {
         if self.wire.has_evidence() {
             return self;
         }
+
+        // By this time memberlist peers have forgotten the dead member, and so its name is free.
+        let dead_node_reclaim_time = match self.dead_node_reclaim_time {
+            Duration::ZERO => self.gossip_to_the_dead_time,
+            time => time,
+        };
         Self {
             own_verdicts: false,
             early_verdicts: false,
@@ -48,11 +54,7 @@ impl Config {
             compare_views: false,
             flap_probation: Duration::ZERO,
             flap_limit: 0,
-            // By this time memberlist peers have forgotten the dead member, and so its name is free.
-            dead_node_reclaim_time: match self.dead_node_reclaim_time {
-                Duration::ZERO => self.gossip_to_the_dead_time,
-                time => time,
-            },
+            dead_node_reclaim_time,
             ..self
         }
     }
@@ -93,8 +95,8 @@ impl Config {
         if !self.early_nacks {
             return self.probe_timeout;
         }
-        let left = self.suspicion_base().saturating_sub(self.probe_timeout);
-        self.probe_timeout.min(left).mul_f64(0.8)
+        let time_for_indirect_probes = self.suspicion_base().saturating_sub(self.probe_timeout);
+        self.probe_timeout.min(time_for_indirect_probes).mul_f64(0.8)
     }
 
     /// Returns the effective timeout for calls into the application: `question_timeout`, capped at a quarter
@@ -154,8 +156,8 @@ impl Config {
         if members <= 32 {
             return self.push_pull_interval;
         }
-        let steps = ((members as f64).log2() - 5.0).ceil() as u32 + 1;
-        self.push_pull_interval * steps
+        let doublings_above_32 = ((members as f64).log2() - 5.0).ceil() as u32;
+        self.push_pull_interval * (doublings_above_32 + 1)
     }
 
     /// Validates the settings.
@@ -164,52 +166,84 @@ impl Config {
     /// Returns a [`ConfigError`] with the field, value and limit of the first invalid setting.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.check_ranges()?;
+        self.check_probe_timeout()?;
+        self.check_frozen_host_limit()?;
+        self.check_tcp_ping_exceptions()?;
+        self.check_encryption_mode()?;
+        check_range("cidrs_allowed", self.cidrs_allowed.as_ref().map_or(0, Vec::len), 0..=256, "")?;
+        self.check_delegate_version()?;
+        self.check_restart_policy()
+    }
+
+    fn check_probe_timeout(&self) -> Result<(), ConfigError> {
         if !self.probe_interval.is_zero() && self.probe_timeout > self.probe_interval {
             let limit = format!("at most probe_interval, {:?}", self.probe_interval);
             return Err(ConfigError::new("probe_timeout", format!("{:?}", self.probe_timeout), limit));
         }
-        if let Some(limit) = self.frozen_host_limit {
-            check_range("frozen_host_limit", limit, ms(100)..=HOUR, "")?;
-            // With a lower limit, the normal gap between two acks could exceed the limit, so a node could be
-            // declared dead without noticing.
-            let min = self.probe_interval * 3 / 2;
-            if limit < min {
-                let allowed = format!("at least 1.5 times probe_interval, {min:?}");
-                return Err(ConfigError::new("frozen_host_limit", format!("{limit:?}"), allowed));
-            }
+        Ok(())
+    }
+
+    fn check_frozen_host_limit(&self) -> Result<(), ConfigError> {
+        let Some(limit) = self.frozen_host_limit else { return Ok(()) };
+        check_range("frozen_host_limit", limit, ms(100)..=HOUR, "")?;
+
+        // With a lower limit, the normal gap between two acks could exceed the limit, so a node could be
+        // declared dead without noticing.
+        let min = self.probe_interval * 3 / 2;
+        if limit < min {
+            let allowed = format!("at least 1.5 times probe_interval, {min:?}");
+            return Err(ConfigError::new("frozen_host_limit", format!("{limit:?}"), allowed));
         }
+        Ok(())
+    }
+
+    fn check_tcp_ping_exceptions(&self) -> Result<(), ConfigError> {
         check_range("disable_tcp_pings_for", self.disable_tcp_pings_for.len(), 0..=4096, "")?;
         for name in &self.disable_tcp_pings_for {
-            check_name(name).map_err(|error| {
-                let value: String = name.chars().take(40).collect();
-                ConfigError::new("disable_tcp_pings_for", format!("{value:?}"), error.to_string())
-            })?;
+            if let Err(error) = check_name(name) {
+                let shortened: String = name.chars().take(40).collect();
+                return Err(ConfigError::new(
+                    "disable_tcp_pings_for",
+                    format!("{shortened:?}"),
+                    error.to_string(),
+                ));
+            }
         }
+        Ok(())
+    }
+
+    fn check_encryption_mode(&self) -> Result<(), ConfigError> {
         if self.gossip_verify_incoming && !self.gossip_verify_outgoing {
-            return Err(ConfigError::new(
-                "gossip_verify_incoming",
-                "true",
-                "false when gossip_verify_outgoing is false, because nodes would reject each other's \
-                    packets",
-            ));
+            let allowed =
+                "false when gossip_verify_outgoing is false, because nodes would reject each other's packets";
+            return Err(ConfigError::new("gossip_verify_incoming", "true", allowed));
         }
-        check_range("cidrs_allowed", self.cidrs_allowed.as_ref().map_or(0, Vec::len), 0..=256, "")?;
-        let VersionRange { min, max, current } = self.delegate_version;
+        Ok(())
+    }
+
+    fn check_delegate_version(&self) -> Result<(), ConfigError> {
         if !self.delegate_version.is_sound() {
+            let VersionRange { min, max, current } = self.delegate_version;
             let value = format!("min {min}, max {max}, current {current}");
             return Err(ConfigError::new("delegate_version", value, "min <= current <= max"));
         }
+        Ok(())
+    }
+
+    fn check_restart_policy(&self) -> Result<(), ConfigError> {
         let restarts = &self.restarts;
         check_range("restarts.immediate", restarts.immediate, 0..=1000, "")?;
         check_range("restarts.delayed_before_all", restarts.delayed_before_all, 1..=1000, "")?;
-        for (field, span) in [
+
+        let durations = [
             ("restarts.window", restarts.window),
             ("restarts.first_delay", restarts.first_delay),
             ("restarts.max_delay", restarts.max_delay),
             ("restarts.quiet", restarts.quiet),
             ("restarts.escalation_window", restarts.escalation_window),
-        ] {
-            check_range(field, span, ms(1)..=HOUR, "")?;
+        ];
+        for (field, duration) in durations {
+            check_range(field, duration, ms(1)..=HOUR, "")?;
         }
         Ok(())
     }

@@ -52,7 +52,10 @@ impl Display for Address {
             Host::Name(name) if name.contains(':') => write!(f, "[{name}]")?,
             Host::Name(name) => write!(f, "{name}")?,
         }
-        self.port.map_or(Ok(()), |port| write!(f, ":{port}"))
+        if let Some(port) = self.port {
+            write!(f, ":{port}")?;
+        }
+        Ok(())
     }
 }
 
@@ -71,8 +74,10 @@ pub struct AddressError {
 impl AddressError {
     /// Returns the reason why the address is invalid, followed by the suggested correction if there is one.
     pub fn why(&self) -> String {
-        let instead = self.instead.as_ref().map(|instead| format!("; write {instead}"));
-        self.reason.to_owned() + &instead.unwrap_or_default()
+        match &self.instead {
+            Some(instead) => format!("{}; write {instead}", self.reason),
+            None => self.reason.to_owned(),
+        }
     }
 }
 
@@ -88,84 +93,131 @@ crate::debug_as_display!(AddressError);
 
 /// The reason why an address is invalid, and a suggested correction. Unlike [`AddressError`], this type does
 /// not include the rejected input.
-struct InvalidAddress(&'static str, Option<String>);
+struct InvalidAddress {
+    reason: &'static str,
+    suggestion: Option<String>,
+}
 
 impl From<&'static str> for InvalidAddress {
     fn from(reason: &'static str) -> Self {
-        Self(reason, None)
+        Self { reason, suggestion: None }
     }
 }
 
 impl InvalidAddress {
-    fn with(self, text: &str) -> AddressError {
-        AddressError { text: text.to_owned(), reason: self.0, instead: self.1 }
+    /// Suggests `correction`, if that is a valid address.
+    fn suggesting(reason: &'static str, correction: &str) -> Self {
+        let suggestion = parse_host_and_port(correction).is_ok().then(|| correction.to_owned());
+        Self { reason, suggestion }
+    }
+
+    fn with_input(self, text: &str) -> AddressError {
+        AddressError { text: text.to_owned(), reason: self.reason, instead: self.suggestion }
     }
 }
 
 /// Parses an optional host and an optional port.
-fn read(text: &str) -> Result<(Option<Host>, Option<u16>), InvalidAddress> {
-    let suggest = |text: &str| read(text).is_ok().then(|| text.to_owned());
+fn parse_host_and_port(text: &str) -> Result<(Option<Host>, Option<u16>), InvalidAddress> {
     if text.is_empty() {
         return Err("the address is empty".into());
     }
-    if let Some((_, rest)) = text.split_once("://") {
-        let address = rest.split('/').next().unwrap_or_default();
-        return Err(InvalidAddress("expected a host and port, found a URL", suggest(address)));
-    }
-    if let Some((address, rest)) = text.split_once('/') {
-        return Err(if is_digits(rest) {
-            "expected a single host, found a network".into()
-        } else {
-            InvalidAddress("unexpected text after the slash", suggest(address))
-        });
-    }
-    let (name, port) = match text.strip_prefix('[').map(|rest| rest.split_once(']')) {
-        Some(Some((name, ""))) => (name, None),
-        Some(Some((name, port))) => {
-            (name, Some(port.strip_prefix(':').ok_or("missing colon after the closing bracket")?))
-        }
-        Some(None) => return Err("unclosed bracket".into()),
-        None if is_ipv6(text) && !ends_in_port(text) => (text, None),
-        None => match text.rsplit_once(':') {
-            Some((ip, port)) if ip.contains(':') => {
-                let ip = if ip == ":" { "::" } else { ip };
-                let suggest = suggest(&format!("[{ip}]:{port}"));
-                return Err(InvalidAddress(
-                    "an IPv6 address must be enclosed in brackets when a port follows",
-                    suggest,
-                ));
-            }
-            Some((name, port)) => (name, Some(port)),
-            None => (text, None),
-        },
-    };
-    let port = match port {
-        Some(port) if !is_digits(port) => Err(()),
-        port => port.map(str::parse).transpose().map_err(drop),
-    };
-    Ok((host(name)?, port.map_err(|()| "the port must be a number from 1 to 65535")?))
+    check_no_slash(text)?;
+
+    let (host, port) = split_off_port(text)?;
+    let host = parse_host(host)?;
+    let port = port.map(parse_port).transpose()?;
+    Ok((host, port))
 }
 
-fn host(name: &str) -> Result<Option<Host>, InvalidAddress> {
-    let last = name.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
-    if matches!(name, "" | "*") {
-        Ok(None)
-    } else if let Ok(ip) = name.parse() {
-        Ok(Some(Host::Ip(ip)))
-    } else if is_ipv6(name) {
-        Ok(Some(Host::Name(name.to_owned())))
-    } else if name.len() > 253 {
-        Err("the host name is too long (max 253 bytes)".into())
-    } else if !name.chars().all(|c| c.is_alphanumeric() || "-._".contains(c)) {
-        Err("invalid character in the host name".into())
-    } else if name.parse::<u16>().is_ok() {
-        Err("expected a host, found only a number".into())
-    } else if name.contains('.') && is_digits(last) {
-        // The system resolver would accept `010.0.0.1` and `10.1`, but resolve them to unexpected addresses.
-        Err("an IPv4 address must be four numbers from 0 to 255, without leading zeros".into())
-    } else {
-        Ok(Some(Host::Name(name.to_ascii_lowercase())))
+/// Explains the usual mistakes that contain a slash: a URL, a network, and a suffix such as `/udp`.
+fn check_no_slash(text: &str) -> Result<(), InvalidAddress> {
+    if let Some((_scheme, rest)) = text.split_once("://") {
+        let address = rest.split('/').next().unwrap_or_default();
+        return Err(InvalidAddress::suggesting("expected a host and port, found a URL", address));
     }
+
+    match text.split_once('/') {
+        None => Ok(()),
+        Some((_, suffix)) if is_digits(suffix) => Err("expected a single host, found a network".into()),
+        Some((address, _)) => Err(InvalidAddress::suggesting("unexpected text after the slash", address)),
+    }
+}
+
+/// Splits an address into its host, without brackets, and its port.
+fn split_off_port(text: &str) -> Result<(&str, Option<&str>), InvalidAddress> {
+    if let Some(bracketed) = text.strip_prefix('[') {
+        let (host, rest) = bracketed.split_once(']').ok_or("unclosed bracket")?;
+        if rest.is_empty() {
+            return Ok((host, None));
+        }
+        let port = rest.strip_prefix(':').ok_or("missing colon after the closing bracket")?;
+        return Ok((host, Some(port)));
+    }
+    if is_ipv6(text) && !ends_in_port(text) {
+        return Ok((text, None));
+    }
+
+    match split_at_last_colon(text) {
+        Some((ip, port)) if ip.contains(':') => {
+            let reason = "an IPv6 address must be enclosed in brackets when a port follows";
+            Err(InvalidAddress::suggesting(reason, &format!("[{ip}]:{port}")))
+        }
+        Some((host, port)) => Ok((host, Some(port))),
+        None => Ok((text, None)),
+    }
+}
+
+/// In `::7946`, the second colon both completes the host `::` and introduces the port.
+fn split_at_last_colon(text: &str) -> Option<(&str, &str)> {
+    match text.rsplit_once(':')? {
+        (":", port) => Some(("::", port)),
+        parts => Some(parts),
+    }
+}
+
+fn parse_port(text: &str) -> Result<u16, InvalidAddress> {
+    // `parse` alone would accept a plus sign.
+    match text.parse() {
+        Ok(port) if is_digits(text) => Ok(port),
+        _ => Err("the port must be a number from 1 to 65535".into()),
+    }
+}
+
+/// Returns `None` for an empty host and for `*`.
+fn parse_host(name: &str) -> Result<Option<Host>, InvalidAddress> {
+    if matches!(name, "" | "*") {
+        return Ok(None);
+    }
+    if let Ok(ip) = name.parse() {
+        return Ok(Some(Host::Ip(ip)));
+    }
+    // An IPv6 address that `IpAddr` rejects has a zone.
+    if is_ipv6(name) {
+        return Ok(Some(Host::Name(name.to_owned())));
+    }
+
+    check_host_name(name)?;
+    Ok(Some(Host::Name(name.to_ascii_lowercase())))
+}
+
+fn check_host_name(name: &str) -> Result<(), &'static str> {
+    let last_label = name.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
+    if name.len() > 253 {
+        Err("the host name is too long (max 253 bytes)")
+    } else if !name.chars().all(is_name_character) {
+        Err("invalid character in the host name")
+    } else if name.parse::<u16>().is_ok() {
+        Err("expected a host, found only a number")
+    } else if name.contains('.') && is_digits(last_label) {
+        // The system resolver would accept `010.0.0.1` and `10.1`, but resolve them to unexpected addresses.
+        Err("an IPv4 address must be four numbers from 0 to 255, without leading zeros")
+    } else {
+        Ok(())
+    }
+}
+
+fn is_name_character(character: char) -> bool {
+    character.is_alphanumeric() || "-._".contains(character)
 }
 
 fn is_digits(text: &str) -> bool {
@@ -174,10 +226,12 @@ fn is_digits(text: &str) -> bool {
 
 /// Returns whether `text` is an IPv6 address, with or without a zone.
 fn is_ipv6(text: &str) -> bool {
-    let (ip, interface) = text.split_once('%').unwrap_or((text, "0"));
-    let is_name =
-        !interface.is_empty() && interface.chars().all(|c| c.is_alphanumeric() || "-._".contains(c));
-    is_name && ip.parse::<Ipv6Addr>().is_ok()
+    let ip = match text.split_once('%') {
+        Some((_, zone)) if zone.is_empty() || !zone.chars().all(is_name_character) => return false,
+        Some((ip, _)) => ip,
+        None => text,
+    };
+    ip.parse::<Ipv6Addr>().is_ok()
 }
 
 /// Returns whether the last group of an IPv6 address was probably meant as a port, as in `::1:7946`.
@@ -185,11 +239,14 @@ fn is_ipv6(text: &str) -> bool {
 /// The last group of a randomly generated address can also look like a port. To tell the two cases apart,
 /// this also checks that the preceding group is short, which is typical of manually assigned addresses.
 fn ends_in_port(ip: &str) -> bool {
-    let Some((host, port)) = ip.rsplit_once(':') else { return false };
-    let host = if host == ":" { "::" } else { host };
-    let short = host.rsplit(':').next().is_some_and(|group| group.len() <= 2);
-    let is_port = port.parse() == Ok(DEFAULT_PORT) || (short && port.len() == 4 && !port.starts_with('0'));
-    is_port && is_digits(port) && is_ipv6(host)
+    let Some((host, port)) = split_at_last_colon(ip) else { return false };
+    if !is_digits(port) || !is_ipv6(host) {
+        return false;
+    }
+
+    let follows_short_group = host.rsplit(':').next().is_some_and(|group| group.len() <= 2);
+    let has_four_digits = port.len() == 4 && !port.starts_with('0');
+    port.parse() == Ok(DEFAULT_PORT) || (follows_short_group && has_four_digits)
 }
 
 #[cfg(test)]

@@ -15,7 +15,8 @@ impl Config {
     /// IPv4-mapped addresses and networks are treated as IPv4. `::/0` matches every IPv6 address and no IPv4
     /// address.
     pub fn allows(&self, ip: IpAddr) -> bool {
-        self.cidrs_allowed.as_ref().is_none_or(|nets| nets.iter().any(|net| contains(net, ip.to_canonical())))
+        let Some(networks) = &self.cidrs_allowed else { return true };
+        networks.iter().any(|network| contains(network, ip.to_canonical()))
     }
 }
 

@@ -24,29 +24,34 @@ const BUILDER_OPTIONS: [&str; 13] = [
 
 /// Returns the error message for an unknown field, suggesting a similar name if there is one.
 fn unknown(field: &str, fields: &[&str]) -> String {
-    // Other tools write `ProbeInterval` or `probe-interval`.
-    let plain = |name: &str| name.replace(['_', '-'], "").to_lowercase();
     let field = crate::util::text::name(field).to_string();
-    let wanted = plain(&field);
-    let nearest =
-        fields.iter().chain(&BUILDER_OPTIONS).map(|name| (strsim::osa_distance(&plain(name), &wanted), name));
-    match nearest.min_by_key(|(distance, _)| *distance) {
-        Some((distance, name)) if distance <= wanted.chars().count() / 3 => {
-            if fields.contains(name) {
-                format!("unknown field `{field}`: did you mean `{name}`?")
-            } else {
-                format!(
-                    "unknown field `{field}`: `{name}` is not a setting; set it on the cluster \
-                        builder"
-                )
-            }
+    match closest_name(&field, fields) {
+        Some(name) if fields.contains(&name) => format!("unknown field `{field}`: did you mean `{name}`?"),
+        Some(name) => {
+            format!("unknown field `{field}`: `{name}` is not a setting; set it on the cluster builder")
         }
-        _ => format!("unknown field `{field}`: see the documentation of `Config` or docs/configuration.md"),
+        None => {
+            format!("unknown field `{field}`: see the documentation of `Config` or docs/configuration.md")
+        }
     }
+}
+
+/// Returns the setting or builder option that is closest to `field`, if at most a third of the letters differ.
+fn closest_name<'a>(field: &str, fields: &[&'a str]) -> Option<&'a str> {
+    // Other tools write `ProbeInterval` or `probe-interval`.
+    let normalize = |name: &str| name.replace(['_', '-'], "").to_lowercase();
+    let field = normalize(field);
+    let distance_to = |name: &str| strsim::osa_distance(&normalize(name), &field);
+
+    let closest = fields.iter().chain(&BUILDER_OPTIONS).min_by_key(|name| distance_to(name))?;
+    (distance_to(closest) <= field.chars().count() / 3).then_some(closest)
 }
 
 /// A struct deserializer that suggests the closest field name for an unknown field. Serde's own error would
 /// list every field.
+///
+/// The same wrapper surrounds each of serde's layers in turn (deserializer, visitor, map access and key), so
+/// that the list of `names` reaches the place where a key is read.
 pub(super) struct Fields<T> {
     inner: T,
     names: &'static [&'static str],
@@ -83,8 +88,8 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Fields<D> {
 impl<'de, V: Visitor<'de>> Visitor<'de> for Fields<V> {
     type Value = V::Value;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.inner.expecting(f)
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(formatter)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {

@@ -27,23 +27,30 @@ impl FromStr for Network {
             Some((ip, prefix)) => (ip.trim(), Some(prefix.trim())),
             None => (clean(text), None),
         };
-        let ip: IpAddr = ip.parse().map_err(|_| {
-            ParseError::new(text, "is not an IP address or a network such as 10.0.0.0/8 or fd00::/8")
-        })?;
-        let all = if ip.is_ipv4() { 32 } else { 128 };
+        let Ok(ip) = ip.parse::<IpAddr>() else {
+            return Err(ParseError::new(
+                text,
+                "is not an IP address or a network such as 10.0.0.0/8 or fd00::/8",
+            ));
+        };
+
+        let max_prefix_len = if ip.is_ipv4() { 32 } else { 128 };
         let network = match prefix {
-            None => IpNet::new(ip, all).ok(),
-            Some(prefix) => match prefix.parse::<IpAddr>() {
-                Ok(mask) => IpNet::with_netmask(ip, mask).ok(),
-                Err(_) => prefix.parse().ok().and_then(|prefix| IpNet::new(ip, prefix).ok()),
-            },
+            Some(prefix) => with_prefix(ip, prefix),
+            None => IpNet::new(ip, max_prefix_len).ok(),
         };
         network.map(Self).ok_or_else(|| {
-            ParseError::new(
-                text,
-                format_args!("is not a valid network: the prefix length must be from 0 to {all}"),
-            )
+            let why = format!("is not a valid network: the prefix length must be from 0 to {max_prefix_len}");
+            ParseError::new(text, why)
         })
+    }
+}
+
+/// `prefix` is either a netmask or a prefix length.
+fn with_prefix(ip: IpAddr, prefix: &str) -> Option<IpNet> {
+    match prefix.parse::<IpAddr>() {
+        Ok(mask) => IpNet::with_netmask(ip, mask).ok(),
+        Err(_) => IpNet::new(ip, prefix.parse().ok()?).ok(),
     }
 }
 

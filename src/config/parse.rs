@@ -27,9 +27,9 @@ impl ParseError {
     }
 }
 
-/// Returns whether `c` is ignored around a value: whitespace, a byte-order mark or a quote.
-pub(crate) fn is_padding(c: char) -> bool {
-    c.is_whitespace() || "\u{feff}\u{200b}\"'“”‘’".contains(c)
+/// Returns whether a character is ignored around a value: whitespace, a byte-order mark or a quote.
+pub(crate) fn is_padding(character: char) -> bool {
+    character.is_whitespace() || "\u{feff}\u{200b}\"'“”‘’".contains(character)
 }
 
 /// Strips surrounding whitespace, byte-order marks and quotes.
@@ -37,14 +37,14 @@ pub(crate) fn clean(text: &str) -> &str {
     text.trim_matches(is_padding)
 }
 
-/// Looks up `text` among the names in `all`, ignoring case, and returns the matching value. `kind` describes
-/// the values in the error message.
-pub(crate) fn choose<T: Copy>(text: &str, kind: &str, all: &[(&str, T)]) -> Result<T, ParseError> {
-    let named = all.iter().find(|(name, _)| name.eq_ignore_ascii_case(clean(text)));
-    named.map(|(_, one)| *one).ok_or_else(|| {
-        let names = list(all.iter().map(|(name, _)| name));
-        ParseError::new(text, format_args!("is not a valid {kind}: the choices are {names}"))
-    })
+/// Looks up `text` among the names of the `choices`, ignoring case, and returns the matching value. `kind`
+/// describes the values in the error message.
+pub(crate) fn choose<T: Copy>(text: &str, kind: &str, choices: &[(&str, T)]) -> Result<T, ParseError> {
+    if let Some((_, value)) = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(clean(text))) {
+        return Ok(*value);
+    }
+    let names = list(choices.iter().map(|(name, _)| name));
+    Err(ParseError::new(text, format_args!("is not a valid {kind}: the choices are {names}")))
 }
 
 /// Parses an on/off setting, such as `true`, `0` or `Yes`.
@@ -52,10 +52,8 @@ pub(crate) fn choose<T: Copy>(text: &str, kind: &str, all: &[(&str, T)]) -> Resu
 /// # Errors
 /// Returns a [`ParseError`] that lists the accepted words.
 pub fn switch(text: &str) -> Result<bool, ParseError> {
-    let [on, off] = [
-        ["true", "1", "yes", "on"].map(|word| (word, true)),
-        ["false", "0", "no", "off"].map(|word| (word, false)),
-    ];
+    let on = ["true", "1", "yes", "on"].map(|word| (word, true));
+    let off = ["false", "0", "no", "off"].map(|word| (word, false));
     choose(text, "on/off value", &[on, off].concat())
 }
 
@@ -88,33 +86,37 @@ where
     T: FromStr<Err: Display>,
     D: Deserializer<'de>,
 {
-    struct Reader<T>(&'static str, PhantomData<T>);
+    let visitor = TextVisitor { expected, value: PhantomData };
+    // Binary formats are not self-describing.
+    if from.is_human_readable() { from.deserialize_any(visitor) } else { from.deserialize_str(visitor) }
+}
 
-    impl<T: FromStr<Err: Display>> Visitor<'_> for Reader<T> {
-        type Value = T;
+/// Parses a `T` from a string, or from the digits of a number.
+struct TextVisitor<T> {
+    expected: &'static str,
+    value: PhantomData<T>,
+}
 
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str(self.0)
-        }
+impl<T: FromStr<Err: Display>> Visitor<'_> for TextVisitor<T> {
+    type Value = T;
 
-        fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
-            text.parse().map_err(E::custom)
-        }
-
-        fn visit_u64<E: de::Error>(self, n: u64) -> Result<T, E> {
-            self.visit_str(&n.to_string())
-        }
-
-        fn visit_i64<E: de::Error>(self, n: i64) -> Result<T, E> {
-            self.visit_str(&n.to_string())
-        }
-
-        fn visit_f64<E: de::Error>(self, n: f64) -> Result<T, E> {
-            self.visit_str(&n.to_string())
-        }
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.expected)
     }
 
-    let reader = Reader(expected, PhantomData);
-    // Binary formats are not self-describing.
-    if from.is_human_readable() { from.deserialize_any(reader) } else { from.deserialize_str(reader) }
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
+        text.parse().map_err(E::custom)
+    }
+
+    fn visit_u64<E: de::Error>(self, number: u64) -> Result<T, E> {
+        self.visit_str(&number.to_string())
+    }
+
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<T, E> {
+        self.visit_str(&number.to_string())
+    }
+
+    fn visit_f64<E: de::Error>(self, number: f64) -> Result<T, E> {
+        self.visit_str(&number.to_string())
+    }
 }

@@ -56,7 +56,8 @@ pub(super) fn check_range<T: PartialOrd + Default + Debug>(
     range: RangeInclusive<T>,
     or_zero: &str,
 ) -> Result<(), ConfigError> {
-    if range.contains(&value) || !or_zero.is_empty() && value == T::default() {
+    let is_allowed_zero = !or_zero.is_empty() && value == T::default();
+    if range.contains(&value) || is_allowed_zero {
         return Ok(());
     }
     let limit = format!("{:?} to {:?}{or_zero}", range.start(), range.end());
@@ -73,6 +74,13 @@ macro_rules! deserialized_as {
     };
 }
 
+/// Defines `Config`, its presets, its range checks and its file format from one list. An entry reads:
+///
+/// ```text
+/// name: Type as TypeInFiles = lan_default, wan: wan_default, local: local_default => range, or 0;
+/// ```
+///
+/// Only the name, the type and the first default are required. `or 0` allows zero outside the range.
 macro_rules! settings {
     ($(#[$about:meta])* pub struct $config:ident;
     $($(#[$meta:meta])* $name:ident: $type:ty $(as $read:ty)? = $lan:expr $(, wan: $wan:expr)? $(, local: $local:expr)?

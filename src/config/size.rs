@@ -21,35 +21,43 @@ impl FromStr for Size {
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let size = clean(text);
-        let (number, unit) = size.split_at(size.find(char::is_alphabetic).unwrap_or(size.len()));
-        let number = number.trim();
-        let unit: f64 = match unit.to_lowercase().as_str() {
-            "" | "b" | "byte" | "bytes" => 1.0,
-            "kb" => 1e3,
-            "mb" => 1e6,
-            "gb" => 1e9,
-            "kib" => 1024.0,
-            "mib" => 1024.0 * 1024.0,
-            "gib" => 1024.0 * 1024.0 * 1024.0,
-            unit @ ("k" | "m" | "g") => {
-                let unit = unit.to_uppercase();
-                let why = format!(
-                    "has an ambiguous unit: write \"{number}{unit}B\" (power of 1000) or \
-                        \"{number}{unit}iB\" (power of 1024)"
-                );
-                return Err(ParseError::new(text, why));
-            }
-            _ => f64::NAN,
-        };
-        // `f64` is exact up to 2^53, which exceeds the range of every setting.
-        match number.parse::<f64>().map(|number| number * unit) {
-            Ok(bytes) if bytes >= 0.0 && bytes.fract() == 0.0 => Ok(Self(bytes as usize)),
-            _ => Err(ParseError::new(
-                text,
-                "is not a valid size: expected a number of bytes such as 1400, \"64 KiB\" or \"20 MiB\"",
-            )),
+        let unit_start = size.find(char::is_alphabetic).unwrap_or(size.len());
+        let number = size[..unit_start].trim();
+        let unit = size[unit_start..].to_lowercase();
+
+        if matches!(unit.as_str(), "k" | "m" | "g") {
+            let unit = unit.to_uppercase();
+            let why = format!(
+                "has an ambiguous unit: write \"{number}{unit}B\" (power of 1000) or \
+                 \"{number}{unit}iB\" (power of 1024)"
+            );
+            return Err(ParseError::new(text, why));
         }
+
+        whole_bytes(number, &unit).map(Self).ok_or_else(|| {
+            let why =
+                "is not a valid size: expected a number of bytes such as 1400, \"64 KiB\" or \"20 MiB\"";
+            ParseError::new(text, why)
+        })
     }
+}
+
+/// Returns `None` unless the number and the lowercase unit amount to a whole number of bytes.
+fn whole_bytes(number: &str, unit: &str) -> Option<usize> {
+    let unit_bytes = match unit {
+        "" | "b" | "byte" | "bytes" => 1.0,
+        "kb" => 1e3,
+        "mb" => 1e6,
+        "gb" => 1e9,
+        "kib" => 1024.0,
+        "mib" => 1024.0 * 1024.0,
+        "gib" => 1024.0 * 1024.0 * 1024.0,
+        _ => return None,
+    };
+
+    // `f64` is exact up to 2^53, which exceeds the range of every setting.
+    let bytes = number.parse::<f64>().ok()? * unit_bytes;
+    (bytes >= 0.0 && bytes.fract() == 0.0).then_some(bytes as usize)
 }
 
 read_from_text!(Size(usize), "a number of bytes such as 1400 or \"20 MiB\"");

@@ -32,51 +32,63 @@ impl FromStr for Span {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let wrong = |why: String| {
-            ParseError::new(
-                text,
-                format_args!("is not a valid duration such as \"200ms\" or \"1m 30s\": {why}"),
-            )
-        };
-        let (mut rest, mut sum) = (clean(text), Duration::ZERO);
-        if rest == "0" {
-            return Ok(Self(sum));
-        }
-        // Parse one number and unit per iteration.
-        loop {
-            let (number, more) = rest.split_at(rest.find(char::is_alphabetic).unwrap_or(rest.len()));
-            let (unit, more) = more.split_at(more.find(|c: char| !c.is_alphabetic()).unwrap_or(more.len()));
-            let part = part(number.trim(), unit).map_err(wrong)?;
-            sum = sum.checked_add(part).ok_or_else(|| wrong("the duration is too long".to_owned()))?;
-            rest = more.trim_start();
-            if rest.is_empty() {
-                return Ok(Self(sum));
-            }
+        parse_terms(clean(text)).map(Self).map_err(|why| {
+            ParseError::new(text, format!("is not a valid duration such as \"200ms\" or \"1m 30s\": {why}"))
+        })
+    }
+}
+
+/// Adds up one or more terms, each of which is a number with its unit.
+fn parse_terms(text: &str) -> Result<Duration, String> {
+    if text == "0" {
+        return Ok(Duration::ZERO);
+    }
+
+    let mut sum = Duration::ZERO;
+    let mut rest = text;
+    loop {
+        let (number, after_number) = split_before(rest, char::is_alphabetic);
+        let (unit, after_unit) = split_before(after_number, |character| !character.is_alphabetic());
+        let term = parse_term(number.trim(), unit)?;
+        sum = sum.checked_add(term).ok_or("the duration is too long")?;
+
+        rest = after_unit.trim_start();
+        if rest.is_empty() {
+            return Ok(sum);
         }
     }
 }
 
+/// Splits `text` before the first character that matches, or at its end.
+fn split_before(text: &str, matches: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(matches).unwrap_or(text.len()))
+}
+
 /// Parses a single number with its unit.
-fn part(number: &str, unit: &str) -> Result<Duration, String> {
-    let is_number = !number.is_empty() && number.chars().all(|c| c.is_ascii_digit() || c == '.');
+fn parse_term(number: &str, unit: &str) -> Result<Duration, String> {
     if number.contains(',') {
-        Err("use a decimal point instead of a comma".into())
-    } else if unit.is_empty() && is_number {
-        Err(format!("{number} has no unit: write \"{number}s\" for seconds"))
-    } else if unit == "M" {
-        Err(format!("M could be minutes or months: write \"{number}m\" or \"{number}months\""))
-    } else if number.split_whitespace().skip(1).any(|digits| digits.len() != 3) {
-        Err("unexpected space in a number".into())
-    } else {
-        // Accept the Greek letter mu as the micro sign.
-        let unit = unit.to_lowercase().replace('μ', "µ");
-        humantime::parse_duration(&format!("{number}{unit}")).map_err(|error| match error {
-            humantime::DurationError::UnknownUnit { .. } => {
-                "unknown unit (expected ns, us, ms, s, m, h, days, weeks, months or years)".into()
-            }
-            error => error.to_string(),
-        })
+        return Err("use a decimal point instead of a comma".into());
     }
+    let is_number = !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    if unit.is_empty() && is_number {
+        return Err(format!("{number} has no unit: write \"{number}s\" for seconds"));
+    }
+    if unit == "M" {
+        return Err(format!("M could be minutes or months: write \"{number}m\" or \"{number}months\""));
+    }
+    // Spaces may only separate thousands.
+    if number.split_whitespace().skip(1).any(|digits| digits.len() != 3) {
+        return Err("unexpected space in a number".into());
+    }
+
+    // Accept the Greek letter mu as the micro sign.
+    let unit = unit.to_lowercase().replace('μ', "µ");
+    humantime::parse_duration(&format!("{number}{unit}")).map_err(|error| match error {
+        humantime::DurationError::UnknownUnit { .. } => {
+            "unknown unit (expected ns, us, ms, s, m, h, days, weeks, months or years)".into()
+        }
+        error => error.to_string(),
+    })
 }
 
 read_from_text!(Span(Duration), "a duration such as \"5s\"");
@@ -96,7 +108,8 @@ impl From<Span> for Option<Duration> {
 }
 
 pub(crate) fn serialize_option<S: Serializer>(span: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
-    span.map(Span).map(|span| span.to_string()).serialize(to)
+    let text = span.map(|duration| Span(duration).to_string());
+    text.serialize(to)
 }
 
 #[cfg(test)]

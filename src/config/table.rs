@@ -1,6 +1,7 @@
 //! Tests that compare the table in `docs/configuration.md` with the settings.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -23,8 +24,10 @@ fn rows() -> BTreeMap<&'static str, Row> {
         assert!(does.len() > 4, "{line}");
         (name.trim_matches('`'), Row { defaults: [lan, wan, local], range })
     });
-    let all: Vec<_> = rows.collect();
-    let (len, rows) = (all.len(), BTreeMap::from_iter(all));
+
+    let rows: Vec<_> = rows.collect();
+    let len = rows.len();
+    let rows = BTreeMap::from_iter(rows);
     assert_eq!(rows.len(), len, "a setting has two rows");
     rows
 }
@@ -52,7 +55,9 @@ fn settings(config: &Config) -> BTreeMap<String, String> {
             Value::Object(inner) if name == "restarts" => {
                 all.extend(inner.iter().map(|(inner, value)| (format!("{name}.{inner}"), shown(value))));
             }
-            value => drop(all.insert(name, shown(&value))),
+            value => {
+                all.insert(name, shown(&value));
+            }
         }
     }
     all
@@ -83,35 +88,54 @@ fn with(name: &str, value: Value) -> Config {
     serde_json::from_value(data).unwrap()
 }
 
+/// The values of a setting on both sides of the ends of its range.
+struct Boundaries {
+    inside: Vec<Value>,
+    outside: Vec<Value>,
+}
+
+fn duration_boundaries(min: &str, max: &str, allows_zero: bool) -> Boundaries {
+    let [min, max] = [min, max].map(|text| humantime::parse_duration(text).unwrap());
+    let step = Duration::from_micros(1);
+    let written = |duration| Value::String(humantime::format_duration(duration).to_string());
+
+    let mut inside = vec![written(min), written(max)];
+    let mut outside = vec![written(min - step), written(max + step)];
+    let side_of_zero = if allows_zero { &mut inside } else { &mut outside };
+    side_of_zero.push(written(Duration::ZERO));
+    Boundaries { inside, outside }
+}
+
+/// `range` says whether the numbers are values, or lengths of a list.
+fn number_boundaries(min: &str, max: &str, range: &str) -> Boundaries {
+    let [min, max] = [min, max].map(|text| text.parse::<u64>().unwrap());
+    let written = |number: u64| {
+        if range.ends_with("names") {
+            (0..number).map(|index| json!(format!("n{index}"))).collect()
+        } else if range.ends_with("networks") {
+            (0..number).map(|_| json!("10.0.0.0/8")).collect()
+        } else {
+            json!(number)
+        }
+    };
+
+    let outside = min.checked_sub(1).into_iter().chain([max + 1]);
+    Boundaries { inside: vec![written(min), written(max)], outside: outside.map(written).collect() }
+}
+
 #[test]
 fn documented_ranges_match_validation() {
     let mut checked = 0;
     for (name, Row { range, .. }) in rows() {
         let Some((min, rest)) = range.split_once(" to ") else { continue };
         let max = rest.split([',', ' ']).next().unwrap();
-        let is_span = humantime::parse_duration(max).is_ok() && max.parse::<u64>().is_err();
-        let is_list = rest.ends_with("names") || rest.ends_with("networks");
-        let (inside, outside) = if is_span {
-            let [min, max] = [min, max].map(|text| humantime::parse_duration(text).unwrap());
-            let step = std::time::Duration::from_micros(1);
-            let written = |span| Value::String(humantime::format_duration(span).to_string());
-            let mut inside = vec![written(min), written(max)];
-            let mut outside = vec![written(min - step), written(max + step)];
-            let zero = written(std::time::Duration::ZERO);
-            if rest.contains(", or 0") {
-                inside.push(zero)
-            } else {
-                outside.push(zero)
-            }
-            (inside, outside)
+        let is_duration = humantime::parse_duration(max).is_ok() && max.parse::<u64>().is_err();
+        let Boundaries { inside, outside } = if is_duration {
+            duration_boundaries(min, max, rest.contains(", or 0"))
         } else {
-            let [min, max] = [min, max].map(|text| text.parse::<u64>().unwrap());
-            let item =
-                |i: u64| if rest.ends_with("names") { json!(format!("n{i}")) } else { json!("10.0.0.0/8") };
-            let written = |n: u64| if is_list { Value::Array((0..n).map(item).collect()) } else { json!(n) };
-            let below = min.checked_sub(1).map(written);
-            (vec![written(min), written(max)], below.into_iter().chain([written(max + 1)]).collect())
+            number_boundaries(min, max, range)
         };
+
         for value in inside {
             assert_eq!(with(name, value.clone()).validate(), Ok(()), "{name} = {}", shown(&value));
         }

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use super::{Address, AddressError, Host, host, read};
+use super::{Address, AddressError, Host, parse_host, parse_host_and_port};
 use crate::config::parse::{clean, read_from_text};
 
 /// The address that a node binds or advertises: `127.0.0.1:7946`, `10.0.0.1`, `[::1]:7946`, `localhost:7946`,
@@ -42,7 +42,7 @@ impl FromStr for BindAddr {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let (host, port) = read(clean(text)).map_err(|wrong| wrong.with(text))?;
+        let (host, port) = parse_host_and_port(clean(text)).map_err(|error| error.with_input(text))?;
         Ok(Self(Address { host: bind_host(host), port }))
     }
 }
@@ -81,7 +81,7 @@ macro_rules! from_text {
             type Error = AddressError;
 
             fn try_from((name, port): ($text, u16)) -> Result<Self, AddressError> {
-                let host = host(clean(&name)).map_err(|wrong| wrong.with(&name))?;
+                let host = parse_host(clean(&name)).map_err(|error| error.with_input(&name))?;
                 Ok(Self(Address { host: bind_host(host), port: Some(port) }))
             }
         }

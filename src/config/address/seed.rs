@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use super::{Address, AddressError, Host, InvalidAddress, is_digits, read};
+use super::{Address, AddressError, Host, InvalidAddress, is_digits, parse_host_and_port};
 use crate::config::parse::{clean, is_padding, read_from_text};
 use crate::membership::check_name;
 
@@ -29,7 +29,8 @@ pub struct Seed(pub Address);
 impl Seed {
     /// Splits a list of seeds at commas, semicolons and whitespace.
     pub fn split(text: &str) -> impl Iterator<Item = &str> {
-        text.split(|c| is_padding(c) || c == ',' || c == ';').filter(|seed| !seed.is_empty())
+        let is_separator = |character| is_padding(character) || matches!(character, ',' | ';');
+        text.split(is_separator).filter(|seed| !seed.is_empty())
     }
 
     /// Parses a list of seeds. An empty string yields an empty list.
@@ -59,9 +60,10 @@ impl FromStr for Seed {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        parse_seed(clean(text)).map_err(|InvalidAddress(reason, instead)| {
+        parse_seed(clean(text)).map_err(|mut error| {
             // Drop the suggestion unless it is a valid seed itself.
-            InvalidAddress(reason, instead.filter(|instead| parse_seed(instead).is_ok())).with(text)
+            error.suggestion = error.suggestion.filter(|suggestion| parse_seed(suggestion).is_ok());
+            error.with_input(text)
         })
     }
 }
@@ -74,7 +76,8 @@ fn parse_seed(text: &str) -> Result<Seed, InvalidAddress> {
         }
         _ => text,
     };
-    let (host, port) = read(address)?;
+
+    let (host, port) = parse_host_and_port(address)?;
     let host = match host.ok_or("missing host")? {
         Host::Ip(ip) => Host::Ip(check_unicast(ip.to_canonical())?),
         Host::Name(name) if name.contains('%') => return Err(LINK_LOCAL.into()),
@@ -83,15 +86,21 @@ fn parse_seed(text: &str) -> Result<Seed, InvalidAddress> {
         }
         name => name,
     };
-    if port == Some(0) { Err("the port must not be 0".into()) } else { Ok(Seed(Address { host, port })) }
+
+    if port == Some(0) {
+        return Err("the port must not be 0".into());
+    }
+    Ok(Seed(Address { host, port }))
 }
 
 /// Returns whether the text after a slash in a seed is a prefix length or protocol, as in `10.0.0.0/8` and
 /// `10.0.0.1:7946/tcp`. If not, the slash separates a node name from an address.
 fn is_address_suffix(address: &str, rest: &str) -> bool {
-    rest.is_empty()
-        || is_digits(rest)
-        || (!rest.contains(['.', ':']) && matches!(read(address), Ok((Some(_), Some(_)))))
+    if rest.is_empty() || is_digits(rest) {
+        return true;
+    }
+    let may_be_protocol = !rest.contains(['.', ':']);
+    may_be_protocol && matches!(parse_host_and_port(address), Ok((Some(_host), Some(_port))))
 }
 
 const LINK_LOCAL: &str = "link-local IPv6 addresses are not supported, because the interface differs between hosts; use \
@@ -113,8 +122,10 @@ fn check_unicast(ip: IpAddr) -> Result<IpAddr, InvalidAddress> {
 /// Returns whether `name` is a DNS SRV name of the form `_service._proto.domain` (RFC 2782).
 #[doc(hidden)]
 pub fn is_service(name: &str) -> bool {
+    let has_underscore = |label: &str| label.len() > 1 && label.starts_with('_');
     let mut labels = name.split('.');
-    labels.by_ref().take(2).filter(|label| label.len() > 1 && label.starts_with('_')).count() == 2
+    labels.next().is_some_and(has_underscore)
+        && labels.next().is_some_and(has_underscore)
         && labels.next().is_some_and(|domain| !domain.is_empty())
 }
 
