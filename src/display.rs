@@ -12,9 +12,10 @@ use crate::util::text::{list, name};
 impl Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}, ", name(self.name()), self.addr)?;
-        match (self.state, format_elapsed(self.since)) {
-            (MemberState::Left, span) => write!(f, "left {span} ago"),
-            (state, span) => write!(f, "{state} for {span}"),
+        let elapsed = format_elapsed(self.since);
+        match self.state {
+            MemberState::Left => write!(f, "left {elapsed} ago"),
+            state => write!(f, "{state} for {elapsed}"),
         }
     }
 }
@@ -26,12 +27,15 @@ impl Display for View {
             1 => f.write_str("1 member alive")?,
             alive => write!(f, "{alive} members alive")?,
         }
+
         for state in [MemberState::Suspect, MemberState::Dead, MemberState::Left] {
-            if self.count(state) > 0 {
-                let mut names: Vec<_> = self.all().filter(|m| m.state == state).map(|m| m.name()).collect();
-                names.sort_unstable();
-                write!(f, ", {} {state} ({})", names.len(), list(names.into_iter().map(name)))?;
+            if self.count(state) == 0 {
+                continue;
             }
+            let members = self.all().filter(|member| member.state == state);
+            let mut names: Vec<_> = members.map(|member| member.name()).collect();
+            names.sort_unstable();
+            write!(f, ", {} {state} ({})", names.len(), list(names.into_iter().map(name)))?;
         }
         Ok(())
     }
@@ -40,47 +44,55 @@ impl Display for View {
 /// Formats as `no answer, and 2 of 3 indirect probes also failed`.
 impl Display for Evidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
+        match *self {
             Self::NoAnswer { direct, helpers, nacks, healthy } => {
-                let others = match (helpers, nacks) {
-                    (0, _) => ", and no member was available for an indirect probe".into(),
-                    (_, 0) => ", and no member replied to the indirect probe requests".into(),
-                    (1, _) => ", and the indirect probe also failed".into(),
-                    _ => format!(", and {nacks} of {helpers} indirect probes also failed"),
-                };
-                let accuser = match (direct, healthy) {
-                    (true, true) => "",
-                    (true, false) => " (the reporting node was unhealthy)",
-                    (false, true) => " (the reporting node could not send its own ping)",
-                    (false, false) => " (the reporting node was unhealthy and could not send its own ping)",
-                };
-                return write!(f, "no answer{others}{accuser}");
+                write!(f, "no answer{}{}", indirect_probes(helpers, nacks), reporter_caveat(direct, healthy))
             }
-            Self::Refused => "its host refused the connection",
-            Self::Silent { helpers: 0 } => "its host is unresponsive: pings and connections timed out",
+            Self::Refused => f.write_str("its host refused the connection"),
             Self::Silent { helpers } => {
-                let others =
-                    if *helpers == 1 { "another member".into() } else { format!("{helpers} other members") };
-                return write!(
-                    f,
-                    "its host is unresponsive: pings and connections timed out, also for {others}"
-                );
+                f.write_str("its host is unresponsive: pings and connections timed out")?;
+                match helpers {
+                    0 => Ok(()),
+                    1 => f.write_str(", also for another member"),
+                    _ => write!(f, ", also for {helpers} other members"),
+                }
             }
-            Self::PushPull => "reported in a peer's push/pull state",
-            Self::Hearsay => "reported by gossip, without evidence",
-            Self::ForceLeave => "forced to leave by an operator",
-            Self::Announced => "it announced that it is leaving",
-            Self::Replaced => "replaced by a new instance with the same name",
-            Self::Probation => "on probation after repeated failures",
-            Self::Unreachable { at, here, port } => {
-                write!(f, "peers try to reach it at {at}")?;
-                return match here {
-                    false => f.write_str(", which is not an address of this host"),
-                    true if *port != at.port() => write!(f, ", but it listens on port {port}"),
-                    true => Ok(()),
-                };
+            Self::PushPull => f.write_str("reported in a peer's push/pull state"),
+            Self::Hearsay => f.write_str("reported by gossip, without evidence"),
+            Self::ForceLeave => f.write_str("forced to leave by an operator"),
+            Self::Announced => f.write_str("it announced that it is leaving"),
+            Self::Replaced => f.write_str("replaced by a new instance with the same name"),
+            Self::Probation => f.write_str("on probation after repeated failures"),
+            Self::Unreachable { at: addr, here: is_local_address, port } => {
+                write!(f, "peers try to reach it at {addr}")?;
+                if !is_local_address {
+                    f.write_str(", which is not an address of this host")?;
+                } else if port != addr.port() {
+                    write!(f, ", but it listens on port {port}")?;
+                }
+                Ok(())
             }
-        })
+        }
+    }
+}
+
+/// Describes the outcome of the indirect probes that were requested from `helpers` members.
+fn indirect_probes(helpers: u8, nacks: u8) -> String {
+    match (helpers, nacks) {
+        (0, _) => ", and no member was available for an indirect probe".into(),
+        (_, 0) => ", and no member replied to the indirect probe requests".into(),
+        (1, _) => ", and the indirect probe also failed".into(),
+        _ => format!(", and {nacks} of {helpers} indirect probes also failed"),
+    }
+}
+
+/// Describes why the reporting node's failed probe may be its own fault.
+fn reporter_caveat(has_sent_ping: bool, is_healthy: bool) -> &'static str {
+    match (has_sent_ping, is_healthy) {
+        (true, true) => "",
+        (true, false) => " (the reporting node was unhealthy)",
+        (false, true) => " (the reporting node could not send its own ping)",
+        (false, false) => " (the reporting node was unhealthy and could not send its own ping)",
     }
 }
 
@@ -135,10 +147,12 @@ impl Display for MemberAccusations {
         if self.accusations.is_empty() {
             return write!(f, "{member} was never reported as gone");
         }
+
         write!(f, "{member} was reported as gone")?;
-        self.accusations.iter().try_for_each(|(accusation, outcome)| {
-            write!(f, "\n  {} ago by {}; {outcome}", format_elapsed(accusation.at), Reporters(accusation))
-        })
+        for (accusation, outcome) in &self.accusations {
+            write!(f, "\n  {} ago by {}; {outcome}", format_elapsed(accusation.at), Reporters(accusation))?;
+        }
+        Ok(())
     }
 }
 

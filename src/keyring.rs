@@ -77,7 +77,7 @@ impl KeyId {
 
 impl fmt::Display for KeyId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(f, "{:08x}", u32::from_be_bytes(self.0))
     }
 }
 
@@ -90,8 +90,9 @@ impl fmt::Debug for Key {
 /// Compares keys in constant time.
 impl PartialEq for Key {
     fn eq(&self, other: &Self) -> bool {
-        let differ = self.bytes.iter().zip(other.bytes.iter()).fold(0, |differ, (a, b)| differ | (a ^ b));
-        (differ == 0) & (self.len == other.len)
+        let pairs = self.bytes.iter().zip(other.bytes.iter());
+        let differing_bits = pairs.fold(0, |bits, (left, right)| bits | (left ^ right));
+        (differing_bits == 0) & (self.len == other.len)
     }
 }
 
@@ -106,10 +107,13 @@ impl Key {
         if !matches!(key.len(), 16 | 24 | 32) {
             return Err(KeyError::Length(key.len()));
         }
+
+        // The key is copied into its final place, so that no copy remains on the stack.
         let mut bytes = Arc::new(Zeroizing::new([0; 32]));
         if let Some(bytes) = Arc::get_mut(&mut bytes) {
             bytes[..key.len()].copy_from_slice(key);
         }
+
         let mut id = [0; 4];
         Self::extract(key).expand(b"id", &mut id).map_err(|_| KeyError::Length(key.len()))?;
         Ok(Self { bytes, len: key.len(), id: KeyId(id) })
@@ -125,38 +129,48 @@ impl Key {
     pub fn from_hex(digits: &str) -> Result<Self, KeyError> {
         let digits = clean(digits);
         let digits = digits.strip_prefix("0x").or(digits.strip_prefix("0X")).unwrap_or(digits);
-        let (mut bytes, mut len) = (Zeroizing::new([0; 32]), 0);
-        // A group with an odd number of digits is rejected, because a digit is missing.
+
+        let mut bytes = Zeroizing::new([0; 32]);
+        let mut len = 0;
         for group in digits.split(is_separator) {
             for pair in group.as_bytes().chunks(2) {
-                let digit = |at: usize| {
-                    pair.get(at).and_then(|byte| char::from(*byte).to_digit(16)).ok_or(KeyError::Hex)
-                };
-                let byte = (digit(0)? << 4 | digit(1)?) as u8;
-                if let Some(place) = bytes.get_mut(len) {
-                    *place = byte;
+                let byte = parse_hex_byte(pair).ok_or(KeyError::Hex)?;
+                // Excess bytes are only counted, for the error.
+                if len < bytes.len() {
+                    bytes[len] = byte;
                 }
                 len += 1;
             }
         }
-        Self::from_bytes(bytes.get(..len).ok_or(KeyError::Length(len))?)
+
+        let key = bytes.get(..len).ok_or(KeyError::Length(len))?;
+        Self::from_bytes(key)
     }
 
-    /// Parses a key from hexadecimal, or from standard or URL-safe base64 with optional padding.
-    fn read(text: &str) -> Result<Self, KeyError> {
+    /// Parses a key from hexadecimal, or else from base64.
+    fn from_hex_or_base64(text: &str) -> Result<Self, KeyError> {
+        let looks_like_hex =
+            text.chars().all(|character| character.is_ascii_hexdigit() || is_separator(character));
         match Self::from_hex(text) {
-            Err(KeyError::Hex) if !text.chars().all(|c| c.is_ascii_hexdigit() || is_separator(c)) => {}
-            read => return read,
+            Err(KeyError::Hex) if !looks_like_hex => Self::from_base64(text),
+            result => result,
         }
+    }
+
+    /// Parses a key from standard or URL-safe base64, with optional padding.
+    fn from_base64(text: &str) -> Result<Self, KeyError> {
         let digits = text.trim_end_matches('=');
         let base64 = if digits.contains(['-', '_']) { BASE64URL_NOPAD } else { BASE64_NOPAD };
         let len = base64.decode_len(digits.len()).map_err(|_| KeyError::Text)?;
+
         // Without padding, the input may not have been meant as base64.
-        let wrong = if digits.len() < text.len() { KeyError::Length(len) } else { KeyError::Text };
+        let has_padding = digits.len() < text.len();
+        let wrong_length = if has_padding { KeyError::Length(len) } else { KeyError::Text };
+
         let mut bytes = Zeroizing::new([0; 32]);
-        let key = bytes.get_mut(..len).ok_or(wrong)?;
+        let key = bytes.get_mut(..len).ok_or(wrong_length)?;
         base64.decode_mut(digits.as_bytes(), key).map_err(|_| KeyError::Text)?;
-        Self::from_bytes(key).map_err(|_| wrong)
+        Self::from_bytes(key).map_err(|_| wrong_length)
     }
 
     /// Returns the key's public ID.
@@ -179,9 +193,17 @@ impl Key {
     }
 }
 
-/// Returns whether `c` is allowed as a separator between hexadecimal digits.
-fn is_separator(c: char) -> bool {
-    c.is_whitespace() || c == ':' || c == '-'
+/// Returns whether a character is allowed as a separator between hexadecimal digits.
+fn is_separator(character: char) -> bool {
+    character.is_whitespace() || matches!(character, ':' | '-')
+}
+
+/// Returns `None` unless `digits` has exactly two hexadecimal digits.
+fn parse_hex_byte(digits: &[u8]) -> Option<u8> {
+    let [high, low] = *digits else { return None };
+    let high = char::from(high).to_digit(16)?;
+    let low = char::from(low).to_digit(16)?;
+    Some((high << 4 | low) as u8)
 }
 
 /// Parses a key from hexadecimal (see [`Key::from_hex`]) or from base64, as printed by `serf keygen`,
@@ -192,10 +214,11 @@ impl FromStr for Key {
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let text = clean(text);
-        let key = Self::read(text)?;
+        let key = Self::from_hex_or_base64(text)?;
+
         // Reject passwords, which can also be valid base64. This rarely rejects a real key, because only
         // about 1 in 100,000 random keys of 22 or more characters has no uppercase letter.
-        let looks_random = text.ends_with('=') || text.contains(|c: char| c.is_ascii_uppercase());
+        let looks_random = text.ends_with('=') || text.bytes().any(|byte| byte.is_ascii_uppercase());
         if looks_random || Self::from_hex(text).is_ok() { Ok(key) } else { Err(KeyError::Text) }
     }
 }
@@ -292,9 +315,10 @@ impl Keys {
     /// # Errors
     /// Returns the same errors as [`install`](Self::install).
     pub fn learn(&mut self, key: Key) -> Result<(), KeyError> {
-        let (id, known) = (key.id, self.find(key.id).is_some());
+        let id = key.id;
+        let is_new = self.find(id).is_none();
         self.install(key)?;
-        if !known {
+        if is_new {
             self.travelled.push(id);
         }
         Ok(())
@@ -311,8 +335,8 @@ impl Keys {
     /// # Errors
     /// Returns [`KeyError::Unknown`] if the key is not in the keyring.
     pub fn use_key(&mut self, id: KeyId) -> Result<(), KeyError> {
-        let place = self.ring.iter().position(|key| key.id == id).ok_or(KeyError::Unknown)?;
-        self.ring[..=place].rotate_right(1);
+        let index = self.ring.iter().position(|key| key.id == id).ok_or(KeyError::Unknown)?;
+        self.ring[..=index].rotate_right(1);
         Ok(())
     }
 

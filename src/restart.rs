@@ -92,23 +92,35 @@ pub enum RestartDecision {
 /// The recent panics and current backoff of one actor.
 #[derive(Clone, Debug, Default)]
 pub struct PanicHistory {
-    recent: VecDeque<Instant>,
+    recent_panics: VecDeque<Instant>,
     backoff: Option<Backoff>,
-    last: Option<Instant>,
+    last_panic: Option<Instant>,
+}
+
+impl PanicHistory {
+    fn record(&mut self, policy: &RestartPolicy, now: Instant) {
+        if self.last_panic.is_some_and(|last| now - last >= policy.quiet) {
+            self.backoff = None;
+        }
+        self.last_panic = Some(now);
+
+        expire(&mut self.recent_panics, policy.window, now);
+        self.recent_panics.push_back(now);
+    }
 }
 
 /// The restart state of a group of actors. Each actor also has its own [`PanicHistory`].
 #[derive(Clone, Debug)]
 pub struct RestartEscalation {
     policy: RestartPolicy,
-    delayed: VecDeque<Instant>,
-    all: Option<Instant>,
+    delayed_restarts: VecDeque<Instant>,
+    last_restart_of_all: Option<Instant>,
 }
 
 impl RestartEscalation {
     /// Creates the state for a group with no panics so far.
     pub fn new(policy: RestartPolicy) -> Self {
-        Self { policy, delayed: VecDeque::new(), all: None }
+        Self { policy, delayed_restarts: VecDeque::new(), last_restart_of_all: None }
     }
 
     /// Records a panic in the actor's `history` and returns the action to take.
@@ -117,24 +129,22 @@ impl RestartEscalation {
         if !policy.enabled {
             return RestartDecision::GiveUp;
         }
-        if history.last.is_some_and(|last| now - last >= policy.quiet) {
-            history.backoff = None;
-        }
-        history.last = Some(now);
-        expire(&mut history.recent, policy.window, now);
-        history.recent.push_back(now);
-        if history.recent.len() <= policy.immediate as usize {
+
+        history.record(policy, now);
+        if history.recent_panics.len() <= policy.immediate as usize {
             return RestartDecision::Now;
         }
-        let delay =
-            history.backoff.get_or_insert(Backoff::new(policy.first_delay, policy.max_delay)).next_delay();
-        expire(&mut self.delayed, policy.escalation_window, now);
-        self.delayed.push_back(now);
-        if self.delayed.len() <= policy.delayed_before_all as usize {
+
+        let backoff = history.backoff.get_or_insert(Backoff::new(policy.first_delay, policy.max_delay));
+        let delay = backoff.next_delay();
+        expire(&mut self.delayed_restarts, policy.escalation_window, now);
+        self.delayed_restarts.push_back(now);
+        if self.delayed_restarts.len() <= policy.delayed_before_all as usize {
             return RestartDecision::After(delay);
         }
-        self.delayed.clear();
-        match self.all.replace(now) {
+
+        self.delayed_restarts.clear();
+        match self.last_restart_of_all.replace(now) {
             Some(last) if now - last <= policy.escalation_window => RestartDecision::GiveUp,
             _ => RestartDecision::All,
         }
@@ -144,7 +154,7 @@ impl RestartEscalation {
 /// Removes entries older than `window`. The queue stays bounded, because an actor panics at most once per
 /// restart.
 fn expire(times: &mut VecDeque<Instant>, window: Duration, now: Instant) {
-    while times.front().is_some_and(|then| now - *then >= window) {
+    while times.front().is_some_and(|oldest| now - *oldest >= window) {
         times.pop_front();
     }
 }

@@ -72,15 +72,17 @@ impl Serialize for Member {
         member.serialize_entry("state", &self.state)?;
         member.serialize_entry("seconds_in_state", &seconds(self.since))?;
         member.serialize_entry("tags", self.tags())?;
+
         match str::from_utf8(self.meta()) {
             Ok("") => {}
             Ok(text) => member.serialize_entry("meta", text)?,
             Err(_) => member.serialize_entry("meta_hex", &hex::encode(self.meta()))?,
         }
         if let Some(started) = self.started() {
-            let since = started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-            member.serialize_entry("started", &since.as_secs())?;
+            let unix_time = started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            member.serialize_entry("started", &unix_time.as_secs())?;
         }
+
         member.serialize_entry("incarnation", &self.incarnation)?;
         member.serialize_entry("run", &run(&self.id))?;
         member.serialize_entry("protocol_version", &self.versions.protocol.current)?;
@@ -110,6 +112,7 @@ impl Serialize for Evidence {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut evidence = to.serialize_map(None)?;
         evidence.serialize_entry("kind", self.kind())?;
+
         if let Self::NoAnswer { direct, helpers, nacks, healthy } = self {
             evidence.serialize_entry("direct", direct)?;
             evidence.serialize_entry("helpers", helpers)?;
@@ -121,6 +124,7 @@ impl Serialize for Evidence {
             evidence.serialize_entry("here", here)?;
             evidence.serialize_entry("port", port)?;
         }
+
         evidence.serialize_entry("text", &format_args!("{self}"))?;
         evidence.end()
     }
@@ -155,12 +159,15 @@ impl Serialize for Accusation {
 /// first, and each has an `outcome`.
 impl Serialize for MemberAccusations {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let all = self.accusations.iter();
-        let all: Vec<_> = all.map(|(accusation, outcome)| Reported::new(accusation, Some(outcome))).collect();
-        let mut why = to.serialize_struct("Why", 2)?;
-        why.serialize_field("member", &self.member)?;
-        why.serialize_field("accusations", &all)?;
-        why.end()
+        let accusations: Vec<_> = self
+            .accusations
+            .iter()
+            .map(|(accusation, outcome)| Reported::new(accusation, Some(outcome)))
+            .collect();
+        let mut history = to.serialize_struct("Why", 2)?;
+        history.serialize_field("member", &self.member)?;
+        history.serialize_field("accusations", &accusations)?;
+        history.end()
     }
 }
 

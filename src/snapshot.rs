@@ -37,7 +37,7 @@ use rand::Rng;
 
 use crate::internal::SortedSet;
 use crate::membership::member::MAX_FIRST_INCARNATION;
-use crate::membership::{MemberState, Name, NodeId, View};
+use crate::membership::{Member, MemberState, Name, NodeId, View};
 use crate::wire::packet::{Labels, MAX_LABELS};
 
 old_names!(snapshot);
@@ -108,15 +108,17 @@ impl LabelChange {
     /// The most recent label change takes precedence, whether it was made in the configuration or at runtime.
     /// The node also accepts traffic with the other labels in the configuration.
     pub fn resume(&self, configured: &Labels) -> Labels {
-        let (before, last) = (&self.configured, &self.last);
-        if before == configured {
-            return last.clone();
+        if *configured == self.configured {
+            return self.last.clone();
         }
+
+        // If the configuration still has the same own label, the change at runtime is the more recent one.
         let mut labels = configured.clone();
-        if before.own == configured.own && last.own != configured.own {
-            labels.accepted.retain(|label| *label != last.own);
+        if configured.own == self.configured.own && configured.own != self.last.own {
+            labels.own.clone_from(&self.last.own);
+            labels.accepted.retain(|label| *label != self.last.own);
             labels.accepted.truncate(MAX_LABELS - 1);
-            labels.accepted.push(std::mem::replace(&mut labels.own, last.own.clone()));
+            labels.accepted.push(configured.own.clone());
         }
         labels
     }
@@ -169,29 +171,16 @@ impl Snapshot {
     pub fn of(view: &View, label: &str, last: Option<&Self>, wall: u64, rng: &mut impl Rng) -> Self {
         let local = view.local();
         let left = local.state.is_gone();
-        let mut peers = Vec::new();
-        if !left {
-            let others = |m: &crate::membership::member::Member| m.state.is_present() && m.id != local.id;
-            let present = view.roster().sample(MAX_PEERS, rng, others);
-            let room = match present.len() {
-                0 => MAX_PEERS,
-                n if n < FEW_PEERS => PADDED_PEERS,
-                n => n,
-            };
-            peers.extend(present.iter().map(|m| Peer { addr: m.addr, name: m.id.shared_name().clone() }));
-            let mut taken: SortedSet<_> = peers.iter().map(|peer| peer.addr).collect();
-            taken.insert(local.addr);
-            let missed = last.into_iter().flat_map(|last| &last.peers).filter(|peer| {
-                view.get(&peer.name).is_none_or(|m| m.state == MemberState::Dead && m.id != local.id)
-            });
-            for peer in missed {
-                if peers.len() < room && taken.insert(peer.addr) {
-                    peers.push(peer.clone());
-                }
-            }
+        let previous_peers = last.map_or(&[][..], |last| &last.peers);
+        let peers = if left { Vec::new() } else { choose_peers(view, previous_peers, rng) };
+        Self {
+            label: label.to_owned(),
+            id: local.id.clone(),
+            incarnation: local.incarnation,
+            left,
+            written: wall,
+            peers,
         }
-        let (id, incarnation) = (local.id.clone(), local.incarnation);
-        Self { label: label.to_owned(), id, incarnation, left, written: wall, peers }
     }
 
     /// Returns whether a new snapshot should be written. That is the case if any of the following holds:
@@ -201,17 +190,20 @@ impl Snapshot {
     /// - The [refresh interval](Self::refresh) has passed.
     pub fn is_outdated(&self, view: &View, wall: u64, dead_retention: Duration) -> bool {
         let local = view.local();
-        if self.id != local.id || self.incarnation != local.incarnation || self.left != local.state.is_gone()
-        {
+        let has_changed = self.id != local.id
+            || self.incarnation != local.incarnation
+            || self.left != local.state.is_gone();
+        let needs_refresh = wall.abs_diff(self.written) >= Self::refresh(dead_retention).as_secs();
+        if has_changed || needs_refresh {
             return true;
         }
-        if wall.abs_diff(self.written) >= Self::refresh(dead_retention).as_secs() {
-            return true;
-        }
-        let there =
-            |peer: &&Peer| view.get(&peer.name).is_some_and(|m| m.state.is_present() && m.addr == peer.addr);
-        let wanted = if self.left { 0 } else { view.alive_count().saturating_sub(1).min(MAX_PEERS) };
-        self.peers.iter().filter(there).count() < wanted - wanted / 8
+
+        let is_live = |peer: &&Peer| {
+            view.get(&peer.name).is_some_and(|member| member.state.is_present() && member.addr == peer.addr)
+        };
+        let recorded = self.peers.iter().filter(is_live).count();
+        let available = if self.left { 0 } else { view.alive_count().saturating_sub(1).min(MAX_PEERS) };
+        recorded < available - available / 8
     }
 
     /// Returns the interval at which an unchanged snapshot is rewritten: a quarter of `dead_retention`,
@@ -245,6 +237,37 @@ impl Snapshot {
         }
         Ok(())
     }
+}
+
+/// Returns a sample of the live peers. If they are few, adds the `previous` peers that are dead or unknown now.
+fn choose_peers(view: &View, previous: &[Peer], rng: &mut impl Rng) -> Vec<Peer> {
+    let local = view.local();
+    let is_live_peer = |member: &Member| member.state.is_present() && member.id != local.id;
+    let sample = view.roster().sample(MAX_PEERS, rng, is_live_peer);
+    let mut peers: Vec<_> = sample
+        .iter()
+        .map(|member| Peer { addr: member.addr, name: member.id.shared_name().clone() })
+        .collect();
+
+    let target_len = match peers.len() {
+        0 => MAX_PEERS,
+        1..FEW_PEERS => PADDED_PEERS,
+        _ => return peers,
+    };
+    let mut addresses: SortedSet<_> = peers.iter().map(|peer| peer.addr).collect();
+    addresses.insert(local.addr);
+
+    let is_dead_peer = |member: &Member| member.state == MemberState::Dead && member.id != local.id;
+    for peer in previous {
+        if peers.len() >= target_len {
+            break;
+        }
+        let is_missing = view.get(&peer.name).is_none_or(|member| is_dead_peer(member));
+        if is_missing && addresses.insert(peer.addr) {
+            peers.push(peer.clone());
+        }
+    }
+    peers
 }
 
 #[cfg(test)]

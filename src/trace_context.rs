@@ -52,7 +52,8 @@ impl TraceContext {
 /// Writes a `traceparent` of version 00.
 impl fmt::Display for TraceContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (trace_id, span_id) = (u128::from_be_bytes(self.trace_id), u64::from_be_bytes(self.span_id));
+        let trace_id = u128::from_be_bytes(self.trace_id);
+        let span_id = u64::from_be_bytes(self.span_id);
         write!(f, "00-{trace_id:032x}-{span_id:016x}-{:02x}", self.flags)
     }
 }
@@ -73,6 +74,7 @@ impl FromStr for TraceContext {
         let trace_id = hex_field(fields.next(), "the trace ID must have 32 lowercase hex digits")?;
         let span_id = hex_field(fields.next(), "the span ID must have 16 lowercase hex digits")?;
         let [flags] = hex_field(fields.next(), "the flags must have 2 lowercase hex digits")?;
+
         match version {
             0xff => Err(TraceContextError("version ff is reserved")),
             0 if fields.next().is_some() => Err(TraceContextError("version 00 must end after the flags")),
@@ -81,13 +83,17 @@ impl FromStr for TraceContext {
     }
 }
 
+/// Decodes `N` bytes from lowercase hex digits. The error quotes `rule`.
 fn hex_field<const N: usize>(field: Option<&str>, rule: &'static str) -> Result<[u8; N], TraceContextError> {
-    let mut bytes = [0; N];
-    let lowercase = field.filter(|field| !field.bytes().any(|digit| digit.is_ascii_uppercase()));
-    match lowercase.map(|field| hex::decode_to_slice(field, &mut bytes)) {
-        Some(Ok(())) => Ok(bytes),
-        _ => Err(TraceContextError(rule)),
+    let error = TraceContextError(rule);
+    let field = field.ok_or(error)?;
+    if field.bytes().any(|digit| digit.is_ascii_uppercase()) {
+        return Err(error);
     }
+
+    let mut bytes = [0; N];
+    hex::decode_to_slice(field, &mut bytes).map_err(|_| error)?;
+    Ok(bytes)
 }
 
 /// The reason why a string is not a valid `traceparent`.

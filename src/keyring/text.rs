@@ -16,7 +16,7 @@ use data_encoding::{BASE64, HEXLOWER};
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
-use super::{Key, KeyError, Keys, MAX_KEYS};
+use super::{Key, KeyError, KeyId, Keys, MAX_KEYS};
 use crate::config::parse::clean;
 
 /// The error returned when a keyring file cannot be parsed. The error never contains the file's content.
@@ -53,13 +53,30 @@ crate::debug_as_display!(KeysError);
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// The JSON structure of the keyring file while a key rotation is in progress.
+/// The content of a keyring file. The JSON has this structure only while a key rotation is in progress.
 #[derive(Deserialize)]
-struct Changing<'a> {
+struct Content<'a> {
     #[serde(borrow)]
     keys: Vec<Text<'a>>,
     /// IDs of the keys that were sent over the network.
     travelled: Vec<Text<'a>>,
+}
+
+impl<'a> Content<'a> {
+    /// Parses a JSON object, a JSON array, or one key per line.
+    fn parse(text: &'a str) -> Result<Self, serde_json::Error> {
+        if text.starts_with('{') {
+            return serde_json::from_str(text);
+        }
+
+        let keys = if text.starts_with('[') {
+            serde_json::from_str(text)?
+        } else {
+            let without_comments = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
+            without_comments.filter(|line| !line.is_empty()).map(|line| Text(line.into())).collect()
+        };
+        Ok(Self { keys, travelled: Vec::new() })
+    }
 }
 
 impl Keys {
@@ -69,21 +86,17 @@ impl Keys {
         let mut text = Zeroizing::new(String::with_capacity(64 + MAX_KEYS * 80));
         // If only one key is left, the old key that encrypted it in transit has been removed, so the rotation
         // is over.
-        let changing = self.ring.len() > 1 && !self.travelled.is_empty();
-        text.push_str(if changing { "{\n\"keys\": [\n" } else { "[\n" });
-        for (i, key) in self.ring.iter().enumerate() {
-            text.push_str(if i == 0 { "  \"" } else { ",\n  \"" });
-            let start = text.len();
-            BASE64.encode_append(key.as_bytes(), &mut text);
-            // The base64 of a 24-byte key can also be valid hexadecimal, which the parser tries first.
-            if Key::read(&text[start..]).as_ref() != Ok(key) {
-                text.truncate(start);
-                HEXLOWER.encode_append(key.as_bytes(), &mut text);
-            }
+        let is_rotating = self.ring.len() > 1 && !self.travelled.is_empty();
+
+        text.push_str(if is_rotating { "{\n\"keys\": [\n" } else { "[\n" });
+        for (index, key) in self.ring.iter().enumerate() {
+            text.push_str(if index == 0 { "  \"" } else { ",\n  \"" });
+            append_key(&mut text, key);
             text.push('"');
         }
         text.push_str("\n]");
-        if changing {
+
+        if is_rotating {
             let ids: Vec<_> = self.travelled.iter().map(|id| format!("\"{id}\"")).collect();
             text.push_str(&format!(",\n\"travelled\": [{}]\n}}", ids.join(", ")));
         }
@@ -96,56 +109,68 @@ impl Keys {
     /// # Errors
     /// Returns a [`KeysError`] if the file is empty or malformed, or contains an invalid key.
     pub fn decode(bytes: &[u8]) -> Result<Self, KeysError> {
-        let text = text(bytes)?;
+        let text = decode_text(bytes)?;
         let text = text.trim_start_matches('\u{feff}').trim();
-        let json = |error: serde_json::Error| KeysError::Json { line: error.line(), column: error.column() };
-        let (written, travelled) = if text.starts_with('[') {
-            (serde_json::from_str(text).map_err(json)?, Vec::new())
-        } else if text.starts_with('{') {
-            let Changing { keys, travelled } = serde_json::from_str(text).map_err(json)?;
-            (keys, travelled)
-        } else {
-            let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
-            (lines.filter(|line| !line.is_empty()).map(|line| Text(line.into())).collect(), Vec::new())
-        };
-        let mut keys: Option<Self> = None;
-        for (i, Text(written)) in (1..).zip(&written) {
-            let key = Key::read(clean(written)).map_err(|why| match why {
-                KeyError::Hex | KeyError::Text => KeysError::Written(i),
-                why => KeysError::Key(i, why),
-            })?;
-            match &mut keys {
-                None => keys = Some(Self::new(key)),
-                Some(keys) => keys.install(key).map_err(|why| KeysError::Key(i, why))?,
-            }
+        let content = Content::parse(text)
+            .map_err(|error| KeysError::Json { line: error.line(), column: error.column() })?;
+
+        let (primary, secondary) = content.keys.split_first().ok_or(KeysError::Empty)?;
+        let mut keys = Self::new(parse_key(primary, 1)?);
+        for (position, text) in (2..).zip(secondary) {
+            let key = parse_key(text, position)?;
+            keys.install(key).map_err(|why| KeysError::Key(position, why))?;
         }
-        let mut keys = keys.ok_or(KeysError::Empty)?;
-        let named = |key: &&Key| travelled.iter().any(|Text(id)| *id == key.id.to_string());
-        keys.travelled = keys.ring.iter().filter(named).map(Key::id).collect();
+
+        let has_travelled = |id: &KeyId| content.travelled.iter().any(|Text(text)| *text == id.to_string());
+        keys.travelled = keys.ring.iter().map(Key::id).filter(has_travelled).collect();
         Ok(keys)
     }
+}
+
+fn append_key(text: &mut String, key: &Key) {
+    let start = text.len();
+    BASE64.encode_append(key.as_bytes(), text);
+
+    // The base64 of a 24-byte key can also be valid hexadecimal, which the parser tries first.
+    if Key::from_hex_or_base64(&text[start..]).as_ref() != Ok(key) {
+        text.truncate(start);
+        HEXLOWER.encode_append(key.as_bytes(), text);
+    }
+}
+
+/// `position` is the key's position in the file, for the error.
+fn parse_key(Text(text): &Text<'_>, position: usize) -> Result<Key, KeysError> {
+    Key::from_hex_or_base64(clean(text)).map_err(|why| match why {
+        KeyError::Hex | KeyError::Text => KeysError::Written(position),
+        why => KeysError::Key(position, why),
+    })
 }
 
 /// Decodes a file as UTF-8 or UTF-16. UTF-16 is supported because some editors save in that encoding.
 ///
 /// Some file systems leave zeros after an interrupted write, so a file that contains only zero bytes is
 /// treated as empty.
-fn text(bytes: &[u8]) -> Result<Zeroizing<String>, KeysError> {
+fn decode_text(bytes: &[u8]) -> Result<Zeroizing<String>, KeysError> {
     if bytes.iter().all(|byte| *byte == 0) {
         return Err(KeysError::Empty);
     }
-    let word: fn([u8; 2]) -> u16 = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
+
+    // UTF-16 begins with a byte-order mark.
+    match bytes {
+        [0xff, 0xfe, ..] => decode_utf16(bytes, u16::from_le_bytes),
+        [0xfe, 0xff, ..] => decode_utf16(bytes, u16::from_be_bytes),
         _ => {
             let text = std::str::from_utf8(bytes).map_err(|_| KeysError::NoText)?;
-            return Ok(Zeroizing::new(text.to_owned()));
+            Ok(Zeroizing::new(text.to_owned()))
         }
-    };
-    let words = bytes.chunks_exact(2).map(|pair| word([pair[0], pair[1]]));
+    }
+}
+
+fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<String>, KeysError> {
+    let units = bytes.chunks_exact(2).map(|pair| read_unit([pair[0], pair[1]]));
     let mut text = Zeroizing::new(String::with_capacity(bytes.len() * 2));
-    for c in char::decode_utf16(words) {
-        text.push(c.map_err(|_| KeysError::NoText)?);
+    for character in char::decode_utf16(units) {
+        text.push(character.map_err(|_| KeysError::NoText)?);
     }
     Ok(text)
 }
@@ -160,7 +185,9 @@ mod tests {
 
     fn ring(n: u8) -> Keys {
         let mut keys = Keys::new(Key::from_bytes(&bytes(1)).unwrap());
-        (2..=n).for_each(|n| keys.install(Key::from_bytes(&bytes(n)).unwrap()).unwrap());
+        for number in 2..=n {
+            keys.install(Key::from_bytes(&bytes(number)).unwrap()).unwrap();
+        }
         keys
     }
 
@@ -256,7 +283,7 @@ mod tests {
             assert!(!shown.contains(&b1[..6]) && !shown.contains(&h1[..6]), "{shown}");
             match (&error, &expected) {
                 (KeysError::Json { line, .. }, KeysError::Json { line: there, .. }) => {
-                    assert_eq!(line, there)
+                    assert_eq!(line, there);
                 }
                 _ => assert_eq!(error, expected, "{text}"),
             }

@@ -9,7 +9,6 @@ use bytes::Bytes;
 
 use super::*;
 use crate::config::Config;
-use crate::membership::Member;
 use crate::membership::table::Members;
 use crate::wire::message::{Alive, Dead};
 
@@ -36,7 +35,9 @@ impl Node {
         let local = Member::new(NodeId::new("self", 7), addr(0), 3, now);
         let table = Members::new(std::sync::Arc::new(Config::lan()), local, 0);
         let mut node = Self { table, now, rng: rng() };
-        (1..=n).for_each(|i| node.meet(i));
+        for i in 1..=n {
+            node.meet(i);
+        }
         node
     }
 
