@@ -2,7 +2,7 @@
 //!
 //! A message handler can have at most 64 requests from peers in flight. To keep slow actors from blocking
 //! other requests, a busy host responds immediately that an answer will follow. It later sends the answer as
-//! a separate message.
+//! a separate message. A *ticket* is the number that matches such an answer to its request.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -19,48 +19,66 @@ use crate::registry::extension::Extension;
 /// The capacity that the table keeps after a burst of requests.
 const RETAINED_TICKETS: usize = 1024;
 
+/// 2^64 divided by the golden ratio.
+const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
 #[derive(Default)]
 struct Tickets {
-    next: u64,
-    by_ticket: HashMap<u64, Waiting, BuildHasherDefault<TicketHasher>>,
+    next_number: u64,
+    requests: HashMap<u64, PendingAnswer, BuildHasherDefault<TicketHasher>>,
+}
+
+impl Tickets {
+    /// Stores the first outcome of a pending request, and returns the waker of its caller.
+    fn complete(&mut self, Answer { ticket, outcome }: Answer) -> Option<Waker> {
+        // The ticket on the wire has a flag besides its number.
+        let number = ticket & !IS_NESTED;
+        let request = self.requests.get_mut(&number)?;
+        request.outcome.get_or_insert_with(|| Box::new(outcome));
+        request.waker.take()
+    }
+}
+
+#[derive(Default)]
+struct PendingAnswer {
+    outcome: Option<Box<Outcome>>,
+    waker: Option<Waker>,
 }
 
 /// Fibonacci hashing. It needs no secret, because only this node chooses the numbers in the table.
 #[derive(Default)]
-struct TicketHasher(u64);
+struct TicketHasher {
+    hash: u64,
+}
 
 impl Hasher for TicketHasher {
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
+        for &byte in bytes {
+            self.write_u64(u64::from(byte));
+        }
     }
 
     fn write_u64(&mut self, number: u64) {
-        self.0 = (self.0 ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.hash = (self.hash ^ number).wrapping_mul(FIBONACCI_MULTIPLIER);
     }
 
     fn finish(&self) -> u64 {
         // The table takes its index from the low bits, which the multiplication mixes least.
-        self.0.rotate_left(26)
+        self.hash.rotate_left(26)
     }
-}
-
-#[derive(Default)]
-struct Waiting {
-    outcome: Option<Box<Outcome>>,
-    waker: Option<Waker>,
 }
 
 /// The table of requests from this node that are waiting for an answer. All keyed-actor handles on a node
 /// share one table.
 #[derive(Clone)]
 pub(crate) struct Answers {
-    waiting: Arc<Mutex<Tickets>>,
-    served: Arc<Once>,
+    tickets: Arc<Mutex<Tickets>>,
+    register_handler: Arc<Once>,
 }
 
 impl Default for Answers {
     fn default() -> Self {
-        Self { waiting: Arc::default(), served: Arc::new(Once::new()) }
+        Self { tickets: Arc::default(), register_handler: Arc::new(Once::new()) }
     }
 }
 
@@ -69,15 +87,15 @@ impl Extension for Answers {}
 impl Answers {
     /// Registers the handler for [`Answer`] messages, unless it is already registered.
     pub(crate) fn serve(&self, node: &Cluster) {
-        self.served.call_once(|| {
-            let waiting = self.waiting.clone();
-            let deliver = move |FromPeer { msg: Answer { ticket, outcome }, .. }| {
-                let waker = lock(&waiting).by_ticket.get_mut(&(ticket & !IS_NESTED)).and_then(|caller| {
-                    caller.outcome.get_or_insert_with(|| Box::new(outcome));
-                    caller.waker.take()
-                });
-                waker.into_iter().for_each(Waker::wake);
+        self.register_handler.call_once(|| {
+            let tickets = self.tickets.clone();
+            let deliver = move |FromPeer { msg: answer, .. }: FromPeer<Answer>| {
+                let waker = lock(&tickets).complete(answer);
+                if let Some(waker) = waker {
+                    waker.wake();
+                }
             };
+
             // The error can be ignored, because a stopped node sends no requests.
             if let Ok(serving) = node.serve_in_place(0, deliver) {
                 serving.detach();
@@ -88,11 +106,11 @@ impl Answers {
     /// Reserves a table entry for the answer to one request. Call this before sending the request, because
     /// the answer can arrive before the host's initial response.
     pub(crate) fn ticket(&self) -> Ticket<'_> {
-        let mut waiting = lock(&self.waiting);
-        let number = waiting.next;
-        waiting.next += 1;
-        waiting.by_ticket.insert(number, Waiting::default());
-        Ticket { number, of: self }
+        let mut tickets = lock(&self.tickets);
+        let number = tickets.next_number;
+        tickets.next_number += 1;
+        tickets.requests.insert(number, PendingAnswer::default());
+        Ticket { number, answers: self }
     }
 }
 
@@ -100,28 +118,32 @@ impl Answers {
 /// removes the entry.
 pub(crate) struct Ticket<'a> {
     pub(crate) number: u64,
-    of: &'a Answers,
+    answers: &'a Answers,
 }
 
 impl Future for Ticket<'_> {
     type Output = Outcome;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
-        let mut waiting = lock(&self.of.waiting);
-        let caller = waiting.by_ticket.entry(self.number).or_default();
-        caller.waker = Some(cx.waker().clone());
-        caller.outcome.take().map_or(Poll::Pending, |outcome| Poll::Ready(*outcome))
+        let mut tickets = lock(&self.answers.tickets);
+        let request = tickets.requests.entry(self.number).or_default();
+        request.waker = Some(cx.waker().clone());
+        match request.outcome.take() {
+            Some(outcome) => Poll::Ready(*outcome),
+            None => Poll::Pending,
+        }
     }
 }
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        let table = &mut lock(&self.of.waiting).by_ticket;
-        table.remove(&self.number);
+        let mut tickets = lock(&self.answers.tickets);
+        let requests = &mut tickets.requests;
+        requests.remove(&self.number);
 
-        let needed = RETAINED_TICKETS.max(table.len() * 2);
-        if table.capacity() > needed * 4 {
-            table.shrink_to(needed);
+        let needed_capacity = RETAINED_TICKETS.max(requests.len() * 2);
+        if requests.capacity() > needed_capacity * 4 {
+            requests.shrink_to(needed_capacity);
         }
     }
 }
@@ -136,7 +158,7 @@ mod tests {
         let mut tickets: Vec<_> = (0..20 * RETAINED_TICKETS).map(|_| answers.ticket()).collect();
         tickets.truncate(1);
 
-        let capacity = lock(&answers.waiting).by_ticket.capacity();
+        let capacity = lock(&answers.tickets).requests.capacity();
         assert!(capacity <= 4 * RETAINED_TICKETS, "{capacity}");
     }
 }

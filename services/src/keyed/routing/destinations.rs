@@ -1,4 +1,5 @@
-//! Finds the host for a request, without reading the registry or the view unless they have changed.
+//! Finds the host for a request. Both the owner of each slot and the reachability of each host are cached, until
+//! the registry or the membership view changes.
 
 use std::sync::Arc;
 
@@ -19,17 +20,19 @@ pub(super) struct Destinations {
     hosts_changed: watch::Receiver<()>,
     /// The position in `hosts` of each slot's owner, once it is known. Finding an owner takes a hash for each host.
     owners: Vec<Option<u32>>,
+    /// Whether any request has been routed. The first request does without `owners`.
     is_used: bool,
     /// The last successful check of each host, in the order of `hosts`.
     reachable: Vec<Option<Reachable>>,
 }
 
-/// A node that was a reachable member in one view. This is no `Peer`, because a readiness check or a handler that
-/// holds the route would then keep its own node in memory.
+/// A node that was a reachable member in one view. This type holds no `Peer`, because a readiness check or a handler
+/// that holds the route would then keep its own node in memory.
 #[derive(Clone)]
 struct Reachable {
     id: NodeId,
-    view: u64,
+    /// The view's change counter at the time of the check.
+    view_revision: u64,
 }
 
 impl Destinations {
@@ -57,35 +60,42 @@ impl Destinations {
         let Some(index) = self.owner_index(slot) else { return Err(NotHandled::NoHost) };
         let host = self.hosts.host(index);
 
-        // The count is read before the view, so that a concurrent change causes another check.
-        let view = view_changes(node);
-        if let Some(known) = self.reachable[index].as_ref().filter(|known| known.view == view) {
-            return Ok(peer_at(node, known.id.clone(), host.number));
+        // The revision is read before the view, so that a concurrent change causes another check.
+        let view_revision = view_changes(node);
+        if let Some(cached) = &self.reachable[index]
+            && cached.view_revision == view_revision
+        {
+            return Ok(peer_at(node, cached.id.clone(), host.number));
         }
 
         let peer = reachable_peer(node, host)?;
-        self.reachable[index] = Some(Reachable { id: peer.id().clone(), view });
+        self.reachable[index] = Some(Reachable { id: peer.id().clone(), view_revision });
         Ok(peer)
     }
 
     fn owner_index(&mut self, slot: Slot) -> Option<usize> {
         // An application may create a handle for each request, which must not pay for the table.
-        if !std::mem::replace(&mut self.is_used, true) {
+        if !self.is_used {
+            self.is_used = true;
             return self.hosts.owner_index(slot);
         }
         if self.owners.is_empty() {
             self.owners.resize(SLOTS.into(), None);
         }
 
-        let owner = &mut self.owners[usize::from(slot)];
-        if owner.is_none() {
-            *owner = Some(self.hosts.owner_index(slot)? as u32);
+        let cached = &mut self.owners[usize::from(slot)];
+        if let Some(index) = *cached {
+            return Some(index as usize);
         }
-        owner.map(|index| index as usize)
+        let index = self.hosts.owner_index(slot)?;
+        *cached = Some(index as u32);
+        Some(index)
     }
 
+    /// Reloads the hosts and clears the caches, if the registry has changed.
     fn follow_registry(&mut self, inner: &Inner) {
-        if !self.hosts_changed.has_changed().unwrap_or(true) {
+        let has_changed = self.hosts_changed.has_changed().unwrap_or(true);
+        if !has_changed {
             return;
         }
         self.hosts_changed.mark_unchanged();
@@ -101,6 +111,7 @@ impl Destinations {
             [] => Rendezvous::new(hosts.all.iter().filter(will_respond)),
             offers => Rendezvous::new(offers.iter().map(|offer| &offer.host)),
         };
+
         self.owners.clear();
         self.reachable = vec![None; hosts.all.len()];
     }
@@ -108,7 +119,10 @@ impl Destinations {
 
 /// Returns the peer handle for sending to `host`. Fails if the host's node is gone or unreachable.
 pub(super) fn reachable_peer(node: &Cluster, host: &HostId) -> Result<Peer, NotHandled> {
-    let peer = peer_of(node, host).ok_or(NotHandled::Link(AskError::Send(SendError::Gone)))?;
+    let Some(peer) = peer_of(node, host) else {
+        return Err(NotHandled::Link(AskError::Send(SendError::Gone)));
+    };
+
     // A request sent to an unresponsive host would end with an unknown outcome. An unsent request can
     // wait for the next owner.
     if node.with_view(|view| view.is_unreachable(peer.name())) {
@@ -139,26 +153,33 @@ mod tests {
         (services, keyed)
     }
 
+    /// Returns the destinations of the first slots.
+    fn peers(
+        destinations: &mut Destinations,
+        inner: &Inner,
+        node: &Cluster,
+    ) -> Vec<Result<NodeId, NotHandled>> {
+        let peers = (0..16).map(|slot| destinations.peer(inner, node, slot));
+        peers.map(|peer| Ok(peer?.id().clone())).collect()
+    }
+
     /// Compares long-lived destinations with new ones for ten seconds after `change`. Returns the number of errors.
     fn errors_after(change: impl AsyncFnOnce(&TestCluster)) -> usize {
         TestCluster::run(1, async |cluster| {
             cluster.start(3, host).await;
             cluster.run_for(Duration::from_secs(5)).await;
 
+            let node = cluster.node(2);
             let inner = cluster.app::<(Services, Keyed)>(2).0.inner;
-            let new = || Destinations::new(&inner, "idle".into());
-            let peers = |destinations: &mut Destinations| -> Vec<_> {
-                let peers = (0..16).map(|slot| destinations.peer(&inner, &cluster.node(2), slot));
-                peers.map(|peer| peer.map(|peer| peer.id().clone())).collect()
-            };
-            let mut cached = new();
-            assert!(peers(&mut cached).iter().all(Result::is_ok));
+            let mut cached = Destinations::new(&inner, "idle".into());
+            assert!(peers(&mut cached, &inner, &node).iter().all(Result::is_ok));
 
             change(&cluster).await;
             let mut errors = 0;
             for _ in 0..100 {
-                let expected = peers(&mut new());
-                assert_eq!(peers(&mut cached), expected);
+                let mut uncached = Destinations::new(&inner, "idle".into());
+                let expected = peers(&mut uncached, &inner, &node);
+                assert_eq!(peers(&mut cached, &inner, &node), expected);
                 errors += expected.iter().filter(|peer| peer.is_err()).count();
                 cluster.run_for(Duration::from_millis(100)).await;
             }

@@ -86,11 +86,17 @@ pub(crate) enum Refusal {
     Elsewhere(Option<HostId>),
     /// The key's slot is moving to this host, and its previous owners have not released it yet.
     Moving,
+    /// The host has no lease. The string gives the reason.
     NoLease(String),
+    /// The host has lost contact with its peers, which may have taken over the key.
     OutOfTouch,
+    /// The actor or its host is overloaded.
     Busy,
+    /// The actor was still starting when the request expired.
     Starting,
+    /// The actor could not be started. The string is the error or the panic message.
     Start(String),
+    /// The host could not decode the application's message.
     Undecodable,
 }
 
@@ -114,6 +120,7 @@ pub(crate) fn decode<T: Serialize + DeserializeOwned + Send + 'static>(bytes: &[
     from_bytes(bytes).map(|Value(value)| value)
 }
 
+/// Encodes an actor's result. If the message is sent as JSON, so is its result.
 #[inline]
 pub(crate) fn encode_result<M: PeerMessage>(result: M::Result) -> Result<Payload, String> {
     let encoded =

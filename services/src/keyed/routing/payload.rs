@@ -37,8 +37,8 @@ struct PayloadVisitor;
 impl Visitor<'_> for PayloadVisitor {
     type Value = Payload;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("bytes")
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("bytes")
     }
 
     fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Payload, E> {

@@ -1,5 +1,8 @@
 //! Queues and tracks the requests on a host. Each request has exactly one outcome, and uses part of the
 //! host's capacity until that outcome is sent.
+//!
+//! A request waits as an [`Envelope`] in the [`Queue`] of its key. Whoever ends the request gives the outcome to the
+//! envelope's [`Caller`], which passes it through an [`Outlet`] to the requesting node.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -14,18 +17,20 @@ use super::messages::{Outcome, Refusal};
 use super::payload::Payload;
 use super::unsent::UnsentAnswers;
 
-/// Returns the safety margin for a queued request. `left` is the time until the request's deadline.
-///
-/// The host rejects a request that is still queued this long before its deadline. The caller then learns that
-/// the request was not executed, and does not time out.
-pub(crate) fn margin(left: Duration) -> Duration {
-    (left / 8).min(Duration::from_millis(100))
-}
-
 /// The maximum number of pending requests on a host. `MAX_BYTES` limits their total size. The host rejects
 /// requests beyond either limit, and the callers retry them.
 const MAX_REQUESTS: usize = 65_536;
 const MAX_BYTES: usize = 64 << 20;
+
+const MAX_MARGIN: Duration = Duration::from_millis(100);
+
+/// Returns the safety margin for a queued request. `time_left` is the time until the request's deadline.
+///
+/// The host rejects a request that is still queued this long before its deadline. The caller then learns that
+/// the request was not executed, and does not time out.
+pub(crate) fn margin(time_left: Duration) -> Duration {
+    (time_left / 8).min(MAX_MARGIN)
+}
 
 /// The number and total size of the requests on a host.
 #[derive(Default)]
@@ -67,6 +72,7 @@ pub(crate) struct Envelope {
 }
 
 impl Envelope {
+    /// The `handler` of a request that deletes the key's state. The host handles such a request itself.
     pub(crate) const DELETION: usize = usize::MAX;
 
     pub(crate) fn is_deletion(&self) -> bool {
@@ -112,7 +118,10 @@ impl Queue {
     }
 
     pub(crate) fn take_first(&self, is_taken: impl Fn(&Envelope) -> bool) -> Option<Envelope> {
-        self.take_one(|envelopes| envelopes.remove(envelopes.iter().position(is_taken)?))
+        self.take_one(|envelopes| {
+            let index = envelopes.iter().position(is_taken)?;
+            envelopes.remove(index)
+        })
     }
 
     fn take_one(&self, take: impl FnOnce(&mut VecDeque<Envelope>) -> Option<Envelope>) -> Option<Envelope> {
@@ -123,15 +132,17 @@ impl Queue {
         Some(envelope)
     }
 
-    pub(crate) fn refuse_all(&self, why: &Refusal) {
-        std::iter::from_fn(|| self.pop()).for_each(|envelope| envelope.caller.refuse(why.clone()));
+    pub(crate) fn refuse_all(&self, refusal: &Refusal) {
+        while let Some(envelope) = self.pop() {
+            envelope.caller.refuse(refusal.clone());
+        }
     }
 
     /// Rejects the queued requests that have expired. Returns the time at which the next remaining request
     /// expires.
-    pub(crate) fn refuse_expired(&self, now: Instant, why: &Refusal) -> Option<Instant> {
+    pub(crate) fn refuse_expired(&self, now: Instant, refusal: &Refusal) -> Option<Instant> {
         for envelope in self.take_if(|envelope| envelope.expires <= now) {
-            envelope.caller.refuse(why.clone());
+            envelope.caller.refuse(refusal.clone());
         }
         lock(&self.envelopes).iter().map(|envelope| envelope.expires).min()
     }
@@ -144,7 +155,9 @@ impl Queue {
 
         let (taken, kept) = envelopes.drain(..).partition(is_taken);
         *envelopes = kept;
-        self.bytes.store(envelopes.iter().map(|envelope| envelope.body.len()).sum());
+
+        let kept_bytes = envelopes.iter().map(|envelope| envelope.body.len()).sum();
+        self.bytes.store(kept_bytes);
         self.len.store(envelopes.len());
         taken
     }
@@ -159,10 +172,12 @@ pub(crate) struct Outlet {
 
 #[derive(Default)]
 enum Delivery {
+    /// Neither the outcome nor the way to send it is known.
     #[default]
     Pending,
     /// The outcome is known, but not yet how to send it.
     Ready(Outcome),
+    /// The function sends the outcome, which is not known yet.
     Connected(Box<dyn FnOnce(Outcome) + Send>),
 }
 
@@ -173,7 +188,8 @@ impl Outlet {
 
     /// Takes the outcome if it is already known. The outlet can then serve another request.
     pub(crate) fn take(&self) -> Option<Outcome> {
-        match std::mem::take(&mut *lock(&self.delivery)) {
+        let mut delivery = lock(&self.delivery);
+        match std::mem::take(&mut *delivery) {
             Delivery::Ready(outcome) => Some(outcome),
             Delivery::Pending | Delivery::Connected(_) => None,
         }
@@ -207,8 +223,10 @@ impl Outlet {
 /// actor had started handling the request.
 pub(crate) struct Caller {
     outlet: Arc<Outlet>,
+    /// Whether the actor has started handling the request.
     pub(crate) has_begun: bool,
     is_answered: bool,
+    /// The size with which the request counts in the host's [`Load`].
     bytes: usize,
 }
 
@@ -230,11 +248,11 @@ impl Caller {
         self.outlet.load.overdue.fetch_add(1);
     }
 
-    pub(crate) fn refuse(self, why: Refusal) {
-        if matches!(why, Refusal::Busy) {
+    pub(crate) fn refuse(self, refusal: Refusal) {
+        if matches!(refusal, Refusal::Busy) {
             self.outlet.load.refused.fetch_add(1);
         }
-        self.send(Outcome::Refused(why));
+        self.send(Outcome::Refused(refusal));
     }
 }
 
@@ -242,12 +260,14 @@ impl Drop for Caller {
     fn drop(&mut self) {
         self.outlet.load.requests.fetch_sub(1);
         self.outlet.load.bytes.fetch_sub(self.bytes);
+
         if !self.is_answered {
-            self.outlet.send(if self.has_begun {
+            let outcome = if self.has_begun {
                 Outcome::Interrupted
             } else {
                 Outcome::Refused(Refusal::Elsewhere(None))
-            });
+            };
+            self.outlet.send(outcome);
         }
     }
 }

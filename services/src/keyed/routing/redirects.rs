@@ -1,4 +1,7 @@
 //! Sends a request to its key's host, follows redirects, and retries while the key moves.
+//!
+//! Each key belongs to a slot (a shard of keys), and each slot to one host. A host that does not own the slot refuses
+//! the request, and names the owner if it knows one. A request is retried only if it was certainly not handled.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,7 +24,8 @@ use crate::registry::inner::Inner;
 
 /// The minimum and maximum delay before a request is retried. Within these bounds, the delay is a quarter of
 /// the time since the request was first sent.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
+const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// How long to keep retrying a request while the key's host reports a missing handler. A host that has just
 /// stopped causes the same error, so a retry may succeed. After this time, the host is assumed not to support
@@ -39,13 +43,14 @@ pub(crate) struct Route {
     answers: Answers,
     pub(crate) name: Arc<str>,
     destinations: Mutex<Destinations>,
+    /// The reason why `name` is invalid, or `None` if it is valid.
     pub(crate) invalid_name: Option<&'static str>,
     /// Limits the warnings about an overload, and about a missing handler for each message `KIND`.
     warnings: LogLimiter,
 }
 
 /// The reason why one attempt to deliver a request failed.
-enum Failed {
+enum Failure {
     /// The request was not handled, and the host redirected it to another host.
     Redirected(HostId),
     /// The request was not handled, and a retry may succeed.
@@ -53,7 +58,7 @@ enum Failed {
     Permanent(KeyedError),
 }
 
-impl From<AskError> for Failed {
+impl From<AskError> for Failure {
     fn from(error: AskError) -> Self {
         match error {
             AskError::Send(SendError::Full | SendError::Gone) => Self::Temporary(NotHandled::Link(error)),
@@ -67,16 +72,16 @@ impl From<AskError> for Failed {
     }
 }
 
-impl From<Refusal> for Failed {
+impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Elsewhere(Some(owner)) => Self::Redirected(owner),
             Refusal::Elsewhere(None) | Refusal::Moving => Self::Temporary(NotHandled::Moving),
-            Refusal::NoLease(why) => Self::Temporary(NotHandled::NoLease(why)),
+            Refusal::NoLease(cause) => Self::Temporary(NotHandled::NoLease(cause)),
             Refusal::OutOfTouch => Self::Temporary(NotHandled::OutOfTouch),
             Refusal::Busy => Self::Temporary(NotHandled::Busy),
             Refusal::Starting => Self::Temporary(NotHandled::Starting),
-            Refusal::Start(why) => Self::Permanent(KeyedError::Never(NotHandled::Start(why))),
+            Refusal::Start(cause) => Self::Permanent(KeyedError::Never(NotHandled::Start(cause))),
             Refusal::Undecodable => AskError::NotSent(NotSent::Never(Cause::Undecodable)).into(),
         }
     }
@@ -85,7 +90,9 @@ impl From<Refusal> for Failed {
 impl Route {
     pub(crate) fn new(inner: &Arc<Inner>, name: Arc<str>) -> Self {
         let answers = inner.extensions.get::<Answers>().clone();
-        inner.node.upgrade().iter().for_each(|node| answers.serve(node));
+        if let Some(node) = inner.node.upgrade() {
+            answers.serve(&node);
+        }
 
         Self {
             inner: inner.clone(),
@@ -110,73 +117,90 @@ impl Route {
         request: &mut Deliver<M>,
     ) -> Result<Payload, KeyedError> {
         let deadline = began + within;
-        let last_try = || deadline - margin(within);
-        let mut named = None;
+        let retry_deadline = || deadline - margin(within);
+        let mut redirect = None;
         let mut last_host = None;
         let mut no_handler_since = None;
+
         loop {
-            let was_named = named.is_some();
-            let attempt = match self.peer(slot, named.take()) {
-                Ok(peer) => self.try_once(&peer, deadline, request).await.inspect_err(|_| {
-                    last_host = Some(peer.id().clone());
-                }),
-                Err(failed) => Err(failed),
+            let is_redirected = redirect.is_some();
+            let failure = match self.peer(slot, redirect.take()) {
+                Ok(peer) => match self.try_once(&peer, deadline, request).await {
+                    Ok(result) => return Ok(result),
+                    Err(failure) => {
+                        last_host = Some(peer.id().clone());
+                        failure
+                    }
+                },
+                Err(failure) => failure,
             };
-            let why = match attempt {
-                Ok(result) => return Ok(result),
-                Err(Failed::Permanent(KeyedError::Never(why))) => {
-                    return Err(self.give_up(M::KIND, last_host, why));
+
+            let reason = match failure {
+                Failure::Permanent(KeyedError::Never(reason)) => {
+                    return Err(self.give_up(M::KIND, last_host, reason));
                 }
-                Err(Failed::Permanent(error)) => return Err(error),
+                Failure::Permanent(error) => return Err(error),
                 // Follow only one redirect, so that two hosts with different views cannot cause a loop.
-                Err(Failed::Redirected(owner)) if !was_named && Instant::now() < last_try() => {
-                    named = Some(owner);
+                Failure::Redirected(owner) if !is_redirected && Instant::now() < retry_deadline() => {
+                    redirect = Some(owner);
                     continue;
                 }
-                Err(Failed::Redirected(_)) => NotHandled::Moving,
+                Failure::Redirected(_) => NotHandled::Moving,
                 // Until its lease has expired, a host that has stopped remains the owner in the lease store.
-                Err(Failed::Temporary(NO_HANDLER)) if was_named => NotHandled::Moving,
-                Err(Failed::Temporary(why)) => why,
+                Failure::Temporary(NO_HANDLER) if is_redirected => NotHandled::Moving,
+                Failure::Temporary(reason) => reason,
             };
+
             let now = Instant::now();
-            let has_no_handler = why == NO_HANDLER;
-            no_handler_since = has_no_handler.then(|| no_handler_since.unwrap_or(now));
-            let pause = ((now - began) / 4).clamp(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
-            if now + pause >= last_try()
-                || no_handler_since.is_some_and(|since| now - since >= NO_HANDLER_TIMEOUT)
-            {
-                return Err(self.give_up(M::KIND, last_host, why));
+            if reason == NO_HANDLER {
+                no_handler_since.get_or_insert(now);
+            } else {
+                no_handler_since = None;
             }
-            Box::pin(sleep(pause)).await;
+            let is_unsupported = no_handler_since.is_some_and(|since| now - since >= NO_HANDLER_TIMEOUT);
+
+            let backoff = ((now - began) / 4).clamp(MIN_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
+            if now + backoff >= retry_deadline() || is_unsupported {
+                return Err(self.give_up(M::KIND, last_host, reason));
+            }
+            Box::pin(sleep(backoff)).await;
         }
     }
 
     /// Returns the error of a request that is not retried any more, and logs the limit that it has met.
     #[cold]
-    fn give_up(&self, kind: &'static str, last_host: Option<NodeId>, why: NotHandled) -> KeyedError {
-        let Some((node, host)) = self.inner.node.upgrade().zip(last_host) else {
-            return KeyedError::Never(why);
-        };
-        match &why {
-            why if *why == NO_HANDLER => return KeyedError::Never(self.no_handler(kind, &host)),
+    fn give_up(&self, kind: &'static str, last_host: Option<NodeId>, reason: NotHandled) -> KeyedError {
+        let Some(node) = self.inner.node.upgrade() else { return KeyedError::Never(reason) };
+        let Some(host) = last_host else { return KeyedError::Never(reason) };
+        if reason == NO_HANDLER {
+            return KeyedError::Never(self.no_handler(kind, &host));
+        }
+
+        match &reason {
             NotHandled::Link(AskError::Send(error)) => report_refused(&node, &host, kind, error),
-            NotHandled::Busy if self.warnings.allow("overload", Instant::now().into_std()).is_some() => {
-                tracing::warn!(
-                    node = node.view().local().name(), name = %self.name, kind, %host,
-                    "a keyed actor is too slow for the timeout of its requests, or a limit is reached: 4096 requests \
-                        or 16 MiB per key, 65536 requests or 64 MiB per host, or max_keys"
-                );
-            }
+            NotHandled::Busy => self.warn_of_overload(&node, kind, &host),
             _ => {}
         }
-        KeyedError::Never(why)
+        KeyedError::Never(reason)
+    }
+
+    fn warn_of_overload(&self, node: &Cluster, kind: &'static str, host: &NodeId) {
+        if self.warnings.allow("overload", Instant::now().into_std()).is_some() {
+            tracing::warn!(
+                node = node.view().local().name(), name = %self.name, kind, %host,
+                "a keyed actor is too slow for the timeout of its requests, or a limit is reached: 4096 requests \
+                    or 16 MiB per key, 65536 requests or 64 MiB per host, or max_keys"
+            );
+        }
     }
 
     /// Returns the error for a host that has no handler for `kind`. Also logs a warning, at most once a
     /// minute per message `KIND`.
     fn no_handler(&self, kind: &'static str, host: &NodeId) -> NotHandled {
         // A refused deletion is no sign of a difference between the application's releases.
-        if let Some(node) = self.inner.node.upgrade().filter(|_| kind != DeleteState::KIND) {
+        if kind != DeleteState::KIND
+            && let Some(node) = self.inner.node.upgrade()
+        {
             report_unhandled(&node, host, kind);
         }
 
@@ -192,12 +216,13 @@ impl Route {
         error
     }
 
+    /// Sends the request to `peer`, and waits for its outcome.
     async fn try_once<M: PeerMessage + Sync>(
         &self,
         peer: &Peer,
         deadline: Instant,
         request: &mut Deliver<M>,
-    ) -> Result<Payload, Failed> {
+    ) -> Result<Payload, Failure> {
         if deadline <= Instant::now() {
             return Err(AskError::NotSent(NotSent::Never(Cause::Expired)).into());
         }
@@ -211,15 +236,17 @@ impl Route {
             None => Box::pin(self.await_answer(peer, ticket, deadline)).await?,
         };
 
-        // The link has delivered the envelope, so it does not know of this failure.
-        if matches!(outcome, Outcome::Refused(Refusal::Undecodable)) {
-            report_undecodable::<M>(peer);
-        }
         match outcome {
             Outcome::Done(result) => Ok(result),
-            Outcome::Refused(refusal) => Err(refusal.into()),
+            Outcome::Refused(refusal) => {
+                // The link has delivered the envelope, so it does not know that the message inside was undecodable.
+                if matches!(refusal, Refusal::Undecodable) {
+                    report_undecodable::<M>(peer);
+                }
+                Err(refusal.into())
+            }
             Outcome::Interrupted => Err(AskError::HandlerGone.into()),
-            Outcome::Unsendable(why) => Err(AskError::Reply(why).into()),
+            Outcome::Unsendable(cause) => Err(AskError::Reply(cause).into()),
         }
     }
 
@@ -230,7 +257,7 @@ impl Route {
         mut ticket: Ticket<'_>,
         deadline: Instant,
     ) -> Result<Outcome, AskError> {
-        let answered = async {
+        let answer = async {
             loop {
                 match timeout(HOST_CHECK_INTERVAL, &mut ticket).await {
                     Ok(outcome) => return Ok(outcome),
@@ -238,20 +265,20 @@ impl Route {
                 }
             }
         };
-        timeout_at(deadline, answered).await.unwrap_or(Err(AskError::Timeout))
+        timeout_at(deadline, answer).await.unwrap_or(Err(AskError::Timeout))
     }
 
-    /// Returns the peer handle for the host that a redirect has `named`, or else for the slot's owner.
-    fn peer(&self, slot: Slot, named: Option<HostId>) -> Result<Peer, Failed> {
+    /// Returns the peer handle for the target of a `redirect`, or else for the slot's owner.
+    fn peer(&self, slot: Slot, redirect: Option<HostId>) -> Result<Peer, Failure> {
         let Some(node) = self.inner.node.upgrade().filter(Cluster::is_running) else {
             return Err(AskError::Send(SendError::Stopped).into());
         };
 
-        let peer = match named {
+        let peer = match redirect {
             Some(host) => reachable_peer(&node, &host),
             None => lock(&self.destinations).peer(&self.inner, &node, slot),
         };
-        peer.map_err(Failed::Temporary)
+        peer.map_err(Failure::Temporary)
     }
 
     /// Returns an error if the host that accepted a request can no longer send the answer.

@@ -1,4 +1,5 @@
-//! Sends the outcome of a request from the key's host to the caller.
+//! Sends the outcome of a request from the key's host to the caller. The outcome travels either in the response to
+//! the request, or later in a separate [`Answer`] message.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,7 +21,7 @@ pub(crate) enum Admission {
     Done(Outcome),
     /// The host responds when the outcome is known.
     Held(Arc<Outlet>, Arc<Load>),
-    /// The same for an actor on a worker thread. The host's own thread must send the response, because the
+    /// Like `Held`, for an actor on a worker thread. The host's own thread must send the response, because the
     /// node delivers further requests on the thread from which a handler's first response comes.
     HeldForWorker(Arc<Outlet>, Arc<Load>),
     /// The host responds that the outcome will arrive later in an [`Answer`].
@@ -44,12 +45,15 @@ impl Admission {
             Self::HeldForWorker(outlet, load) => {
                 load.held.fetch_add(1);
                 let reply = reply.into_owned();
-                let (sender, outcome) = oneshot::channel();
-                outlet.connect(move |outcome| drop(sender.send(outcome)));
+                let (sender, receiver) = oneshot::channel();
+                outlet.connect(move |outcome| {
+                    let _ = sender.send(outcome);
+                });
+
                 // The task must outlive the host, which refuses its queued requests when it is dropped.
                 #[expect(clippy::disallowed_methods, reason = "the task runs no application code")]
                 actix::spawn(async move {
-                    let outcome = outcome.await.unwrap_or(Outcome::Interrupted);
+                    let outcome = receiver.await.unwrap_or(Outcome::Interrupted);
                     load.held.fetch_sub(1);
                     reply.send(response(Some(outcome)));
                 });
@@ -61,10 +65,17 @@ impl Admission {
 
 /// Sends the outcome of a request to the requesting node as a separate message. If sending fails, the request
 /// times out on that node.
-pub(crate) fn answer(node: &WeakCluster, load: Arc<Load>, to: &NodeId, answer: Answer, deadline: Instant) {
+pub(crate) fn answer(
+    node: &WeakCluster,
+    load: Arc<Load>,
+    caller: &NodeId,
+    answer: Answer,
+    deadline: Instant,
+) {
     let Some(node) = node.upgrade() else { return };
-    let is_own = node.with_view(|view| view.local().id == *to);
-    let Some(peer) = (if is_own { Some(node.loopback()) } else { node.peer(to) }) else { return };
+    let is_local = node.with_view(|view| view.local().id == *caller);
+    let peer = if is_local { Some(node.loopback()) } else { node.peer(caller) };
+    let Some(peer) = peer else { return };
 
     let peer = unlogged(peer);
     match peer.send(&answer) {
@@ -72,33 +83,37 @@ pub(crate) fn answer(node: &WeakCluster, load: Arc<Load>, to: &NodeId, answer: A
         Err(SendError::Full) => send_later(&node, load, peer, answer, deadline),
         Err(error) => {
             report_lost_response(&peer, &error.to_string());
-            let error = Answer { outcome: Outcome::Unsendable(error.to_string()), ..answer };
-            if matches!(peer.send(&error), Err(SendError::Full)) {
-                send_later(&node, load, peer, error, deadline);
+
+            let failure = Answer { ticket: answer.ticket, outcome: Outcome::Unsendable(error.to_string()) };
+            if let Err(SendError::Full) = peer.send(&failure) {
+                send_later(&node, load, peer, failure, deadline);
             }
         }
     }
 }
 
+/// Sends an answer from a task, which waits until `deadline` for capacity in the caller's send queue.
 fn send_later(node: &Cluster, load: Arc<Load>, caller: Peer, answer: Answer, deadline: Instant) {
-    let bytes = TASK_BYTES + if let Outcome::Done(result) = &answer.outcome { result.len() } else { 0 };
+    let bytes = match &answer.outcome {
+        Outcome::Done(result) => TASK_BYTES + result.len(),
+        _ => TASK_BYTES,
+    };
     if !load.unsent.reserve(caller.id(), bytes) {
-        return report_lost_response(
-            &caller,
-            "1 GiB of results from keyed actors already wait for this peer",
-        );
+        report_lost_response(&caller, "1 GiB of results from keyed actors already wait for this peer");
+        return;
     }
 
-    let delays_leave = begin_transfer(node);
+    // A graceful leave waits for this guard.
+    let transfer = begin_transfer(node);
     let _ = node.spawn(async move {
         match timeout_at(deadline.into(), caller.send_wait(&answer)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => report_lost_response(&caller, &error.to_string()),
             Err(_) => {
-                report_lost_response(&caller, "it expired behind other messages, which fill the send queue")
+                report_lost_response(&caller, "it expired behind other messages, which fill the send queue");
             }
         }
         load.unsent.release(caller.id(), bytes);
-        drop(delays_leave);
+        drop(transfer);
     });
 }

@@ -6,7 +6,8 @@ use actix_memberlist::NodeId;
 use actix_memberlist::internal::{SortedMap, lock};
 use crossbeam_utils::atomic::AtomicCell;
 
-/// The size from which a caller's further requests are refused. The caller retries them.
+/// A caller with this many bytes of unsent results is behind. The host refuses its further requests, and the caller
+/// retries them.
 const BEHIND_BYTES: usize = 16 << 20;
 
 /// The limit for one caller. It is high because the requests have been accepted, and their actors have done the work.
@@ -14,17 +15,20 @@ const MAX_BYTES: usize = 1 << 30;
 
 #[derive(Default)]
 pub(crate) struct UnsentAnswers {
-    /// The size for all callers, which spares most requests the lock.
+    /// The sum of the bytes in `by_caller`. While it is low, requests need not take the lock.
     total: AtomicCell<usize>,
     by_caller: Mutex<SortedMap<NodeId, usize>>,
 }
 
 impl UnsentAnswers {
     pub(super) fn is_behind(&self, caller: &NodeId) -> bool {
-        self.total.load() >= BEHIND_BYTES && lock(&self.by_caller).get(caller) >= Some(&BEHIND_BYTES)
+        if self.total.load() < BEHIND_BYTES {
+            return false;
+        }
+        lock(&self.by_caller).get(caller).is_some_and(|bytes| *bytes >= BEHIND_BYTES)
     }
 
-    /// Returns false if the caller has reached its limit.
+    /// Counts a result that waits for `caller`. Returns `false` instead if the caller has reached its limit.
     pub(super) fn reserve(&self, caller: &NodeId, bytes: usize) -> bool {
         let mut by_caller = lock(&self.by_caller);
         let used = by_caller.entry(caller.clone()).or_default();
@@ -41,7 +45,9 @@ impl UnsentAnswers {
         let mut by_caller = lock(&self.by_caller);
         match by_caller.get_mut(caller) {
             Some(used) if *used > bytes => *used -= bytes,
-            _ => _ = by_caller.remove(caller),
+            _ => {
+                by_caller.remove(caller);
+            }
         }
         self.total.fetch_sub(bytes);
     }
