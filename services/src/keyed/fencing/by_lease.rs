@@ -1,7 +1,8 @@
 //! Fenced placement: the host reads its slots from the lease store, and takes turns with other hosts to
 //! propose changes.
 //!
-//! Placement depends only on the host list in the lease store, not on gossip.
+//! Placement depends only on the host list in the lease store, not on gossip. Each write raises the version `number`
+//! of that list. An *offer* is a host's announcement in the registry that it is ready to be listed.
 //!
 //! - **Changes.** One second after a host publishes or withdraws its offer, one of the hosts in the current
 //!   list proposes a new host list. The hosts take turns to propose, in the order in which they are listed. A
@@ -42,20 +43,19 @@ pub(crate) struct ByLease {
     next_read: Instant,
     /// The highest lease store version that a peer has reported. If a lease store read returns an older
     /// version, the host resets this field to 0 and repeats the read.
-    peers_number: u64,
+    highest_peer_number: u64,
     is_proposing: bool,
     /// Whether this host proposed the current host list, and must therefore notify the other hosts of it.
     pub(crate) is_list_author: bool,
     /// Whether this host's copy of the placement may be stale. This is the case from a failed write to the
     /// lease store until the next read.
-    is_behind: bool,
+    may_be_stale: bool,
     /// The number of actors that this host has started since the lease store version last changed.
-    starts: u64,
+    actor_starts: u64,
     /// An explanation of why the host has no lease, used in errors and logs.
     pub(crate) problem: String,
-    /// When the host last checked its lease for expiry. `longest_block` holds the longest gap between two
-    /// such checks since the last lease renewal.
-    last_turn: Instant,
+    last_expiry_check: Instant,
+    /// The longest gap between two checks for expiry since the last lease renewal.
     longest_block: Duration,
     pub(crate) join_gate: JoinGate,
     pub(crate) successors: Successors,
@@ -67,28 +67,29 @@ impl ByLease {
             lease: Lease::new(fencing.lease, hosting.rule(), now),
             row: PlacementRow::new(fencing, hosting, name),
             next_read: now,
-            peers_number: 0,
+            highest_peer_number: 0,
             is_proposing: false,
             is_list_author: false,
-            is_behind: false,
-            starts: 0,
+            may_be_stale: false,
+            actor_starts: 0,
             problem: "the lease store has not answered yet".into(),
-            last_turn: now,
+            last_expiry_check: now,
             longest_block: Duration::ZERO,
             join_gate: JoinGate::default(),
             successors: Successors::default(),
         }
     }
 
-    pub(crate) fn read_at(&mut self, at: Instant) {
-        self.next_read = self.next_read.min(at);
+    /// Schedules a read of the lease store, unless an earlier read is scheduled.
+    pub(crate) fn read_at(&mut self, time: Instant) {
+        self.next_read = self.next_read.min(time);
     }
 
     /// Schedules an immediate read of the lease store if `number`, the lease store version reported by a
     /// peer, is newer than any version this host knows of.
     pub(crate) fn learn_number(&mut self, number: u64, now: Instant) {
-        if number > self.peers_number.max(self.lease.number) {
-            self.peers_number = number;
+        if number > self.highest_peer_number.max(self.lease.number) {
+            self.highest_peer_number = number;
             self.read_at(now);
         }
     }
@@ -103,14 +104,15 @@ impl ByLease {
 
     /// Returns the fencing token for the next actor that this host starts.
     pub(crate) fn next_token(&mut self) -> Option<FencingToken> {
-        self.starts += 1;
-        FencingToken::new(self.lease.number, self.starts)
+        self.actor_starts += 1;
+        FencingToken::new(self.lease.number, self.actor_starts)
     }
 
     /// Ends the lease if it has expired, and returns whether it has just done so.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
-        let blocked = now.saturating_duration_since(std::mem::replace(&mut self.last_turn, now));
-        self.longest_block = self.longest_block.max(blocked);
+        let since_last_check = now.saturating_duration_since(self.last_expiry_check);
+        self.longest_block = self.longest_block.max(since_last_check);
+        self.last_expiry_check = now;
 
         let has_expired = self.lease.expire(now);
         if has_expired && self.longest_block > self.lease.length / 3 {
@@ -122,47 +124,60 @@ impl ByLease {
         has_expired
     }
 
+    /// Returns when the host must check its lease again.
     pub(crate) fn next_turn(&self, now: Instant) -> Instant {
-        let next = self.lease.next_change().into_iter().fold(self.next_read, Instant::min);
-        next.min(now + self.lease.length / 20)
+        let periodic_check = now + self.lease.length / 20;
+        let next_turn = self.next_read.min(periodic_check);
+        match self.lease.next_change() {
+            Some(next_change) => next_turn.min(next_change),
+            None => next_turn,
+        }
     }
 
     pub(crate) fn read_if_due(&mut self, now: Instant) -> Option<impl Future<Output = FinishedCall> + use<>> {
         if now < self.next_read {
             return None;
         }
+
         // Repeat the read at short intervals until one succeeds.
-        self.next_read = now + self.lease.length / if self.lease.end.is_some() { 10 } else { 5 };
-        Some(self.call(self.row.read(), false))
+        let has_lease = self.lease.end.is_some();
+        let retry_interval = if has_lease { self.lease.length / 10 } else { self.lease.length / 5 };
+        self.next_read = now + retry_interval;
+        Some(self.call(self.row.read(), CallKind::Read))
     }
 
     pub(crate) fn may_propose(&self) -> bool {
-        !self.is_proposing && !self.is_behind
+        !self.is_proposing && !self.may_be_stale
     }
 
     pub(crate) fn propose(&mut self, placement: Placement) -> impl Future<Output = FinishedCall> + use<> {
         self.is_proposing = true;
-        self.call(self.row.propose(self.lease.number, placement), true)
+        let write = self.row.propose(self.lease.number, placement);
+        self.call(write, CallKind::Proposal)
     }
 
+    /// Runs a lease store call. A panic or a timeout becomes an error in the response.
     fn call(
         &self,
         call: LocalBoxFuture<'static, LeaseStoreResponse>,
-        is_proposal: bool,
+        kind: CallKind,
     ) -> impl Future<Output = FinishedCall> + use<> {
-        let asked = self.lease.ask(clock::now());
+        let start = self.lease.start_call(clock::now());
         let limit = self.lease.length;
         let in_flight = LeaseStoreCall::begin();
         async move {
             let _in_flight = in_flight;
-            let response = match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
-                Ok(response) => response.unwrap_or_else(|panic| Err(panic_error(panic))),
+            let call = AssertUnwindSafe(call).catch_unwind();
+            let response = match timeout(limit, call).await {
+                Ok(Ok(response)) => response,
+                Ok(Err(panic)) => Err(panic_error(panic)),
                 Err(_) => Err(format!("the lease store has not answered within {limit:?}")),
             };
-            FinishedCall { asked, response, is_proposal }
+            FinishedCall { start, response, is_proposal: kind == CallKind::Proposal }
         }
     }
 
+    /// Applies the response to a lease store call. Returns `None` if the lease is unchanged.
     pub(crate) fn finish_call(
         &mut self,
         call: FinishedCall,
@@ -171,16 +186,18 @@ impl ByLease {
     ) -> Option<LeaseChange> {
         if call.is_proposal {
             self.is_proposing = false;
-            self.is_behind = true;
+            self.may_be_stale = true;
         }
+
         let (number, placement) = match call.response {
-            Ok(Some(found)) => found,
+            Ok(Some(version)) => version,
+            // Another host has won the compare-and-swap.
             Ok(None) => {
                 self.read_at(now);
                 return None;
             }
-            Err(why) => {
-                self.problem = why;
+            Err(error) => {
+                self.problem = error;
                 reporter.stats.register_errors += 1;
                 reporter.warn("lease store call failed", &self.problem);
                 return None;
@@ -190,7 +207,7 @@ impl ByLease {
         let known = self.lease.number;
         let had_lease = self.lease.end.is_some();
         let has_other_hosts = !placement.has_hosts_of(&self.lease.placement);
-        match self.lease.answered(call.asked, number, placement, now) {
+        match self.lease.renew(call.start, number, placement, now) {
             Renewal::Late => None,
             Renewal::WentBack => {
                 self.problem =
@@ -207,33 +224,47 @@ impl ByLease {
     }
 
     fn record_renewal(&mut self, previous_number: u64, now: Instant) {
+        // The next renewal begins while two thirds of the lease remain.
         self.next_read = self.lease.end.map_or(now, |end| end - self.lease.length * 2 / 3);
+
         // If the read was already in flight when a peer reported a newer lease store version, the read may have
         // missed that version, so read again.
-        if self.peers_number > self.lease.number {
-            self.peers_number = 0;
+        if self.highest_peer_number > self.lease.number {
+            self.highest_peer_number = 0;
             self.next_read = now;
         }
 
         if self.lease.number != previous_number {
-            self.starts = 0;
+            self.actor_starts = 0;
         }
-        self.is_behind = false;
+        self.may_be_stale = false;
         self.longest_block = Duration::ZERO;
+        // This explanation applies if the new lease expires without any failed call.
         self.problem = "the lease store has not answered in time".into();
     }
 }
 
+#[derive(PartialEq, Eq)]
+enum CallKind {
+    Read,
+    Proposal,
+}
+
 /// A call to the lease store, with its response.
 pub(crate) struct FinishedCall {
-    asked: CallStart,
+    start: CallStart,
     response: LeaseStoreResponse,
     pub(crate) is_proposal: bool,
 }
 
 pub(crate) enum LeaseChange {
     Lost,
-    Renewed { has_other_hosts: bool, is_newer: bool },
+    Renewed {
+        /// Whether the host list differs from the list that was known before.
+        has_other_hosts: bool,
+        /// Whether the lease store version has increased.
+        is_newer: bool,
+    },
 }
 
 /// Summarizes the health of the hosts listed in the placement. A host whose node has left or restarted is not
@@ -248,11 +279,18 @@ pub(crate) fn peer_view<'a>(
     let mut is_abandoned = true;
     for Offer { host, .. } in placement.listed() {
         let node = host.node();
-        match view.get(node.name()).map(|member| (member.state, member.id == node)) {
-            Some((MemberState::Left, _) | (MemberState::Alive, false)) => {}
-            Some((MemberState::Alive, true)) if hosts.is_replaced(host) => {}
-            Some((MemberState::Alive, true)) => is_abandoned = false,
-            _ => (unreachable, is_abandoned) = (unreachable + 1, false),
+        match view.get(node.name()) {
+            Some(member) if member.state == MemberState::Left => {}
+            Some(member) if member.state == MemberState::Alive => {
+                let has_restarted = member.id != node;
+                if !has_restarted && !hosts.is_replaced(host) {
+                    is_abandoned = false;
+                }
+            }
+            _ => {
+                unreachable += 1;
+                is_abandoned = false;
+            }
         }
     }
 

@@ -1,5 +1,8 @@
 //! The lease of a host in fenced placement, and the rules for proposing a new placement.
 //!
+//! The lease store holds the *placement*: the list of the hosts that own the slots. Each write raises its version
+//! `number`. An *offer* is a host's announcement in the registry that it is ready to be listed.
+//!
 //! A host's lease starts when the host *sent* its last successful lease store call. Before a peer takes over
 //! one of that host's slots, the peer waits slightly longer than a lease. That wait starts when the peer
 //! *received* the new placement.
@@ -28,13 +31,16 @@ const DRIFT_DIVISOR: u32 = 50;
 /// and so on.
 const MAX_PROPOSAL_DELAY: Duration = Duration::from_secs(1);
 
+/// Each change of the ready hosts restarts the proposal delay. The total wait is limited to this number of delays.
+const MAX_DELAYS: u32 = 5;
+
 /// The time at which a lease store call was sent, and the lease store version that the host knew at that
 /// time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallStart {
-    at: Instant,
+    sent_at: Instant,
     /// The highest lease store version that the host had seen when it sent the call.
-    known: u64,
+    known_number: u64,
 }
 
 /// The effect of a lease store response on the lease.
@@ -61,6 +67,7 @@ pub(crate) struct PeerView<'a> {
     pub(crate) is_abandoned: bool,
     /// Whether this node has had recent contact with its peers, or has no peers.
     pub(crate) is_in_touch: bool,
+    /// Whether this node is the only live member.
     pub(crate) is_alone: bool,
 }
 
@@ -68,20 +75,22 @@ pub(crate) struct PeerView<'a> {
 pub(crate) struct Lease {
     pub(crate) length: Duration,
     rule: Rule,
+    /// The lease store version of `placement`.
     pub(crate) number: u64,
     pub(crate) placement: Placement,
     /// When the lease expires, or `None` if the host has no lease.
     pub(crate) end: Option<Instant>,
-    seen: NumberHistory,
+    /// For each recent version, the time at which the leases of all earlier versions have expired.
+    versions: NumberHistory,
     /// When this host first saw the current lease store version, or when the lease began if that is later.
-    renewed: Instant,
+    version_seen_at: Instant,
     /// When this host first noticed a difference between the placement's hosts and the ready hosts. `None` if
-    /// the placement is up to date. `offers_changed` holds the time at which the set of ready hosts last
-    /// changed.
+    /// the placement is up to date.
     differs_since: Option<Instant>,
-    offers_changed: Instant,
+    /// When the set of ready hosts last changed.
+    offers_changed_at: Instant,
     /// When this lease began.
-    granted: Instant,
+    granted_at: Instant,
     /// The hosts in the placement that are known to have announced their readiness. A host is added when its
     /// announcement appears in the local registry.
     offered: SortedSet<HostId>,
@@ -95,17 +104,17 @@ impl Lease {
             number: 0,
             placement: Placement::default(),
             end: None,
-            seen: NumberHistory::default(),
-            renewed: now,
+            versions: NumberHistory::default(),
+            version_seen_at: now,
             differs_since: None,
-            offers_changed: now,
-            granted: now,
+            offers_changed_at: now,
+            granted_at: now,
             offered: SortedSet::new(),
         }
     }
 
-    pub(crate) fn ask(&self, now: Instant) -> CallStart {
-        CallStart { at: now, known: self.number }
+    pub(crate) fn start_call(&self, now: Instant) -> CallStart {
+        CallStart { sent_at: now, known_number: self.number }
     }
 
     /// Ends the lease if it has expired. Returns whether this call ended it.
@@ -115,50 +124,63 @@ impl Lease {
 
     /// Updates the lease and the placement from a lease store response. [`expire`](Self::expire) must be
     /// called before this method.
-    pub(crate) fn answered(
+    pub(crate) fn renew(
         &mut self,
-        asked: CallStart,
+        call: CallStart,
         number: u64,
         placement: Placement,
         now: Instant,
     ) -> Renewal {
-        if number < asked.known || number == self.number && placement != self.placement {
+        let is_number_reused = number == self.number && placement != self.placement;
+        if number < call.known_number || is_number_reused {
             self.end = None;
             return Renewal::WentBack;
         }
-        let end = asked.at + self.length;
+
+        let end = call.sent_at + self.length;
         if number < self.number || end <= now {
             return Renewal::Late;
         }
+
         if self.end.is_none() {
-            (self.granted, self.renewed, self.differs_since) = (now, now, None);
+            self.granted_at = now;
+            self.version_seen_at = now;
+            self.differs_since = None;
         }
         if number > self.number {
-            self.renewed = now;
-            let longest = placement.longest_lease();
-            self.seen.note(number, now + longest + longest / DRIFT_DIVISOR);
-            if !placement.listed().eq(self.placement.listed()) {
-                self.differs_since = None;
-            }
-            (self.number, self.placement) = (number, placement);
+            self.adopt_version(number, placement, now);
         }
         self.end = self.end.max(Some(end));
         Renewal::Granted
     }
 
+    fn adopt_version(&mut self, number: u64, placement: Placement, now: Instant) {
+        let longest_lease = placement.longest_lease();
+        let earlier_leases_end = now + longest_lease + longest_lease / DRIFT_DIVISOR;
+        self.versions.note(number, earlier_leases_end);
+        self.version_seen_at = now;
+
+        let has_same_hosts = placement.listed().eq(self.placement.listed());
+        if !has_same_hosts {
+            self.differs_since = None;
+        }
+        self.number = number;
+        self.placement = placement;
+    }
+
     /// Returns the oldest lease store version that may still be in use. A version is in use until all leases
     /// granted under it have expired.
     pub(crate) fn oldest(&mut self, now: Instant) -> u64 {
-        self.seen.passed(now).max(self.placement.oldest)
+        self.versions.passed(now).max(self.placement.oldest)
     }
 
     /// Returns the next time at which the lease expires or [`oldest`](Self::oldest) increases.
     pub(crate) fn next_change(&self) -> Option<Instant> {
-        self.end.into_iter().chain(self.seen.next()).min()
+        [self.end, self.versions.next()].into_iter().flatten().min()
     }
 
     pub(crate) fn offers_changed(&mut self, now: Instant) {
-        self.offers_changed = now;
+        self.offers_changed_at = now;
     }
 
     /// Returns the placement that this host should write to the lease store now, or `None` if no write is
@@ -177,31 +199,76 @@ impl Lease {
         now: Instant,
     ) -> Option<Placement> {
         let oldest = self.oldest(now);
-        let offers = &self.expected_offers(me, peer_view.offers, oldest);
-        let among_offers = offers.iter().position(|offer| offer.host == *me)?;
-        let step = MAX_PROPOSAL_DELAY.min(self.length / 5);
-        let change = if self.placement.lists_exactly(offers) {
-            self.differs_since = None;
-            None
-        } else {
-            let since = *self.differs_since.get_or_insert(now);
-            Some((since.max(self.offers_changed) + step).min(since + step * 5))
-        };
-        let listed = self.placement.listed().count();
-        let ready = self.placement.listed().filter(|offer| offers.binary_search(offer).is_ok());
-        let among_listed = ready.map(|offer| &offer.host).position(|host| host == me);
-        let (due, turn) = match among_listed {
-            _ if peer_view.is_abandoned && peer_view.is_alone => (now, 0),
-            _ if peer_view.is_abandoned => (change?, among_offers),
-            Some(turn) if peer_view.unreachable * 2 <= listed => {
-                // After a lease store outage, the other hosts need time to renew their offers.
-                let all_are_back = self.granted + self.length / 5 + step;
-                (change.map_or(self.renewed + self.length * 2 / 3, |at| at.max(all_are_back)), turn)
+        let offers = self.expected_offers(me, peer_view.offers, oldest);
+        let due = self.proposal_time(me, &offers, peer_view, now)?;
+        if now < due || !peer_view.is_in_touch {
+            return None;
+        }
+        Some(self.next_placement(&offers, now))
+    }
+
+    /// Returns when it is this host's turn to write the list `offers`, or `None` if the host must not write it.
+    fn proposal_time(
+        &mut self,
+        me: &HostId,
+        offers: &[Offer],
+        peer_view: &PeerView<'_>,
+        now: Instant,
+    ) -> Option<Instant> {
+        let turn_among_offers = offers.iter().position(|offer| offer.host == *me)? as u32;
+        let change_time = self.change_time(offers, now);
+        let delay = self.proposal_delay();
+
+        // No listed host will write again, so there is no heartbeat to wait for.
+        if peer_view.is_abandoned {
+            if peer_view.is_alone {
+                return Some(now);
             }
-            _ => (change?.max(self.renewed + self.placement.longest_lease() * 2), among_offers),
-        };
-        let is_due = due + step * turn as u32 <= now && peer_view.is_in_touch;
-        is_due.then(|| self.next(offers, now))
+            return Some(change_time? + delay * turn_among_offers);
+        }
+
+        let reaches_half = peer_view.unreachable * 2 <= self.placement.listed().count();
+        if reaches_half && let Some(turn) = self.turn_among_listed(me, offers) {
+            // After a lease store outage, the other hosts need time to renew their offers.
+            let offers_restored = self.granted_at + self.length / 5 + delay;
+            let next_heartbeat = self.version_seen_at + self.length * 2 / 3;
+            let first_turn = match change_time {
+                Some(change_time) => change_time.max(offers_restored),
+                None => next_heartbeat,
+            };
+            return Some(first_turn + delay * turn);
+        }
+
+        // This host is unlisted or in a minority, so it waits until the heartbeat has stopped.
+        let heartbeat_timeout = self.version_seen_at + self.placement.longest_lease() * 2;
+        let first_turn = change_time?.max(heartbeat_timeout);
+        Some(first_turn + delay * turn_among_offers)
+    }
+
+    /// Returns the earliest time at which the host list may change to `offers`, or `None` if it already equals them.
+    fn change_time(&mut self, offers: &[Offer], now: Instant) -> Option<Instant> {
+        if self.placement.lists_exactly(offers) {
+            self.differs_since = None;
+            return None;
+        }
+
+        let differs_since = *self.differs_since.get_or_insert(now);
+        let delay = self.proposal_delay();
+        let after_last_change = differs_since.max(self.offers_changed_at) + delay;
+        let at_latest = differs_since + delay * MAX_DELAYS;
+        Some(after_last_change.min(at_latest))
+    }
+
+    /// Returns the delay before the first turn, and between two turns.
+    fn proposal_delay(&self) -> Duration {
+        MAX_PROPOSAL_DELAY.min(self.length / 5)
+    }
+
+    /// Returns this host's position among the listed hosts that still have an offer.
+    fn turn_among_listed(&self, me: &HostId, offers: &[Offer]) -> Option<u32> {
+        let mut ready = self.placement.listed().filter(|offer| offers.binary_search(offer).is_ok());
+        let position = ready.position(|offer| offer.host == *me)?;
+        Some(position as u32)
     }
 
     /// Returns the sorted list of hosts for the next placement. The list contains the hosts that are known to
@@ -214,9 +281,10 @@ impl Lease {
         let mut offers = self.placement.without_resigned(offers, oldest);
         self.offered.retain(|host| self.placement.lists(host));
         self.offered.extend(offers.iter().map(|offer| offer.host.clone()));
-        offers.extend(
-            self.placement.newer_than(me, oldest).filter(|new| !self.offered.contains(&new.host)).cloned(),
-        );
+
+        let recently_added = self.placement.newer_than(me, oldest);
+        let unannounced = recently_added.filter(|offer| !self.offered.contains(&offer.host));
+        offers.extend(unannounced.cloned());
         offers.sort();
         offers
     }
@@ -235,43 +303,63 @@ impl Lease {
         is_drained: bool,
         now: Instant,
     ) -> Option<Placement> {
+        let listed_count = self.placement.listed().count();
+        let unresponsive_count =
+            self.placement.listed().filter(|offer| unresponsive.contains(&offer.host)).count();
+        let skipped = if unresponsive_count * 2 <= listed_count { unresponsive } else { &[] };
+        let successors = self.successors(me, offers, skipped, now);
+
         let is_listed = self.placement.lists(me);
-        let silent = self.placement.listed().filter(|offer| unresponsive.contains(&offer.host)).count();
-        let skipped = if silent * 2 <= self.placement.listed().count() { unresponsive } else { &[] };
-        let others = |offer: &&Offer| offer.host != *me && !skipped.contains(&offer.host);
-        let mut stay: Vec<_> = self.placement.listed().filter(others).cloned().collect();
-        // The other listed hosts may all be leaving too.
-        if !stay.iter().any(|listed| offers.contains(listed)) {
-            let oldest = self.oldest(now);
-            stay.extend(self.placement.without_resigned(offers, oldest).iter().filter(others).cloned());
-        }
-        stay.sort();
-        stay.dedup();
         // A successor would add itself only after a delay, which may exceed the deadline of the leave.
-        let lists_successor = !is_drained && self.placement.listed().next().is_none() && !stay.is_empty();
-        if !(is_listed || lists_successor || is_drained && self.placement.waits_for(me)) {
+        let must_list_successor = !is_drained && listed_count == 0 && !successors.is_empty();
+        let must_record_release = is_drained && self.placement.waits_for(me);
+        if !is_listed && !must_list_successor && !must_record_release {
             return None;
         }
-        let mut next = self.next(&stay, now);
-        next.resign(me, !is_listed && is_drained);
+
+        let mut placement = self.next_placement(&successors, now);
+        let has_released = !is_listed && is_drained;
+        placement.resign(me, has_released);
         // Peers still see the offers of these hosts, and would otherwise list them again within a second.
-        skipped.iter().for_each(|host| next.resign(host, false));
-        Some(next)
+        for host in skipped {
+            let has_released = false;
+            placement.resign(host, has_released);
+        }
+        Some(placement)
+    }
+
+    /// Returns the sorted list of the hosts that take over when this host resigns.
+    fn successors(&mut self, me: &HostId, offers: &[Offer], skipped: &[HostId], now: Instant) -> Vec<Offer> {
+        let is_candidate = |offer: &&Offer| offer.host != *me && !skipped.contains(&offer.host);
+        let mut successors: Vec<_> = self.placement.listed().filter(is_candidate).cloned().collect();
+
+        // The other listed hosts may all be leaving too.
+        let is_any_ready = successors.iter().any(|listed| offers.contains(listed));
+        if !is_any_ready {
+            let oldest = self.oldest(now);
+            let ready = self.placement.without_resigned(offers, oldest);
+            successors.extend(ready.iter().filter(is_candidate).cloned());
+        }
+
+        successors.sort();
+        successors.dedup();
+        successors
     }
 
     /// Returns the placement without this host. Unlike after a resignation, the host may return immediately.
     pub(crate) fn withdrawal(&mut self, me: &HostId, now: Instant) -> Placement {
         let others: Vec<_> = self.placement.listed().filter(|offer| offer.host != *me).cloned().collect();
-        self.next(&others, now)
+        self.next_placement(&others, now)
     }
 
-    fn next(&mut self, offers: &[Offer], now: Instant) -> Placement {
+    fn next_placement(&mut self, offers: &[Offer], now: Instant) -> Placement {
         let oldest = self.oldest(now);
-        let mut next = self.placement.next(self.number + 1, offers, oldest);
+        let number = self.number + 1;
+        let mut placement = self.placement.next(number, offers, oldest);
         if self.rule == Rule::Seniority {
-            next.prefer_new_hosts(self.number + 1);
+            placement.prefer_new_hosts(number);
         }
-        next
+        placement
     }
 }
 
@@ -286,7 +374,8 @@ mod tests {
     fn granted(start: Instant) -> Lease {
         let mut lease = Lease::new(SECOND * 5, Rule::Hashed, start);
         let placement = Placement::default().next(1, &offers(0..4), 0);
-        assert_eq!(lease.answered(lease.ask(start), 1, placement, start + SECOND), Renewal::Granted);
+        let call = lease.start_call(start);
+        assert_eq!(lease.renew(call, 1, placement, start + SECOND), Renewal::Granted);
         lease
     }
 
@@ -302,10 +391,10 @@ mod tests {
     fn lower_lease_store_number_ends_the_lease_unless_the_read_was_overtaken() {
         let start = Instant::now();
         let mut lease = granted(start);
-        let early = Lease::new(SECOND * 5, Rule::Hashed, start).ask(start);
-        assert_eq!(lease.answered(early, 0, Placement::default(), start + SECOND), Renewal::Late);
-        let later = lease.ask(start + SECOND);
-        assert_eq!(lease.answered(later, 0, Placement::default(), start + SECOND), Renewal::WentBack);
+        let early = Lease::new(SECOND * 5, Rule::Hashed, start).start_call(start);
+        assert_eq!(lease.renew(early, 0, Placement::default(), start + SECOND), Renewal::Late);
+        let later = lease.start_call(start + SECOND);
+        assert_eq!(lease.renew(later, 0, Placement::default(), start + SECOND), Renewal::WentBack);
         assert_eq!(lease.end, None);
     }
 

@@ -23,16 +23,20 @@ pub(crate) struct Permit {
     pub(crate) expected_leave_deadline: AtomicCell<Option<Instant>>,
 }
 
+/// What the permission rests on: the node's contact with its peers, or a lease.
 pub(crate) enum Basis {
     /// Best-effort placement. When the node loses contact with its peers, its actors are not polled.
     /// They may continue once the peers have confirmed that the host still owns its slots.
     View {
         services: Arc<Inner>,
+        /// Set when the contact is lost. The host clears it once it has paused its slots.
         was_out_of_touch: AtomicCell<bool>,
         /// When a request must check the contact again.
         next_check: AtomicCell<Option<Instant>>,
     },
+    /// Fenced placement. The actors may run until the lease expires.
     Lease {
+        /// When the lease expires, or `None` if the host has no lease.
         end: AtomicCell<Option<Instant>>,
         length: Duration,
     },
@@ -41,11 +45,13 @@ pub(crate) enum Basis {
 impl Permit {
     /// Returns whether the host may keep its actors.
     pub(crate) fn may_run(&self, now: Instant) -> bool {
-        !self.presence.is_revoked()
-            && match &self.basis {
-                Basis::View { .. } => true,
-                Basis::Lease { end, .. } => end.load().is_some_and(|end| now < end),
-            }
+        if self.presence.is_revoked() {
+            return false;
+        }
+        match &self.basis {
+            Basis::View { .. } => true,
+            Basis::Lease { end, .. } => end.load().is_some_and(|end| now < end),
+        }
     }
 
     /// Lets no actor run until all other hosts have confirmed that this host owns its slots. Has no effect
@@ -61,6 +67,7 @@ impl Permit {
         let Basis::View { services, was_out_of_touch, .. } = &self.basis else {
             return self.may_run(clock::now());
         };
+
         if !was_out_of_touch.load() && !services.is_up_to_date() {
             was_out_of_touch.store(true);
         }
@@ -73,10 +80,12 @@ impl Permit {
         let Basis::View { services, was_out_of_touch, next_check } = &self.basis else {
             return self.may_run(now);
         };
-        let is_recent = next_check.load().is_some_and(|at| now < at);
-        if is_recent && !services.behind.load(Relaxed) {
+
+        let has_recent_check = next_check.load().is_some_and(|due| now < due);
+        if has_recent_check && !services.behind.load(Relaxed) {
             return !was_out_of_touch.load() && self.may_run(now);
         }
+
         // Other threads must not skip the check before its result is stored.
         let may_begin = self.may_begin();
         next_check.store(Some(now + CONTACT_CHECK_INTERVAL));
@@ -86,16 +95,19 @@ impl Permit {
     /// Returns when the current lease expires, or `None` if there is no lease. An actor whose slot has moved
     /// must stop by this time, because a renewed lease does not cover that slot.
     pub(crate) fn lease_end(&self) -> Option<Instant> {
-        if let Basis::Lease { end, .. } = &self.basis { end.load() } else { None }
+        match &self.basis {
+            Basis::Lease { end, .. } => end.load(),
+            Basis::View { .. } => None,
+        }
     }
 
     /// Returns the deadline for an actor that is asked to stop now. The deadline is early enough to hand off
     /// the actor's slot before the lease expires or the node leaves.
     pub(crate) fn stop_deadline(&self) -> Option<Instant> {
-        let by_lease = match &self.basis {
+        let lease_deadline = match &self.basis {
             Basis::Lease { end, length } => end.load().map(|end| end - *length / 20),
             Basis::View { .. } => None,
         };
-        by_lease.into_iter().chain(self.leave_deadline.load()).min()
+        [lease_deadline, self.leave_deadline.load()].into_iter().flatten().min()
     }
 }

@@ -1,4 +1,5 @@
-//! A host's registry entries and handlers, which the host shares with its watchdog.
+//! A host's registry entries and handlers, which the host shares with its watchdog. The watchdog runs on another
+//! thread, and can therefore remove them while the host's thread is blocked.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,6 +10,7 @@ use actix_memberlist::internal::lock;
 
 use crate::registry::registration::Registration;
 
+/// The guards that make a host visible to its peers. Dropping a guard removes its entry or handler.
 pub(crate) struct Entries {
     pub(crate) _host: Registration,
     pub(crate) _handlers: Vec<Subscription>,
@@ -21,19 +23,20 @@ pub(crate) struct Presence {
     entries: Mutex<Option<Entries>>,
     has_heartbeat: AtomicBool,
     is_revoked: AtomicBool,
+    /// Whether the watchdog has revoked the entries.
     has_hung: AtomicBool,
+    /// Whether the watchdog has withdrawn the offer, so that leaving hosts skip this host as their successor.
     was_skipped: AtomicBool,
 }
 
 impl Presence {
     pub(crate) fn new(entries: Entries) -> Arc<Self> {
-        let (has_heartbeat, is_revoked, has_hung, was_skipped) = Default::default();
         Arc::new(Self {
             entries: Mutex::new(Some(entries)),
-            has_heartbeat,
-            is_revoked,
-            has_hung,
-            was_skipped,
+            has_heartbeat: AtomicBool::new(false),
+            is_revoked: AtomicBool::new(false),
+            has_hung: AtomicBool::new(false),
+            was_skipped: AtomicBool::new(false),
         })
     }
 
@@ -56,6 +59,7 @@ impl Presence {
     pub(crate) fn skip(&self) {
         self.was_skipped.store(true, Relaxed);
         let offer = self.entries().as_mut().and_then(|entries| entries.offer.take());
+        // The lock is released before the offer is dropped.
         drop(offer);
     }
 
@@ -63,7 +67,7 @@ impl Presence {
         self.was_skipped.load(Relaxed)
     }
 
-    /// Ends the effect of [`skip`](Self::skip), and returns whether there was one.
+    /// Clears the flag that [`skip`](Self::skip) sets, and returns whether it was set.
     pub(crate) fn take_skipped(&self) -> bool {
         self.was_skipped.swap(false, Relaxed)
     }
@@ -78,6 +82,7 @@ impl Presence {
     pub(crate) fn revoke(&self) {
         self.is_revoked.store(true, Relaxed);
         let entries = self.entries().take();
+        // The lock is released before the entries are dropped.
         drop(entries);
     }
 

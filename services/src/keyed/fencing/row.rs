@@ -85,11 +85,14 @@ impl Fencing {
         {
             return Err(error.clone().into());
         }
-        call().await.inspect_err(|error| {
-            if let Some(error) = error.downcast_ref::<Throttled>() {
-                self.throttled.replace(Some((now(), error.clone())));
-            }
-        })
+
+        let result = call().await;
+        if let Err(error) = &result
+            && let Some(throttled) = error.downcast_ref::<Throttled>()
+        {
+            self.throttled.replace(Some((now(), throttled.clone())));
+        }
+        result
     }
 }
 
@@ -106,32 +109,18 @@ pub(crate) struct PlacementRow {
 
 impl PlacementRow {
     pub(crate) fn new(fencing: Fencing, hosting: Hosting, name: &str) -> Self {
-        Self {
-            fencing,
-            name: format!("{}/{name}", if hosting == Hosting::Job { "job" } else { "keyed" }).into(),
-        }
+        let prefix = if hosting == Hosting::Job { "job" } else { "keyed" };
+        Self { fencing, name: format!("{prefix}/{name}").into() }
     }
 
     pub(crate) fn read(&self) -> LocalBoxFuture<'static, LeaseStoreResponse> {
         let Self { fencing, name } = self.clone();
         Box::pin(async move {
             let (number, value) = fencing.read(&name).await.map_err(|error| error.to_string())?;
-            let placement = match &value[..] {
-                _ if number >= FencingToken::MAX_NUMBER => Err(format!("the version number {number} in the lease store is too high")),
-                [] => Ok(Placement::default()),
-                [FORMAT, rest @ ..] => decode(rest).and_then(|placement: Placement| {
-                    placement.is_valid(number).then_some(placement).ok_or_else(|| {
-                        format!("the placement is inconsistent with the version number {number} in the lease store")
-                    })
-                }),
-                [format, ..] => {
-                    Err(format!("unsupported format {format} (this version reads format {FORMAT})"))
-                }
-            };
-            Ok(Some((
-                number,
-                placement.map_err(|why| format!("the value of {name:?} cannot be used: {why}"))?,
-            )))
+            match decode_placement(number, &value) {
+                Ok(placement) => Ok(Some((number, placement))),
+                Err(why) => Err(format!("the value of {name:?} cannot be used: {why}")),
+            }
         })
     }
 
@@ -143,11 +132,38 @@ impl PlacementRow {
     ) -> LocalBoxFuture<'static, LeaseStoreResponse> {
         let Self { fencing, name } = self.clone();
         Box::pin(async move {
-            let value = [&[FORMAT][..], &encode(placement.clone())?].concat();
-            let is_written = fencing.compare_and_swap(&name, number, value).await;
-            Ok(is_written.map_err(|error| error.to_string())?.then_some((number + 1, placement)))
+            let value = encode_placement(&placement)?;
+            match fencing.compare_and_swap(&name, number, value).await {
+                Ok(true) => Ok(Some((number + 1, placement))),
+                Ok(false) => Ok(None),
+                Err(error) => Err(error.to_string()),
+            }
         })
     }
+}
+
+fn encode_placement(placement: &Placement) -> Result<Vec<u8>, String> {
+    let body = encode(placement.clone())?;
+    Ok([&[FORMAT], &*body].concat())
+}
+
+/// Decodes and checks the `value` that the lease store has returned for version `number`.
+fn decode_placement(number: u64, value: &[u8]) -> Result<Placement, String> {
+    if number >= FencingToken::MAX_NUMBER {
+        return Err(format!("the version number {number} in the lease store is too high"));
+    }
+    let Some((&format, body)) = value.split_first() else { return Ok(Placement::default()) };
+    if format != FORMAT {
+        return Err(format!("unsupported format {format} (this version reads format {FORMAT})"));
+    }
+
+    let placement: Placement = decode(body)?;
+    if !placement.is_valid(number) {
+        return Err(format!(
+            "the placement is inconsistent with the version number {number} in the lease store"
+        ));
+    }
+    Ok(placement)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{Cluster, PeerMessage};
+use actix_memberlist::{Cluster, Peer, PeerMessage};
 use futures_util::future::join_all;
 
 use crate::keyed::clock;
@@ -19,10 +19,12 @@ const PING_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the result is used. It must outlast a lost race for the lease store.
 const RESULT_LIFETIME: Duration = Duration::from_secs(1);
 
+/// The progress of a round of pings to the other hosts.
 #[derive(Default)]
 pub(crate) enum Successors {
     #[default]
     Unknown,
+    /// The pings are in flight.
     Asked,
     Known {
         unresponsive: Vec<HostId>,
@@ -48,25 +50,38 @@ impl Successors {
         deadline: Option<Instant>,
         now: Instant,
     ) -> Option<impl Future<Output = Self> + use<M>> {
-        if matches!(std::mem::replace(self, Self::Asked), Self::Asked) {
+        if matches!(self, Self::Asked) {
             return None;
         }
+        *self = Self::Asked;
 
-        let deadline = deadline.filter(|deadline| now < *deadline);
-        let within = deadline.map_or(PING_TIMEOUT, |deadline| PING_TIMEOUT.min(deadline - now));
-        let silent_hosts = join_all(hosts.into_iter().map(|host| {
+        let timeout = match deadline {
+            Some(deadline) if now < deadline => PING_TIMEOUT.min(deadline - now),
+            _ => PING_TIMEOUT,
+        };
+        let pings = hosts.into_iter().map(|host| {
             let peer = peer_of(node, &host);
-            let ping = ping.clone();
-            async move {
-                match peer {
-                    Some(peer) if peer.ask(&ping, within).await.is_ok() => None,
-                    _ => Some(host),
-                }
-            }
-        }));
+            host_if_unresponsive(host, peer, ping.clone(), timeout)
+        });
+        let pings = join_all(pings);
+
         Some(async move {
-            let unresponsive = silent_hosts.await.into_iter().flatten().collect();
+            let unresponsive = pings.await.into_iter().flatten().collect();
             Self::Known { unresponsive, expires: clock::now() + RESULT_LIFETIME }
         })
+    }
+}
+
+/// Pings a host, and returns its ID unless it responds. `peer` is `None` if the host's node is gone.
+async fn host_if_unresponsive<M: PeerMessage + Sync>(
+    host: HostId,
+    peer: Option<Peer>,
+    ping: M,
+    timeout: Duration,
+) -> Option<HostId> {
+    let Some(peer) = peer else { return Some(host) };
+    match peer.ask(&ping, timeout).await {
+        Ok(_) => None,
+        Err(_) => Some(host),
     }
 }

@@ -27,7 +27,10 @@ impl FencingToken {
     /// Builds a fencing token. `number` is the lease store version, and `starts` is the number of actors that
     /// the host has started under that version. Returns `None` if `starts` does not fit in the token.
     pub(crate) fn new(number: u64, starts: u64) -> Option<Self> {
-        (starts >> Self::START_BITS == 0).then_some(Self(number << Self::START_BITS | starts))
+        if starts >= 1 << Self::START_BITS {
+            return None;
+        }
+        Some(Self((number << Self::START_BITS) | starts))
     }
 }
 
@@ -41,14 +44,14 @@ impl TryFrom<i64> for FencingToken {
 }
 
 impl From<FencingToken> for u64 {
-    fn from(token: FencingToken) -> Self {
-        token.0
+    fn from(FencingToken(token): FencingToken) -> Self {
+        token
     }
 }
 
 impl From<FencingToken> for i64 {
-    fn from(token: FencingToken) -> Self {
-        token.0.cast_signed()
+    fn from(FencingToken(token): FencingToken) -> Self {
+        token.cast_signed()
     }
 }
 

@@ -1,4 +1,11 @@
 //! The watchdog that takes a host out of service while the host's thread is blocked.
+//!
+//! The host sets a heartbeat flag on each tick, and the watchdog checks that flag from the node's thread. It reacts in
+//! two stages:
+//!
+//! 1. After a short block, it withdraws the host's *offer* to own slots, if another host may be handing off its
+//!    slots. That host then skips the blocked host as a successor.
+//! 2. After the [`hung_timeout`], it removes the host from the registry, so that the host's keys move.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -50,6 +57,9 @@ pub(crate) fn hung_timeout(fencing: Option<&Fencing>, has_store: bool) -> Durati
 /// Watches the host's heartbeat, and removes the host from the registry if the host's thread hangs. In
 /// best-effort placement, the host is removed only if another node can take over. Runs on the node's thread
 /// until the host stops.
+///
+/// `limit` is the [`hung_timeout`]. `write_off_states` counts the host's states as lost, and returns their number. It
+/// is `None` if the states outlive the host.
 pub(crate) async fn watchdog(
     presence: Weak<Presence>,
     inner: Arc<Inner>,
@@ -60,45 +70,51 @@ pub(crate) async fn watchdog(
 ) {
     let has_keys = hosting != Hosting::Job;
     let interval = if has_keys { TICK_INTERVAL.min(limit / MIN_CHECKS) } else { limit / MIN_CHECKS };
-    let mut missed = 0_u32;
+    let mut missed_checks = 0_u32;
+
     loop {
         sleep(interval).await;
-        let Some(presence) = presence.upgrade().filter(|presence| !presence.is_revoked()) else { return };
-        missed = if presence.take_heartbeat() { 0 } else { missed.saturating_add(1) };
-        let blocked = interval * missed;
-        if blocked < SUCCESSOR_TIMEOUT.min(limit) {
+        let Some(presence) = presence.upgrade() else { return };
+        if presence.is_revoked() {
+            return;
+        }
+
+        missed_checks = if presence.take_heartbeat() { 0 } else { missed_checks.saturating_add(1) };
+        let blocked_for = interval * missed_checks;
+        if blocked_for < SUCCESSOR_TIMEOUT.min(limit) {
             continue;
         }
+
         let state = inner.read();
-        let (node, name, hosts) = (state.id.clone(), &*name, Hosts::read(&state, &name, &[hosting]));
-        let is_in_the_way =
-            has_keys && skip_timeout(&state, &hosts).is_some_and(|timeout| blocked >= timeout);
-        // A host that has given way to this one makes an offer as soon as this one is gone.
-        let can_take_over = |host: &HostId| {
-            hosts.has_offer(host) || eligibility::of(&state, &host.node()) != Eligibility::Stopping
-        };
-        let has_successor = hosts.all.iter().any(|host| host.node() != node && can_take_over(host));
+        let node_id = state.id.clone();
+        let hosts = Hosts::read(&state, &name, &[hosting]);
+        let delays_handoff =
+            has_keys && skip_timeout(&state, &hosts).is_some_and(|timeout| blocked_for >= timeout);
+        let may_remove = hosting != Hosting::ByView || has_successor(&state, &hosts);
         drop(state);
-        let node = node.name();
-        if blocked >= limit && (hosting != Hosting::ByView || has_successor) {
+
+        let node = node_id.name();
+        let name = &*name;
+        let has_just_reached_limit = (limit..limit + interval).contains(&blocked_for);
+        if blocked_for >= limit && may_remove {
             let states = write_off_states.as_ref().map(|write_off| write_off());
             presence.revoke_as_hung();
-            let how = if states.is_some() { "without" } else { "with" };
+            let with_or_without = if states.is_some() { "without" } else { "with" };
             tracing::error!(
                 node,
                 name,
                 ?limit,
                 states,
-                "the thread of keyed actors or a job is blocked; moving them {how} their states"
+                "the thread of keyed actors or a job is blocked; moving them {with_or_without} their states"
             );
-        } else if (limit..limit + interval).contains(&blocked) {
+        } else if has_just_reached_limit {
             tracing::error!(
                 node,
                 name,
                 ?limit,
                 "the thread of keyed actors is blocked, and no other node hosts them"
             );
-        } else if is_in_the_way {
+        } else if delays_handoff {
             presence.skip();
             tracing::warn!(
                 node,
@@ -109,10 +125,22 @@ pub(crate) async fn watchdog(
     }
 }
 
+/// Returns whether a host on another node can take over this host's keys.
+fn has_successor(state: &State, hosts: &Hosts) -> bool {
+    let mut other_hosts = hosts.all.iter().filter(|host| host.node() != state.id);
+    // A host that has withheld its offer in favour of this host makes the offer as soon as this host is gone.
+    other_hosts
+        .any(|host| hosts.has_offer(host) || eligibility::of(state, &host.node()) != Eligibility::Stopping)
+}
+
 /// Returns how long this host may be blocked before its offer is withdrawn. Returns `None` if the host has no
 /// offer, or if no other host can be handing off its slots.
 fn skip_timeout(state: &State, hosts: &Hosts) -> Option<Duration> {
-    hosts.offers.iter().find(|offer| offer.host.node() == state.id)?;
+    let has_offer = hosts.offers.iter().any(|offer| offer.host.node() == state.id);
+    if !has_offer {
+        return None;
+    }
+
     let timeout = |host: &HostId| match eligibility::of(state, &host.node()) {
         // A leaving host of version 0.1.3 or earlier counts as eligible.
         Eligibility::Eligible | Eligibility::Stopping => Some(SUCCESSOR_TIMEOUT),
