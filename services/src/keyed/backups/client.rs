@@ -1,4 +1,4 @@
-//! Sends requests to a store, in the variants that its version supports.
+//! Sends requests to the store of actor states on a node, in the variants that the node's version supports.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct StoreClient {
     /// `None` if the store's node is gone.
     peer: Option<Peer>,
+    /// Whether the store supports the variants with the time of each state's last change. Version 0.1.4 does not.
     is_dated: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Sends batches to the store of another node, and tracks how quickly that store confirms them.
+//! Sends batches of backup updates to the store of another node, and tracks how quickly that store confirms them. One
+//! batch is in flight at a time.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +7,7 @@ use actix_memberlist::{AskError, Cluster};
 
 use super::client::StoreClient;
 use super::messages::Verdict;
-use super::store::outbox::{Batch, Sent};
+use super::store::outbox::{Batch, SentUpdate};
 use crate::placement::hashing::{HostId, Slot, name_hash, weight};
 use crate::placement::stores::ListedStore;
 
@@ -23,6 +24,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) struct RemoteStore {
     pub(super) listed: ListedStore,
     name_hash: u64,
+    /// Whether the store's node is ready to own slots.
     pub(super) has_offer: bool,
     pub(super) is_on_this_machine: bool,
     /// The updates for the next batch.
@@ -42,8 +44,8 @@ pub(super) struct RemoteStore {
 /// A store's response to one batch.
 pub(crate) struct Confirmation {
     pub(crate) store: HostId,
-    began: Instant,
-    pub(super) sent: Vec<Sent>,
+    sent_at: Instant,
+    pub(super) sent: Vec<SentUpdate>,
     pub(super) verdicts: Result<Vec<Verdict>, AskError>,
 }
 
@@ -64,12 +66,17 @@ impl RemoteStore {
         }
     }
 
+    pub(super) fn is_healthy(&self) -> bool {
+        !self.is_slow && !self.listed.is_closing
+    }
+
+    /// Returns `false` while a confirmation is worth waiting for.
     pub(super) fn is_settled(&self) -> bool {
         self.is_slow || self.in_flight_since.is_none()
     }
 
     pub(super) fn check_overdue(&mut self, now: Instant) {
-        if self.in_flight_since.is_some_and(|at| at + self.batch_timeout <= now) {
+        if self.in_flight_since.is_some_and(|since| since + self.batch_timeout <= now) {
             self.is_silent = true;
             self.is_slow = true;
         }
@@ -81,9 +88,7 @@ impl RemoteStore {
         node: &Cluster,
         now: Instant,
     ) -> Option<impl Future<Output = Confirmation> + use<>> {
-        let is_ping_due = self.needs_ping || self.is_slow && self.last_response + PING_INTERVAL <= now;
-        let needs_ping = is_ping_due && self.in_flight_since.is_none();
-        if self.batch.sent.is_empty() && !needs_ping {
+        if self.batch.sent.is_empty() && !self.is_ping_due(now) {
             return None;
         }
 
@@ -94,32 +99,44 @@ impl RemoteStore {
         self.needs_ping = false;
         Some(async move {
             let verdicts = client.back_up(message).await;
-            Confirmation { store, began: now, sent, verdicts }
+            Confirmation { store, sent_at: now, sent, verdicts }
         })
     }
 
-    /// Returns `false` also if the store has been gone since the batch was sent, because it has then started over.
-    pub(super) fn awaits(&self, confirmation: &Confirmation) -> bool {
-        self.listed.id == confirmation.store && self.in_flight_since == Some(confirmation.began)
+    fn is_ping_due(&self, now: Instant) -> bool {
+        if self.in_flight_since.is_some() {
+            return false;
+        }
+        self.needs_ping || (self.is_slow && self.last_response + PING_INTERVAL <= now)
     }
 
+    /// Returns whether `confirmation` belongs to the batch in flight. It does not if the store has vanished and
+    /// returned since the batch was sent, because this value has then been created anew.
+    pub(super) fn awaits(&self, confirmation: &Confirmation) -> bool {
+        self.listed.id == confirmation.store && self.in_flight_since == Some(confirmation.sent_at)
+    }
+
+    /// Ends the batch in flight, and updates the store's health.
     pub(super) fn record(&mut self, confirmation: &Confirmation, now: Instant) {
         self.in_flight_since = None;
         self.last_response = now;
+
+        let latency = now.saturating_duration_since(confirmation.sent_at);
         self.is_silent = confirmation.verdicts.is_err();
-        self.is_slow = self.is_silent || confirmation.began + SLOW_BATCH <= now;
+        self.is_slow = self.is_silent || latency >= SLOW_BATCH;
         if !self.is_silent {
-            self.batch_timeout = SLOW_BATCH.max(now.saturating_duration_since(confirmation.began) * 2);
+            self.batch_timeout = SLOW_BATCH.max(latency * 2);
         }
     }
 
+    /// Returns whether the next batch can take another update now.
     pub(super) fn has_room(&self, max_bytes: usize, now: Instant) -> bool {
         let is_backing_off = self.is_silent && now < self.last_response + RETRY_BACKOFF;
         self.in_flight_since.is_none() && !is_backing_off && self.batch.bytes < max_bytes
     }
 
-    /// Returns how suitable the store is for a slot. Among the healthy stores on other machines, the slot's next
-    /// owner is the best.
+    /// Returns how suitable the store is for a slot, as criteria in the order of their importance. Among the healthy
+    /// stores on other machines, the slot's next owner is the best.
     pub(super) fn rank(&self, slot: Slot) -> impl Ord {
         (
             !self.is_silent,

@@ -1,4 +1,4 @@
-//! One complete copy of a slot's states.
+//! One complete copy of a slot's states: the saved state of each key in the slot, and the totals of their sizes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,9 @@ const ENTRY_OVERHEAD: usize = 64;
 pub(super) struct Entry {
     pub(super) format: Arc<Format>,
     pub(super) bytes: Box<[u8]>,
+    /// The change to the slot that created the state.
     pub(super) created: Version,
+    /// The last change to the slot that wrote the state.
     pub(super) written: Version,
     /// The time of the last request. Requests that change nothing update it only now and then.
     pub(super) last_request: Instant,
@@ -31,6 +33,7 @@ pub(super) struct Entry {
 /// Whether a state has an actor on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
+    /// The state has no actor. With `resume_after_move`, the slot's owner starts one without a request.
     Dormant,
     /// The actor has stopped itself or was idle, so only a request or a move starts the next one.
     Resting,
@@ -81,6 +84,7 @@ impl Usage {
         self.changed.plus(self.untouched)
     }
 
+    /// Adjusts these totals for a part whose usage has changed from `old` to `new`.
     pub(super) fn replace(&mut self, old: Self, new: Self) {
         self.changed = self.changed.plus(new.changed).minus(old.changed);
         self.untouched = self.untouched.plus(new.untouched).minus(old.untouched);
@@ -119,7 +123,7 @@ pub(super) struct SlotCopy {
     /// When an owner found that the slot's latest copies were gone.
     pub(super) lost_at: Option<Instant>,
     /// When a key was last deleted. Expiry and eviction do not count.
-    pub(super) last_stop: Option<Instant>,
+    pub(super) last_deletion: Option<Instant>,
 }
 
 impl SlotCopy {
@@ -128,7 +132,7 @@ impl SlotCopy {
         for (key, entry) in &entries {
             usage.replace(Usage::default(), Usage::of(key, Some(entry)));
         }
-        Self { history, entries, usage, lost_at: None, last_stop: None }
+        Self { history, entries, usage, lost_at: None, last_deletion: None }
     }
 
     pub(super) fn usage(&self) -> Usage {
@@ -150,16 +154,20 @@ impl SlotCopy {
 
     /// Replaces the entry of `key`, or removes the key for `None`.
     pub(super) fn set(&mut self, key: &Arc<str>, entry: Option<Entry>) {
-        let new = Usage::of(key, entry.as_ref());
-        let old = match entry {
+        let new_usage = Usage::of(key, entry.as_ref());
+        let old_entry = match entry {
             Some(entry) => self.entries.insert(key.clone(), entry),
             None => self.entries.remove(key),
         };
-        self.usage.replace(Usage::of(key, old.as_ref()), new);
+        let old_usage = Usage::of(key, old_entry.as_ref());
+        self.usage.replace(old_usage, new_usage);
     }
 
+    /// Records that all actors have stopped, and removes the states that were being evicted.
     pub(super) fn detach_actors(&mut self) {
         self.entries.retain(|_, entry| entry.activity != Activity::Evicted);
-        self.entries.values_mut().for_each(|entry| entry.activity = Activity::Dormant);
+        for entry in self.entries.values_mut() {
+            entry.activity = Activity::Dormant;
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Deletes a state on request. No actor takes part, so this also works for a state that cannot be read.
+//! Deletes the kept state of a key on request. No actor takes part, so this also works for a state that cannot be read.
 
 use std::sync::Arc;
 
@@ -13,25 +13,38 @@ use crate::placement::hashing::Slot;
 /// Handles the deletions in the queue of a key that has no actor. Returns whether there were any.
 pub(crate) fn delete_if_requested(copies: &Copies, slot: Slot, key: &Arc<str>, queue: &Queue) -> bool {
     let deletions = queue.take_if(Envelope::is_deletion);
-    let has_any = !deletions.is_empty();
-    deletions.into_iter().for_each(|deletion| delete(copies, slot, key, deletion));
-    has_any
+    if deletions.is_empty() {
+        return false;
+    }
+
+    for deletion in deletions {
+        delete(copies, slot, key, deletion);
+    }
+    true
 }
 
 fn delete(copies: &Copies, slot: Slot, key: &Arc<str>, Envelope { mut caller, expires, .. }: Envelope) {
     let mut store = copies.lock();
     if !store.owns(slot) || expires <= now() {
         drop(store);
-        return caller.refuse(Refusal::Moving);
+        caller.refuse(Refusal::Moving);
+        return;
     }
 
     caller.has_begun = true;
-    let outcome = encode_result::<DeleteState>(store.contains(slot, key))
-        .map_or_else(Outcome::Unsendable, Outcome::Done);
+    let had_state = store.contains(slot, key);
+    let outcome = match encode_result::<DeleteState>(had_state) {
+        Ok(result) => Outcome::Done(result),
+        Err(error) => Outcome::Unsendable(error),
+    };
+
+    // The store takes the response out of this list if it must wait for the backup.
     let mut responses = Responses::from([(caller, outcome)]);
     store.delete(slot, key, &mut responses, clock::now());
     copies.wake_host(&store);
     drop(store);
 
-    responses.into_iter().for_each(|(caller, outcome)| caller.send(outcome));
+    for (caller, outcome) in responses {
+        caller.send(outcome);
+    }
 }

@@ -1,8 +1,8 @@
 //! Makes sure that a leaving store takes no last copy with it.
 //!
-//! Usually the owners move their backups away, and retire the copies here. But an owner may have crashed, and its
-//! successor may wait for a lease. So the leaving store asks the staying stores what they have, and deposits the rest
-//! with them. Whatever remains unconfirmed at the end of the leave is counted as lost.
+//! Usually the owners of the slots move their backups away, and retire the copies here. But an owner may have crashed,
+//! and its successor may wait for a lease. So the leaving store asks the staying stores what they have, and sends them
+//! the other copies as a *deposit*. Whatever remains unconfirmed at the end of the leave is counted as lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -32,12 +32,14 @@ const MAX_DEPOSIT_BYTES: usize = 1 << 20;
 /// A store on another node that is not leaving.
 struct StayingStore {
     listed: ListedStore,
+    /// The number that identifies the store in the epochs that it begins as an owner.
     writer: u32,
-    first_asked: Instant,
+    first_request: Instant,
     /// When the store is asked again, or `None` while a request is in flight.
     next_request: Option<Instant>,
     /// The slots of the deposit in flight.
     deposited: BTreeSet<Slot>,
+    /// The store's descriptions of its copies.
     reports: BTreeMap<Slot, Report>,
 }
 
@@ -54,16 +56,10 @@ impl Evacuation {
     }
 
     pub(crate) fn follow_hosts(&mut self, hosts: &Hosts, me: &HostId, now: Instant) {
-        let mut before = std::mem::take(&mut self.stores);
+        let mut previous_stores = std::mem::take(&mut self.stores);
         for listed in hosts.other_stores(me).filter(|store| !store.is_closing) {
-            let staying = before.remove(&listed.id).unwrap_or_else(|| StayingStore {
-                listed: listed.clone(),
-                writer: writer_id(&listed.id),
-                first_asked: now,
-                next_request: Some(now),
-                deposited: BTreeSet::new(),
-                reports: BTreeMap::new(),
-            });
+            let staying =
+                previous_stores.remove(&listed.id).unwrap_or_else(|| StayingStore::new(listed, now));
             self.stores.insert(listed.id.clone(), staying);
         }
     }
@@ -75,32 +71,30 @@ impl Evacuation {
         store: &Store,
         now: Instant,
     ) -> Vec<impl Future<Output = ClaimResponse> + use<>> {
-        let mut requests = Vec::new();
-        if self.is_finished || self.stores.values().all(|staying| staying.next_request.is_none()) {
-            return requests;
+        let are_all_in_flight = self.stores.values().all(|staying| staying.next_request.is_none());
+        if self.is_finished || are_all_in_flight {
+            return Vec::new();
+        }
+        let unconfirmed: Vec<_> = self.unconfirmed(store).collect();
+        if unconfirmed.is_empty() {
+            return Vec::new();
         }
 
-        let unconfirmed: Vec<_> = self.unconfirmed(store).collect();
         let mut deposits = self.prepare_deposits(store, &unconfirmed, now);
-        for (id, staying) in self.stores.iter_mut().filter(|_| !unconfirmed.is_empty()) {
+        let mut requests = Vec::new();
+        for (id, staying) in &mut self.stores {
             let deposit = deposits.remove(id);
-            if staying.next_request.take_if(|at| *at <= now || deposit.is_some()).is_none() {
+            let Some(next_request) = staying.next_request else { continue };
+            if deposit.is_none() && now < next_request {
                 continue;
             }
+            staying.next_request = None;
 
             // A response may omit the last slots, so the unknown ones come first.
             let mut slots = unconfirmed.clone();
             slots.sort_by_key(|slot| staying.reports.contains_key(slot));
             let client = StoreClient::new(node, &staying.listed);
-            let id = id.clone();
-            requests.push(async move {
-                if let Some(deposit) = deposit
-                    && let Err(error) = client.back_up(deposit.message).await
-                {
-                    return (id, Err(error));
-                }
-                (id, client.claim(Claim::inquiry(slots, false)).await)
-            });
+            requests.push(deposit_and_inquire(id.clone(), client, deposit, slots));
         }
         requests
     }
@@ -109,9 +103,12 @@ impl Evacuation {
         let Some(staying) = self.stores.get_mut(&id) else { return };
         staying.next_request = Some(now + TICK_INTERVAL);
         staying.deposited.clear();
+
         match response {
             Ok(claimed) => {
-                staying.reports.extend(claimed.slots.into_iter().map(|(slot, report, _)| (slot, report)))
+                for (slot, report, _) in claimed.slots {
+                    staying.reports.insert(slot, report);
+                }
             }
             // The store may have crashed with what it has reported.
             Err(_) => staying.reports.clear(),
@@ -120,9 +117,10 @@ impl Evacuation {
 
     /// Returns the number of changed states that no staying store has confirmed. Further calls return 0.
     pub(crate) fn finish(&mut self, store: &Store) -> usize {
-        if std::mem::replace(&mut self.is_finished, true) {
+        if self.is_finished {
             return 0;
         }
+        self.is_finished = true;
         self.unconfirmed(store).map(|slot| store.changed_states(slot)).sum()
     }
 
@@ -131,64 +129,106 @@ impl Evacuation {
         (0..SLOTS).filter(|slot| store.has_copy(*slot) && !self.is_confirmed(store, *slot))
     }
 
+    /// Returns whether a staying store has reported that the local copy of the slot is no longer needed.
     fn is_confirmed(&self, store: &Store, slot: Slot) -> bool {
-        let own = store.describe(slot);
-        let needed = if self.has_periodic_backups { &own.history } else { &own.confirmed };
+        let local = store.describe(slot);
+        let needed = if self.has_periodic_backups { &local.history } else { &local.confirmed };
         self.stores.values().any(|staying| {
             let Some(report) = staying.reports.get(&slot) else { return false };
             // The writer also has the changes that it has sent since its report.
-            let has_all = staying.writer == own.history.last().epoch.writer || report.history.covers(needed);
-            has_all && !report.history.is_empty() || own.is_outdated_by(&report.retired)
+            let is_writer = staying.writer == local.history.last().epoch.writer;
+            let has_needed_changes =
+                !report.history.is_empty() && (is_writer || report.history.covers(needed));
+            has_needed_changes || local.is_outdated_by(&report.retired)
         })
     }
 
+    /// Assigns the `slots` that need a deposit to staying stores. Returns the batch for each store.
     fn prepare_deposits(&mut self, store: &Store, slots: &[Slot], now: Instant) -> BTreeMap<HostId, Batch> {
         let max_bytes = MAX_DEPOSIT_BYTES.min(store.max_slot_bytes());
-        let is_being_fetched = store.last_claim.is_some_and(|at| now < at + FETCH_TIMEOUT);
-        let mut deposits = BTreeMap::<_, Batch>::new();
+        let is_owner_fetching = store.last_claim.is_some_and(|last_claim| now < last_claim + FETCH_TIMEOUT);
+        let mut deposits = BTreeMap::<HostId, Batch>::new();
 
-        // An owned slot gets an ordinary backup.
-        for &slot in slots.iter().filter(|slot| !store.owns(**slot)) {
-            let own = store.describe(slot);
-            let is_claimed = own.promised > own.history.last().epoch;
-            if is_claimed && is_being_fetched
-                || self.stores.values().any(|staying| staying.may_confirm(slot, now))
-            {
+        for &slot in slots {
+            // An owned slot gets an ordinary backup.
+            if store.owns(slot) {
+                continue;
+            }
+            let local = store.describe(slot);
+            let has_new_owner = local.promised > local.history.last().epoch;
+            if has_new_owner && is_owner_fetching {
+                continue;
+            }
+            if self.stores.values().any(|staying| staying.may_confirm(slot, now)) {
                 continue;
             }
 
-            let has_room = |id| deposits.get(id).is_none_or(|batch: &Batch| batch.bytes < max_bytes);
-            let receivers = self
+            let has_room = |id: &HostId| deposits.get(id).is_none_or(|batch| batch.bytes < max_bytes);
+            let receiver = self
                 .stores
                 .iter_mut()
-                .filter(|(id, staying)| has_room(*id) && staying.accepts(slot, &own.history));
-            let Some((id, staying)) = receivers.max_by_key(|(id, _)| weight(name_hash(id), slot)) else {
-                continue;
-            };
+                .filter(|(id, staying)| has_room(id) && staying.accepts(slot, &local.history))
+                .max_by_key(|(id, _)| weight(name_hash(id), slot));
+            let Some((id, staying)) = receiver else { continue };
+
             staying.reports.remove(&slot);
             staying.deposited.insert(slot);
-            store.deposit(slot, deposits.entry(id.clone()).or_default(), now);
+            let batch = deposits.entry(id.clone()).or_default();
+            store.deposit(slot, batch, now);
         }
         deposits
     }
 }
 
+/// Sends the `deposit` to a store, and then asks the store to describe its copies of `slots`.
+async fn deposit_and_inquire(
+    id: HostId,
+    client: StoreClient,
+    deposit: Option<Batch>,
+    slots: Vec<Slot>,
+) -> ClaimResponse {
+    if let Some(deposit) = deposit {
+        let result = client.back_up(deposit.message).await;
+        if let Err(error) = result {
+            return (id, Err(error));
+        }
+    }
+
+    let wants_states = false;
+    let response = client.claim(Claim::inquiry(slots, wants_states)).await;
+    (id, response)
+}
+
 impl StayingStore {
+    fn new(listed: &ListedStore, now: Instant) -> Self {
+        Self {
+            listed: listed.clone(),
+            writer: writer_id(&listed.id),
+            first_request: now,
+            next_request: Some(now),
+            deposited: BTreeSet::new(),
+            reports: BTreeMap::new(),
+        }
+    }
+
     /// Returns whether a response is expected that could make a deposit of the slot unnecessary.
     fn may_confirm(&self, slot: Slot, now: Instant) -> bool {
-        self.deposited.contains(&slot)
-            || !self.reports.contains_key(&slot) && now < self.first_asked + REPORT_TIMEOUT
+        let awaits_report = !self.reports.contains_key(&slot) && now < self.first_request + REPORT_TIMEOUT;
+        self.deposited.contains(&slot) || awaits_report
     }
 
     /// Returns whether the store can get a copy with `history` now, and will probably keep it.
     fn accepts(&self, slot: Slot, history: &History) -> bool {
-        let Some(report) = self.reports.get(&slot).filter(|_| self.next_request.is_some()) else {
+        let is_in_flight = self.next_request.is_none();
+        if is_in_flight {
             return false;
-        };
+        }
+        let Some(report) = self.reports.get(&slot) else { return false };
+
         let is_owner = !report.history.is_empty()
             && report.promised == report.history.last().epoch
             && report.promised.writer == self.writer;
-        // Version 0.1.4 takes a deposit for the update of an owner.
+        // Version 0.1.4 treats a deposit like the update of an owner, and so refuses it after a later claim.
         let is_too_late = self.listed.profile.is_none() && report.promised > history.last().epoch;
         history.covers(&report.confirmed) && !is_owner && !is_too_late
     }

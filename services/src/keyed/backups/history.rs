@@ -1,7 +1,8 @@
 //! The versions of a slot's copies. A copy's history shows whether the copy continues another copy, or has
 //! diverged from it.
 //!
-//! A history holds the epochs of the copy's last 16 owners, each with the number of its last change.
+//! Each owner of a slot begins an *epoch*, and numbers its changes within that epoch. A history holds the epochs of
+//! the copy's last 16 owners, each with the number of its last change.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,14 +14,16 @@ const MAX_EPOCHS: usize = 16;
 /// Returns the number that identifies a store in the epochs that it begins.
 pub(crate) fn writer_id(store: &HostId) -> u32 {
     let node = store.node();
-    hash(&format!("{} {} {}", node.name(), node.run(), store.number)) as u32
+    let identity = format!("{} {} {}", node.name(), node.run(), store.number);
+    hash(&identity) as u32
 }
 
 /// One period of ownership of a slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Epoch {
     count: u32,
-    /// Keeps two owners that cannot reach each other from choosing the same epoch.
+    /// The [`writer_id`] of the owner's store. It keeps two owners that cannot reach each other from choosing the same
+    /// epoch.
     pub(super) writer: u32,
 }
 
@@ -30,6 +33,7 @@ impl Epoch {
     }
 }
 
+/// Identifies one change to a slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Version {
     pub(super) epoch: Epoch,
@@ -63,12 +67,13 @@ impl History {
 
     /// Returns whether this history includes a version of the history `other`.
     pub(super) fn includes_from(&self, other: &Self, version: Version) -> bool {
-        match self.versions.iter().rfind(|own| own.epoch == version.epoch) {
-            Some(own) => own.sequence >= version.sequence,
+        match self.versions.iter().rfind(|listed| listed.epoch == version.epoch) {
+            Some(listed) => listed.sequence >= version.sequence,
             None => version.epoch <= self.floor && self.origin == other.origin,
         }
     }
 
+    /// Returns whether this history includes all changes of `other`.
     pub(super) fn covers(&self, other: &Self) -> bool {
         other.versions.iter().all(|version| self.includes_from(other, *version))
     }
@@ -79,9 +84,10 @@ impl History {
         if other.floor > self.floor {
             std::mem::swap(self, &mut other);
         }
+
         for version in other.versions {
-            match self.versions.iter_mut().find(|own| own.epoch == version.epoch) {
-                Some(own) => *own = version.max(*own),
+            match self.versions.iter_mut().find(|listed| listed.epoch == version.epoch) {
+                Some(listed) => *listed = version.max(*listed),
                 None => self.versions.push(version),
             }
         }
@@ -93,8 +99,11 @@ impl History {
             self.origin = epoch;
         }
         self.versions.push(Version { epoch, sequence: 0 });
-        let unlisted = self.versions.drain(..self.versions.len().saturating_sub(MAX_EPOCHS));
-        self.floor = unlisted.map(|version| version.epoch).fold(self.floor, Epoch::max);
+
+        let excess = self.versions.len().saturating_sub(MAX_EPOCHS);
+        for unlisted in self.versions.drain(..excess) {
+            self.floor = self.floor.max(unlisted.epoch);
+        }
     }
 
     /// Records one more change in the last epoch, and returns its version.
@@ -104,15 +113,18 @@ impl History {
     }
 
     pub(super) fn set_sequence(&mut self, sequence: u64) {
-        self.versions.last_mut().into_iter().for_each(|last| last.sequence = sequence);
+        if let Some(last) = self.versions.last_mut() {
+            last.sequence = sequence;
+        }
     }
 
     /// Returns this history with its last epoch cut off after `sequence`, or without that epoch for `None`.
     pub(super) fn up_to(&self, sequence: Option<u64>) -> Self {
         let mut history = self.clone();
-        match sequence {
-            Some(sequence) => history.set_sequence(sequence),
-            None => _ = history.versions.pop(),
+        if let Some(sequence) = sequence {
+            history.set_sequence(sequence);
+        } else {
+            history.versions.pop();
         }
         history
     }
@@ -122,6 +134,7 @@ impl History {
 mod tests {
     use super::*;
 
+    /// Returns `history` with one more epoch, in which `writer` has made a number of `changes`.
     fn continued(history: &History, writer: u32, changes: u64) -> History {
         let mut next = history.clone();
         next.begin(history.last().epoch.next(writer));

@@ -1,4 +1,8 @@
-//! Merges two copies of a slot that have diverged, key by key.
+//! Merges two copies of a slot that have diverged, key by key. That happens when both sides of a partition have
+//! served the slot.
+//!
+//! The history of a copy shows which changes it has seen. If only one side has changed a key, that change is kept. If
+//! both have, the change with the higher [`rank`] wins. A state is *untouched* while it is still as its actor started.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,9 +14,27 @@ const TIME_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The outcome for one key.
 struct KeyOutcome {
-    theirs_wins: bool,
+    other_wins: bool,
     /// Whether the losing side had a change that the winning side has never seen.
     loses_change: bool,
+}
+
+/// What a copy has for a key. Beside a changed state, an untouched state counts as absent.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Significance {
+    Absent,
+    Untouched,
+    Changed,
+}
+
+impl Significance {
+    fn of(entry: Option<&Entry>) -> Self {
+        match entry {
+            None => Self::Absent,
+            Some(entry) if entry.is_untouched() => Self::Untouched,
+            Some(_) => Self::Changed,
+        }
+    }
 }
 
 /// Returns the order in which two changes win a conflict. Two replicas have no majority, so the later change wins.
@@ -23,7 +45,7 @@ fn rank(entry: &Entry) -> impl Ord {
 /// Returns the time that counts for the entry's last change, which is no later than its last request. Timers keep
 /// firing on a replica that is cut off, and their changes must not outrank what callers have done on the other side.
 fn change_time(entry: &Entry) -> Option<Instant> {
-    entry.last_change.map(|at| at.min(entry.last_request))
+    entry.last_change.map(|last_change| last_change.min(entry.last_request))
 }
 
 impl SlotCopy {
@@ -38,16 +60,21 @@ impl SlotCopy {
         let mut conflicts = 0;
         let keys: BTreeSet<_> = self.entries().keys().chain(other.entries().keys()).cloned().collect();
         for key in keys {
-            let own = self.entries().get(&key);
-            let theirs = other.entries().get(&key);
-            let last_request = own.into_iter().chain(theirs).map(|entry| entry.last_request).max();
-            let decision = self.decide(own, &other, theirs, expired_before);
+            let own_entry = self.entries().get(&key);
+            let other_entry = other.entries().get(&key);
+            let last_request =
+                [own_entry, other_entry].into_iter().flatten().map(|entry| entry.last_request).max();
+            let outcome = self.decide(own_entry, &other, other_entry, expired_before);
 
-            conflicts += usize::from(decision.loses_change);
-            if decision.theirs_wins {
-                self.set(&key, theirs.cloned());
+            if outcome.loses_change {
+                conflicts += 1;
             }
-            if let Some((winner, last_request)) = self.get_mut(&key).zip(last_request) {
+            if outcome.other_wins {
+                self.set(&key, other_entry.cloned());
+            }
+            if let Some(winner) = self.get_mut(&key)
+                && let Some(last_request) = last_request
+            {
                 winner.last_request = last_request;
             }
         }
@@ -55,64 +82,83 @@ impl SlotCopy {
         self.history.join(other.history);
         // If one side still had the states, they were not lost.
         self.lost_at = self.lost_at.min(other.lost_at);
-        self.last_stop = self.last_stop.max(other.last_stop);
+        self.last_deletion = self.last_deletion.max(other.last_deletion);
         conflicts
     }
 
+    /// Decides between the entries that this copy and `other` have for one key.
     fn decide(
         &self,
-        own: Option<&Entry>,
+        own_entry: Option<&Entry>,
         other: &Self,
-        theirs: Option<&Entry>,
+        other_entry: Option<&Entry>,
         expired_before: Instant,
     ) -> KeyOutcome {
-        let we_have = |entry: &Entry| self.history.includes_from(&other.history, entry.written);
-        let they_have = |entry: &Entry| other.history.includes_from(&self.history, entry.written);
-        // Beside a changed state, an untouched state counts as none.
-        let weight = |entry: Option<&Entry>| entry.map(|entry| !entry.is_untouched());
+        let own_significance = Significance::of(own_entry);
+        let other_significance = Significance::of(other_entry);
 
-        match (own, theirs) {
-            (Some(entry), _) if weight(own) > weight(theirs) => {
-                let is_removed = other.has_removed(entry, self, theirs, expired_before);
-                KeyOutcome {
-                    theirs_wins: is_removed,
-                    loses_change: is_removed && !they_have(entry) && !entry.is_untouched(),
-                }
+        match (own_entry, other_entry) {
+            // A state that only one side has is kept, unless the other side has removed it.
+            (Some(entry), _) if own_significance > other_significance => {
+                let is_removed = other.has_removed(entry, self, other_entry, expired_before);
+                let loses_change = is_removed && !entry.is_untouched() && !other.has_seen(entry, self);
+                KeyOutcome { other_wins: is_removed, loses_change }
             }
-            (_, Some(entry)) if weight(theirs) > weight(own) => {
-                let is_removed = self.has_removed(entry, other, own, expired_before);
-                KeyOutcome {
-                    theirs_wins: !is_removed,
-                    loses_change: is_removed && !we_have(entry) && !entry.is_untouched(),
-                }
+            (_, Some(entry)) if other_significance > own_significance => {
+                let is_removed = self.has_removed(entry, other, own_entry, expired_before);
+                let loses_change = is_removed && !entry.is_untouched() && !self.has_seen(entry, other);
+                KeyOutcome { other_wins: !is_removed, loses_change }
             }
-            (Some(own), Some(theirs)) if !we_have(theirs) && !they_have(own) => KeyOutcome {
-                theirs_wins: rank(theirs) > rank(own),
-                loses_change: own.bytes != theirs.bytes && !own.is_untouched(),
-            },
-            _ => KeyOutcome { theirs_wins: theirs.is_some_and(|entry| !we_have(entry)), loses_change: false },
+            (Some(own_entry), Some(other_entry)) => self.decide_between_states(own_entry, other, other_entry),
+            _ => KeyOutcome { other_wins: false, loses_change: false },
         }
     }
 
-    /// Returns whether this copy has removed an `entry` of the copy `other`, and the removal outranks the entry.
+    /// Decides between two states that are both changed or both untouched.
+    fn decide_between_states(&self, own_entry: &Entry, other: &Self, other_entry: &Entry) -> KeyOutcome {
+        if self.has_seen(other_entry, other) {
+            return KeyOutcome { other_wins: false, loses_change: false };
+        }
+        if other.has_seen(own_entry, self) {
+            return KeyOutcome { other_wins: true, loses_change: false };
+        }
+
+        // Both sides have written the key independently.
+        KeyOutcome {
+            other_wins: rank(other_entry) > rank(own_entry),
+            loses_change: own_entry.bytes != other_entry.bytes && !own_entry.is_untouched(),
+        }
+    }
+
+    /// Returns whether this copy includes the last write to an `entry` of the copy `source`.
+    fn has_seen(&self, entry: &Entry, source: &Self) -> bool {
+        self.history.includes_from(&source.history, entry.written)
+    }
+
+    /// Returns whether this copy has removed an `entry` of the copy `source`, and the removal outranks the entry.
     /// `untouched` is the state that this copy has instead.
     fn has_removed(
         &self,
         entry: &Entry,
-        other: &Self,
+        source: &Self,
         untouched: Option<&Entry>,
         expired_before: Instant,
     ) -> bool {
-        let is_same_state = untouched.is_some_and(|own| own.created == entry.created);
-        if is_same_state || !self.history.includes_from(&other.history, entry.created) {
+        let still_has_state = untouched.is_some_and(|untouched| untouched.created == entry.created);
+        let ever_had_state = self.history.includes_from(&source.history, entry.created);
+        if still_has_state || !ever_had_state {
             return false;
         }
 
         // A copy does not record which of its keys it has deleted. A state whose last change is older than its lifetime
         // may have expired here for lack of requests, so a later request on the other side keeps it.
-        let last_use = change_time(entry).filter(|at| *at > expired_before).unwrap_or(entry.last_request);
-        let is_deleted = self.last_stop.is_some_and(|at| last_use <= at + TIME_TOLERANCE);
-        is_deleted || entry.is_from_minority || entry.last_request <= expired_before
+        let last_use = match change_time(entry) {
+            Some(changed_at) if changed_at > expired_before => changed_at,
+            _ => entry.last_request,
+        };
+        let is_deleted = self.last_deletion.is_some_and(|deleted_at| last_use <= deleted_at + TIME_TOLERANCE);
+        let is_expired = entry.last_request <= expired_before;
+        is_deleted || is_expired || entry.is_from_minority
     }
 }
 
@@ -131,23 +177,26 @@ mod tests {
         copy
     }
 
-    fn write(copy: &mut SlotCopy, key: &str, text: &'static str, at: Instant, is_from_minority: bool) {
+    /// Sets the state of `key` to `text`, or deletes the key if `text` is empty.
+    fn write(copy: &mut SlotCopy, key: &str, text: &'static str, time: Instant, is_from_minority: bool) {
         let written = copy.history.advance();
-        let created = copy.entries().get(key).map_or(written, |entry| entry.created);
-        let format = Arc::default();
-        let bytes = text.as_bytes().into();
+        if text.is_empty() {
+            copy.set(&key.into(), None);
+            copy.last_deletion = copy.last_deletion.max(Some(time));
+            return;
+        }
+
         let entry = Entry {
-            format,
-            bytes,
-            created,
+            format: Arc::default(),
+            bytes: text.as_bytes().into(),
+            created: copy.entries().get(key).map_or(written, |entry| entry.created),
             written,
-            last_request: at,
+            last_request: time,
             is_from_minority,
-            last_change: Some(at),
+            last_change: Some(time),
             activity: Activity::Dormant,
         };
-        copy.set(&key.into(), Some(entry).filter(|_| !text.is_empty()));
-        copy.last_stop = copy.last_stop.max(text.is_empty().then_some(at));
+        copy.set(&key.into(), Some(entry));
     }
 
     fn contents(copy: &SlotCopy) -> String {

@@ -1,4 +1,8 @@
 //! The messages that hosts send to the stores of other nodes.
+//!
+//! A store holds copies of slots, which are shards of keys with their actors' states. A slot's owner keeps a backup up
+//! to date with [`Backup`]. A new owner sends a [`Claim`] with a higher [`Epoch`], and each store *promises* to refuse
+//! lower epochs from then on. Times travel as ages, because the clocks of nodes cannot be compared.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,6 +38,7 @@ pub(super) enum Update {
     Apply {
         base: Version,
         sequence: u64,
+        /// The time since a key of the slot was last deleted.
         since_stop: Option<Duration>,
         changes: Vec<(Arc<str>, Option<PackedEntry>)>,
     },
@@ -41,6 +46,7 @@ pub(super) enum Update {
     Retire(History),
 }
 
+/// A store's response to one [`Update`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Verdict {
     Done,
@@ -68,8 +74,13 @@ pub(crate) struct SlotClaim {
 impl Claim {
     /// Returns a claim that only asks. No store promises anything for the lowest epoch.
     pub(super) fn inquiry(slots: impl IntoIterator<Item = Slot>, wants_states: bool) -> Self {
-        let ask = |slot| SlotClaim { slot, epoch: Epoch::default(), lost: History::default(), wants_states };
-        Self(slots.into_iter().map(ask).collect())
+        let claims = slots.into_iter().map(|slot| SlotClaim {
+            slot,
+            epoch: Epoch::default(),
+            lost: History::default(),
+            wants_states,
+        });
+        Self(claims.collect())
     }
 }
 
@@ -77,6 +88,7 @@ impl Claim {
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Claimed {
     pub(super) formats: Formats,
+    /// The copy is included only if the claim `wants_states`.
     pub(super) slots: Vec<(Slot, Report, Option<PackedCopy>)>,
 }
 
@@ -94,19 +106,25 @@ pub(super) struct Report {
 }
 
 impl Report {
+    /// Returns whether the store has a copy that `newer` replaces: `newer` includes the copy's confirmed changes, and
+    /// also changes that the copy lacks.
     pub(super) fn is_outdated_by(&self, newer: &History) -> bool {
         !self.history.is_empty() && newer.covers(&self.confirmed) && !self.history.covers(newer)
     }
 }
 
+/// A [`SlotCopy`] in a message.
 #[derive(Serialize, Deserialize)]
 pub(super) struct PackedCopy {
     pub(super) history: History,
+    /// The time since an owner found that the slot's latest copies were gone.
     lost_for: Option<Duration>,
+    /// The time since a key was last deleted.
     since_stop: Option<Duration>,
     entries: Vec<(Arc<str>, PackedEntry)>,
 }
 
+/// An [`Entry`] in a message.
 #[derive(Serialize, Deserialize)]
 pub(super) struct PackedEntry {
     /// An index into the message's [`Formats`].
@@ -137,10 +155,11 @@ enum LastChange {
 pub(crate) struct DatedBackup {
     backup: Backup,
     is_deposit: bool,
+    /// One item for each entry in `backup`, in order.
     changes: Vec<LastChange>,
 }
 
-/// The same variant of [`Claim`].
+/// A variant of [`Claim`] whose response has the time of each state's last change.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "DatedClaimed")]
 #[peer_message(kind = "services.claim-slots/2")]
@@ -149,6 +168,7 @@ pub(crate) struct DatedClaim(pub(super) Claim);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct DatedClaimed {
     claimed: Claimed,
+    /// One item for each entry in `claimed`, in order.
     changes: Vec<LastChange>,
 }
 
@@ -156,9 +176,15 @@ impl Backup {
     fn for_each_entry(&mut self, mut visit: impl FnMut(&mut PackedEntry)) {
         for (_, update) in &mut self.updates {
             match update {
-                Update::Replace(copy) => copy.entries.iter_mut().for_each(|(_, entry)| visit(entry)),
+                Update::Replace(copy) => {
+                    for (_, entry) in &mut copy.entries {
+                        visit(entry);
+                    }
+                }
                 Update::Apply { changes, .. } => {
-                    changes.iter_mut().flat_map(|(_, entry)| entry).for_each(&mut visit)
+                    for entry in changes.iter_mut().filter_map(|(_, entry)| entry.as_mut()) {
+                        visit(entry);
+                    }
                 }
                 Update::Retire(_) => {}
             }
@@ -185,48 +211,61 @@ impl From<DatedBackup> for Backup {
 
 impl Claimed {
     pub(super) fn into_entries(self, now: Instant) -> impl Iterator<Item = Entry> {
-        let copies = self.slots.into_iter().flat_map(|(_, _, copy)| copy);
+        let copies = self.slots.into_iter().filter_map(|(_, _, copy)| copy);
         copies.flat_map(|copy| copy.entries).map(move |(_, entry)| self.formats.unpack(entry, now))
     }
 
-    fn entries(&mut self) -> impl Iterator<Item = &mut PackedEntry> {
-        let copies = self.slots.iter_mut().flat_map(|(_, _, copy)| copy);
+    fn entries_mut(&mut self) -> impl Iterator<Item = &mut PackedEntry> {
+        let copies = self.slots.iter_mut().filter_map(|(_, _, copy)| copy.as_mut());
         copies.flat_map(|copy| &mut copy.entries).map(|(_, entry)| entry)
     }
 }
 
 impl From<Claimed> for DatedClaimed {
     fn from(mut claimed: Claimed) -> Self {
-        let changes = claimed.entries().map(|entry| entry.last_change).collect();
+        let changes = claimed.entries_mut().map(|entry| entry.last_change).collect();
         Self { claimed, changes }
     }
 }
 
 impl From<DatedClaimed> for Claimed {
     fn from(DatedClaimed { mut claimed, changes }: DatedClaimed) -> Self {
-        claimed.entries().zip(changes).for_each(|(entry, change)| entry.last_change = change);
+        for (entry, last_change) in claimed.entries_mut().zip(changes) {
+            entry.last_change = last_change;
+        }
         claimed
     }
 }
 
-/// The types of the states in one message.
+/// The types of the states in one message. Each type is sent once, and the entries refer to it by its index.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Formats(pub(super) Vec<Arc<Format>>);
 
 impl Formats {
+    /// Returns the index of `format`, and adds the format first if it is new.
+    fn index_of(&mut self, format: &Arc<Format>) -> usize {
+        let Self(formats) = self;
+        if let Some(index) = formats.iter().position(|known| known == format) {
+            return index;
+        }
+        formats.push(format.clone());
+        formats.len() - 1
+    }
+
     pub(super) fn pack(&mut self, entry: &Entry, now: Instant) -> PackedEntry {
-        let index = self.0.iter().position(|known| *known == entry.format).unwrap_or_else(|| {
-            self.0.push(entry.format.clone());
-            self.0.len() - 1
-        });
-        let age = |at| now.saturating_duration_since(at).as_millis() as u64;
+        let millis_since = |time| now.saturating_duration_since(time).as_millis() as u64;
+        let last_change = match entry.last_change {
+            Some(time) => LastChange::MillisAgo(millis_since(time)),
+            None => LastChange::Never,
+        };
+
         PackedEntry {
-            format: index as u32,
+            format: self.index_of(&entry.format) as u32,
             bytes: Bytes::copy_from_slice(&entry.bytes),
             created: entry.created,
             written: entry.written,
-            idle_millis: age(entry.last_request),
-            last_change: entry.last_change.map_or(LastChange::Never, |at| LastChange::MillisAgo(age(at))),
+            idle_millis: millis_since(entry.last_request),
+            last_change,
             is_from_minority: entry.is_from_minority,
         }
     }
@@ -235,13 +274,14 @@ impl Formats {
         let last_request = before(now, Duration::from_millis(entry.idle_millis));
         let last_change = match entry.last_change {
             LastChange::Never => None,
-            LastChange::MillisAgo(age) if age != entry.idle_millis => {
-                Some(before(now, Duration::from_millis(age)))
-            }
-            LastChange::MillisAgo(_) | LastChange::Unknown => Some(last_request),
+            LastChange::Unknown => Some(last_request),
+            LastChange::MillisAgo(millis) if millis == entry.idle_millis => Some(last_request),
+            LastChange::MillisAgo(millis) => Some(before(now, Duration::from_millis(millis))),
         };
+
+        let Self(formats) = self;
         Entry {
-            format: self.0.get(entry.format as usize).cloned().unwrap_or_default(),
+            format: formats.get(entry.format as usize).cloned().unwrap_or_default(),
             bytes: Vec::from(entry.bytes).into(),
             created: entry.created,
             written: entry.written,
@@ -255,8 +295,8 @@ impl Formats {
     pub(super) fn pack_copy(&mut self, copy: &SlotCopy, now: Instant) -> PackedCopy {
         PackedCopy {
             history: copy.history.clone(),
-            lost_for: copy.lost_at.map(|at| now.saturating_duration_since(at)),
-            since_stop: copy.last_stop.map(|at| now.saturating_duration_since(at)),
+            lost_for: copy.lost_at.map(|time| now.saturating_duration_since(time)),
+            since_stop: copy.last_deletion.map(|time| now.saturating_duration_since(time)),
             entries: copy.entries().iter().map(|(key, entry)| (key.clone(), self.pack(entry, now))).collect(),
         }
     }
@@ -264,8 +304,8 @@ impl Formats {
     pub(super) fn unpack_copy(&self, copy: PackedCopy, now: Instant) -> SlotCopy {
         let entries = copy.entries.into_iter().map(|(key, entry)| (key, self.unpack(entry, now))).collect();
         let mut unpacked = SlotCopy::new(copy.history, entries);
-        [unpacked.lost_at, unpacked.last_stop] =
-            [copy.lost_for, copy.since_stop].map(|age| age.map(|age| before(now, age)));
+        unpacked.lost_at = copy.lost_for.map(|age| before(now, age));
+        unpacked.last_deletion = copy.since_stop.map(|age| before(now, age));
         unpacked
     }
 }

@@ -14,6 +14,9 @@
 //!                                       │                   │◄── Retire ────│
 //! ```
 //!
+//! A slot is a shard of keys. An *epoch* is one period of ownership of a slot, and the *history* of a copy lists the
+//! changes that it includes from each epoch.
+//!
 //! The placement and the handoff decide who may run a slot's actors. This module decides only which states
 //! the actors start from. It keeps three rules:
 //!
@@ -32,7 +35,7 @@ use std::time::Instant;
 use self::evacuation::Evacuation;
 use self::replication::Replication;
 use self::sampling::Sampling;
-use self::server::StoreServer;
+use self::server::{StoreServer, publish};
 use self::takeovers::Takeovers;
 use crate::placement::hashing::HostId;
 use crate::placement::offers::Hosts;
@@ -64,7 +67,7 @@ pub(crate) struct Backups {
     /// Set while the host is leaving.
     pub(crate) evacuation: Option<Evacuation>,
     /// The registry entry that asks other hosts to move their backups away from this node.
-    closing: Option<Registration>,
+    closing_entry: Option<Registration>,
 }
 
 impl Backups {
@@ -75,22 +78,26 @@ impl Backups {
             takeovers: Takeovers::default(),
             sampling: Sampling::default(),
             evacuation: None,
-            closing: None,
+            closing_entry: None,
         }
     }
 
+    /// Publishes or withdraws the registry entry that marks the local store as closing.
     pub(crate) fn set_closing(&mut self, is_closing: bool, inner: &Arc<Inner>, name: &Arc<str>) {
         if !is_closing {
-            self.closing = None;
+            self.closing_entry = None;
             self.evacuation = None;
-        } else if self.closing.is_none() {
-            if self.evacuation.is_none() {
-                self.replication.ping_all();
-            }
-            let record = store_record(name, true);
-            // Without the entry, the leave only takes longer.
-            self.closing = Registration::enter(inner, record, Arc::new(|| true), None, |_, _| Ok(None)).ok();
+            return;
         }
+        if self.closing_entry.is_some() {
+            return;
+        }
+
+        if self.evacuation.is_none() {
+            self.replication.ping_all();
+        }
+        // Without the entry, the leave only takes longer.
+        self.closing_entry = publish(inner, store_record(name, is_closing)).ok();
     }
 
     pub(crate) fn follow_hosts(&mut self, hosts: &Hosts, me: &HostId, now: Instant) {

@@ -7,13 +7,17 @@
 //! - **Other copies are retired** once the new backup is complete. A store remembers the history that
 //!   replaced its copy. A later owner can therefore tell that a copy is outdated, even if the newer copies
 //!   are gone.
+//!
+//! A store holds one node's copies of the slots. An *epoch* is one period of ownership of a slot, and its *writer* is
+//! the owner's store. One history *covers* another if it includes all of the other's changes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::copy::SlotCopy;
 use super::history::{Epoch, History};
-use super::messages::{Claimed, Report, SlotClaim};
+use super::messages::{Report, SlotClaim};
 use super::store::Store;
 use crate::placement::hashing::{HostId, Slot};
 
@@ -50,126 +54,210 @@ pub(crate) enum Progress {
     },
 }
 
+/// The recovery of one slot.
 pub(crate) struct Recovery {
     slot: Slot,
+    /// The epoch with which this host claims the slot.
     epoch: Epoch,
     began: Instant,
     /// The history of the latest copy, once the recovery has given up on that copy.
     lost: History,
-    reports: BTreeMap<HostId, (Report, Option<SlotCopy>)>,
+    responses: BTreeMap<HostId, StoreResponse>,
 }
 
-/// A copy, and the store that has it. `None` stands for the local store.
-type Candidate<'r> = (Option<&'r HostId>, &'r Report);
-
-/// Returns the copies that together have every change on which a caller may rely, latest first. There is more
-/// than one only after a partition.
-fn needed_copies<'r>(reports: impl Iterator<Item = Candidate<'r>>) -> Vec<Candidate<'r>> {
-    let mut copies: Vec<_> = reports.filter(|(_, report)| !report.history.is_empty()).collect();
-    copies.sort_by_key(|(store, report)| (std::cmp::Reverse(report.history.last()), *store));
-    let mut needed: Vec<Candidate<'_>> = Vec::new();
-    for (store, report) in copies {
-        if !needed.iter().any(|(_, other)| other.history.covers(&report.confirmed)) {
-            needed.retain(|(_, other)| !report.history.covers(&other.confirmed));
-            needed.push((store, report));
-        }
-    }
-    needed
+/// A store's response to the claim.
+struct StoreResponse {
+    report: Report,
+    /// Set only if the claim has asked for the states.
+    copy: Option<SlotCopy>,
 }
 
 impl Recovery {
-    pub(crate) fn new(slot: Slot, me: u32, store: &Store, now: Instant) -> Self {
-        let epoch = store.promised(slot).next(me);
-        Self { slot, epoch, began: now, lost: History::default(), reports: BTreeMap::new() }
+    pub(crate) fn new(slot: Slot, writer: u32, store: &Store, now: Instant) -> Self {
+        let epoch = store.promised(slot).next(writer);
+        Self { slot, epoch, began: now, lost: History::default(), responses: BTreeMap::new() }
     }
 
-    fn claim(&self, wants_states: bool) -> SlotClaim {
-        SlotClaim { slot: self.slot, epoch: self.epoch, lost: self.lost.clone(), wants_states }
+    /// Returns whether `report` responds to the current claim. A lower promise belongs to an earlier claim.
+    pub(super) fn is_answered_by(&self, report: &Report) -> bool {
+        report.promised >= self.epoch
     }
 
-    /// Passes a store's response to the recoveries that have asked for it.
-    pub(crate) fn receive(
-        all: &mut BTreeMap<Slot, Self>,
-        (from, claimed): (&HostId, Claimed),
-        store: &mut Store,
-        now: Instant,
-    ) {
-        let formats = store.intern_all(claimed.formats);
-        for (slot, report, copy) in claimed.slots {
-            // A lower promise belongs to an earlier claim.
-            if let Some(recovery) = all.get_mut(&slot).filter(|recovery| report.promised >= recovery.epoch) {
-                let copy = copy.map(|copy| formats.unpack_copy(copy, now));
-                recovery.reports.insert(from.clone(), (report, copy));
-            }
-        }
-    }
-
-    /// Forgets the stores that are gone, and starts again with a higher epoch if another owner has claimed the slot.
-    fn drop_outdated_reports(&mut self, store: &Store, around: &Surroundings<'_>) {
-        self.reports.retain(|host, _| around.stores.iter().any(|(known, _)| known == host));
-        let promises = self.reports.values().map(|(report, _)| report.promised);
-        let highest = promises.fold(store.promised(self.slot), Epoch::max);
-        if highest > self.epoch {
-            self.epoch = highest.next(around.me);
-            self.reports.clear();
-        }
+    pub(super) fn record_response(&mut self, sender: &HostId, report: Report, copy: Option<SlotCopy>) {
+        self.responses.insert(sender.clone(), StoreResponse { report, copy });
     }
 
     /// Takes the slot over if all is known. `is_handed_off` means that the previous owner has released the slot.
     pub(crate) fn advance(
         &mut self,
         store: &mut Store,
-        around: &Surroundings<'_>,
+        surroundings: &Surroundings<'_>,
         is_handed_off: bool,
         now: Instant,
     ) -> Progress {
-        self.drop_outdated_reports(store, around);
-        let own = store.report(&self.claim(false));
-        let reports =
-            || self.reports.iter().map(|(host, (report, _))| (Some(host), report)).chain([(None, &own)]);
-        let needed = needed_copies(reports());
-        let latest = needed.first().map(|(_, report)| report.history.last()).unwrap_or_default();
-        let retired = reports().map(|(_, report)| &report.retired).max_by_key(|history| history.last());
-        let missing = retired.filter(|history| {
-            history.last() > latest && !needed.iter().any(|(_, report)| report.history.covers(history))
-        });
+        self.drop_outdated_responses(store, surroundings);
+        let local_report = store.report(&self.claim());
+        let survey = CopySurvey::of(self.candidates(&local_report));
 
-        // Every acknowledged change is on its writer's store, so a silent store can then hold nothing newer.
-        let is_writer =
-            |(host, id): &(HostId, u32)| *id == latest.epoch.writer && self.reports.contains_key(host);
-        let has_writer = latest.epoch.writer == around.me || around.stores.iter().any(is_writer);
-        let is_certain = has_writer && missing.is_none();
-        let waited = now.saturating_duration_since(self.began);
-        let silent =
-            around.stores.iter().map(|(host, _)| host).filter(|host| !self.reports.contains_key(host));
-        let mut claims: Vec<_> = silent.map(|host| (host.clone(), self.claim(false))).collect();
-        let may_appear = !is_certain && around.may_miss_stores || missing.is_some() && !is_handed_off;
-        let has_enough = claims.is_empty() || is_certain && waited >= SILENCE_TIMEOUT;
-        let may_miss_all_copies = needed.is_empty() && around.may_miss_stores;
-        let timeout = if may_miss_all_copies { EMPTY_DISCOVERY_TIMEOUT } else { DISCOVERY_TIMEOUT };
-        if !has_enough || may_appear && waited < timeout {
-            return Progress::Needs(claims);
+        if self.must_wait(&survey, surroundings, is_handed_off, now) {
+            let claims = self.silent_stores(surroundings).map(|id| (id.clone(), self.claim()));
+            return Progress::Needs(claims.collect());
         }
 
-        if let Some(lost) =
-            missing.filter(|lost| needed.iter().any(|(_, report)| report.is_outdated_by(lost)))
+        // The latest copy is gone. An outdated copy must never come back, so the next claim makes the stores drop it.
+        if let Some(missing) = survey.missing
+            && survey.needed.iter().any(|copy| copy.report.is_outdated_by(missing))
         {
-            // An outdated copy must never come back, so the stores drop it.
-            self.lost = lost.clone();
-            self.reports.clear();
-            return self.advance(store, around, is_handed_off, now);
+            self.lost = missing.clone();
+            self.responses.clear();
+            return self.advance(store, surroundings, is_handed_off, now);
         }
-        let holders: Vec<_> = needed.iter().filter_map(|(host, _)| host.cloned()).collect();
-        let unfetched = holders.iter().filter(|host| self.reports[*host].1.is_none());
-        claims = unfetched.map(|host| (host.clone(), self.claim(true))).collect();
+
+        // The needed copies on other nodes must be fetched first.
+        let holders: Vec<HostId> = survey.needed.iter().filter_map(|copy| copy.store.cloned()).collect();
+        let unfetched = holders.iter().filter(|id| self.responses[*id].copy.is_none());
+        let claims: Vec<_> = unfetched.map(|id| (id.clone(), self.claim_with_states())).collect();
         if !claims.is_empty() {
             return Progress::Needs(claims);
         }
-        let keeps_own = holders.len() < needed.len();
-        let has_copy = !needed.is_empty();
-        let is_lost = missing.is_some() && !is_handed_off;
-        let copies = holders.iter().filter_map(|host| self.reports.remove(host)?.1).collect();
-        let conflicts = store.take_over(self.slot, self.epoch, keeps_own, copies, is_lost, now);
+
+        let keeps_local_copy = survey.needed.iter().any(|copy| copy.store.is_none());
+        let has_copy = !survey.needed.is_empty();
+        let is_lost = survey.missing.is_some() && !is_handed_off;
+
+        let mut copies = Vec::new();
+        for id in &holders {
+            if let Some(StoreResponse { copy: Some(copy), .. }) = self.responses.remove(id) {
+                copies.push(copy);
+            }
+        }
+
+        let conflicts = store.take_over(self.slot, self.epoch, keeps_local_copy, copies, is_lost, now);
         Progress::Done { conflicts, has_copy, is_lost }
     }
+
+    /// Forgets the stores that are gone, and starts again with a higher epoch if another owner has claimed the slot.
+    fn drop_outdated_responses(&mut self, store: &Store, surroundings: &Surroundings<'_>) {
+        self.responses.retain(|sender, _| surroundings.stores.iter().any(|(id, _)| id == sender));
+
+        let remote_promises = self.responses.values().map(|response| response.report.promised);
+        let highest_promise = remote_promises.fold(store.promised(self.slot), Epoch::max);
+        if highest_promise > self.epoch {
+            self.epoch = highest_promise.next(surroundings.me);
+            self.responses.clear();
+        }
+    }
+
+    /// Returns the reports of all stores that have responded, and of the local store.
+    fn candidates<'r>(&'r self, local_report: &'r Report) -> impl Iterator<Item = Candidate<'r>> + Clone {
+        let remote = self
+            .responses
+            .iter()
+            .map(|(id, response)| Candidate { store: Some(id), report: &response.report });
+        remote.chain([Candidate { store: None, report: local_report }])
+    }
+
+    /// Returns whether a store that has not responded, or that is not known yet, may have a newer copy.
+    fn must_wait(
+        &self,
+        survey: &CopySurvey<'_>,
+        surroundings: &Surroundings<'_>,
+        is_handed_off: bool,
+        now: Instant,
+    ) -> bool {
+        let waited = now.saturating_duration_since(self.began);
+        // Every acknowledged change is on its writer's store, so a silent store can then hold nothing newer.
+        let is_latest_certain =
+            self.has_report_from(survey.latest_epoch.writer, surroundings) && survey.missing.is_none();
+
+        let has_silent_stores = self.silent_stores(surroundings).next().is_some();
+        let may_skip_silent_stores = is_latest_certain && waited >= SILENCE_TIMEOUT;
+        if has_silent_stores && !may_skip_silent_stores {
+            return true;
+        }
+
+        let may_discover_store = surroundings.may_miss_stores && !is_latest_certain;
+        let expects_missing_copy = survey.missing.is_some() && !is_handed_off;
+        let may_miss_all_copies = surroundings.may_miss_stores && survey.needed.is_empty();
+        let timeout = if may_miss_all_copies { EMPTY_DISCOVERY_TIMEOUT } else { DISCOVERY_TIMEOUT };
+        (may_discover_store || expects_missing_copy) && waited < timeout
+    }
+
+    /// Returns whether the store with the given `writer` ID is the local store, or has responded.
+    fn has_report_from(&self, writer: u32, surroundings: &Surroundings<'_>) -> bool {
+        if writer == surroundings.me {
+            return true;
+        }
+        surroundings
+            .stores
+            .iter()
+            .any(|(id, store_writer)| *store_writer == writer && self.responses.contains_key(id))
+    }
+
+    /// Returns the stores that have not responded to the current claim.
+    fn silent_stores<'s>(&self, surroundings: &Surroundings<'s>) -> impl Iterator<Item = &'s HostId> {
+        surroundings.stores.iter().map(|(id, _)| id).filter(|id| !self.responses.contains_key(id))
+    }
+
+    fn claim(&self) -> SlotClaim {
+        SlotClaim { slot: self.slot, epoch: self.epoch, lost: self.lost.clone(), wants_states: false }
+    }
+
+    fn claim_with_states(&self) -> SlotClaim {
+        SlotClaim { wants_states: true, ..self.claim() }
+    }
+}
+
+/// The report on a copy, and the store that has the copy.
+#[derive(Clone, Copy)]
+struct Candidate<'r> {
+    /// `None` stands for the local store.
+    store: Option<&'r HostId>,
+    report: &'r Report,
+}
+
+impl Candidate<'_> {
+    /// Returns whether this copy has every change of `other` on which a caller may rely.
+    fn supersedes(&self, other: &Self) -> bool {
+        self.report.history.covers(&other.report.confirmed)
+    }
+}
+
+/// What the reports show about the slot's copies.
+struct CopySurvey<'r> {
+    /// The copies that together have every change on which a caller may rely, latest first. There is more than one
+    /// only after a partition.
+    needed: Vec<Candidate<'r>>,
+    /// The last epoch of the latest copy.
+    latest_epoch: Epoch,
+    /// The history of a later copy that an owner has reported as safe, but that no responding store has.
+    missing: Option<&'r History>,
+}
+
+impl<'r> CopySurvey<'r> {
+    fn of(candidates: impl Iterator<Item = Candidate<'r>> + Clone) -> Self {
+        let needed = needed_copies(candidates.clone());
+        let latest = needed.first().map(|copy| copy.report.history.last()).unwrap_or_default();
+
+        let latest_retired = candidates.map(|copy| &copy.report.retired).max_by_key(|retired| retired.last());
+        let missing = latest_retired.filter(|retired| {
+            retired.last() > latest && !needed.iter().any(|copy| copy.report.history.covers(retired))
+        });
+        Self { needed, latest_epoch: latest.epoch, missing }
+    }
+}
+
+/// Returns the copies that no other copy supersedes, latest first.
+fn needed_copies<'r>(candidates: impl Iterator<Item = Candidate<'r>>) -> Vec<Candidate<'r>> {
+    let mut copies: Vec<_> = candidates.filter(|copy| !copy.report.history.is_empty()).collect();
+    copies.sort_by_key(|copy| (Reverse(copy.report.history.last()), copy.store));
+
+    let mut needed: Vec<Candidate<'r>> = Vec::new();
+    for copy in copies {
+        if !needed.iter().any(|other| other.supersedes(&copy)) {
+            needed.retain(|other| !copy.supersedes(other));
+            needed.push(copy);
+        }
+    }
+    needed
 }

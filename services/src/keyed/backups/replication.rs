@@ -4,6 +4,9 @@
 //! The backup of a slot is on the host that rendezvous hashing ranks second, which is the next owner after a
 //! crash. Hosts on the same machine rank last. If a store needs more than half a second, the owner sends the
 //! whole slot to a quicker host, if there is one.
+//!
+//! A *review* visits all owned slots. It moves each backup to the best store, and *retires* the copies on the other
+//! stores, which then drop them.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +14,7 @@ use actix_memberlist::Cluster;
 
 use super::confirmations::{Confirmation, RemoteStore};
 use super::messages::Verdict;
-use super::store::outbox::{Sent, Target};
+use super::store::outbox::{BackupLocation, SentUpdate};
 use super::store::{Copies, Store};
 use crate::keyed::clock;
 use crate::keyed::reporting::reporter::Reporter;
@@ -33,9 +36,18 @@ struct ReviewInputs {
     may_be_alone: bool,
 }
 
+/// How the store for a slot's backup is chosen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BackupChoice {
+    /// A healthy backup stays where it is.
+    KeepHealthy,
+    /// The backup moves to the best store.
+    Best,
+}
+
 #[derive(Default)]
 pub(crate) struct Replication {
-    stores: Vec<RemoteStore>,
+    remote_stores: Vec<RemoteStore>,
     /// Whether responses may leave without a backup if no other store stays.
     pub(crate) may_be_alone: bool,
     /// When this host was last out of contact with its peers.
@@ -48,26 +60,26 @@ pub(crate) struct Replication {
 
 impl Replication {
     fn is_alone(&self) -> bool {
-        self.may_be_alone && self.stores.iter().all(|store| store.listed.is_closing)
+        self.may_be_alone && self.remote_stores.iter().all(|remote| remote.listed.is_closing)
     }
 
     /// Returns whether no response could leave now. Requests should then wait where they can still be retried.
     pub(crate) fn is_stalled(&self) -> bool {
-        self.stores.iter().all(|store| store.is_silent) && !self.is_alone()
+        self.remote_stores.iter().all(|remote| remote.is_silent) && !self.is_alone()
     }
 
     /// Returns whether a slot that is taken over now could get a backup, or needs none.
     pub(crate) fn can_protect(&self) -> bool {
-        self.may_be_alone || !self.stores.is_empty()
+        self.may_be_alone || !self.remote_stores.is_empty()
     }
 
     /// Returns whether all stores that respond have learned what they need from this host.
     pub(crate) fn is_settled(&self) -> bool {
-        !self.needs_review && self.stores.iter().all(RemoteStore::is_settled)
+        !self.needs_review && self.remote_stores.iter().all(RemoteStore::is_settled)
     }
 
     pub(crate) fn was_recently_out_of_contact(&self, now: Instant) -> bool {
-        self.out_of_contact_at.is_some_and(|at| now < at + DISCOVERY_TIMEOUT)
+        self.out_of_contact_at.is_some_and(|time| now < time + DISCOVERY_TIMEOUT)
     }
 
     /// Updates the list of other stores.
@@ -79,29 +91,33 @@ impl Replication {
         machine: Option<u64>,
         now: Instant,
     ) {
-        let mut before = std::mem::take(&mut self.stores);
+        let mut previous_stores = std::mem::take(&mut self.remote_stores);
         for listed in hosts.other_stores(me) {
-            let known = before
-                .iter()
-                .position(|remote| remote.listed.id == listed.id)
-                .map(|index| before.swap_remove(index));
-            let mut remote = known.unwrap_or_else(|| RemoteStore::new(listed.clone(), now));
+            let mut remote = match previous_stores.iter().position(|remote| remote.listed.id == listed.id) {
+                Some(index) => previous_stores.swap_remove(index),
+                None => RemoteStore::new(listed.clone(), now),
+            };
             remote.listed = listed.clone();
             remote.has_offer = hosts.has_offer_beside(&listed.id);
-            remote.is_on_this_machine =
-                machine.is_some() && machine == listed.profile.and_then(|profile| profile.machine);
-            self.stores.push(remote);
+            let remote_machine = listed.profile.and_then(|profile| profile.machine);
+            remote.is_on_this_machine = machine.is_some() && machine == remote_machine;
+            self.remote_stores.push(remote);
         }
 
-        before.iter().for_each(|gone| store.forget_store(&gone.listed.id));
-        // The host's next tick decides whether it has been cut off.
-        self.may_be_alone &= before.is_empty();
+        // The stores that remain in the previous list are gone.
+        for gone in &previous_stores {
+            store.forget_store(&gone.listed.id);
+            // The host's next tick decides whether it has been cut off.
+            self.may_be_alone = false;
+        }
         self.last_inputs = None;
     }
 
     /// Tests all stores. Without changes, an owner would not notice that a backup has gone silent.
     pub(super) fn ping_all(&mut self) {
-        self.stores.iter_mut().for_each(|remote| remote.needs_ping = true);
+        for remote in &mut self.remote_stores {
+            remote.needs_ping = true;
+        }
     }
 
     pub(crate) fn fill_batches(&mut self, store: &mut Store, is_open: impl Fn(Slot) -> bool, now: Instant) {
@@ -116,28 +132,37 @@ impl Replication {
         node: &Cluster,
         now: Instant,
     ) -> impl Iterator<Item = impl Future<Output = Confirmation> + use<>> {
-        self.stores.iter_mut().filter_map(move |remote| remote.send(node, now))
+        self.remote_stores.iter_mut().filter_map(move |remote| remote.send(node, now))
     }
 
     /// Applies a store's verdicts, and sends the responses that have waited for them.
     pub(crate) fn confirm(&mut self, copies: &Copies, confirmation: &Confirmation, reporter: &mut Reporter) {
-        let Some(remote) = self.stores.iter_mut().find(|remote| remote.awaits(confirmation)) else { return };
+        let Some(remote) = self.remote_stores.iter_mut().find(|remote| remote.awaits(confirmation)) else {
+            return;
+        };
         let was_slow = remote.is_slow;
         remote.record(confirmation, clock::now());
-        self.needs_review |= was_slow != remote.is_slow || confirmation.sent.iter().any(Sent::is_whole_slot);
+        if was_slow != remote.is_slow || confirmation.sent.iter().any(SentUpdate::is_whole_slot) {
+            self.needs_review = true;
+        }
 
         let verdicts = confirmation.verdicts.as_deref().unwrap_or_default();
         let mut store = copies.lock();
         for (index, update) in confirmation.sent.iter().enumerate() {
             let verdict = verdicts.get(index).copied().unwrap_or(Verdict::Missing);
-            self.needs_review |= verdict == Verdict::Missing;
+            if verdict == Verdict::Missing {
+                self.needs_review = true;
+            }
             store.on_verdict(&remote.listed.id, update, verdict);
         }
         let released = std::mem::take(&mut store.released);
         drop(store);
 
-        released.into_iter().for_each(|(caller, outcome)| caller.send(outcome));
+        for (caller, outcome) in released {
+            caller.send(outcome);
+        }
         copies.has_work.notify_one();
+
         if let Err(error) = &confirmation.verdicts
             && was_slow
         {
@@ -146,34 +171,35 @@ impl Replication {
         }
     }
 
-    /// Adds the next update of a slot to a batch. Returns `false` if that batch has no room. If `keeps_backup`, a
-    /// healthy backup stays where it is.
-    fn update(
+    /// Adds the next update of a slot to a batch, if there is one. Returns `false` if that batch has no room.
+    fn add_update(
         &mut self,
         store: &mut Store,
         slot: Slot,
-        keeps_backup: bool,
+        choice: BackupChoice,
         max_bytes: usize,
         now: Instant,
     ) -> bool {
-        let current = match store.target(slot) {
-            Target::NotNeeded => return true,
-            Target::None => None,
-            Target::Store(id) => self.stores.iter().position(|store| store.listed.id == *id),
+        let current_index = match store.backup_location(slot) {
+            BackupLocation::NotNeeded => return true,
+            BackupLocation::None => None,
+            BackupLocation::Store(id) => self.remote_stores.iter().position(|remote| remote.listed.id == *id),
         };
-        let best = || (0..self.stores.len()).max_by_key(|index| self.stores[*index].rank(slot));
-        let is_healthy = |remote: &RemoteStore| !remote.is_slow && !remote.listed.is_closing;
-        let chosen = current.filter(|index| keeps_backup && is_healthy(&self.stores[*index])).or_else(best);
-        let Some(index) = chosen.filter(|_| !self.is_alone()) else {
+        let Some(index) = self.choose_store(slot, current_index, choice) else {
             store.drop_backup(slot, self.may_be_alone);
             return true;
         };
-        let remote = &mut self.stores[index];
-        if current == Some(index) && !store.has_unsent(slot) {
+
+        let is_same_store = current_index == Some(index);
+        if is_same_store && !store.has_unsent(slot) {
             return true;
-        } else if !remote.has_room(max_bytes, now) {
+        }
+        let remote = &mut self.remote_stores[index];
+        if !remote.has_room(max_bytes, now) {
             return false;
-        } else if current == Some(index) {
+        }
+
+        if is_same_store {
             store.send_changes(slot, &mut remote.batch, now);
         } else {
             store.replace_backup(slot, &remote.listed.id, &mut remote.batch, now);
@@ -181,29 +207,52 @@ impl Replication {
         true
     }
 
-    /// Adds the changes that responses wait for to the batches.
+    /// Returns the index of the store that should have the slot's backup, or `None` if no store can have it.
+    fn choose_store(&self, slot: Slot, current_index: Option<usize>, choice: BackupChoice) -> Option<usize> {
+        if self.is_alone() {
+            return None;
+        }
+        if choice == BackupChoice::KeepHealthy
+            && let Some(index) = current_index
+            && self.remote_stores[index].is_healthy()
+        {
+            return Some(index);
+        }
+        (0..self.remote_stores.len()).max_by_key(|&index| self.remote_stores[index].rank(slot))
+    }
+
+    /// Adds the changes that responses wait for to the batches. A slot whose batch has no room stays marked as changed.
     fn add_changes(&mut self, store: &mut Store, now: Instant) {
-        let mut changed = std::mem::take(&mut store.changed);
         let max_bytes = store.max_slot_bytes();
-        changed.retain(|slot| {
-            let is_done = self.update(store, *slot, true, max_bytes, now);
-            is_done.then(|| store.unmark(*slot)).is_none()
+        let mut changed = std::mem::take(&mut store.changed);
+        changed.retain(|&slot| {
+            let is_added = self.add_update(store, slot, BackupChoice::KeepHealthy, max_bytes, now);
+            if is_added {
+                store.unmark(slot);
+            }
+            !is_added
         });
         store.changed = changed;
     }
 
     /// Notes the overdue batches, and requests a review unless it would repeat the review of the last tick.
     pub(crate) fn tick(&mut self, store: &Store, slots_revision: u64, now: Instant) {
-        self.stores.iter_mut().for_each(|remote| remote.check_overdue(now));
+        for remote in &mut self.remote_stores {
+            remote.check_overdue(now);
+        }
 
         let inputs = ReviewInputs {
             store_revision: store.revision(),
             slots_revision,
             may_be_alone: self.may_be_alone,
         };
-        let has_changed = self.last_inputs.replace(inputs) != Some(inputs);
+        let has_changed = self.last_inputs != Some(inputs);
+        self.last_inputs = Some(inputs);
+
         // A review does not request its own repetition for a slow store.
-        self.needs_review |= has_changed || self.stores.iter().any(|store| store.is_slow);
+        if has_changed || self.remote_stores.iter().any(|remote| remote.is_slow) {
+            self.needs_review = true;
+        }
     }
 
     /// Moves backups to the best stores, and retires the other copies.
@@ -214,17 +263,29 @@ impl Replication {
             if !store.owns(slot) {
                 continue;
             }
+
             // The next owner of a slot that has moved away chooses its own backup.
-            if !self.update(store, slot, !is_open(slot), max_bytes, now) {
+            let choice = if is_open(slot) { BackupChoice::Best } else { BackupChoice::KeepHealthy };
+            let is_added = self.add_update(store, slot, choice, max_bytes, now);
+            if !is_added {
                 self.needs_review = true;
             }
-            for remote in &mut self.stores {
-                if store.must_retire(slot, &remote.listed.id) {
-                    if remote.has_room(max_bytes, now) {
-                        store.retire(slot, &mut remote.batch);
-                    }
-                    self.needs_review |= !remote.is_slow;
-                }
+            self.retire_copies(store, slot, max_bytes, now);
+        }
+    }
+
+    /// Asks the stores that the slot no longer needs to drop their copies.
+    fn retire_copies(&mut self, store: &Store, slot: Slot, max_bytes: usize, now: Instant) {
+        for remote in &mut self.remote_stores {
+            if !store.must_retire(slot, &remote.listed.id) {
+                continue;
+            }
+
+            if remote.has_room(max_bytes, now) {
+                store.retire(slot, &mut remote.batch);
+            }
+            if !remote.is_slow {
+                self.needs_review = true;
             }
         }
     }

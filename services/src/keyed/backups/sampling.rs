@@ -38,14 +38,15 @@ const ADVICE: &str = "this replica stays unready, because it cannot read most of
 #[derive(Default)]
 pub(crate) struct Sample {
     has_response: bool,
-    readable: usize,
+    readable_states: usize,
+    /// One error for each unreadable state.
     errors: Vec<String>,
 }
 
 impl Sample {
     /// A few readable states prove little, because an empty collection fits every type of item.
     fn is_readable(&self) -> bool {
-        self.readable > 0 && self.readable >= self.errors.len()
+        self.readable_states > 0 && self.readable_states >= self.errors.len()
     }
 }
 
@@ -54,7 +55,9 @@ enum Finding {
     /// The stores that were asked have no states.
     #[default]
     Empty,
+    /// A sample is in flight, or no store has responded.
     Pending,
+    /// Most states of the last sample were unreadable.
     Unreadable,
     /// No further sample is needed.
     Passed,
@@ -63,7 +66,8 @@ enum Finding {
 #[derive(Default)]
 pub(crate) struct Sampling {
     finding: Finding,
-    asked: Vec<HostId>,
+    /// The stores of the latest sample.
+    sampled_stores: Vec<HostId>,
     is_in_flight: bool,
     retry_at: Option<Instant>,
 }
@@ -95,14 +99,17 @@ impl Sampling {
         let is_unreadable = self.finding == Finding::Unreadable;
         let mut stores: Vec<_> =
             hosts.stores.iter().filter(|store| is_unreadable || !store.id.is_beside(me)).collect();
+        // The stores of ready hosts come first, and then the stores of leaving hosts.
         stores.sort_by_cached_key(|store| (!hosts.has_offer_beside(&store.id), !store.is_closing));
         stores.truncate(MAX_STORES);
 
-        let asked: Vec<_> = stores.iter().map(|store| store.id.clone()).collect();
-        if asked == self.asked && self.retry_at.is_none_or(|at| now < at) {
+        let store_ids: Vec<_> = stores.iter().map(|store| store.id.clone()).collect();
+        let is_retry_due = self.retry_at.is_some_and(|retry_at| retry_at <= now);
+        if store_ids == self.sampled_stores && !is_retry_due {
             return None;
         }
-        self.asked = asked;
+
+        self.sampled_stores = store_ids;
         self.is_in_flight = true;
         if !is_unreadable {
             self.finding = Finding::Pending;
@@ -121,14 +128,16 @@ impl Sampling {
         reporter: &mut Reporter,
     ) -> bool {
         self.is_in_flight = false;
-        sample.errors.iter().for_each(|why| notices.add(Notice::UnreadableState, why));
+        for error in &sample.errors {
+            notices.add(Notice::UnreadableState, error);
+        }
 
         if sample.is_readable() || accepts_unreadable_states(node) {
             self.finding = Finding::Passed;
-        } else if let Some(why) = sample.errors.first() {
+        } else if let Some(error) = sample.errors.first() {
             self.finding = Finding::Unreadable;
-            reporter.warn(ADVICE, why);
-        } else if sample.has_response || self.asked.is_empty() {
+            reporter.warn(ADVICE, error);
+        } else if sample.has_response || self.sampled_stores.is_empty() {
             self.finding = Finding::Empty;
         } else {
             reporter.warn("keyed actors are waiting for a sample of their states", &"no other host responds");
@@ -146,11 +155,12 @@ async fn take_sample(clients: Vec<StoreClient>, types: Rc<StateTypes>) -> Sample
     while !sample.is_readable()
         && let Some(response) = responses.next().await
     {
-        sample.has_response |= response.is_ok();
-        for state in response.unwrap_or_default() {
+        let Ok(states) = response else { continue };
+        sample.has_response = true;
+        for state in states {
             match types.check(&state) {
-                Ok(()) => sample.readable += 1,
-                Err(why) => sample.errors.push(why),
+                Ok(()) => sample.readable_states += 1,
+                Err(error) => sample.errors.push(error),
             }
         }
     }
@@ -162,11 +172,15 @@ async fn fetch_states(client: &StoreClient) -> Result<Vec<HandedState>, AskError
     let mut bytes = 0;
     let mut slots = 0..FIRST_SLOTS;
     while !slots.is_empty() && states.len() < ENOUGH_STATES && bytes < ENOUGH_BYTES {
-        let claimed = client.claim(Claim::inquiry(slots.clone(), true)).await?;
-        let reported = claimed.slots.len().clamp(1, slots.len()) as Slot;
-        slots = slots.start + reported..SLOTS;
+        let wants_states = true;
+        let inquiry = Claim::inquiry(slots.clone(), wants_states);
+        let claimed = client.claim(inquiry).await?;
 
-        // An untouched state says little, because its collections are usually empty.
+        // A response may omit the last slots, so the next request begins with those.
+        let reported_slots = claimed.slots.len().clamp(1, slots.len()) as Slot;
+        slots = (slots.start + reported_slots)..SLOTS;
+
+        // A state that is still as its actor started proves little, because its collections are usually empty.
         let changed = claimed.into_entries(clock::now()).filter(|entry| !entry.is_untouched());
         for entry in changed.take(ENOUGH_STATES - states.len()) {
             bytes += entry.bytes.len();

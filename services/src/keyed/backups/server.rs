@@ -1,5 +1,5 @@
-//! Announces a store in the registry, and serves it on the node's thread. A blocked application therefore delays
-//! neither the backups of other hosts nor their recoveries.
+//! Announces a store of actor states in the registry, and serves it on the node's thread. A blocked application
+//! therefore delays neither the backups of other hosts nor their recoveries.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use super::messages::{Backup, Claim, DatedBackup, DatedClaim};
 use super::store::{Budget, Copies, Store};
 use crate::keyed::clock;
 use crate::placement::stores::{Profile, store_record};
+use crate::registry::entry::Record;
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
@@ -37,13 +38,14 @@ impl StoreServer {
         profile: Profile,
     ) -> Result<Self, ServicesError> {
         // The profile comes first, or peers would take the store for one of version 0.1.4.
-        let profile_entry =
-            Registration::enter(inner, profile.record(name), Arc::new(|| true), None, |_, _| Ok(None))?;
+        let profile_entry = publish(inner, profile.record(name))?;
 
         let copies = Arc::new(Copies::new(budget));
         let mut handlers = Vec::new();
-        let record = store_record(name, false);
-        let entry = Registration::enter(inner, record, Arc::new(|| true), None, |node, number| {
+        let is_closing = false;
+        let record = store_record(name, is_closing);
+        let is_connected = Arc::new(|| true);
+        let entry = Registration::enter(inner, record, is_connected, None, |node, number| {
             let inbox = StoreInbox {
                 claims: receiver(node, number, &mut handlers)?,
                 backups: receiver(node, number, &mut handlers)?,
@@ -61,6 +63,13 @@ impl StoreServer {
     }
 }
 
+/// Adds a registry entry that only carries information, and has no handler.
+pub(super) fn publish(inner: &Arc<Inner>, record: Record) -> Result<Registration, ServicesError> {
+    let is_connected = Arc::new(|| true);
+    Registration::enter(inner, record, is_connected, None, |_, _| Ok(None))
+}
+
+/// The requests to a store. The undated variants come from version 0.1.4.
 struct StoreInbox {
     claims: Receiver<DatedClaim>,
     backups: Receiver<DatedBackup>,
@@ -68,6 +77,7 @@ struct StoreInbox {
     undated_backups: Receiver<Backup>,
 }
 
+/// Returns the receiver of the messages `M` for the registration `number`, and adds its guard to `handlers`.
 fn receiver<M: PeerMessage>(
     node: &Cluster,
     number: u64,
@@ -79,37 +89,55 @@ fn receiver<M: PeerMessage>(
 }
 
 async fn serve(copies: Arc<Copies>, name: Arc<str>, mut inbox: StoreInbox) {
-    let with_store = |respond: Box<dyn FnOnce(&mut Store)>| {
-        let mut store = copies.lock();
-        if let Err(cause) = catch_unwind(AssertUnwindSafe(|| respond(&mut store))).map_err(panic_error) {
-            tracing::error!(name = &*name, cause, "the store of keyed states failed to handle a request");
-        }
-        copies.wake_host(&store);
-        Copies::unlock(store);
-    };
-    let mut yielded = now();
+    let mut last_yield = now();
     loop {
         tokio::select! {
             biased;
             Some((DatedClaim(claim), responder)) = inbox.claims.recv() => {
-                with_store(Box::new(|store| responder.send(store.on_claim(claim, clock::now()).into())));
+                with_store(&copies, &name, |store| {
+                    let claimed = store.on_claim(claim, clock::now());
+                    responder.send(claimed.into());
+                });
             }
             Some((claim, responder)) = inbox.undated_claims.recv() => {
-                with_store(Box::new(|store| responder.send(store.on_claim(claim, clock::now()))));
+                with_store(&copies, &name, |store| {
+                    let claimed = store.on_claim(claim, clock::now());
+                    responder.send(claimed);
+                });
             }
             Some((backup, responder)) = inbox.undated_backups.recv() => {
-                with_store(Box::new(|store| responder.send(store.on_backup(backup, clock::now()))));
+                with_store(&copies, &name, |store| {
+                    let verdicts = store.on_backup(backup, clock::now());
+                    responder.send(verdicts);
+                });
             }
             Some((backup, responder)) = inbox.backups.recv() => {
-                with_store(Box::new(|store| responder.send(store.on_backup(backup.into(), clock::now()))));
+                with_store(&copies, &name, |store| {
+                    let verdicts = store.on_backup(backup.into(), clock::now());
+                    responder.send(verdicts);
+                });
             }
             else => return,
         }
+
         // The cooperative budget counts messages, but one message can hold thousands of states.
-        if now() >= yielded + TIME_SLICE {
+        if now() >= last_yield + TIME_SLICE {
             tokio::task::yield_now().await;
-            yielded = now();
+            last_yield = now();
         }
         tokio::task::coop::consume_budget().await;
     }
+}
+
+/// Handles one request with the store locked. A panic is logged, and does not stop the server.
+fn with_store(copies: &Copies, name: &str, handle: impl FnOnce(&mut Store)) {
+    let mut store = copies.lock();
+    let result = catch_unwind(AssertUnwindSafe(|| handle(&mut store)));
+    if let Err(panic) = result {
+        let cause = panic_error(panic);
+        tracing::error!(name, cause, "the store of keyed states failed to handle a request");
+    }
+
+    copies.wake_host(&store);
+    Copies::unlock(store);
 }

@@ -1,5 +1,11 @@
-//! A node's copies of the slots of one name. `writes` has the changes that local actors make, `outbox` the
-//! updates that protect those changes, and `serving` the responses to other nodes.
+//! A node's copies of the slots of one name. A slot is a shard of keys, and its copy holds their actors' states. The
+//! node either owns a slot and changes its copy, or holds the copy as a backup.
+//!
+//! Each owner writes in its own *epoch*. When a new owner claims a slot with a higher epoch, the previous owner is
+//! *deposed*. A change is *acknowledged* once it has a backup, and responses are held until then.
+//!
+//! `writes` has the changes that local actors make, `outbox` the updates that protect those changes, and `serving` the
+//! responses to other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -78,11 +84,14 @@ impl Drop for Copies {
     /// The last reference often belongs to a task on the node's thread.
     fn drop(&mut self) {
         let mut store = self.lock();
-        (0..SLOTS).for_each(|slot| drop(store.take_copy(slot)));
+        for slot in 0..SLOTS {
+            store.take_copy(slot);
+        }
         Self::unlock(store);
     }
 }
 
+/// The limits of a store.
 #[derive(Clone, Copy)]
 pub(crate) struct Budget {
     /// New keys are refused at this number of states, including backups. `max_bytes` is the same for their size.
@@ -106,6 +115,7 @@ pub(crate) struct Store {
     pub(crate) evictions: u64,
     /// The new keys whose actors have not saved a state yet.
     reserved: BTreeSet<Arc<str>>,
+    /// The descriptions of the state types, which the entries share.
     formats: Vec<Arc<Format>>,
     /// The slots with changes that have not been sent.
     pub(crate) changed: Vec<Slot>,
@@ -115,6 +125,7 @@ pub(crate) struct Store {
     pub(crate) released: Vec<(Caller, Outcome)>,
     /// The copies that were dropped, and whose memory is freed once the store is unlocked.
     garbage: Vec<SlotCopy>,
+    /// Whether the host may be cut off from most other hosts. Its changes then lose in a merge.
     pub(crate) is_in_minority: bool,
     /// When a new owner last claimed slots from this store.
     pub(super) last_claim: Option<Instant>,
@@ -122,33 +133,44 @@ pub(crate) struct Store {
 
 #[derive(Default)]
 struct StoredSlot {
+    /// The highest epoch that the store has seen. The store refuses the updates of lower epochs.
     promised: Epoch,
     copy: SlotCopy,
     /// The history that an owner last reported as safe elsewhere. It shows a later owner what to expect.
     retired: History,
     /// Set if this node has written the copy as the slot's owner.
-    tenure: Option<Tenure>,
-    /// The responses that wait for a backup, each with the version that it may reveal.
-    held: Vec<(Version, Caller, Outcome)>,
+    ownership: Option<SlotOwnership>,
+    /// The responses that wait for a backup, oldest first.
+    held: Vec<HeldResponse>,
+}
+
+struct HeldResponse {
+    /// The latest change that the response may reveal.
+    version: Version,
+    caller: Caller,
+    outcome: Outcome,
 }
 
 /// This node's ownership of a slot's copy, during one epoch.
 #[derive(Default)]
-struct Tenure {
-    /// The last change that has a backup, or that needed none. `None` until the epoch's first backup.
+struct SlotOwnership {
+    /// The sequence number of the last change that has a backup, or that needed none. `None` until the epoch's first
+    /// backup.
     acknowledged: Option<u64>,
-    /// The confirmed history of the previous tenure, if this tenure has only continued that one.
+    /// The confirmed history of the previous ownership, if this ownership has only continued that one.
     inherited: Option<History>,
     protection: Protection,
     /// Whether another owner has claimed the slot. No further change is acknowledged.
     is_deposed: bool,
     /// Whether the slot is listed in [`Store::changed`].
-    is_changed: bool,
+    is_marked: bool,
     /// The stores that have dropped their copies since the backup was last replaced.
-    informed: Vec<HostId>,
+    retired_stores: Vec<HostId>,
+    /// When the states are next checked for expiry, or `None` if a check is due.
     next_expiry: Option<Instant>,
 }
 
+/// Whether an owned slot has a backup.
 #[derive(Default)]
 enum Protection {
     /// Responses wait until a backup is found.
@@ -160,30 +182,42 @@ enum Protection {
     Exported,
     Backup {
         store: HostId,
-        /// The last change that was sent, and the keys that have changed since.
+        /// The sequence number of the last change that was sent.
         sent: u64,
+        /// The keys that have changed since then.
         unsent: Vec<Arc<str>>,
         /// Whether the store has confirmed that it has the whole slot.
         is_complete: bool,
     },
 }
 
+impl SlotOwnership {
+    fn has_backup_on(&self, id: &HostId) -> bool {
+        matches!(&self.protection, Protection::Backup { store, .. } if store == id)
+    }
+}
+
 impl StoredSlot {
-    fn active_tenure(&self) -> Option<&Tenure> {
-        self.tenure.as_ref().filter(|tenure| !tenure.is_deposed)
+    fn active_ownership(&self) -> Option<&SlotOwnership> {
+        self.ownership.as_ref().filter(|ownership| !ownership.is_deposed)
     }
 
+    fn protection(&self) -> Option<&Protection> {
+        self.ownership.as_ref().map(|ownership| &ownership.protection)
+    }
+
+    /// Returns the part of the copy's history on which callers may rely.
     fn confirmed(&self) -> History {
-        match &self.tenure {
-            Some(Tenure { acknowledged: None, inherited: Some(history), .. }) => history.clone(),
-            Some(tenure) => self.copy.history.up_to(tenure.acknowledged),
+        match &self.ownership {
+            Some(SlotOwnership { acknowledged: None, inherited: Some(history), .. }) => history.clone(),
+            Some(ownership) => self.copy.history.up_to(ownership.acknowledged),
             None => self.copy.history.clone(),
         }
     }
 
     /// Returns whether a change is part of this node's own copy and of its backup.
     fn is_acknowledged(&self, version: Version) -> bool {
-        let Some(acknowledged) = self.tenure.as_ref().and_then(|tenure| tenure.acknowledged) else {
+        let Some(SlotOwnership { acknowledged: Some(acknowledged), .. }) = self.ownership else {
             return false;
         };
         let history = &self.copy.history;
@@ -207,39 +241,39 @@ impl Store {
 
     /// Returns whether this node has the slot's latest copy, and may change it.
     pub(crate) fn owns(&self, slot: Slot) -> bool {
-        self.at(slot).active_tenure().is_some()
+        self.stored(slot).active_ownership().is_some()
     }
 
     pub(crate) fn has_copy(&self, slot: Slot) -> bool {
-        !self.at(slot).copy.history.is_empty()
+        !self.stored(slot).copy.history.is_empty()
     }
 
     pub(super) fn changed_states(&self, slot: Slot) -> usize {
-        self.at(slot).copy.usage().changed.states
+        self.stored(slot).copy.usage().changed.states
     }
 
     pub(crate) fn has_states(&self, slot: Slot) -> bool {
-        self.at(slot).copy.bytes() > 0
+        self.stored(slot).copy.bytes() > 0
     }
 
     pub(crate) fn is_acknowledged(&self, slot: Slot, version: Version) -> bool {
-        self.at(slot).is_acknowledged(version)
+        self.stored(slot).is_acknowledged(version)
     }
 
-    fn at(&self, slot: Slot) -> &StoredSlot {
+    fn stored(&self, slot: Slot) -> &StoredSlot {
         &self.slots[usize::from(slot)]
     }
 
-    fn at_mut(&mut self, slot: Slot) -> &mut StoredSlot {
+    fn stored_mut(&mut self, slot: Slot) -> &mut StoredSlot {
         &mut self.slots[usize::from(slot)]
     }
 
     /// Changes a copy, and keeps the totals up to date.
     fn edit<T>(&mut self, slot: Slot, edit: impl FnOnce(&mut SlotCopy) -> T) -> T {
         let copy = &mut self.slots[usize::from(slot)].copy;
-        let before = copy.usage();
+        let old_usage = copy.usage();
         let result = edit(copy);
-        self.usage.replace(before, copy.usage());
+        self.usage.replace(old_usage, copy.usage());
         result
     }
 
@@ -254,7 +288,7 @@ impl Store {
     }
 
     fn entry(&self, slot: Slot, key: &str) -> Option<&Entry> {
-        self.at(slot).copy.entries().get(key)
+        self.stored(slot).copy.entries().get(key)
     }
 
     /// Returns an equal format that the existing entries already share.
@@ -268,41 +302,56 @@ impl Store {
         format
     }
 
-    /// Begins an epoch with the merged `copies`, and with the local copy if `keeps_own`. Returns the number of
-    /// states that lost a conflict.
+    /// Begins an epoch with the merged `copies`, and with the local copy if `keeps_local_copy`. `is_lost` means that
+    /// the slot's latest copies are gone. Returns the number of states that lost a conflict.
     pub(super) fn take_over(
         &mut self,
         slot: Slot,
         epoch: Epoch,
-        keeps_own: bool,
+        keeps_local_copy: bool,
         copies: Vec<SlotCopy>,
         is_lost: bool,
         now: Instant,
     ) -> usize {
-        let previous = self.at(slot).copy.history.clone();
-        let expired_before = before(now, self.budget.lifetime);
+        let previous_history = self.stored(slot).copy.history.clone();
         // A new epoch alone must not confirm the changes that never got a backup.
-        let inherited = (keeps_own && copies.is_empty()).then(|| self.at(slot).confirmed());
-        let conflicts = self.edit(slot, |own| {
-            if !keeps_own {
-                *own = SlotCopy::default();
+        let only_continues = keeps_local_copy && copies.is_empty();
+        let inherited = only_continues.then(|| self.stored(slot).confirmed());
+
+        let expired_before = before(now, self.budget.lifetime);
+        let mut conflicts = 0;
+        self.edit(slot, |local| {
+            if !keeps_local_copy {
+                *local = SlotCopy::default();
             }
-            let conflicts = copies.into_iter().map(|copy| own.merge(copy, expired_before)).sum();
-            own.history.begin(epoch);
-            own.lost_at = own.lost_at.max(is_lost.then_some(now));
-            conflicts
+            for copy in copies {
+                conflicts += local.merge(copy, expired_before);
+            }
+            local.history.begin(epoch);
+            if is_lost {
+                local.lost_at = local.lost_at.max(Some(now));
+            }
         });
-        let StoredSlot { copy, retired, tenure, held, .. } = self.at_mut(slot);
-        *tenure = Some(Tenure { inherited, ..Tenure::default() });
+
+        let StoredSlot { copy, retired, ownership, held, .. } = self.stored_mut(slot);
+        *ownership = Some(SlotOwnership { inherited, ..SlotOwnership::default() });
         *retired = History::default();
-        // A merged history also includes the changes that have lost their conflicts.
-        held.retain(|(version, ..)| conflicts == 0 && copy.history.includes_from(&previous, *version));
+        if conflicts == 0 {
+            held.retain(|response| copy.history.includes_from(&previous_history, response.version));
+        } else {
+            // A merged history also includes the changes that have lost, so any response may reveal a lost change.
+            held.clear();
+        }
         conflicts
     }
 
+    /// Ends this node's ownership of the slot, and notes that for the host.
     fn depose(&mut self, slot: Slot) {
-        if let Some(tenure) = self.at_mut(slot).tenure.as_mut().filter(|tenure| !tenure.is_deposed) {
-            (tenure.is_deposed, tenure.protection) = (true, Protection::Wanted);
+        if let Some(ownership) = &mut self.stored_mut(slot).ownership
+            && !ownership.is_deposed
+        {
+            ownership.is_deposed = true;
+            ownership.protection = Protection::Wanted;
             self.deposed.push(slot);
         }
     }
@@ -314,25 +363,31 @@ impl Store {
         let mut history = self.take_copy(slot);
         // The higher version marks the slot's other copy as outdated.
         history.advance();
-        let stored = self.at_mut(slot);
-        (stored.retired, stored.tenure, stored.held) = (history, None, Vec::new());
+
+        let stored = self.stored_mut(slot);
+        stored.retired = history;
+        stored.ownership = None;
+        stored.held = Vec::new();
         states
     }
 
     /// Drops the states that only this node has, because the node is about to stop. Returns their number.
     pub(crate) fn discard_unique(&mut self) -> usize {
-        let is_alone = |tenure: &Tenure| matches!(tenure.protection, Protection::Alone);
-        let is_unique =
-            |slot: &Slot| self.has_states(*slot) && self.at(*slot).active_tenure().is_some_and(is_alone);
-        let unique: Vec<_> = (0..SLOTS).filter(is_unique).collect();
-        unique.into_iter().map(|slot| self.discard(slot)).sum()
+        let mut states = 0;
+        for slot in 0..SLOTS {
+            let is_alone = matches!(self.stored(slot).protection(), Some(Protection::Alone));
+            if is_alone && self.owns(slot) && self.has_states(slot) {
+                states += self.discard(slot);
+            }
+        }
+        states
     }
 
     /// Forgets the actors and the requests of a host that has stopped. The copies stay for the next owners.
     pub(crate) fn forget_host(&mut self) {
         for slot in 0..SLOTS {
             self.edit(slot, SlotCopy::detach_actors);
-            self.at_mut(slot).held.clear();
+            self.stored_mut(slot).held.clear();
         }
         self.reserved.clear();
     }

@@ -1,4 +1,7 @@
 //! The recoveries that a host has in progress, and their claims to the other stores.
+//!
+//! Before a host opens a slot, it *recovers* the slot's latest states. To that end it sends a *claim* to each store,
+//! which responds with a description of its copy. One claim is in flight to each store, and covers many slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,13 +20,17 @@ use crate::placement::stores::ListedStore;
 #[derive(Default)]
 pub(crate) struct Takeovers {
     recoveries: BTreeMap<Slot, Recovery>,
-    /// The stores that must not get a claim now. The value is `None` while a claim is in flight, and otherwise
-    /// the time of the retry.
-    asked: BTreeMap<HostId, Option<Instant>>,
+    /// The stores that must not get a claim now.
+    pending_claims: BTreeMap<HostId, PendingClaim>,
     /// The slots that a host without a store has requested, and whose states this host must recover first.
     pub(crate) exports: BTreeSet<Slot>,
-    /// For each local copy whose slot belongs to a host without a store, since when that is so.
-    orphans: BTreeMap<Slot, Instant>,
+    /// The slots that have a local copy but belong to a host without a store, each with the time since when.
+    orphaned_since: BTreeMap<Slot, Instant>,
+}
+
+enum PendingClaim {
+    InFlight,
+    Failed { retry_at: Instant },
 }
 
 /// A store, and its response to a claim.
@@ -31,13 +38,16 @@ pub(crate) type ClaimResponse = (HostId, Result<Claimed, AskError>);
 
 impl Takeovers {
     pub(crate) fn are_in_progress(&self) -> bool {
-        !self.recoveries.is_empty() || !self.asked.is_empty() || !self.exports.is_empty()
+        !self.recoveries.is_empty() || !self.pending_claims.is_empty() || !self.exports.is_empty()
     }
 
-    /// Ends the recoveries of all slots that are not `wanted`.
+    /// Ends the recoveries of all slots that are not `wanted`, and allows the retries that are due.
     pub(crate) fn retain(&mut self, wanted: &BTreeSet<Slot>, now: Instant) {
         self.recoveries.retain(|slot, _| wanted.contains(slot));
-        self.asked.retain(|_, retry| retry.is_none_or(|at| now < at));
+        self.pending_claims.retain(|_, claim| match claim {
+            PendingClaim::InFlight => true,
+            PendingClaim::Failed { retry_at } => now < *retry_at,
+        });
     }
 
     /// Begins or continues the recovery of a slot.
@@ -45,13 +55,13 @@ impl Takeovers {
         &mut self,
         store: &mut Store,
         slot: Slot,
-        around: &Surroundings<'_>,
+        surroundings: &Surroundings<'_>,
         is_handed_off: bool,
         now: Instant,
     ) -> Progress {
         let recovery =
-            self.recoveries.entry(slot).or_insert_with(|| Recovery::new(slot, around.me, store, now));
-        let progress = recovery.advance(store, around, is_handed_off, now);
+            self.recoveries.entry(slot).or_insert_with(|| Recovery::new(slot, surroundings.me, store, now));
+        let progress = recovery.advance(store, surroundings, is_handed_off, now);
         if matches!(progress, Progress::Done { .. }) {
             self.recoveries.remove(&slot);
         }
@@ -65,13 +75,13 @@ impl Takeovers {
         store: &ListedStore,
         claim: Claim,
     ) -> Option<impl Future<Output = ClaimResponse> + use<>> {
-        if self.asked.contains_key(&store.id) {
+        if self.pending_claims.contains_key(&store.id) {
             return None;
         }
 
         let client = StoreClient::new(node, store);
         let id = store.id.clone();
-        self.asked.insert(id.clone(), None);
+        self.pending_claims.insert(id.clone(), PendingClaim::InFlight);
         Some(async move { (id, client.claim(claim).await) })
     }
 
@@ -84,15 +94,28 @@ impl Takeovers {
         let now = clock::now();
         match response {
             Ok(claimed) => {
-                self.asked.remove(&id);
-                Recovery::receive(&mut self.recoveries, (&id, claimed), &mut copies.lock(), now);
+                self.pending_claims.remove(&id);
+                self.record_reports(&mut copies.lock(), &id, claimed, now);
             }
             Err(error) => {
                 if matches!(error, AskError::Timeout | AskError::Reply(_)) && !self.recoveries.is_empty() {
                     let cause = format_args!("{} does not respond: {error}", id.node());
                     reporter.warn("keyed actors are waiting for their states", &cause);
                 }
-                self.asked.insert(id, Some(now + TICK_INTERVAL));
+                self.pending_claims.insert(id, PendingClaim::Failed { retry_at: now + TICK_INTERVAL });
+            }
+        }
+    }
+
+    /// Passes a store's response to the recoveries that have asked for it.
+    fn record_reports(&mut self, store: &mut Store, sender: &HostId, claimed: Claimed, now: Instant) {
+        let formats = store.intern_all(claimed.formats);
+        for (slot, report, copy) in claimed.slots {
+            if let Some(recovery) = self.recoveries.get_mut(&slot)
+                && recovery.is_answered_by(&report)
+            {
+                let copy = copy.map(|copy| formats.unpack_copy(copy, now));
+                recovery.record_response(sender, report, copy);
             }
         }
     }
@@ -106,16 +129,20 @@ impl Takeovers {
         limit: Duration,
         now: Instant,
     ) -> usize {
-        let before = std::mem::take(&mut self.orphans);
-        let mut states = 0;
-        for slot in orphans.iter().filter(|slot| copies.lock().has_states(**slot)) {
-            let since = before.get(slot).copied().unwrap_or(now);
+        let previous = std::mem::take(&mut self.orphaned_since);
+        let mut discarded_states = 0;
+        for &slot in orphans {
+            if !copies.lock().has_states(slot) {
+                continue;
+            }
+
+            let since = previous.get(&slot).copied().unwrap_or(now);
             if now < since + limit {
-                self.orphans.insert(*slot, since);
+                self.orphaned_since.insert(slot, since);
             } else {
-                states += copies.lock().discard(*slot);
+                discarded_states += copies.lock().discard(slot);
             }
         }
-        states
+        discarded_states
     }
 }

@@ -25,6 +25,7 @@ mod stragglers;
 /// How long a slot waits for its actors before it is released without the busy ones.
 pub(crate) const DRAIN_TIME: Duration = Duration::from_millis(50);
 
+/// A key together with its slot. In a sorted map, the keys of one slot are then adjacent.
 pub(crate) type SlotKey = (Slot, Arc<str>);
 
 #[derive(Default)]
@@ -48,24 +49,33 @@ impl BusyKeys {
     }
 
     pub(crate) fn has_any_in(&self, slot: Slot) -> bool {
-        !self.is_empty()
-            && (self.awaited.of_slot(slot).next().is_some() || self.stragglers.of_slot(slot).next().is_some())
+        if self.is_empty() {
+            return false;
+        }
+        self.awaited.of_slot(slot).next().is_some() || self.stragglers.of_slot(slot).next().is_some()
     }
 
     /// Returns the busy keys of a slot, each with the host of its actor.
     pub(crate) fn of_slot(&self, slot: Slot, me: &HostId) -> impl Iterator<Item = (Arc<str>, HostId)> {
-        self.awaited.of_slot(slot).chain(self.stragglers.of_slot(slot).map(|key| (key.clone(), me.clone())))
+        let remote = self.awaited.of_slot(slot);
+        let local = self.stragglers.of_slot(slot).map(|key| (key.clone(), me.clone()));
+        remote.chain(local)
     }
 
     /// Makes this host wait for its own stragglers in the slots that have returned to it.
     pub(crate) fn await_returned(&mut self, slots: &Slots) {
-        for key in self.stragglers.keys().filter(|(slot, _)| slots.phase(*slot) != Phase::Elsewhere) {
+        let returned = self.stragglers.keys().filter(|(slot, _)| slots.phase(*slot) != Phase::Elsewhere);
+        for key in returned {
+            // No lease store version ends this wait.
             self.awaited.wait_for(key.clone(), slots.me.clone(), u64::MAX);
         }
     }
 }
 
-fn of_slot<T>(all: &BTreeMap<SlotKey, T>, slot: Slot) -> impl Iterator<Item = (&Arc<str>, &T)> {
-    let from_slot = all.range((slot, Arc::default())..);
-    from_slot.take_while(move |((own, _), _)| *own == slot).map(|((_, key), value)| (key, value))
+/// Returns the entries of `map` that belong to `slot`.
+fn of_slot<T>(map: &BTreeMap<SlotKey, T>, slot: Slot) -> impl Iterator<Item = (&Arc<str>, &T)> {
+    let lowest_key = (slot, Arc::default());
+    map.range(lowest_key..)
+        .take_while(move |((entry_slot, _), _)| *entry_slot == slot)
+        .map(|((_, key), value)| (key, value))
 }

@@ -1,5 +1,5 @@
 //! Best-effort placement, in which each host computes which slots it owns from the list of ready hosts in its
-//! local registry.
+//! local registry. A host announces there that it is ready by publishing an *offer*.
 //!
 //! The new owner of a slot waits until each previous owner has either released the slot or been declared
 //! dead.
@@ -37,9 +37,11 @@ const OFFER_DELAY: Duration = Duration::from_secs(1);
 /// The state of a host in best-effort placement. Each host counts its placement versions independently, so
 /// version numbers cannot be compared between hosts.
 pub(crate) struct ByView {
+    /// The version of `placement`.
     number: u64,
     pub(crate) placement: Placement,
-    seen: NumberHistory,
+    /// For each recent version, the time at which the owners of all earlier versions are assumed to have stopped.
+    versions: NumberHistory,
     /// When the host started, or when its node joined the cluster if that is later.
     started: Instant,
     join_gate: JoinGate,
@@ -62,7 +64,7 @@ impl ByView {
         Self {
             number: 0,
             placement: Placement::default(),
-            seen: NumberHistory::default(),
+            versions: NumberHistory::default(),
             started: now,
             join_gate: JoinGate::default(),
             announced: None,
@@ -80,29 +82,31 @@ impl ByView {
 
     /// Applies a new placement to the slots if the `offers` have changed, and returns whether they have.
     pub(crate) fn update(&mut self, offers: &[Offer], slots: &mut Slots, now: Instant) -> bool {
-        let oldest = self.seen.passed(now);
+        let oldest = self.versions.passed(now);
         if self.placement.lists_exactly(offers) {
             return false;
         }
 
         self.number += 1;
         self.placement = self.placement.next(self.number, offers, oldest);
-        self.seen.note(self.number, now + PREVIOUS_OWNER_RETENTION);
+        self.versions.note(self.number, now + PREVIOUS_OWNER_RETENTION);
         slots.apply(self.number, &self.placement, self.is_new(now), now);
         true
     }
 
     /// Returns whether the node has joined its peers since the last call.
     pub(crate) fn follow_join(&mut self, node: &Cluster, now: Instant) -> bool {
-        let state = node.join_state();
-        let is_detached = !state.is_ready() || is_barred_from_work(node);
-        let was_detached = std::mem::replace(&mut self.is_detached, is_detached);
-        let has_found_peers = self.is_presumed_alone && state == JoinState::Joined;
-        // The flag lasts until this host has seen the join, which may happen between two reads.
-        self.is_presumed_alone =
-            state != JoinState::Joined && (self.is_presumed_alone || is_presumed_alone(node));
+        let join_state = node.join_state();
+        let was_detached = self.is_detached;
+        self.is_detached = !join_state.is_ready() || is_barred_from_work(node);
+        let has_attached = was_detached && !self.is_detached;
 
-        let has_joined = was_detached && !is_detached || has_found_peers;
+        // The flag lasts until this host has seen the join, which may happen between two reads.
+        let has_peers = join_state == JoinState::Joined;
+        let has_found_peers = self.is_presumed_alone && has_peers;
+        self.is_presumed_alone = !has_peers && (self.is_presumed_alone || is_presumed_alone(node));
+
+        let has_joined = has_attached || has_found_peers;
         if has_joined {
             self.started = now;
             self.settles = now + LATE_JOIN_SETTLING_TIME;
@@ -111,21 +115,28 @@ impl ByView {
     }
 
     pub(crate) fn may_offer(&mut self, node: &Cluster, name: &str, hosts: &Hosts, now: Instant) -> bool {
-        let is_known = self.started + OFFER_DELAY <= now || hosts.offers.is_empty();
-        self.join_gate.is_open(node, name) && is_known
+        let is_known_to_peers = self.started + OFFER_DELAY <= now;
+        let is_first_host = hosts.offers.is_empty();
+        self.join_gate.is_open(node, name) && (is_known_to_peers || is_first_host)
     }
 
     /// Makes the unused slots wait for the hosts that have just been discovered.
     pub(crate) fn follow_hosts(&self, before: &Hosts, hosts: &Hosts, slots: &mut Slots, now: Instant) {
         // The entry of a starting host appears before its offer. But if this host is new itself, a
         // host without an offer may also be a leaving host that still holds states.
-        let is_new_host = self.is_new(now) || before.all.len() <= 1;
-        let unknown =
-            hosts.all.iter().filter(|host| **host != slots.me && before.all.binary_search(host).is_err());
-        let unknown: Vec<_> = unknown.filter(|host| is_new_host || hosts.has_offer(host)).cloned().collect();
-        if !unknown.is_empty() {
+        let asks_hosts_without_offer = self.is_new(now) || before.all.len() <= 1;
+        let discovered: Vec<_> = hosts
+            .all
+            .iter()
+            .filter(|host| **host != slots.me && before.all.binary_search(host).is_err())
+            .filter(|host| asks_hosts_without_offer || hosts.has_offer(host))
+            .cloned()
+            .collect();
+
+        if !discovered.is_empty() {
             // An established host must not stall its slots for an unknown host that it cannot reach.
-            slots.reconsider_unused(&unknown, !self.is_new(now), now);
+            let is_precaution = !self.is_new(now);
+            slots.reconsider_unused(&discovered, is_precaution, now);
         }
     }
 }
@@ -136,6 +147,7 @@ pub(crate) fn forget_gone_owners(slots: &mut Slots, view: &View, now: Instant) {
         if *is_precaution && grace_until.is_some_and(|until| until <= now) {
             return true;
         }
+
         let id = period.host.node();
         match view.get(id.name()).filter(|member| member.id == id) {
             Some(member) => member.state.is_gone(),

@@ -36,11 +36,14 @@ struct LeaveDeadlines {
     /// The deadline for this host to remove itself from the host list in the lease store. If the host is
     /// still listed at this time, it stops its actors anyway. Used only in fenced placement.
     suspend: Instant,
+    /// The time by which all actors must have stopped.
     stop_actors: Instant,
+    /// The end of the wait for another host that can take over the actor states.
     find_successor: Instant,
     /// The last time at which actor states may be sent. A later transfer could not be acknowledged before the
     /// node leaves, so this host would not know whether the states arrived.
     send_states: Instant,
+    /// The time at which the host gives up on whatever it has not handed off.
     finish: Instant,
     /// If the node is still a member at this time, the leave is treated as cancelled and the host takes slots
     /// again.
@@ -50,18 +53,19 @@ struct LeaveDeadlines {
 impl LeaveDeadlines {
     fn new(now: Instant, within: Duration) -> Self {
         let deadline = now + within;
-        let sending = (within / 5).min(MAX_SENDING_TIME);
+        let sending_time = (within / 5).min(MAX_SENDING_TIME);
         Self {
             suspend: now + within / 3,
-            stop_actors: deadline - sending,
-            find_successor: deadline - sending * 6 / 10,
-            send_states: deadline - sending * 3 / 10,
-            finish: deadline - sending / 10,
+            stop_actors: deadline - sending_time,
+            find_successor: deadline - sending_time * 6 / 10,
+            send_states: deadline - sending_time * 3 / 10,
+            finish: deadline - sending_time / 10,
             cancel: now + within.max(ANNOUNCEMENT_TIME) * 2,
         }
     }
 }
 
+/// The progress of a host that is handing off all its slots.
 pub(crate) struct Leaving {
     began: Instant,
     /// The time by which peers are assumed to know that this host is leaving. Used only in best-effort
@@ -69,29 +73,41 @@ pub(crate) struct Leaving {
     pub(crate) announced: Instant,
     /// The deadlines for the stages of the node's graceful leave, or `None` if the node stays in the cluster
     /// and only stops hosting.
-    schedule: Option<LeaveDeadlines>,
+    deadlines: Option<LeaveDeadlines>,
     /// Whether the actors were stopped while the lease store still listed this host. Used only in fenced
     /// placement.
     pub(crate) is_suspended: bool,
+    /// Since when the host has had nothing left to hand off.
     drained_since: Option<Instant>,
     /// Whether the host shuts down permanently once it has handed off its slots.
     is_permanent: bool,
-    waiting: Vec<oneshot::Sender<()>>,
-    /// The entry in the node's log of a slow leave, and whether that entry names a missing successor.
-    logged_wait: Option<(Wait, bool)>,
+    /// The tasks that wait for the end of the handoff.
+    waiters: Vec<oneshot::Sender<()>>,
+    logged_wait: Option<LoggedWait>,
+}
+
+/// This host's entry in the log line that lists what a slow leave waits for.
+struct LoggedWait {
+    _entry: Wait,
+    /// Whether the entry names a missing successor.
+    lacks_successor: bool,
 }
 
 impl Leaving {
     /// `within` is the time allowed for the node's leave, or `None` if the node only stops hosting.
     pub(crate) fn new(within: Option<Duration>, now: Instant) -> Self {
+        let announcement_time = match within {
+            Some(within) => ANNOUNCEMENT_TIME.min(within / 3),
+            None => ANNOUNCEMENT_TIME,
+        };
         Self {
             began: now,
-            announced: now + within.map_or(ANNOUNCEMENT_TIME, |within| ANNOUNCEMENT_TIME.min(within / 3)),
-            schedule: None,
+            announced: now + announcement_time,
+            deadlines: None,
             is_suspended: false,
             drained_since: None,
             is_permanent: false,
-            waiting: Vec::new(),
+            waiters: Vec::new(),
             logged_wait: None,
         }
     }
@@ -108,37 +124,58 @@ impl Leaving {
         done: Option<oneshot::Sender<()>>,
         now: Instant,
     ) -> Option<Instant> {
-        self.is_permanent |= within.is_none();
-        self.waiting.extend(done);
-        let schedule = self.schedule.insert(LeaveDeadlines::new(now, within?.min(MAX_DURATION)));
-        Some(schedule.stop_actors)
+        if let Some(done) = done {
+            self.waiters.push(done);
+        }
+        let Some(within) = within else {
+            self.is_permanent = true;
+            return None;
+        };
+
+        let deadlines = LeaveDeadlines::new(now, within.min(MAX_DURATION));
+        self.deadlines = Some(deadlines);
+        Some(deadlines.stop_actors)
     }
 
     /// Wakes the tasks that wait for the handoff.
     pub(crate) fn finish(&mut self) {
-        self.waiting.drain(..).for_each(|waiting| _ = waiting.send(()));
+        for waiter in self.waiters.drain(..) {
+            let _ = waiter.send(());
+        }
     }
 
+    /// Returns when this host stops waiting for another host that can take over the actor states.
     pub(crate) fn successor_deadline(&self, last_host: &LastHost) -> Instant {
-        let limit = self.schedule.map_or(self.began + SUCCESSOR_TIMEOUT, |schedule| schedule.find_successor);
-        last_host.gives_up.map_or(limit, |gives_up| gives_up.min(limit))
+        let deadline = match self.deadlines {
+            Some(deadlines) => deadlines.find_successor,
+            None => self.began + SUCCESSOR_TIMEOUT,
+        };
+        match last_host.gives_up_at {
+            Some(gives_up_at) => deadline.min(gives_up_at),
+            None => deadline,
+        }
     }
 
+    /// Returns the next deadline after `now` at which the host must act.
     pub(crate) fn next_deadline(&self, last_host: &LastHost, now: Instant) -> Option<Instant> {
-        let limits = self.schedule.into_iter().flat_map(|schedule| [schedule.suspend, schedule.finish]);
-        limits.chain([self.successor_deadline(last_host)]).filter(|at| now < *at).min()
+        let candidates = [
+            self.deadlines.map(|deadlines| deadlines.suspend),
+            self.deadlines.map(|deadlines| deadlines.finish),
+            Some(self.successor_deadline(last_host)),
+        ];
+        candidates.into_iter().flatten().filter(|deadline| now < *deadline).min()
     }
 
     pub(crate) fn must_suspend(&self, now: Instant) -> bool {
-        self.schedule.is_some_and(|schedule| schedule.suspend <= now)
+        self.deadlines.is_some_and(|deadlines| deadlines.suspend <= now)
     }
 
     pub(crate) fn is_over(&self, now: Instant) -> bool {
-        self.schedule.is_some_and(|schedule| schedule.finish <= now)
+        self.deadlines.is_some_and(|deadlines| deadlines.finish <= now)
     }
 
     pub(crate) fn is_cancelled(&self, now: Instant) -> bool {
-        !self.is_permanent && self.schedule.is_some_and(|schedule| schedule.cancel <= now)
+        !self.is_permanent && self.deadlines.is_some_and(|deadlines| deadlines.cancel <= now)
     }
 
     pub(crate) fn may_wait_for_backups(&self, now: Instant) -> bool {
@@ -152,9 +189,15 @@ impl Leaving {
         may_get_requests: bool,
         now: Instant,
     ) -> Option<Instant> {
-        self.drained_since = is_drained.then(|| self.drained_since.unwrap_or(now));
+        if !is_drained {
+            self.drained_since = None;
+            return None;
+        }
+
+        let drained_since = *self.drained_since.get_or_insert(now);
+        // Peers keep sending requests until they have learned of the leave.
         let linger = if may_get_requests && self.has_deadline() { ANNOUNCEMENT_TIME } else { LINGER };
-        Some(self.drained_since? + linger)
+        Some(drained_since + linger)
     }
 
     /// Tells the node what its leave waits for.
@@ -165,14 +208,20 @@ impl Leaving {
         name: &str,
         lacks_successor: bool,
     ) {
-        if self.waiting.is_empty() {
+        if self.waiters.is_empty() {
             self.logged_wait = None;
-        } else if self.logged_wait.as_ref().is_none_or(|(_, logged)| *logged != lacks_successor) {
-            let action = if lacks_successor { "a replica to take over" } else { "the handoff of" };
-            let work = if hosting == Hosting::Job { "job" } else { "keyed actors" };
-            let wait = internal::begin_wait(node, format!("{action} the {work} {name:?}"));
-            self.logged_wait = Some((wait, lacks_successor));
+            return;
         }
+        let is_logged =
+            self.logged_wait.as_ref().is_some_and(|logged| logged.lacks_successor == lacks_successor);
+        if is_logged {
+            return;
+        }
+
+        let action = if lacks_successor { "a replica to take over" } else { "the handoff of" };
+        let work = if hosting == Hosting::Job { "job" } else { "keyed actors" };
+        let entry = internal::begin_wait(node, format!("{action} the {work} {name:?}"));
+        self.logged_wait = Some(LoggedWait { _entry: entry, lacks_successor });
     }
 
     pub(crate) fn is_permanent(&self) -> bool {
@@ -180,19 +229,21 @@ impl Leaving {
     }
 
     pub(crate) fn has_deadline(&self) -> bool {
-        self.schedule.is_some()
+        self.deadlines.is_some()
     }
 
     /// Returns the time by which this host must know which of its successors respond.
     pub(crate) fn ping_deadline(&self) -> Option<Instant> {
-        self.schedule.map(|schedule| self.began + schedule.suspend.saturating_duration_since(self.began) / 2)
+        let time_to_suspend = self.deadlines?.suspend.saturating_duration_since(self.began);
+        Some(self.began + time_to_suspend / 2)
     }
 
+    /// Returns whether the host has had nothing to hand off for at least `LINGER`.
     pub(crate) fn is_drained(&self, now: Instant) -> bool {
         self.drained_since.is_some_and(|since| since + LINGER <= now)
     }
 
     pub(crate) fn may_send_states(&self, now: Instant) -> bool {
-        self.schedule.is_none_or(|schedule| now < schedule.send_states)
+        self.deadlines.is_none_or(|deadlines| now < deadlines.send_states)
     }
 }

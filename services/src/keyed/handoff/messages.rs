@@ -33,6 +33,21 @@ pub(crate) struct Release {
 #[derive(Default, MessageResponse, Serialize, Deserialize)]
 pub(crate) struct Releases(pub(crate) Vec<Released>);
 
+impl Releases {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the actor states of all slots, in the order to which the lists in the other messages refer.
+    fn states(&self) -> impl Iterator<Item = &HandedState> {
+        self.0.iter().flat_map(|released| released.handoff.states.values())
+    }
+
+    fn states_mut(&mut self) -> impl Iterator<Item = &mut HandedState> {
+        self.0.iter_mut().flat_map(|released| released.handoff.states.values_mut())
+    }
+}
+
 /// A variant of [`Release`] whose response also includes the schemas of the actor states. Nodes that run
 /// version 0.1.2 do not support this message.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -43,6 +58,7 @@ pub(crate) struct TypedRelease(pub(crate) Release);
 #[derive(MessageResponse, Serialize, Deserialize)]
 pub(crate) struct TypedReleases {
     releases: Releases,
+    /// The distinct schemas of the actor states.
     descriptions: Vec<Bytes>,
     /// For each actor state in `releases`, in order, the index of its schema in `descriptions`.
     types: Vec<usize>,
@@ -52,10 +68,13 @@ impl From<Releases> for TypedReleases {
     fn from(releases: Releases) -> Self {
         let mut descriptions = Vec::new();
         let mut types = Vec::new();
-        for state in releases.0.iter().flat_map(|released| released.handoff.states.values()) {
-            let known = descriptions.iter().position(|known| *known == state.description);
-            types.push(known.unwrap_or(descriptions.len()));
-            descriptions.extend(known.is_none().then(|| state.description.clone()));
+        for state in releases.states() {
+            if let Some(index) = descriptions.iter().position(|known| *known == state.description) {
+                types.push(index);
+            } else {
+                types.push(descriptions.len());
+                descriptions.push(state.description.clone());
+            }
         }
         Self { releases, descriptions, types }
     }
@@ -63,8 +82,7 @@ impl From<Releases> for TypedReleases {
 
 impl From<TypedReleases> for Releases {
     fn from(TypedReleases { mut releases, descriptions, types }: TypedReleases) -> Self {
-        let states = releases.0.iter_mut().flat_map(|released| released.handoff.states.values_mut());
-        for (state, index) in states.zip(types) {
+        for (state, index) in releases.states_mut().zip(types) {
             state.description = descriptions.get(index).cloned().unwrap_or_default();
         }
         releases
@@ -95,15 +113,15 @@ pub(crate) struct EarlyReleases {
 
 impl EarlyReleases {
     pub(crate) fn new(releases: Releases, busy: BusyList, now: Instant) -> Self {
-        let states = releases.0.iter().flat_map(|released| released.handoff.states.values());
-        let idle_times = states.map(|state| state.idle_time(now)).collect();
+        let idle_times = releases.states().map(|state| state.idle_time(now)).collect();
         Self { releases: releases.into(), idle_times, busy }
     }
 
     pub(crate) fn unpack(self, now: Instant) -> (Releases, BusyList) {
         let mut releases = Releases::from(self.releases);
-        let states = releases.0.iter_mut().flat_map(|released| released.handoff.states.values_mut());
-        states.zip(self.idle_times).for_each(|(state, idle)| state.last_request = Some(before(now, idle)));
+        for (state, idle_time) in releases.states_mut().zip(self.idle_times) {
+            state.last_request = Some(before(now, idle_time));
+        }
         (releases, self.busy)
     }
 }
@@ -153,6 +171,7 @@ pub(crate) struct HandoffState {
 #[peer_message(kind = "services.news/1")]
 pub(crate) struct HostUpdate {
     pub(crate) from: HostId,
+    /// The latest lease store version that the sender has read, or 0 in best-effort placement.
     pub(crate) number: u64,
     /// The slots that have moved from the sender to the receiver but have not been handed off yet. Used only
     /// in best-effort placement.

@@ -1,6 +1,9 @@
 //! Remembers which hosts were recently cut off from this host. After a partition, this decides whose state wins
-//! for a key that both sides have used. It also tells a host with a store when it
-//! may be on the wrong side. Used only in best-effort placement.
+//! for a key that both sides have used. A host with a store of kept states also learns here that it may be on the
+//! minority side. Used only in best-effort placement.
+//!
+//! A node that peers have declared dead refutes that by raising its *incarnation*. A higher incarnation is therefore
+//! the sign that this node has returned from a partition.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -30,7 +33,9 @@ const MAX_LOST: usize = 256;
 pub(crate) struct Split {
     /// The number of hosts that were alive and not suspected, including this host.
     reachable: usize,
+    /// Whether fewer than half of the hosts were reachable.
     is_outnumbered: bool,
+    /// Whether more than half of the hosts were reachable.
     has_majority: bool,
     /// The incarnation of this node.
     incarnation: u32,
@@ -43,6 +48,7 @@ impl Split {
         // An isolated node declares its first peer dead before it suspects the last.
         let reachable =
             if node.is_in_touch() { offers.iter().filter(is_reachable).count().max(1) } else { 1 };
+
         Self {
             reachable,
             is_outnumbered: offers.len() > 2 * reachable,
@@ -52,23 +58,35 @@ impl Split {
     }
 }
 
+/// A host whose node was declared dead.
 struct LostHost {
     node: NodeId,
-    died: Instant,
+    died_at: Instant,
     split: Split,
-    returned: Option<Instant>,
+    returned_at: Option<Instant>,
 }
 
+impl LostHost {
+    /// Returns whether both hosts were declared dead within `DETECTION_TIME` of each other.
+    fn is_lost_with(&self, other: &Self) -> bool {
+        let earlier = self.died_at.min(other.died_at);
+        let later = self.died_at.max(other.died_at);
+        later - earlier <= DETECTION_TIME
+    }
+}
+
+/// Returns `None` if the view does not contain this instance of the node.
 fn state_of(view: &View, node: &NodeId) -> Option<MemberState> {
     view.get(node.name()).filter(|member| member.id == *node).map(|member| member.state)
 }
 
 #[derive(Default)]
 pub(crate) struct Partitions {
-    lost: VecDeque<LostHost>,
+    /// The most recently lost host comes first.
+    lost_hosts: VecDeque<LostHost>,
     /// The incarnation with which this node has lost the majority. Peers that have declared the node dead send it
     /// requests again only after it has raised its incarnation.
-    cut_off_as: Option<u32>,
+    cut_off_incarnation: Option<u32>,
     /// Until when this host waits for the lost hosts, after it has raised that incarnation.
     reunion_deadline: Option<Instant>,
 }
@@ -76,37 +94,43 @@ pub(crate) struct Partitions {
 impl Partitions {
     /// Records that the node of a host was declared dead.
     pub(crate) fn lost(&mut self, node: NodeId, split: Split, now: Instant) {
-        self.lost.retain(|lost| lost.node != node);
-        self.lost.push_front(LostHost { node, died: now, split, returned: None });
-        self.lost.truncate(MAX_LOST);
+        self.lost_hosts.retain(|lost| lost.node != node);
+        self.lost_hosts.push_front(LostHost { node, died_at: now, split, returned_at: None });
+        self.lost_hosts.truncate(MAX_LOST);
         if !split.has_majority {
-            self.cut_off_as.get_or_insert(split.incarnation);
+            self.cut_off_incarnation.get_or_insert(split.incarnation);
         }
     }
 
     /// Notes the hosts that have returned. Forgets the hosts that cannot return, or can no longer have states
     /// from the partition.
     pub(crate) fn follow(&mut self, view: &View, now: Instant) {
-        self.lost.retain_mut(|lost| match state_of(view, &lost.node) {
+        self.lost_hosts.retain_mut(|lost| match state_of(view, &lost.node) {
             None | Some(MemberState::Left) => false,
             Some(MemberState::Dead) => true,
-            Some(_) => now < *lost.returned.get_or_insert(now) + STATE_RETENTION,
+            Some(_) => {
+                let returned_at = *lost.returned_at.get_or_insert(now);
+                now < returned_at + STATE_RETENTION
+            }
         });
     }
 
     /// Returns whether this node has refuted its death since it lost the majority. Its peers may then have newer
     /// states.
     pub(crate) fn has_returned(&self, node: &WeakCluster) -> bool {
-        let current = || node.upgrade().map(|node| node.with_view(|view| view.local().incarnation));
-        self.cut_off_as.is_some() && self.cut_off_as != current()
+        let Some(cut_off_incarnation) = self.cut_off_incarnation else { return false };
+        let Some(node) = node.upgrade() else { return true };
+        node.with_view(|view| view.local().incarnation) != cut_off_incarnation
     }
 
     /// Returns whether a request comes from the other side of a partition. Such a request was held up in the
     /// network. Its caller has given up, and the other side may have changed the key since.
-    pub(crate) fn is_from_other_side(&self, node: &WeakCluster, from: &NodeId) -> bool {
-        let is_gone =
-            |node: Cluster| node.with_view(|view| state_of(view, from).is_some_and(MemberState::is_gone));
-        self.cut_off_as.is_some() && node.upgrade().is_some_and(is_gone)
+    pub(crate) fn is_from_other_side(&self, node: &WeakCluster, sender: &NodeId) -> bool {
+        if self.cut_off_incarnation.is_none() {
+            return false;
+        }
+        let Some(node) = node.upgrade() else { return false };
+        node.with_view(|view| state_of(view, sender).is_some_and(MemberState::is_gone))
     }
 
     /// Returns whether this host must not serve yet, because it has returned from a partition and may not know
@@ -115,24 +139,28 @@ impl Partitions {
         if !self.has_returned(&node.downgrade()) {
             return false;
         }
-        let is_first_call = self.reunion_deadline.is_none();
-        let deadline = *self.reunion_deadline.get_or_insert(now + REUNION_TIMEOUT);
-        let is_complete = self.lost.iter().all(|lost| lost.returned.is_some()) && knows_all_hosts;
-        if is_first_call || now < deadline && !is_complete {
+
+        let Some(deadline) = self.reunion_deadline else {
+            self.reunion_deadline = Some(now + REUNION_TIMEOUT);
+            return true;
+        };
+        let is_reunited = knows_all_hosts && self.lost_hosts.iter().all(|lost| lost.returned_at.is_some());
+        if !is_reunited && now < deadline {
             return true;
         }
+
         // A change of tags raises the incarnation too, so a node that is still alone keeps watching.
         let view = node.view();
-        self.cut_off_as = (view.alive_count() == 1).then(|| view.local().incarnation);
+        let is_alone = view.alive_count() == 1;
+        self.cut_off_incarnation = is_alone.then(|| view.local().incarnation);
         self.reunion_deadline = None;
         false
     }
 
     fn outnumbered_since(&self) -> Option<Instant> {
-        self.lost
-            .iter()
-            .find(|lost| lost.split.is_outnumbered && lost.returned.is_none())
-            .map(|lost| lost.died)
+        let lost =
+            self.lost_hosts.iter().find(|lost| lost.split.is_outnumbered && lost.returned_at.is_none())?;
+        Some(lost.died_at)
     }
 
     /// Returns whether most hosts are gone, and may be serving on the other side of a partition.
@@ -146,17 +174,18 @@ impl Partitions {
 
     /// Decides a conflict with the states that `sender` hands off. The side with more hosts wins.
     pub(crate) fn winner(&self, sender: &NodeId) -> Winner {
-        let has_returned = |lost: &&LostHost| lost.returned.is_some() || lost.node == *sender;
-        let Some(died) = self.lost.iter().find(has_returned).map(|lost| lost.died) else {
-            return Winner::Unpaused;
-        };
-        let is_close = |lost: &&LostHost| lost.died.max(died) - lost.died.min(died) <= DETECTION_TIME;
+        let has_returned = |lost: &&LostHost| lost.returned_at.is_some() || lost.node == *sender;
+        let Some(returned_host) = self.lost_hosts.iter().find(has_returned) else { return Winner::Unpaused };
+
+        let mut lost_together = self.lost_hosts.iter().filter(|lost| lost.is_lost_with(returned_host));
         // A host that has not returned may have crashed, so it does not count for the other side.
-        let returned = self.lost.iter().filter(is_close).filter(has_returned).count();
-        let was_smaller = |lost: &LostHost| lost.split.is_outnumbered || returned > lost.split.reachable;
-        if self.lost.iter().filter(is_close).any(was_smaller) {
+        let other_side_size = lost_together.clone().filter(has_returned).count();
+        let was_smaller_side =
+            lost_together.any(|lost| lost.split.is_outnumbered || lost.split.reachable < other_side_size);
+
+        if was_smaller_side {
             Winner::Sender
-        } else if self.lost.iter().any(|lost| lost.node == *sender) {
+        } else if self.lost_hosts.iter().any(|lost| lost.node == *sender) {
             Winner::Receiver
         } else {
             Winner::Unpaused

@@ -30,57 +30,66 @@ pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// hosts are not notified, and retry on a timer instead.
 const MAX_WAITING_HOSTS: usize = 4096;
 
+/// The error of a request to a host that has stopped, or whose version does not support the request.
 pub(crate) const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
 
 /// Tracks the release requests that this host sends to one previous owner of its slots.
 #[derive(Default)]
 struct ReleaseRequests {
     /// The slots named in the release request that is in flight, if any. Each slot maps to the value of its
-    /// `SlotState::wait` counter when the request was sent.
+    /// `SlotState::wait_id` when the request was sent.
     in_flight: Option<BTreeMap<Slot, u64>>,
     /// When to repeat the release request, unless a `HostUpdate` from the previous owner triggers a retry
     /// earlier.
     retry_at: Option<Instant>,
     unanswered_since: Option<Instant>,
+    /// When the previous owner last released a slot.
     last_release: Option<Instant>,
+    /// The variant of the request to which the previous owner last responded.
     dialect: Dialect,
 }
 
+/// A host's pending release requests and notifications.
 #[derive(Default)]
 pub(crate) struct Handoffs {
     requests: BTreeMap<HostId, ReleaseRequests>,
     /// The hosts that are waiting for this host to release slots. Each has requested a slot that could not be
     /// released yet.
-    waiting: BTreeSet<HostId>,
-    /// The hosts to which the next call of `advance` will send a `HostUpdate`. Each value lists the handoffs
+    waiting_hosts: BTreeSet<HostId>,
+    /// The hosts to which the next call of `send_updates` will send a `HostUpdate`. Each value lists the handoffs
     /// that the update acknowledges, as pairs of slot and generation.
     updates: BTreeMap<HostId, Vec<(Slot, u64)>>,
     /// The number of times that a peer could not respond to a release request because the response was too
     /// large. This host does not know the peer's `max_message_size`, so it halves the requested response size
     /// after each such failure.
-    too_large: u32,
+    size_halvings: u32,
     /// When this host last reminded other hosts to fetch the slots that have moved to them. Used only in
     /// best-effort placement.
-    reminded: Option<Instant>,
+    last_reminder: Option<Instant>,
 }
 
 impl Handoffs {
     /// Restarts all pending handoffs after the placement has changed. Release requests are retried
     /// immediately, and the hosts that are waiting for this host are notified.
     pub(crate) fn start_over(&mut self) {
-        self.requests.values_mut().for_each(|requests| requests.retry_at = None);
+        for requests in self.requests.values_mut() {
+            requests.retry_at = None;
+        }
         self.has_more();
     }
 
     /// Notifies the hosts that are waiting for slots from this host that they should repeat their release
     /// requests.
     pub(crate) fn has_more(&mut self) {
-        let waiting = std::mem::take(&mut self.waiting);
-        self.notify(waiting);
+        let hosts = std::mem::take(&mut self.waiting_hosts);
+        self.notify(hosts);
     }
 
+    /// Schedules a `HostUpdate` for each of `hosts`.
     pub(crate) fn notify(&mut self, hosts: impl IntoIterator<Item = HostId>) {
-        hosts.into_iter().for_each(|host| _ = self.updates.entry(host).or_default());
+        for host in hosts {
+            self.updates.entry(host).or_default();
+        }
     }
 
     pub(crate) fn is_expecting_states(&self) -> bool {
@@ -89,20 +98,24 @@ impl Handoffs {
 
     /// Remembers to notify a host whose request could not be met in full.
     pub(crate) fn add_waiting(&mut self, host: HostId) {
-        if self.waiting.len() < MAX_WAITING_HOSTS {
-            self.waiting.insert(host);
+        if self.waiting_hosts.len() < MAX_WAITING_HOSTS {
+            self.waiting_hosts.insert(host);
         }
     }
 
+    /// Returns whether a release request for `slot` is in flight.
     pub(crate) fn is_expecting(&self, slot: Slot) -> bool {
-        self.requests.values().flat_map(|requests| &requests.in_flight).any(|slots| slots.contains_key(&slot))
+        let mut in_flight = self.requests.values().filter_map(|requests| requests.in_flight.as_ref());
+        in_flight.any(|slots| slots.contains_key(&slot))
     }
 
+    /// Returns whether `host` has released a slot within `TRANSFER_TIMEOUT`.
     pub(crate) fn is_transferring(&self, host: &HostId, now: Instant) -> bool {
         let last_release = self.requests.get(host).and_then(|requests| requests.last_release);
-        last_release.is_some_and(|at| now < at + TRANSFER_TIMEOUT)
+        last_release.is_some_and(|released_at| now < released_at + TRANSFER_TIMEOUT)
     }
 
+    /// Schedules the acknowledgement of a handoff from `host`.
     pub(crate) fn acknowledge(&mut self, host: &HostId, slot: Slot, generation: u64) {
         self.updates.entry(host.clone()).or_default().push((slot, generation));
     }
@@ -124,28 +137,29 @@ impl Handoffs {
     ) -> Vec<impl Future<Output = ReleaseResponse> + use<>> {
         let wanted = slots.wanted();
         self.requests.retain(|host, requests| requests.in_flight.is_some() || wanted.contains_key(host));
-        let max_bytes = MAX_SLOT_STATES.unbounded_shr(self.too_large);
+        let max_bytes = MAX_SLOT_STATES.unbounded_shr(self.size_halvings);
 
         let mut due = Vec::new();
-        for (host, waits) in wanted {
+        for (host, wait_ids) in wanted {
             let requests = self.requests.entry(host.clone()).or_default();
-            if requests.in_flight.is_some() || requests.retry_at.is_some_and(|at| now < at) {
+            if requests.in_flight.is_some() || requests.retry_at.is_some_and(|retry_at| now < retry_at) {
                 continue;
             }
             let Some(peer) = peer_of(node, &host) else { continue };
 
-            let release =
-                Release { from: slots.me.clone(), number, slots: waits.keys().copied().collect(), max_bytes };
-            requests.in_flight = Some(waits);
+            let requested_slots = wait_ids.keys().copied().collect();
+            let release = Release { from: slots.me.clone(), number, slots: requested_slots, max_bytes };
+            requests.in_flight = Some(wait_ids);
             requests.retry_at = Some(now + TICK_INTERVAL);
             requests.unanswered_since.get_or_insert(now);
-            let request = request_release(peer, EarlyRelease { release, has_store }, requests.dialect);
-            due.push(request.map(|(result, dialect)| ReleaseResponse { host, result, dialect }));
+
+            let response = request_release(peer, EarlyRelease { release, has_store }, requests.dialect);
+            due.push(response.map(|(result, dialect)| ReleaseResponse { host, result, dialect }));
         }
         due
     }
 
-    /// Ends a release request. Returns the slots that it has named, each with its `wait` counter.
+    /// Ends a release request. Returns the slots that it has named, each with its `wait_id`.
     pub(crate) fn finish_request(
         &mut self,
         ReleaseResponse { host, result, dialect }: &ReleaseResponse,
@@ -154,39 +168,43 @@ impl Handoffs {
         now: Instant,
     ) -> BTreeMap<Slot, u64> {
         let Some(requests) = self.requests.get_mut(host) else { return BTreeMap::new() };
-        let waits = requests.in_flight.take().unwrap_or_default();
+        let wait_ids = requests.in_flight.take().unwrap_or_default();
+        let is_overdue = requests.unanswered_since.is_some_and(|since| since + RELEASE_TIMEOUT <= now);
+
         match result {
             Ok((releases, _)) => {
                 requests.unanswered_since = None;
                 requests.dialect = *dialect;
                 // Ask again immediately, because the size limit may have excluded some slots.
-                if !releases.0.is_empty() {
+                if !releases.is_empty() {
                     requests.retry_at = None;
                     requests.last_release = Some(now);
                 }
             }
-            Err(AskError::Reply(_)) if self.too_large < usize::BITS => {
-                self.too_large += 1;
+            // The response was too large for the peer to send.
+            Err(AskError::Reply(_)) if self.size_halvings < usize::BITS => {
+                self.size_halvings += 1;
                 requests.retry_at = None;
             }
             // The node is running, but the host and all its actors have stopped.
             Err(NO_HANDLER) => slots.forget_previous_owners(|owner| owner.period.host == *host),
-            Err(error) if requests.unanswered_since.is_some_and(|since| since + RELEASE_TIMEOUT <= now) => {
+            Err(error) if is_overdue => {
                 let cause = format!(
                     "{} received no response from {} for {} slots ({error}); check the network between them",
                     slots.me.node(),
                     host.node(),
-                    waits.len()
+                    wait_ids.len()
                 );
                 reporter.warn("keyed actors are waiting for their previous host", &cause);
             }
             Err(error) => tracing::debug!(?host, %error, "previous owner did not release its slots"),
         }
 
-        if waits.keys().any(|slot| slots.phase(*slot) == Phase::Elsewhere) {
+        // A slot that has moved on could not be released while this request was in flight.
+        if wait_ids.keys().any(|slot| slots.phase(*slot) == Phase::Elsewhere) {
             self.has_more();
         }
-        waits
+        wait_ids
     }
 
     /// Sends the pending updates to other hosts. Hosts that are waiting for slots from this host are told to
@@ -196,25 +214,30 @@ impl Handoffs {
     /// Such new owners are notified too.
     pub(crate) fn send_updates(&mut self, node: &Cluster, slots: &Slots, number: u64, now: Instant) {
         let mut unclaimed = BTreeMap::new();
-        if slots.mode == PlacementMode::ByView && self.reminded.is_none_or(|last| now >= last + TICK_INTERVAL)
-        {
+        let is_reminder_due = self.last_reminder.is_none_or(|last| now >= last + TICK_INTERVAL);
+        if slots.mode == PlacementMode::ByView && is_reminder_due {
             unclaimed = slots.unclaimed();
-            self.reminded = (!unclaimed.is_empty()).then_some(now);
+            self.last_reminder = if unclaimed.is_empty() { None } else { Some(now) };
             self.notify(unclaimed.keys().cloned());
         }
+
         for (host, acknowledged) in std::mem::take(&mut self.updates) {
+            if host == slots.me {
+                continue;
+            }
+            let Some(peer) = peer_of(node, &host) else { continue };
+
             let unclaimed = unclaimed.remove(&host).unwrap_or_default();
             let update = HostUpdate { from: slots.me.clone(), number, unclaimed, acknowledged };
             // A host that misses the update retries, or reads the lease store, slightly later.
-            let _ =
-                peer_of(node, &host).filter(|_| host != slots.me).map(|peer| unlogged(peer).send(&update));
+            let _ = unlogged(peer).send(&update);
         }
     }
 }
 
 pub(crate) struct ReleaseResponse {
     pub(crate) host: HostId,
-    pub(crate) result: Response,
+    pub(crate) result: ReleaseResult,
     pub(crate) dialect: Dialect,
 }
 
@@ -222,31 +245,37 @@ pub(crate) struct ReleaseResponse {
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Dialect {
     #[default]
+    /// [`EarlyRelease`], which also accepts slots with busy actors.
     Early,
+    /// [`TypedRelease`], whose response includes the schemas of the actor states.
     Typed,
     /// Version 0.1.2 of this library sends actor states without their schemas.
     Untyped,
 }
 
-type Response = Result<(Releases, BusyList), AskError>;
+type ReleaseResult = Result<(Releases, BusyList), AskError>;
 
 /// Sends a release request, and falls back to older variants if the peer does not support it. Returns the
 /// response, and the variant that was used.
-async fn request_release(peer: Peer, request: EarlyRelease, dialect: Dialect) -> (Response, Dialect) {
+async fn request_release(peer: Peer, request: EarlyRelease, dialect: Dialect) -> (ReleaseResult, Dialect) {
     if dialect == Dialect::Early {
         match peer.ask(&request, RELEASE_TIMEOUT).await {
+            Ok(releases) => return (Ok(releases.unpack(clock::now())), Dialect::Early),
             Err(NO_HANDLER) => {}
-            response => return (response.map(|releases| releases.unpack(clock::now())), Dialect::Early),
+            Err(error) => return (Err(error), Dialect::Early),
         }
     }
+
+    // The older variants list no busy keys.
     if dialect != Dialect::Untyped {
-        match peer.ask(&TypedRelease(request.release.clone()), RELEASE_TIMEOUT).await {
+        let typed_request = TypedRelease(request.release.clone());
+        match peer.ask(&typed_request, RELEASE_TIMEOUT).await {
+            Ok(releases) => return (Ok((releases.into(), BusyList::new())), Dialect::Typed),
             Err(NO_HANDLER) => {}
-            response => return (response.map(|releases| (releases.into(), Vec::new())), Dialect::Typed),
+            Err(error) => return (Err(error), Dialect::Typed),
         }
     }
-    (
-        peer.ask(&request.release, RELEASE_TIMEOUT).await.map(|releases| (releases, Vec::new())),
-        Dialect::Untyped,
-    )
+
+    let response = peer.ask(&request.release, RELEASE_TIMEOUT).await;
+    (response.map(|releases| (releases, BusyList::new())), Dialect::Untyped)
 }

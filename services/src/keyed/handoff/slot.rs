@@ -11,6 +11,10 @@
 //!
 //! In any phase, a slot is *draining* while its actors are being stopped. A draining slot is neither opened
 //! nor released.
+//!
+//! A slot is a shard of keys. When it moves, the saved states of its actors move with it. One host at a time has
+//! *custody* of those states, and counts any that are lost. The *generation* increases with each owner, and so shows
+//! which of two sets of states is newer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +43,9 @@ pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlacementMode {
+    /// Best-effort placement, from each node's membership view.
     ByView,
+    /// Placement from the lease store.
     Fenced,
 }
 
@@ -80,6 +86,21 @@ pub(crate) struct PreviousOwner {
     pub(crate) is_precaution: bool,
 }
 
+impl PreviousOwner {
+    /// Returns a previous owner that the placement does not show, so that its period of ownership is unknown.
+    fn unlisted(host: &HostId, grace_until: Option<Instant>) -> Self {
+        let period = OwnershipPeriod { host: host.clone(), from: u64::MAX, until: u64::MAX };
+        Self { period, grace_until, is_precaution: false }
+    }
+}
+
+/// Identifies one handoff of a slot.
+#[derive(PartialEq, Eq)]
+struct HandoffId {
+    sender: HostId,
+    generation: u64,
+}
+
 /// Tracks which host is responsible for a slot's latest actor states. That host is said to have custody of
 /// the states. Applies only while the slot is not open on this host.
 #[derive(Debug, Default)]
@@ -87,17 +108,13 @@ enum Custody {
     /// This host is not responsible for the slot's actor states. Any states that it stores are only a copy.
     #[default]
     Unknown,
+    /// This host is responsible for the slot's actor states, and has not sent them.
     Held,
     /// This host has sent the slot's actor states to another host, and stays responsible for them until the
     /// receiver acknowledges them.
-    Sent {
-        to: HostId,
-        at: Instant,
-    },
-    Confirmed {
-        to: HostId,
-        at: Instant,
-    },
+    Sent { receiver: HostId, sent_at: Instant },
+    /// The receiver has acknowledged the states.
+    Confirmed { receiver: HostId, sent_at: Instant },
 }
 
 /// The hosts that must release a slot before this host can open it.
@@ -122,19 +139,19 @@ pub(crate) struct SlotState {
     since: Option<Instant>,
     /// The time before which none of the saved states can be idle for too long.
     next_expiry: Option<Instant>,
-    running: usize,
+    running_actors: usize,
     is_draining: bool,
 
     /// A counter that is incremented each time the slot starts waiting for its previous owners. Used to
     /// recognize late responses to requests from an earlier wait.
-    pub(crate) wait: u64,
+    pub(crate) wait_id: u64,
     awaiting: Awaiting,
     pub(crate) previous_owners: Vec<PreviousOwner>,
-    /// The redirects that this host has followed during the current wait, as pairs of sender and generation.
+    /// The redirects that this host has followed during the current wait.
     /// A redirect is a release response that names another previous owner in `given_to`. Each redirect is
     /// followed only once, which prevents a loop when two hosts redirect to each other. Used only in
     /// best-effort placement.
-    followed: Vec<(HostId, u64)>,
+    followed_redirects: Vec<HandoffId>,
     /// The lowest handoff generation whose actor states are still valid. After the earlier generations, the
     /// slot had an owner that did not hand off its own states. States from those generations are therefore
     /// stale.
@@ -156,40 +173,44 @@ pub(crate) struct SlotState {
     is_used: bool,
     states: BTreeMap<Arc<str>, HandedState>,
     state_bytes: usize,
-    /// The sender and generation of the last handoff that made this host responsible for the slot's states.
-    /// Used to detect duplicate handoffs.
-    received: Option<(HostId, u64)>,
+    /// The last handoff that made this host responsible for the slot's states. Used to detect duplicate handoffs.
+    last_handoff: Option<HandoffId>,
     /// The losses of actor states that the host has not reported yet, as pairs of reason and count.
     pub(crate) losses: Vec<(Loss, usize)>,
 }
 
 /// Methods that handle changes in the slot's ownership.
 impl SlotState {
-    /// Takes ownership of the slot, and starts waiting for the previous owners.
-    pub(crate) fn gain(&mut self, previous: Vec<OwnershipPeriod>, asks_all: bool, min_generation: u64) {
-        self.begin_wait(if asks_all {
-            Awaiting::AllHosts { asked: Vec::new() }
-        } else {
-            Awaiting::PreviousOwners
-        });
+    /// Takes ownership of the slot, and starts waiting for the owners of the earlier `periods`. If `asks_all` is set,
+    /// the slot waits for all other hosts too.
+    pub(crate) fn gain(&mut self, periods: Vec<OwnershipPeriod>, asks_all: bool, min_generation: u64) {
+        let awaiting =
+            if asks_all { Awaiting::AllHosts { asked: Vec::new() } } else { Awaiting::PreviousOwners };
+        self.begin_wait(awaiting);
+        self.previous_owners = periods
+            .into_iter()
+            .map(|period| PreviousOwner { period, grace_until: None, is_precaution: false })
+            .collect();
+
         self.min_generation = min_generation;
         if !self.has_custody() {
             self.custody = Custody::Unknown;
         }
-        let owner = |period| PreviousOwner { period, grace_until: None, is_precaution: false };
-        self.previous_owners = previous.into_iter().map(owner).collect();
     }
 
-    /// Gives up ownership of the slot. `last` is the last placement version in which this host owned it.
-    pub(crate) fn give_up(&mut self, mode: PlacementMode, last: u64, now: Instant) {
+    /// Gives up ownership of the slot. `last_number` is the last placement version in which this host owned it.
+    pub(crate) fn give_up(&mut self, mode: PlacementMode, last_number: u64, now: Instant) {
         if self.phase == Phase::Open {
             self.custody = Custody::Held;
             if mode == PlacementMode::Fenced {
-                self.generation = last;
+                self.generation = last_number;
             }
         }
         self.end_wait(mode);
-        (self.phase, self.since, self.is_draining) = (Phase::Elsewhere, Some(now), self.running > 0);
+
+        self.phase = Phase::Elsewhere;
+        self.since = Some(now);
+        self.is_draining = self.running_actors > 0;
         self.previous_owners.clear();
     }
 
@@ -211,50 +232,71 @@ impl SlotState {
         if self.is_used || self.phase == Phase::Elsewhere {
             return;
         }
+
         if self.phase == Phase::Open || matches!(self.awaiting, Awaiting::Nobody) {
             self.begin_wait(Awaiting::PreviousOwners);
         }
         self.custody = Custody::Unknown;
-        hosts.iter().for_each(|host| self.add_previous_owner(host, Some(now + GRACE_PERIOD), is_precaution));
+
+        for host in hosts {
+            let grace_until = Some(now + GRACE_PERIOD);
+            if is_precaution {
+                self.add_possible_owner(host, grace_until);
+            } else {
+                self.add_previous_owner(host, grace_until);
+            }
+        }
     }
 
     fn begin_wait(&mut self, awaiting: Awaiting) {
-        (self.phase, self.awaiting) = (Phase::Waiting, awaiting);
-        self.wait += 1;
-        self.followed.clear();
+        self.phase = Phase::Waiting;
+        self.awaiting = awaiting;
+        self.wait_id += 1;
+        self.followed_redirects.clear();
     }
 
     /// Stops waiting for the slot's previous owners. Drops the slot's saved actor states if another host may
     /// have had newer states.
     fn end_wait(&mut self, mode: PlacementMode) {
-        let for_all = std::mem::take(&mut self.min_generation);
-        let for_copies = std::mem::take(&mut self.min_copy_generation);
-        let min_generation = if self.has_custody() { for_all } else { for_all.max(for_copies) };
-        if self.generation < min_generation && !(mode == PlacementMode::ByView && self.has_custody()) {
+        if self.has_stale_states(mode) {
             self.drop_states(Loss::Conflict);
             if mode == PlacementMode::Fenced {
                 // The limit for copies must not raise the generation. The original states may still be on
                 // their way, and would then look outdated to this host and to the slot's next owner.
-                self.generation = self.generation.max(for_all);
+                self.generation = self.generation.max(self.min_generation);
             }
         }
+
+        self.min_generation = 0;
+        self.min_copy_generation = 0;
         self.awaiting = Awaiting::PreviousOwners;
+    }
+
+    fn has_stale_states(&self, mode: PlacementMode) -> bool {
+        let is_copy = !self.has_custody();
+        if is_copy {
+            return self.generation < self.min_generation.max(self.min_copy_generation);
+        }
+        mode == PlacementMode::Fenced && self.generation < self.min_generation
     }
 
     /// Closes an open slot until its states have been recovered again. `number` is the current placement version.
     pub(crate) fn reopen(&mut self, mode: PlacementMode, number: u64) {
-        if mode == PlacementMode::ByView {
-            return self.pause();
+        match mode {
+            PlacementMode::ByView => self.pause(),
+            PlacementMode::Fenced => {
+                self.custody = Custody::Held;
+                self.generation = number;
+                self.begin_wait(Awaiting::PreviousOwners);
+            }
         }
-        (self.custody, self.generation) = (Custody::Held, number);
-        self.begin_wait(Awaiting::PreviousOwners);
     }
 
     /// Returns whether the slot is waiting, although no other host can own it.
-    pub(crate) fn is_free(&self, is_settled: bool) -> bool {
-        let is_released =
-            matches!(self.awaiting, Awaiting::Nobody) || is_settled && self.previous_owners.is_empty();
-        self.phase == Phase::Waiting && !self.is_draining && is_released
+    pub(crate) fn is_free(&self, knows_all_hosts: bool) -> bool {
+        let is_handed_off = matches!(self.awaiting, Awaiting::Nobody);
+        let is_released_by_all = knows_all_hosts && self.previous_owners.is_empty();
+        self.phase == Phase::Waiting && !self.is_draining && (is_handed_off || is_released_by_all)
     }
 
     /// Returns whether the slot has no handoff in progress, and no loss to report.
@@ -267,11 +309,16 @@ impl SlotState {
 
     pub(crate) fn open(&mut self, mode: PlacementMode, now: Instant) {
         self.end_wait(mode);
-        self.is_used = self.is_used && self.has_custody() || !self.states.is_empty();
-        (self.phase, self.since, self.custody) = (Phase::Open, Some(now), Custody::Unknown);
+        let continues_use = self.is_used && self.has_custody();
+        self.is_used = continues_use || !self.states.is_empty();
+
+        self.phase = Phase::Open;
+        self.since = Some(now);
+        self.custody = Custody::Unknown;
         if mode == PlacementMode::ByView {
             self.generation = self.generation.saturating_add(1);
         }
+
         // The actors of `resume_after_move` get time to start, however old their states are.
         self.next_expiry = Some(now + MIN_EXPIRY_INTERVAL);
     }

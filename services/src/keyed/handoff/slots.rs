@@ -1,10 +1,12 @@
 //! Manages all slots of a group of keyed actors on one host, by applying placements and handoff messages to
 //! them.
+//!
+//! A slot is a shard of keys, and a placement assigns each slot to a host. This module runs no actors. It queues
+//! [`SlotAction`]s, which the host then applies to the actors. [`super::slot`] has the state machine of one slot.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use self::summary::Summary;
 use super::messages::{HandoffState, Released};
 use super::slot::conflict::Winner;
 use super::slot::{GRACE_PERIOD, Phase, PlacementMode, PreviousOwner, SlotAction, SlotState};
@@ -14,8 +16,6 @@ use crate::keyed::slot_table::SlotTable;
 use crate::placement::hashing::{HostId, Slot};
 use crate::placement::versions::{Placement, Rule};
 
-mod summary;
-
 /// One host's state for all slots (shards) of a group of keyed actors.
 pub(crate) struct Slots {
     pub(crate) me: HostId,
@@ -23,45 +23,55 @@ pub(crate) struct Slots {
     rule: Rule,
     /// The version of the most recently applied placement.
     number: u64,
-    all: SlotTable<SlotState, Summary>,
-    steps: Vec<(Slot, SlotAction)>,
+    table: SlotTable<SlotState, Summary>,
+    /// The actions that the host has yet to execute.
+    actions: Vec<(Slot, SlotAction)>,
     /// Whether this host is waiting for a placement to be applied. This is the case at startup and after
     /// `lose_all`.
-    is_lost: bool,
-    /// If the slots must be recovered before they open, the slots that are ready for that.
-    free: Option<Vec<Slot>>,
+    awaits_placement: bool,
+    /// The slots that no other host can own, and that open once their states have been recovered from the stores.
+    /// `None` if the slots need no recovery.
+    recoverable: Option<Vec<Slot>>,
 }
 
 impl Slots {
     pub(crate) fn new(me: HostId, mode: PlacementMode, rule: Rule) -> Self {
-        let all = SlotTable::new(rule.slots());
-        Self { me, mode, rule, number: 0, all, steps: Vec::new(), is_lost: true, free: None }
+        Self {
+            me,
+            mode,
+            rule,
+            number: 0,
+            table: SlotTable::new(rule.slots()),
+            actions: Vec::new(),
+            awaits_placement: true,
+            recoverable: None,
+        }
     }
 
     /// Makes [`open_ready`](Self::open_ready) leave the slots for [`take_free`](Self::take_free).
     pub(crate) fn with_recovery(self, needs_recovery: bool) -> Self {
-        Self { free: needs_recovery.then(Vec::new), ..self }
+        Self { recoverable: needs_recovery.then(Vec::new), ..self }
     }
 
     pub(crate) fn phase(&self, slot: Slot) -> Phase {
-        self.all[usize::from(slot)].phase
+        self.table[usize::from(slot)].phase
     }
 
     pub(crate) fn owner(&self, slot: Slot) -> Option<&HostId> {
-        self.all[usize::from(slot)].owner.as_ref()
+        self.table[usize::from(slot)].owner.as_ref()
     }
 
     pub(crate) fn is_used(&self, slot: Slot) -> bool {
-        self.all[usize::from(slot)].is_used()
+        self.table[usize::from(slot)].is_used()
     }
 
     /// Returns the mutable state of a slot.
     pub(crate) fn at(&mut self, slot: Slot) -> &mut SlotState {
-        &mut self.all[usize::from(slot)]
+        &mut self.table[usize::from(slot)]
     }
 
     pub(crate) fn count(&self, phase: Phase) -> usize {
-        let summary = self.all.summary(Summary::of);
+        let summary = self.table.summary(Summary::of);
         match phase {
             Phase::Elsewhere => summary.elsewhere,
             Phase::Waiting => summary.waiting,
@@ -71,56 +81,64 @@ impl Slots {
 
     /// Returns a number that changes whenever a slot may have changed.
     pub(crate) fn revision(&self) -> u64 {
-        self.all.revision()
+        self.table.revision()
     }
 
     /// Returns `false` if no saved state can have expired at `now`.
     pub(crate) fn may_expire(&self, now: Instant) -> bool {
-        self.all.known_summary().is_none_or(|summary| summary.earliest_expiry.is_some_and(|at| at <= now))
+        let Some(summary) = self.table.known_summary() else { return true };
+        summary.earliest_expiry.is_some_and(|expiry| expiry <= now)
     }
 
     fn is_known_as_settled(&self) -> bool {
-        self.all.known_summary().is_some_and(|summary| summary.is_settled)
+        self.table.known_summary().is_some_and(|summary| summary.is_settled)
     }
 
-    /// Returns no slot if all slots are known to be [settled](SlotState::is_settled), and otherwise all slots.
+    /// Returns all slots, or an empty slice if all are known to be [settled](SlotState::is_settled). The tick of an
+    /// idle host therefore visits no slot.
     fn unless_settled(&self) -> &[SlotState] {
-        if self.is_known_as_settled() { &[] } else { &self.all }
+        if self.is_known_as_settled() { &[] } else { &self.table }
     }
 
     /// Works like [`unless_settled`](Self::unless_settled).
     pub(crate) fn unless_settled_mut(&mut self) -> &mut [SlotState] {
-        if self.is_known_as_settled() { &mut [] } else { &mut self.all }
+        if self.is_known_as_settled() { &mut [] } else { &mut self.table }
     }
 
     /// Removes and returns the slot actions queued since the last call. The host must execute them in order.
     pub(crate) fn take_steps(&mut self) -> Vec<(Slot, SlotAction)> {
-        std::mem::take(&mut self.steps)
+        std::mem::take(&mut self.actions)
     }
 
     /// Applies a new placement. Gives up the slots that are now assigned to other hosts, and starts waiting
     /// for the previous owners of newly assigned slots. If `is_new` is set, this host does not know the
     /// previous owners, so it asks all hosts.
     pub(crate) fn apply(&mut self, number: u64, placement: &Placement, is_new: bool, now: Instant) {
-        self.is_lost = false;
+        self.awaits_placement = false;
         let owners = placement.owners(self.rule);
-        let before = std::mem::replace(&mut self.number, number);
-        let missed = if self.mode == PlacementMode::Fenced { placement.oldest.saturating_sub(1) } else { 0 };
-        for (slot, state) in (0..).zip(self.all.iter_mut()) {
+        let previous_number = std::mem::replace(&mut self.number, number);
+        // The placement does not show the owners before its oldest version, and they may have had newer states.
+        let min_generation = match self.mode {
+            PlacementMode::Fenced => placement.oldest.saturating_sub(1),
+            PlacementMode::ByView => 0,
+        };
+
+        for (slot, state) in (0..).zip(self.table.iter_mut()) {
             state.owner = owners.now(slot).cloned();
             let is_own = state.owner.as_ref() == Some(&self.me);
-            let mut former = Vec::new();
+            let mut other_periods = Vec::new();
             if is_own {
-                former.extend(owners.before(slot).filter(|period| period.host != self.me));
+                other_periods.extend(owners.before(slot).filter(|period| period.host != self.me));
             }
-            // Check whether another host owned the slot in a placement version that this host missed.
-            let was_away = former.iter().any(|period| period.until > before);
-            if state.phase != Phase::Elsewhere && (!is_own || was_away) {
-                state.give_up(self.mode, before, now);
-                self.steps.push((slot, SlotAction::Stop(StopReason::Moved)));
+
+            // Another host may have owned the slot in a placement version that this host missed.
+            let has_missed_owner = other_periods.iter().any(|period| period.until > previous_number);
+            if state.phase != Phase::Elsewhere && (!is_own || has_missed_owner) {
+                state.give_up(self.mode, previous_number, now);
+                self.actions.push((slot, SlotAction::Stop(StopReason::Moved)));
             }
             if is_own && state.phase == Phase::Elsewhere {
-                state.gain(former, is_new, missed);
+                state.gain(other_periods, is_new, min_generation);
             }
         }
     }
@@ -128,18 +146,23 @@ impl Slots {
     /// Applies a new placement version that lists the same hosts as the previous version. This is cheaper
     /// than [`apply`](Self::apply).
     pub(crate) fn renew(&mut self, number: u64, placement: &Placement, now: Instant) {
-        if self.is_lost { self.apply(number, placement, false, now) } else { self.number = number }
+        if self.awaits_placement {
+            let is_new = false;
+            self.apply(number, placement, is_new, now);
+        } else {
+            self.number = number;
+        }
     }
 
     /// Gives up all slots immediately, without a handoff.
     pub(crate) fn lose_all(&mut self, loss: Loss, now: Instant) {
-        self.is_lost = true;
-        for (slot, state) in (0..).zip(self.all.iter_mut()) {
+        self.awaits_placement = true;
+        for (slot, state) in (0..).zip(self.table.iter_mut()) {
             state.owner = None;
             if state.phase != Phase::Elsewhere {
                 state.give_up(self.mode, self.number, now);
                 state.drop_states(loss);
-                self.steps.push((slot, SlotAction::Stop(StopReason::Lost)));
+                self.actions.push((slot, SlotAction::Stop(StopReason::Lost)));
             }
         }
     }
@@ -148,11 +171,11 @@ impl Slots {
     /// This is needed when peers may have declared this node dead and taken over its slots. Used only in
     /// best-effort placement.
     pub(crate) fn pause_all(&mut self) {
-        for (slot, state) in
-            (0..).zip(self.all.iter_mut()).filter(|(_, state)| state.phase != Phase::Elsewhere)
-        {
-            state.pause();
-            self.steps.push((slot, SlotAction::Pause));
+        for (slot, state) in (0..).zip(self.table.iter_mut()) {
+            if state.phase != Phase::Elsewhere {
+                state.pause();
+                self.actions.push((slot, SlotAction::Pause));
+            }
         }
     }
 
@@ -160,7 +183,9 @@ impl Slots {
     /// never run an actor in it. The other hosts may have been serving those slots unnoticed, for example
     /// because this node's first connection attempt failed. Used only in best-effort placement.
     pub(crate) fn reconsider_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
-        self.all.iter_mut().for_each(|state| state.reconsider_if_unused(hosts, is_precaution, now));
+        for state in self.table.iter_mut() {
+            state.reconsider_if_unused(hosts, is_precaution, now);
+        }
     }
 
     /// Adds `hosts` as previous owners to some slots. Only the slots that are waiting for a release from all
@@ -175,24 +200,26 @@ impl Slots {
     /// Records `host` as a previous owner of `slots`. Called when `host` reports that it has not handed off
     /// those slots yet. Used only in best-effort placement.
     pub(crate) fn ask_for(&mut self, host: &HostId, slots: &[Slot], now: Instant) {
-        for slot in slots {
-            let state = self.all.get_mut(usize::from(*slot)).filter(|state| state.phase != Phase::Elsewhere);
-            state
-                .into_iter()
-                .for_each(|state| state.add_previous_owner(host, Some(now + GRACE_PERIOD), false));
+        for &slot in slots {
+            if let Some(state) = self.table.get_mut(usize::from(slot))
+                && state.phase != Phase::Elsewhere
+            {
+                state.add_previous_owner(host, Some(now + GRACE_PERIOD));
+            }
         }
     }
 
     /// Returns the release requests that this host needs to send, grouped by previous owner. Each request
-    /// lists the slots to ask for, with the current `wait` counter of each slot.
+    /// lists the slots to ask for, with the current `wait_id` of each slot.
     pub(crate) fn wanted(&self) -> BTreeMap<HostId, BTreeMap<Slot, u64>> {
-        let mut wanted = BTreeMap::<_, BTreeMap<_, _>>::new();
+        let mut requests = BTreeMap::<HostId, BTreeMap<Slot, u64>>::new();
         for (slot, state) in (0..).zip(self.unless_settled()) {
             for owner in &state.previous_owners {
-                wanted.entry(owner.period.host.clone()).or_default().insert(slot, state.wait);
+                let wait_ids = requests.entry(owner.period.host.clone()).or_default();
+                wait_ids.insert(slot, state.wait_id);
             }
         }
-        wanted
+        requests
     }
 
     /// Stops waiting for the previous owners for which `is_over` returns `true`. These hosts have not
@@ -207,79 +234,88 @@ impl Slots {
     /// Handles a previous owner's release of a slot. Returns whether the release was applied and can be
     /// acknowledged.
     ///
-    /// `wait` is the value that the slot's `wait` counter had when the release was requested. `filter`
+    /// `wait_id` is the slot's `wait_id` at the time when the release was requested. `drop_unreadable`
     /// removes the actor states that this host cannot decode. `winner` decides conflicts, and is `None` if the
     /// actors have no state to hand off.
     pub(crate) fn released(
         &mut self,
-        by: &HostId,
+        sender: &HostId,
         Released { slot, mut handoff, given_to }: Released,
-        wait: u64,
-        filter: impl FnOnce(&mut HandoffState),
+        wait_id: u64,
+        drop_unreadable: impl FnOnce(&mut HandoffState),
         winner: Option<Winner>,
         now: Instant,
     ) -> bool {
-        let Some(state) = self.all.get_mut(usize::from(slot)) else { return false };
-        let is_awaited = state.wait == wait && state.phase != Phase::Elsewhere;
+        let Some(state) = self.table.get_mut(usize::from(slot)) else { return false };
+        let is_awaited = state.wait_id == wait_id && state.phase != Phase::Elsewhere;
         if !is_awaited && !state.forwards(&handoff) {
             return false;
         }
-        state.deduplicate(by, &mut handoff);
-        filter(&mut handoff);
+
+        state.deduplicate(sender, &mut handoff);
+        drop_unreadable(&mut handoff);
+
         if !is_awaited {
             state.receive_late(self.mode, handoff);
         } else if self.mode == PlacementMode::Fenced {
-            state.receive_fenced(by, handoff);
+            state.receive_fenced(sender, handoff);
         } else {
-            let given_to = given_to.filter(|next| *next != self.me);
-            self.steps
-                .extend(state.receive_by_view(by, handoff, given_to, winner, now).map(|step| (slot, step)));
+            let given_to = given_to.filter(|host| *host != self.me);
+            let action = state.receive_by_view(sender, handoff, given_to, winner, now);
+            if let Some(action) = action {
+                self.actions.push((slot, action));
+            }
         }
         true
     }
 
-    /// Opens the slots that no other host can still own. If `is_settled` is false, this host may not know all
-    /// other hosts yet, so it opens only the slots that were handed off to it.
-    pub(crate) fn open_ready(&mut self, is_settled: bool, now: Instant) {
-        let free = (0..)
+    /// Opens the slots that no other host can still own. If `knows_all_hosts` is false, this host opens only the
+    /// slots that were handed off to it.
+    pub(crate) fn open_ready(&mut self, knows_all_hosts: bool, now: Instant) {
+        let free_slots: Vec<Slot> = (0..)
             .zip(self.unless_settled())
-            .filter(|(_, state)| state.is_free(is_settled))
+            .filter(|(_, state)| state.is_free(knows_all_hosts))
             .map(|(slot, _)| slot)
             .collect();
-        match &mut self.free {
-            Some(unrecovered) => *unrecovered = free,
-            None => free.into_iter().for_each(|slot| self.open(slot, now)),
+
+        if let Some(recoverable) = &mut self.recoverable {
+            *recoverable = free_slots;
+            return;
+        }
+        for slot in free_slots {
+            self.open(slot, now);
         }
     }
 
+    /// Removes and returns the slots that only wait for the recovery of their states.
     pub(crate) fn take_free(&mut self) -> Vec<Slot> {
-        self.free.as_mut().map(std::mem::take).unwrap_or_default()
+        self.recoverable.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     pub(crate) fn open(&mut self, slot: Slot, now: Instant) {
-        self.all[usize::from(slot)].open(self.mode, now);
-        self.steps.push((slot, SlotAction::Open));
+        self.table[usize::from(slot)].open(self.mode, now);
+        self.actions.push((slot, SlotAction::Open));
     }
 
     /// Pauses an open slot whose states another host has claimed.
     pub(crate) fn reopen(&mut self, slot: Slot) {
-        self.all[usize::from(slot)].reopen(self.mode, self.number);
-        self.steps.push((slot, SlotAction::Pause));
+        self.table[usize::from(slot)].reopen(self.mode, self.number);
+        self.actions.push((slot, SlotAction::Pause));
     }
 
     pub(crate) fn is_assigned_to(&self, slot: Slot, host: &HostId) -> bool {
-        self.all.get(usize::from(slot)).is_some_and(|state| state.owner.as_ref() == Some(host))
+        self.table.get(usize::from(slot)).is_some_and(|state| state.owner.as_ref() == Some(host))
     }
 
-    pub(crate) fn may_release(&self, slot: Slot, to: &HostId) -> bool {
-        self.all.get(usize::from(slot)).is_some_and(|state| state.may_release(self.mode, to))
+    pub(crate) fn may_release(&self, slot: Slot, requester: &HostId) -> bool {
+        self.table.get(usize::from(slot)).is_some_and(|state| state.may_release(self.mode, requester))
     }
 
-    /// Handles a release request from the host `to`, and releases each requested slot that can be handed off
-    /// now. The total size of the returned actor states is at most `max_bytes`.
+    /// Handles a release request, and releases each requested slot that can be handed off now. The total size of the
+    /// returned actor states is at most `max_bytes`.
     pub(crate) fn release(
         &mut self,
-        to: &HostId,
+        requester: &HostId,
         slots: &[Slot],
         max_bytes: usize,
         now: Instant,
@@ -287,53 +323,95 @@ impl Slots {
         let mut released = Vec::new();
         let mut bytes = 0;
         for &slot in slots {
-            let state = self.all.get_mut(usize::from(slot));
-            let Some(state) = state.filter(|state| state.may_release(self.mode, to)) else { continue };
+            let Some(state) = self.table.get_mut(usize::from(slot)) else { continue };
+            if !state.may_release(self.mode, requester) {
+                continue;
+            }
+
             state.shrink_to(max_bytes);
             if bytes + state.state_bytes() <= max_bytes {
                 bytes += state.state_bytes();
-                released.push(state.release(slot, to, now));
+                released.push(state.release(slot, requester, now));
             }
         }
         released
     }
 
-    /// Records that a host has acknowledged the handoffs of the given slots and generations.
-    pub(crate) fn acknowledged(&mut self, by: &HostId, handoffs: &[(Slot, u64)]) {
-        for (slot, generation) in handoffs {
-            self.all
-                .get_mut(usize::from(*slot))
-                .into_iter()
-                .for_each(|state| state.acknowledged(by, *generation));
+    /// Records that `host` has acknowledged the handoffs of the given slots and generations.
+    pub(crate) fn acknowledged(&mut self, host: &HostId, handoffs: &[(Slot, u64)]) {
+        for &(slot, generation) in handoffs {
+            if let Some(state) = self.table.get_mut(usize::from(slot)) {
+                state.acknowledged(host, generation);
+            }
         }
     }
 
     /// Returns the slots whose handoff has not been acknowledged yet, grouped by their new owner.
     pub(crate) fn unclaimed(&self) -> BTreeMap<HostId, Vec<Slot>> {
-        let mut unclaimed = BTreeMap::<_, Vec<_>>::new();
-        for (slot, state) in (0..).zip(self.unless_settled()).filter(|(_, state)| state.is_unclaimed()) {
-            state.owner.iter().for_each(|owner| unclaimed.entry(owner.clone()).or_default().push(slot));
+        let mut unclaimed = BTreeMap::<HostId, Vec<Slot>>::new();
+        for (slot, state) in (0..).zip(self.unless_settled()) {
+            if state.is_unclaimed()
+                && let Some(owner) = &state.owner
+            {
+                unclaimed.entry(owner.clone()).or_default().push(slot);
+            }
         }
         unclaimed
     }
 
     /// Returns whether this host owns no slots, runs no actors, and has no states left to hand off.
     pub(crate) fn is_drained(&self) -> bool {
-        self.all.iter().all(SlotState::is_drained)
+        self.table.iter().all(SlotState::is_drained)
     }
 
     pub(crate) fn has_custody(&self, slot: Slot) -> bool {
-        self.all.get(usize::from(slot)).is_some_and(SlotState::has_custody)
+        self.table.get(usize::from(slot)).is_some_and(SlotState::has_custody)
     }
 
     /// Returns the number of saved states that this host is responsible for. States inside running actors are
     /// excluded.
     pub(crate) fn held_states(&self) -> usize {
-        self.all.summary(Summary::of).held_states
+        self.table.summary(Summary::of).held_states
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut SlotState> {
-        self.all.iter_mut()
+        self.table.iter_mut()
+    }
+}
+
+/// What a host needs to know about all of its slots on each tick. The table caches it until a slot changes.
+#[derive(Default)]
+struct Summary {
+    /// The number of slots in each phase.
+    elsewhere: usize,
+    waiting: usize,
+    open: usize,
+
+    held_states: usize,
+    /// Whether every slot [is settled](SlotState::is_settled).
+    is_settled: bool,
+    earliest_expiry: Option<Instant>,
+}
+
+impl Summary {
+    fn of(slots: &[SlotState]) -> Self {
+        let mut summary = Self { is_settled: true, ..Self::default() };
+        for slot in slots {
+            match slot.phase {
+                Phase::Elsewhere => summary.elsewhere += 1,
+                Phase::Waiting => summary.waiting += 1,
+                Phase::Open => summary.open += 1,
+            }
+            summary.held_states += slot.held_states();
+            summary.is_settled &= slot.is_settled();
+
+            if let Some(expiry) = slot.earliest_expiry()
+                && summary.earliest_expiry.is_none_or(|earliest| expiry < earliest)
+            {
+                summary.earliest_expiry = Some(expiry);
+            }
+        }
+        summary
     }
 }
 

@@ -1,4 +1,5 @@
-//! Removes the states whose lifetime has ended.
+//! Removes the kept states that have had no request within their lifetime. Only the owner of a slot does that, and the
+//! backup receives the removals like any other change.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +15,9 @@ use crate::placement::stores::ListedStore;
 /// The number of states that are checked for expiry before the node's thread may use the store.
 const MAX_CHECKED_PER_LOCK: usize = 8192;
 
+/// The maximum number of scans of one slot within one lifetime.
+const MAX_SCANS_PER_LIFETIME: u32 = 256;
+
 /// Requests that change nothing update a state's age only after this fraction of the idle timeout, so that they cause
 /// almost no traffic. States expire later by this fraction of their lifetime, and therefore never too early.
 pub(crate) const AGE_DIVISOR: u32 = 16;
@@ -27,14 +31,14 @@ impl Copies {
             return;
         }
 
-        let mut checked = 0;
+        let mut checked_states = 0;
         for slot in (0..SLOTS).filter(|slot| may_expire(*slot)) {
-            checked += store.expire(slot, now);
-            if checked >= MAX_CHECKED_PER_LOCK {
+            checked_states += store.expire(slot, now);
+            if checked_states >= MAX_CHECKED_PER_LOCK {
                 drop(store);
                 let_waiters_lock();
                 store = self.lock();
-                checked = 0;
+                checked_states = 0;
             }
         }
     }
@@ -53,18 +57,18 @@ impl Store {
     fn update_lifetime(&mut self, now: Instant) {
         let lifetime = self.lifetimes.longest(now);
         if lifetime < self.budget.lifetime {
-            self.slots
-                .iter_mut()
-                .flat_map(|slot| &mut slot.tenure)
-                .for_each(|tenure| tenure.next_expiry = None);
+            // The scans were scheduled for the longer lifetime.
+            for ownership in self.slots.iter_mut().filter_map(|slot| slot.ownership.as_mut()) {
+                ownership.next_expiry = None;
+            }
         }
         self.budget.lifetime = lifetime;
     }
 
     /// Updates the age of a state, unless it is precise enough.
     pub(super) fn touch(&mut self, slot: Slot, key: &Arc<str>, last_request: Instant) {
-        let precision = self.budget.age_precision;
-        if let Some(old) = self.entry(slot, key).filter(|old| last_request > old.last_request + precision) {
+        let Some(old) = self.entry(slot, key) else { return };
+        if last_request > old.last_request + self.budget.age_precision {
             let entry = Entry { last_request, ..old.clone() };
             self.record(slot, key, |_| Some(entry));
         }
@@ -74,23 +78,29 @@ impl Store {
     /// number of states that were checked.
     fn expire(&mut self, slot: Slot, now: Instant) -> usize {
         let lifetime = self.budget.lifetime + self.budget.lifetime / AGE_DIVISOR;
-        let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return 0 };
-        if tenure.is_deposed || tenure.next_expiry.is_some_and(|at| now < at) || copy.bytes() == 0 {
+        let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(slot) else { return 0 };
+        let is_due = ownership.next_expiry.is_none_or(|due| due <= now);
+        if ownership.is_deposed || !is_due || copy.bytes() == 0 {
             return 0;
         }
 
-        let mut expired = Vec::new();
-        let mut next = now + lifetime;
+        let mut expired_keys = Vec::new();
+        let mut next_expiry = now + lifetime;
         for (key, entry) in copy.entries() {
-            if entry.last_request + lifetime <= now && !entry.has_actor() {
-                expired.push(key.clone());
+            let expiry = entry.last_request + lifetime;
+            if expiry <= now && !entry.has_actor() {
+                expired_keys.push(key.clone());
             } else {
-                next = next.min(entry.last_request + lifetime);
+                next_expiry = next_expiry.min(expiry);
             }
         }
-        tenure.next_expiry = Some(next.max(now + MIN_EXPIRY_INTERVAL.max(lifetime / 256)));
-        let checked = copy.entries().len();
-        expired.iter().for_each(|key| self.record(slot, key, |_| None));
-        checked
+        let earliest_scan = now + MIN_EXPIRY_INTERVAL.max(lifetime / MAX_SCANS_PER_LIFETIME);
+        ownership.next_expiry = Some(next_expiry.max(earliest_scan));
+
+        let checked_states = copy.entries().len();
+        for key in &expired_keys {
+            self.record_removal(slot, key);
+        }
+        checked_states
     }
 }

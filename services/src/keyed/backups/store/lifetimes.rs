@@ -1,4 +1,5 @@
-//! Decides how long the states live if the hosts have different lifetimes.
+//! Decides how long the kept states live if the hosts are configured with different lifetimes. The longest lifetime
+//! applies.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,42 +18,54 @@ const MAX_LOST_HOSTS: usize = 256;
 /// A host whose lifetime is longer than the local one.
 struct LongerLifetime {
     lifetime: Duration,
+    /// Whether the host is leaving, so that it stops counting as soon as it is gone.
     is_closing: bool,
+    /// When the host vanished from the registry.
     lost_at: Option<Instant>,
 }
 
 pub(super) struct Lifetimes {
-    own: Duration,
+    local: Duration,
     longer: BTreeMap<HostId, LongerLifetime>,
 }
 
 impl Lifetimes {
-    pub(super) fn new(own: Duration) -> Self {
-        Self { own, longer: BTreeMap::new() }
+    pub(super) fn new(local: Duration) -> Self {
+        Self { local, longer: BTreeMap::new() }
     }
 
+    /// Updates the lifetimes from the `stores` that the registry lists.
     pub(super) fn follow(&mut self, stores: &[ListedStore], now: Instant) {
-        let mut lost = 0;
-        self.longer.retain(|id, host| {
-            let is_lost = !host.is_closing && !stores.iter().any(|store| store.id == *id);
-            host.lost_at.get_or_insert(now);
-            lost += usize::from(is_lost);
-            is_lost && lost <= MAX_LOST_HOSTS
-        });
+        self.retain_lost_hosts(stores, now);
 
         for store in stores {
-            let Some(profile) = store.profile.filter(|profile| profile.lifetime > self.own) else { continue };
-            let lifetime = profile.lifetime.min(MAX_DURATION);
-            self.longer.insert(
-                store.id.clone(),
-                LongerLifetime { lifetime, is_closing: store.is_closing, lost_at: None },
-            );
+            if let Some(profile) = store.profile
+                && profile.lifetime > self.local
+            {
+                let lifetime = profile.lifetime.min(MAX_DURATION);
+                let host = LongerLifetime { lifetime, is_closing: store.is_closing, lost_at: None };
+                self.longer.insert(store.id.clone(), host);
+            }
         }
     }
 
+    /// Keeps only the hosts that have vanished without leaving.
+    fn retain_lost_hosts(&mut self, stores: &[ListedStore], now: Instant) {
+        let mut lost_hosts = 0;
+        self.longer.retain(|id, host| {
+            if host.is_closing || stores.iter().any(|store| store.id == *id) {
+                return false;
+            }
+
+            host.lost_at.get_or_insert(now);
+            lost_hosts += 1;
+            lost_hosts <= MAX_LOST_HOSTS
+        });
+    }
+
     pub(super) fn longest(&mut self, now: Instant) -> Duration {
-        self.longer.retain(|_, host| host.lost_at.is_none_or(|at| now < at + LOST_HOST_RETENTION));
-        self.longer.values().map(|host| host.lifetime).max().unwrap_or(self.own)
+        self.longer.retain(|_, host| host.lost_at.is_none_or(|lost_at| now < lost_at + LOST_HOST_RETENTION));
+        self.longer.values().map(|host| host.lifetime).max().unwrap_or(self.local)
     }
 }
 

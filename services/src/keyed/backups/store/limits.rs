@@ -1,4 +1,7 @@
-//! The limits on the number and the size of states, and the eviction of untouched states.
+//! The limits on the number and the size of the states in a store.
+//!
+//! A state is *untouched* while it is still as its actor started. Nothing is lost with such a state, so the store
+//! evicts it when a new key needs the room.
 
 use std::sync::Arc;
 
@@ -10,6 +13,7 @@ use crate::placement::hashing::{SLOTS, Slot};
 /// The number of states that one new key may evict. A store that is far above its limit shrinks in such steps.
 const MAX_EVICTIONS: usize = 64;
 
+/// The reason why a store does not accept a key or a state.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Rejection {
     #[error("another host has taken over the key")]
@@ -29,31 +33,36 @@ pub(crate) enum Rejection {
 }
 
 impl Store {
-    /// Reserves room for a new key, if necessary by evicting untouched states. `evict` must stop the actor of such a
-    /// state, or return `false` if the state is in use.
+    /// Reserves room for a new key, if necessary by evicting untouched states. `stop_actor` must stop the actor of such
+    /// a state, or return `false` if the state is in use.
     pub(crate) fn reserve(
         &mut self,
         slot: Slot,
         key: &Arc<str>,
-        mut evict: impl FnMut(Slot, &Arc<str>) -> bool,
+        mut stop_actor: impl FnMut(Slot, &Arc<str>) -> bool,
     ) -> Result<(), Rejection> {
-        self.check_room(self.usage.changed, self.at(slot).copy.usage().changed.bytes)?;
+        // Evictions cannot help if the changed states alone exceed a limit.
+        let changed_in_slot = self.stored(slot).copy.usage().changed;
+        self.check_room(self.usage.changed, changed_in_slot.bytes)?;
 
         for _ in 0..MAX_EVICTIONS {
-            let used = self.usage.total().plus(Volume { states: self.reserved.len(), bytes: 0 });
-            let slots = match self.check_room(used, self.at(slot).copy.bytes()) {
+            let reserved = Volume { states: self.reserved.len(), bytes: 0 };
+            let used = self.usage.total().plus(reserved);
+            let has_evicted = match self.check_room(used, self.stored(slot).copy.bytes()) {
                 Ok(()) => break,
-                Err(Rejection::FullSlot(_)) => 1,
-                Err(_) => SLOTS,
+                Err(Rejection::FullSlot(_)) => self.evict_from(slot, &mut stop_actor),
+                Err(_) => self.evict_from_any(slot, &mut stop_actor),
             };
-            if !(0..slots).any(|offset| self.evict_one((slot + offset) % SLOTS, &mut evict)) {
+            if !has_evicted {
                 return Err(Rejection::Crowded);
             }
         }
+
         self.reserved.insert(key.clone());
         Ok(())
     }
 
+    /// Checks that a new key fits, if the store holds the volume `used` and the key's slot holds `slot_bytes`.
     fn check_room(&self, used: Volume, slot_bytes: usize) -> Result<(), Rejection> {
         let Budget { max_keys, max_bytes, .. } = self.budget;
         // The rest of the slot is left for existing keys that grow.
@@ -69,17 +78,33 @@ impl Store {
         }
     }
 
-    /// Returns `false` if the slot has no state that can be evicted.
-    fn evict_one(&mut self, slot: Slot, evict: &mut impl FnMut(Slot, &Arc<str>) -> bool) -> bool {
-        let copy = &self.at(slot).copy;
+    /// Evicts one state from any slot, searching from `first_slot`. Returns `false` if no state can be evicted.
+    fn evict_from_any(
+        &mut self,
+        first_slot: Slot,
+        stop_actor: &mut impl FnMut(Slot, &Arc<str>) -> bool,
+    ) -> bool {
+        for offset in 0..SLOTS {
+            let slot = (first_slot + offset) % SLOTS;
+            if self.evict_from(slot, stop_actor) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Evicts one state from `slot`. Returns `false` if the slot has no state that can be evicted.
+    fn evict_from(&mut self, slot: Slot, stop_actor: &mut impl FnMut(Slot, &Arc<str>) -> bool) -> bool {
+        let copy = &self.stored(slot).copy;
         if copy.usage().untouched.states == 0 {
             return false;
         }
+
         let mut untouched = copy
             .entries()
             .iter()
             .filter(|(_, entry)| entry.is_untouched() && entry.activity != Activity::Evicted);
-        let Some((key, entry)) = untouched.find(|(key, _)| evict(slot, key)) else { return false };
+        let Some((key, entry)) = untouched.find(|(key, _)| stop_actor(slot, key)) else { return false };
 
         let key = key.clone();
         if entry.has_actor() {
@@ -102,14 +127,14 @@ impl Store {
 
         self.evictions += 1;
         if self.owns(slot) {
-            self.record(slot, key, |_| None);
+            self.record_removal(slot, key);
         } else {
             // A backup need not ask the owner, because each change carries the whole state.
             self.edit(slot, |copy| copy.set(key, None));
         }
     }
 
-    /// Checks that the state of `key` may become `new`.
+    /// Checks that the state of `key` may grow from `old` to `new`.
     pub(super) fn check_size(
         &self,
         slot: Slot,
@@ -124,12 +149,14 @@ impl Store {
         }
 
         // A state must leave a quarter of its room unused, so the largest state of a slot is always refused first.
-        let other_bytes = self.at(slot).copy.bytes().saturating_sub(old_bytes);
-        let max = self.budget.max_slot_bytes.saturating_sub(other_bytes) / 4 * 3;
+        let other_bytes = self.stored(slot).copy.bytes().saturating_sub(old_bytes);
+        let room = self.budget.max_slot_bytes.saturating_sub(other_bytes);
+        let max = room / 4 * 3;
         if bytes > max {
             return Err(Rejection::TooLarge { bytes, max });
         }
-        // Existing states may grow beyond the limit for new keys, but not without bound.
+
+        // Existing states may grow to twice the limit for new keys.
         if self.usage.total().bytes / 2 >= self.budget.max_bytes {
             return Err(Rejection::TooManyBytes(self.budget.max_bytes));
         }

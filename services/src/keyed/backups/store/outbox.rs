@@ -1,8 +1,11 @@
-//! The updates that an owner sends to other stores, and the effect of their verdicts.
+//! The updates that a slot's owner sends to other stores, and the effect of their verdicts.
+//!
+//! A new backup first gets the whole slot, and then only the changes. Once that backup is complete, the owner *retires*
+//! the copies on all other stores. A confirmed change is *acknowledged*, which releases the responses that wait for it.
 
 use std::time::Instant;
 
-use super::{Protection, Store, StoredSlot, Tenure};
+use super::{Protection, Store, StoredSlot};
 use crate::keyed::backups::copy::Entry;
 use crate::keyed::backups::history::Version;
 use crate::keyed::backups::messages::{Backup, Update, Verdict};
@@ -15,29 +18,40 @@ pub(super) const HISTORY_BYTES: usize = 400;
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) message: Backup,
-    pub(crate) sent: Vec<Sent>,
+    /// One record for each update in `message`, to which the store's verdicts are matched.
+    pub(crate) sent: Vec<SentUpdate>,
+    /// The estimated size of `message`.
     pub(crate) bytes: usize,
 }
 
 /// An update that is in flight.
-pub(crate) struct Sent {
+pub(crate) struct SentUpdate {
     slot: Slot,
     version: Version,
-    is_retirement: bool,
-    is_replacement: bool,
+    kind: UpdateKind,
 }
 
-impl Sent {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UpdateKind {
+    Replace,
+    Apply,
+    Retire,
+}
+
+impl SentUpdate {
     pub(crate) fn is_whole_slot(&self) -> bool {
-        self.is_replacement
+        self.kind == UpdateKind::Replace
     }
 }
 
 impl Batch {
     fn push(&mut self, slot: Slot, version: Version, update: Update, bytes: usize) {
-        let is_retirement = matches!(update, Update::Retire(_));
-        let is_replacement = matches!(update, Update::Replace(_));
-        self.sent.push(Sent { slot, version, is_retirement, is_replacement });
+        let kind = match update {
+            Update::Replace(_) => UpdateKind::Replace,
+            Update::Apply { .. } => UpdateKind::Apply,
+            Update::Retire(_) => UpdateKind::Retire,
+        };
+        self.sent.push(SentUpdate { slot, version, kind });
         self.message.updates.push((slot, update));
         self.bytes += bytes;
     }
@@ -45,7 +59,7 @@ impl Batch {
 
 /// Where an owned slot has its backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Target<'s> {
+pub(crate) enum BackupLocation<'s> {
     /// The slot needs no backup, because this node does not own it or has exported its states.
     NotNeeded,
     None,
@@ -53,60 +67,69 @@ pub(crate) enum Target<'s> {
 }
 
 impl Store {
-    pub(crate) fn target(&self, slot: Slot) -> Target<'_> {
-        match self.at(slot).active_tenure().map(|tenure| &tenure.protection) {
-            None | Some(Protection::Exported) => Target::NotNeeded,
-            Some(Protection::Wanted | Protection::Alone) => Target::None,
-            Some(Protection::Backup { store, .. }) => Target::Store(store),
+    pub(crate) fn backup_location(&self, slot: Slot) -> BackupLocation<'_> {
+        match self.stored(slot).active_ownership().map(|ownership| &ownership.protection) {
+            None | Some(Protection::Exported) => BackupLocation::NotNeeded,
+            Some(Protection::Wanted | Protection::Alone) => BackupLocation::None,
+            Some(Protection::Backup { store, .. }) => BackupLocation::Store(store),
         }
     }
 
     pub(crate) fn has_unsent(&self, slot: Slot) -> bool {
-        let stored = self.at(slot);
-        let protection = stored.tenure.as_ref().map(|tenure| &tenure.protection);
-        matches!(protection, Some(Protection::Backup { sent, .. }) if *sent < stored.copy.history.last().sequence)
+        let stored = self.stored(slot);
+        let Some(Protection::Backup { sent, .. }) = stored.protection() else { return false };
+        *sent < stored.copy.history.last().sequence
     }
 
     /// Removes a slot's mark as changed. Call this when the slot is taken from [`Store::changed`].
     pub(crate) fn unmark(&mut self, slot: Slot) {
-        self.at_mut(slot).tenure.iter_mut().for_each(|tenure| tenure.is_changed = false);
+        if let Some(ownership) = &mut self.stored_mut(slot).ownership {
+            ownership.is_marked = false;
+        }
     }
 
     /// Continues without a backup. Responses wait for a new backup, unless `may_be_alone`.
     pub(crate) fn drop_backup(&mut self, slot: Slot, may_be_alone: bool) {
         // A mutable access would make the host review all slots again on its next tick.
-        match self.at(slot).tenure.as_ref().map(|tenure| &tenure.protection) {
+        match self.stored(slot).protection() {
             Some(Protection::Alone) if may_be_alone => return,
             Some(Protection::Wanted) if !may_be_alone => return,
             _ => {}
         }
 
-        let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return };
+        let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(slot) else { return };
         if !may_be_alone {
-            tenure.protection = Protection::Wanted;
-        } else {
-            (tenure.protection, tenure.informed) = (Protection::Alone, Vec::new());
-            let version = copy.history.advance();
-            self.acknowledge(slot, version.sequence);
+            ownership.protection = Protection::Wanted;
+            return;
         }
+
+        ownership.protection = Protection::Alone;
+        ownership.retired_stores = Vec::new();
+        let version = copy.history.advance();
+        self.acknowledge(slot, version.sequence);
     }
 
     /// Makes `store` the slot's backup, and adds the whole slot to the store's batch.
     pub(crate) fn replace_backup(&mut self, slot: Slot, store: &HostId, batch: &mut Batch, now: Instant) {
-        let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return };
+        let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(slot) else { return };
+
         // With a higher version, no delayed retirement can remove the new backup.
         let version = copy.history.advance();
-        let store = store.clone();
-        let sent = version.sequence;
-        tenure.protection = Protection::Backup { store, sent, unsent: Vec::new(), is_complete: false };
-        tenure.informed.clear();
+        ownership.protection = Protection::Backup {
+            store: store.clone(),
+            sent: version.sequence,
+            unsent: Vec::new(),
+            is_complete: false,
+        };
+        ownership.retired_stores.clear();
+
         let update = Update::Replace(batch.message.formats.pack_copy(copy, now));
         batch.push(slot, version, update, HISTORY_BYTES + copy.bytes());
     }
 
-    /// Adds the local copy of a slot to a batch as it is.
+    /// Adds the local copy of a slot to a batch as it is. A leaving store passes its backups on in this way.
     pub(crate) fn deposit(&self, slot: Slot, batch: &mut Batch, now: Instant) {
-        let copy = &self.at(slot).copy;
+        let copy = &self.stored(slot).copy;
         let update = Update::Replace(batch.message.formats.pack_copy(copy, now));
         batch.message.is_deposit = true;
         batch.push(slot, copy.history.last(), update, HISTORY_BYTES + copy.bytes());
@@ -114,94 +137,101 @@ impl Store {
 
     /// Adds a slot's unsent changes to the batch for its backup.
     pub(crate) fn send_changes(&mut self, slot: Slot, batch: &mut Batch, now: Instant) {
-        let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return };
-        let (Protection::Backup { sent, unsent, .. }, version) =
-            (&mut tenure.protection, copy.history.last())
-        else {
-            return;
-        };
+        let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(slot) else { return };
+        let Protection::Backup { sent, unsent, .. } = &mut ownership.protection else { return };
+
         unsent.sort_unstable();
         unsent.dedup();
         let mut changes = Vec::with_capacity(unsent.len());
         let mut bytes = 0;
         for key in unsent.drain(..) {
             let entry = copy.entries().get(&key);
-            bytes += Entry::size(&key, entry.map_or(&[], |entry| &entry.bytes));
-            changes.push((key, entry.map(|entry| batch.message.formats.pack(entry, now))));
+            let state: &[u8] = entry.map_or(&[], |entry| &entry.bytes);
+            bytes += Entry::size(&key, state);
+
+            let packed = entry.map(|entry| batch.message.formats.pack(entry, now));
+            changes.push((key, packed));
         }
-        let base = Version { sequence: std::mem::replace(sent, version.sequence), ..version };
-        let since_stop = copy.last_stop.map(|at| now.saturating_duration_since(at));
-        batch.push(
-            slot,
-            version,
-            Update::Apply { base, sequence: version.sequence, since_stop, changes },
-            bytes,
-        );
+
+        let version = copy.history.last();
+        let base = Version { epoch: version.epoch, sequence: *sent };
+        *sent = version.sequence;
+
+        let since_stop = copy.last_deletion.map(|time| now.saturating_duration_since(time));
+        let update = Update::Apply { base, sequence: version.sequence, since_stop, changes };
+        batch.push(slot, version, update, bytes);
     }
 
     /// Returns whether `store` has yet to learn that the slot is safe without it.
     pub(crate) fn must_retire(&self, slot: Slot, store: &HostId) -> bool {
-        self.at(slot).active_tenure().is_some_and(|tenure| {
-            let is_safe_without = match &tenure.protection {
-                Protection::Wanted => false,
-                Protection::Alone | Protection::Exported => true,
-                Protection::Backup { store: backup, is_complete, .. } => *is_complete && backup != store,
-            };
-            is_safe_without && tenure.informed.binary_search(store).is_err()
-        })
+        let Some(ownership) = self.stored(slot).active_ownership() else { return false };
+        let is_safe_without = match &ownership.protection {
+            Protection::Wanted => false,
+            Protection::Alone | Protection::Exported => true,
+            Protection::Backup { store: backup, is_complete, .. } => *is_complete && backup != store,
+        };
+        is_safe_without && ownership.retired_stores.binary_search(store).is_err()
     }
 
+    /// Adds the update that makes the batch's store drop its copy of the slot.
     pub(crate) fn retire(&self, slot: Slot, batch: &mut Batch) {
-        let history = self.at(slot).confirmed();
+        let history = self.stored(slot).confirmed();
         batch.push(slot, history.last(), Update::Retire(history), HISTORY_BYTES);
     }
 
     /// Forgets what a store had, because the store is gone. If it returns, it may have other copies.
     pub(crate) fn forget_store(&mut self, gone: &HostId) {
-        for tenure in self.slots.iter_mut().flat_map(|slot| &mut slot.tenure) {
-            tenure.informed.retain(|store| store != gone);
-            if matches!(&tenure.protection, Protection::Backup { store, .. } if store == gone) {
-                tenure.protection = Protection::Wanted;
+        for ownership in self.slots.iter_mut().filter_map(|slot| slot.ownership.as_mut()) {
+            ownership.retired_stores.retain(|store| store != gone);
+            if ownership.has_backup_on(gone) {
+                ownership.protection = Protection::Wanted;
             }
         }
     }
 
     /// Applies the verdict on an update. A batch that has failed counts as [`Verdict::Missing`].
-    pub(crate) fn on_verdict(&mut self, from: &HostId, update: &Sent, verdict: Verdict) {
-        let StoredSlot { copy, tenure, .. } = self.at_mut(update.slot);
-        let is_current = copy.history.last().epoch == update.version.epoch;
-        let Some(tenure) = tenure.as_mut().filter(|tenure| is_current && !tenure.is_deposed) else { return };
-        match (verdict, &mut tenure.protection) {
+    pub(crate) fn on_verdict(&mut self, sender: &HostId, update: &SentUpdate, verdict: Verdict) {
+        let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(update.slot) else {
+            return;
+        };
+        if ownership.is_deposed || update.version.epoch != copy.history.last().epoch {
+            return;
+        }
+
+        match (verdict, update.kind) {
             (Verdict::Refused, _) => self.depose(update.slot),
-            (Verdict::Done, _) if update.is_retirement => {
-                if let Err(at) = tenure.informed.binary_search(from) {
-                    tenure.informed.insert(at, from.clone());
-                }
-            }
-            (_, Protection::Backup { store, is_complete, .. }) if store == from && !update.is_retirement => {
-                if verdict == Verdict::Done {
+            (Verdict::Done, UpdateKind::Replace | UpdateKind::Apply) => {
+                if let Protection::Backup { store, is_complete, .. } = &mut ownership.protection
+                    && store == sender
+                {
                     *is_complete = true;
-                    self.acknowledge(update.slot, update.version.sequence);
-                } else {
-                    tenure.protection = Protection::Wanted;
+                }
+                // A former backup keeps its copy until the new backup is complete, so its late confirmation counts too.
+                self.acknowledge(update.slot, update.version.sequence);
+            }
+            (Verdict::Done, UpdateKind::Retire) => {
+                if let Err(index) = ownership.retired_stores.binary_search(sender) {
+                    ownership.retired_stores.insert(index, sender.clone());
                 }
             }
-            // A former backup keeps its copy until the new backup is complete, so its late confirmation counts too.
-            (Verdict::Done, _) => self.acknowledge(update.slot, update.version.sequence),
-            (Verdict::Missing, _) => {}
+            (Verdict::Missing, UpdateKind::Replace | UpdateKind::Apply) => {
+                if ownership.has_backup_on(sender) {
+                    ownership.protection = Protection::Wanted;
+                }
+            }
+            (Verdict::Missing, UpdateKind::Retire) => {}
         }
     }
 
     /// Releases the responses that reveal no change after `sequence`.
     pub(super) fn acknowledge(&mut self, slot: Slot, sequence: u64) {
-        let StoredSlot { copy, tenure: Some(Tenure { acknowledged, .. }), held, .. } =
-            &mut self.slots[usize::from(slot)]
-        else {
-            return;
-        };
-        *acknowledged = (*acknowledged).max(Some(sequence));
-        let limit = Version { sequence, ..copy.history.last() };
-        let safe = held.drain(..held.partition_point(|(version, ..)| *version <= limit));
-        self.released.extend(safe.map(|(_, caller, outcome)| (caller, outcome)));
+        let stored = &mut self.slots[usize::from(slot)];
+        let Some(ownership) = &mut stored.ownership else { return };
+        ownership.acknowledged = ownership.acknowledged.max(Some(sequence));
+
+        let safe_version = Version { epoch: stored.copy.history.last().epoch, sequence };
+        let safe_count = stored.held.partition_point(|response| response.version <= safe_version);
+        let safe = stored.held.drain(..safe_count);
+        self.released.extend(safe.map(|response| (response.caller, response.outcome)));
     }
 }

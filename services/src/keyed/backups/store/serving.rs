@@ -1,8 +1,12 @@
 //! A store's responses to the owners of slots on other nodes.
+//!
+//! Each owner of a slot writes in its own *epoch*. A store that receives a claim *promises* to refuse all lower epochs.
+//! It drops its copy only for one whose history *covers* the local one, that is, includes all its confirmed changes.
 
 use std::time::Instant;
 
 use super::Store;
+use super::outbox::HISTORY_BYTES;
 use crate::keyed::backups::history::{Epoch, History};
 use crate::keyed::backups::messages::{
     Backup, Claim, Claimed, Formats, PackedCopy, Report, SlotClaim, Update, Verdict,
@@ -14,34 +18,53 @@ use crate::placement::hashing::{SLOTS, Slot};
 /// must not stall.
 const MAX_CLAIMED_BYTES: usize = 1 << 20;
 
+/// The estimated size of a [`Report`], which has three histories.
+const REPORT_BYTES: usize = HISTORY_BYTES * 3;
+
 impl Store {
+    /// Applies a batch of updates, and returns one verdict for each.
     pub(crate) fn on_backup(&mut self, backup: Backup, now: Instant) -> Vec<Verdict> {
         let formats = self.intern_all(backup.formats);
-        let apply = |(slot, update)| match update {
+        let verdicts = backup.updates.into_iter().map(|(slot, update)| match update {
             _ if slot >= SLOTS => Verdict::Missing,
             Update::Replace(copy) if backup.is_deposit => self.accept_deposit(slot, copy, &formats, now),
             update => self.apply(slot, update, &formats, now),
-        };
-        backup.updates.into_iter().map(apply).collect()
+        });
+        verdicts.collect()
     }
 
     fn apply(&mut self, slot: Slot, update: Update, formats: &Formats, now: Instant) -> Verdict {
-        let stored = self.at(slot);
         match update {
-            Update::Apply { base, .. } if base.epoch < stored.promised => return Verdict::Refused,
-            Update::Apply { base, .. } if base != stored.copy.history.last() => return Verdict::Missing,
-            Update::Apply { sequence, since_stop, changes, .. } => self.edit(slot, |copy| {
-                for (key, entry) in changes {
-                    copy.set(&key, entry.map(|entry| formats.unpack(entry, now)));
+            Update::Apply { base, sequence, since_stop, changes } => {
+                let stored = self.stored(slot);
+                if base.epoch < stored.promised {
+                    return Verdict::Refused;
                 }
-                copy.history.set_sequence(sequence);
-                copy.last_stop = since_stop.map(|age| before(now, age));
-            }),
-            Update::Replace(copy) if self.gives_way_to(slot, &copy.history) => {
+                if base != stored.copy.history.last() {
+                    return Verdict::Missing;
+                }
+
+                self.edit(slot, |copy| {
+                    for (key, packed) in changes {
+                        let entry = packed.map(|packed| formats.unpack(packed, now));
+                        copy.set(&key, entry);
+                    }
+                    copy.history.set_sequence(sequence);
+                    copy.last_deletion = since_stop.map(|age| before(now, age));
+                });
+            }
+            Update::Replace(copy) => {
+                if !self.may_drop_copy_for(slot, &copy.history) {
+                    return Verdict::Refused;
+                }
                 self.replace(slot, copy, formats, now);
             }
-            Update::Retire(history) if self.gives_way_to(slot, &history) => self.give_way(slot, &history),
-            Update::Replace(_) | Update::Retire(_) => return Verdict::Refused,
+            Update::Retire(history) => {
+                if !self.may_drop_copy_for(slot, &history) {
+                    return Verdict::Refused;
+                }
+                self.drop_copy_for(slot, &history);
+            }
         }
         Verdict::Done
     }
@@ -49,9 +72,9 @@ impl Store {
     /// Keeps the copy of a leaving store, unless a newer copy is known. Promises do not matter here, because the sender
     /// acknowledges nothing, and the owner that has claimed the slot may be gone.
     fn accept_deposit(&mut self, slot: Slot, copy: PackedCopy, formats: &Formats, now: Instant) -> Verdict {
-        let stored = self.at(slot);
+        let stored = self.stored(slot);
         let is_outdated = stored.retired.covers(&copy.history) && !copy.history.covers(&stored.retired);
-        if is_outdated || stored.active_tenure().is_some() || !copy.history.covers(&stored.confirmed()) {
+        if is_outdated || stored.active_ownership().is_some() || !copy.history.covers(&stored.confirmed()) {
             return Verdict::Refused;
         }
         self.replace(slot, copy, formats, now);
@@ -59,52 +82,67 @@ impl Store {
     }
 
     fn replace(&mut self, slot: Slot, copy: PackedCopy, formats: &Formats, now: Instant) {
-        self.give_way(slot, &copy.history);
-        self.edit(slot, |own| *own = formats.unpack_copy(copy, now));
-        self.at_mut(slot).retired = History::default();
+        self.drop_copy_for(slot, &copy.history);
+        self.edit(slot, |local| *local = formats.unpack_copy(copy, now));
+        self.stored_mut(slot).retired = History::default();
     }
 
     /// Returns whether the writer of `history` is the latest owner, and has all that callers may rely on.
-    fn gives_way_to(&self, slot: Slot, history: &History) -> bool {
-        let stored = self.at(slot);
+    fn may_drop_copy_for(&self, slot: Slot, history: &History) -> bool {
+        let stored = self.stored(slot);
         history.last().epoch >= stored.promised && history.covers(&stored.confirmed())
     }
 
     /// Drops the local copy, because a copy with `history` is on two stores.
-    fn give_way(&mut self, slot: Slot, history: &History) {
+    fn drop_copy_for(&mut self, slot: Slot, history: &History) {
         self.promise(slot, history.last().epoch);
         self.depose(slot);
-        let own = self.take_copy(slot);
+        let dropped_history = self.take_copy(slot);
+
         let stored = &mut self.slots[usize::from(slot)];
-        (stored.tenure, stored.retired) = (None, history.clone());
-        // The callers of the other responses learn that their outcome is unknown.
-        let safe = stored.held.drain(..).filter(|(version, ..)| history.includes_from(&own, *version));
-        self.released.extend(safe.map(|(_, caller, outcome)| (caller, outcome)));
+        stored.ownership = None;
+        stored.retired = history.clone();
+
+        // Dropping a response tells its caller that the outcome is unknown.
+        for response in stored.held.drain(..) {
+            if history.includes_from(&dropped_history, response.version) {
+                self.released.push((response.caller, response.outcome));
+            }
+        }
     }
 
+    /// Refuses all epochs below `epoch` from now on, including this node's own.
     fn promise(&mut self, slot: Slot, epoch: Epoch) {
-        if epoch > self.at(slot).promised {
-            self.at_mut(slot).promised = epoch;
+        if epoch > self.stored(slot).promised {
+            self.stored_mut(slot).promised = epoch;
             self.depose(slot);
         }
     }
 
+    /// Applies the claims of a new owner, as far as the reports on them fit into the response.
     pub(crate) fn on_claim(&mut self, Claim(claims): Claim, now: Instant) -> Claimed {
+        // A claim with the lowest epoch is only an inquiry.
         if claims.iter().any(|claim| claim.epoch > Epoch::default()) {
             self.last_claim = Some(now);
         }
 
+        let max_bytes = MAX_CLAIMED_BYTES.min(self.budget.max_slot_bytes);
         let mut claimed = Claimed::default();
         let mut bytes = 0;
         for claim in claims.into_iter().filter(|claim| claim.slot < SLOTS) {
-            if bytes >= MAX_CLAIMED_BYTES.min(self.budget.max_slot_bytes) {
+            if bytes >= max_bytes {
                 break;
             }
+
             let report = self.report(&claim);
-            let copy = &self.at(claim.slot).copy;
-            bytes += super::outbox::HISTORY_BYTES * 3 + if claim.wants_states { copy.bytes() } else { 0 };
-            let copy = claim.wants_states.then(|| claimed.formats.pack_copy(copy, now));
-            claimed.slots.push((claim.slot, report, copy));
+            bytes += REPORT_BYTES;
+            let mut packed = None;
+            if claim.wants_states {
+                let copy = &self.stored(claim.slot).copy;
+                bytes += copy.bytes();
+                packed = Some(claimed.formats.pack_copy(copy, now));
+            }
+            claimed.slots.push((claim.slot, report, packed));
         }
         claimed
     }
@@ -116,21 +154,25 @@ impl Store {
         if !report.is_outdated_by(&claim.lost) {
             return report;
         }
-        self.at_mut(claim.slot).held.clear();
-        self.give_way(claim.slot, &claim.lost);
+
+        // A newer copy has been lost, and this outdated copy must not take its place.
+        self.stored_mut(claim.slot).held.clear();
+        self.drop_copy_for(claim.slot, &claim.lost);
         self.report(claim)
     }
 
     pub(in crate::keyed::backups) fn promised(&self, slot: Slot) -> Epoch {
-        self.at(slot).promised
+        self.stored(slot).promised
     }
 
-    pub(in crate::keyed::backups) fn intern_all(&mut self, formats: Formats) -> Formats {
-        Formats(formats.0.into_iter().map(|format| self.intern(format)).collect())
+    /// Replaces the formats of a message with the equal ones that the existing entries share.
+    pub(in crate::keyed::backups) fn intern_all(&mut self, Formats(formats): Formats) -> Formats {
+        let shared = formats.into_iter().map(|format| self.intern(format));
+        Formats(shared.collect())
     }
 
     pub(in crate::keyed::backups) fn describe(&self, slot: Slot) -> Report {
-        let stored = self.at(slot);
+        let stored = self.stored(slot);
         Report {
             promised: stored.promised,
             history: stored.copy.history.clone(),

@@ -1,4 +1,5 @@
-//! A summary of all copies in a store, which the host reads on each tick.
+//! A summary of all copies in a store, which the host reads on each tick. The store caches the summary until a slot
+//! changes.
 
 use std::time::Instant;
 
@@ -8,10 +9,13 @@ use super::{Protection, Store, StoredSlot};
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Census {
     pub(crate) owned: usize,
-    /// The owned states without a complete backup. Of those, `alone` have changed and certainly have no other copy.
+    /// The owned states without a complete backup.
     pub(crate) unprotected: usize,
+    /// The unprotected states that have changed, and that certainly have no other copy.
     pub(crate) alone: usize,
+    /// The states of the slots that other nodes own.
     pub(crate) backups: usize,
+    /// The total size of all states.
     pub(crate) bytes: usize,
 }
 
@@ -20,9 +24,9 @@ pub(super) struct Summary {
     census: Census,
     /// Whether an owned slot has states that have never been checked for expiry.
     has_unchecked_states: bool,
-    /// The earliest time at which another owned slot must be checked.
+    /// The earliest time at which one of the other owned slots must be checked.
     next_expiry: Option<Instant>,
-    /// When each owned slot that has lost both copies did so, in order.
+    /// For each owned slot that has lost both copies, the time of that loss. Sorted, oldest first.
     losses: Vec<Instant>,
 }
 
@@ -33,8 +37,13 @@ impl Summary {
             summary.add(slot);
         }
 
-        let lost = slots.iter().filter(|slot| slot.copy.lost_at.is_some() && slot.active_tenure().is_some());
-        summary.losses.extend(lost.filter_map(|slot| slot.copy.lost_at));
+        for slot in slots {
+            if let Some(lost_at) = slot.copy.lost_at
+                && slot.active_ownership().is_some()
+            {
+                summary.losses.push(lost_at);
+            }
+        }
         summary.losses.sort_unstable();
         summary
     }
@@ -43,13 +52,13 @@ impl Summary {
         let census = &mut self.census;
         let states = slot.copy.entries().len();
         census.bytes += slot.copy.bytes();
-        let Some(tenure) = slot.active_tenure() else {
+        let Some(ownership) = slot.active_ownership() else {
             census.backups += states;
             return;
         };
 
         census.owned += states;
-        match tenure.protection {
+        match ownership.protection {
             Protection::Backup { is_complete: true, .. } => {}
             Protection::Backup { .. } | Protection::Wanted => census.unprotected += states,
             Protection::Alone | Protection::Exported => {
@@ -58,9 +67,12 @@ impl Summary {
             }
         }
 
-        match tenure.next_expiry {
-            Some(at) => self.next_expiry = Some(self.next_expiry.map_or(at, |other| other.min(at))),
-            None => self.has_unchecked_states = true,
+        let Some(expiry) = ownership.next_expiry else {
+            self.has_unchecked_states = true;
+            return;
+        };
+        if self.next_expiry.is_none_or(|earliest| expiry < earliest) {
+            self.next_expiry = Some(expiry);
         }
     }
 }
@@ -73,13 +85,15 @@ impl Store {
     /// Returns the number of owned slots whose lost states would not have expired yet.
     pub(crate) fn maybe_lost_slots(&self, now: Instant) -> usize {
         let losses = &self.slots.summary(Summary::of).losses;
-        losses.len() - losses.partition_point(|at| now.saturating_duration_since(*at) >= self.lifetime())
+        let expired =
+            losses.partition_point(|lost_at| now.saturating_duration_since(*lost_at) >= self.lifetime());
+        losses.len() - expired
     }
 
     /// Returns `false` if [`expire`](Self::expire) has nothing to do in any slot.
     pub(crate) fn may_expire(&self, now: Instant) -> bool {
         let summary = self.slots.summary(Summary::of);
-        summary.has_unchecked_states || summary.next_expiry.is_some_and(|at| at <= now)
+        summary.has_unchecked_states || summary.next_expiry.is_some_and(|expiry| expiry <= now)
     }
 
     /// Returns a number that changes whenever a slot may have changed.

@@ -1,4 +1,7 @@
-//! The new owner's side: the keys whose actors still run on an earlier owner of their slot.
+//! The keys that a slot's new owner cannot serve yet, because their actors still run on an earlier owner.
+//!
+//! Such an actor is called a *straggler*. The new owner polls its host with [`Collect`] requests. Each response
+//! carries the straggler's latest change, and the next request carries the [`Receipt`] for that change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,19 +23,41 @@ struct Awaited {
     host: HostId,
     /// In fenced placement, the actor has certainly stopped when this lease store version is in full effect.
     until: u64,
+    /// The receipt for the next request.
     receipt: Receipt,
-    /// The first and the last collected change that wait for their backup, each with its number and its version in
-    /// the store. The last alone would never be acknowledged while changes arrive faster than backups.
-    unacknowledged: Vec<(u64, Version)>,
+    /// The first and the last collected change that wait for their backup. The last alone would never be
+    /// acknowledged while changes arrive faster than backups.
+    unacknowledged: Vec<WrittenChange>,
     /// The version of the first collected change, which stands in for the base of a key that had no state yet.
-    first: Option<Version>,
+    first_version: Option<Version>,
+}
+
+/// A collected change that is in the local store.
+struct WrittenChange {
+    /// The number that the straggler has given to the change.
+    number: u64,
+    /// The version that the store has given to the change.
+    version: Version,
+}
+
+impl Awaited {
+    /// Issues the receipt for the latest change that has got its backup. Returns `false` if there is no such change.
+    fn update_receipt(&mut self, slot: Slot, copies: &Copies) -> bool {
+        let has_backup = |change: &WrittenChange| copies.lock().is_acknowledged(slot, change.version);
+        let Some(latest) = self.unacknowledged.iter().rposition(has_backup) else { return false };
+
+        self.receipt = Receipt::Stored(self.unacknowledged[latest].number);
+        self.unacknowledged.drain(..=latest);
+        true
+    }
 }
 
 /// The requests to one host that has stragglers.
 #[derive(Default)]
 struct Collection {
     is_in_flight: bool,
-    next: Option<Instant>,
+    /// When the next request is due, or `None` if it is due immediately.
+    next_request: Option<Instant>,
     last_response: Option<Instant>,
 }
 
@@ -45,58 +70,68 @@ pub(crate) struct CollectResponse {
 
 #[derive(Default)]
 pub(crate) struct AwaitedKeys {
-    all: BTreeMap<SlotKey, Awaited>,
+    keys: BTreeMap<SlotKey, Awaited>,
     collections: BTreeMap<HostId, Collection>,
 }
 
 impl AwaitedKeys {
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty() && self.collections.is_empty()
+        self.keys.is_empty() && self.collections.is_empty()
     }
 
     pub(super) fn host_of(&self, key: &SlotKey) -> Option<&HostId> {
-        self.all.get(key).map(|awaited| &awaited.host)
+        self.keys.get(key).map(|awaited| &awaited.host)
     }
 
     pub(super) fn of_slot(&self, slot: Slot) -> impl Iterator<Item = (Arc<str>, HostId)> {
-        of_slot(&self.all, slot).map(|(key, awaited)| (key.clone(), awaited.host.clone()))
+        of_slot(&self.keys, slot).map(|(key, awaited)| (key.clone(), awaited.host.clone()))
     }
 
     pub(crate) fn awaits_backup(&self) -> bool {
-        self.all.values().any(|awaited| !awaited.unacknowledged.is_empty())
+        self.keys.values().any(|awaited| !awaited.unacknowledged.is_empty())
     }
 
+    /// Waits for the actor of `key` on `host`, at most until lease store version `until` is in full effect.
     pub(crate) fn wait_for(&mut self, key: SlotKey, host: HostId, until: u64) {
-        if self.all.get(&key).is_none_or(|known| known.host != host) {
-            self.ask_again(&host);
-            self.all.insert(
-                key,
-                Awaited { host, until, receipt: Receipt::Nothing, unacknowledged: Vec::new(), first: None },
-            );
+        if self.host_of(&key) == Some(&host) {
+            return;
+        }
+
+        self.ask_again(&host);
+        let awaited = Awaited {
+            host,
+            until,
+            receipt: Receipt::Nothing,
+            unacknowledged: Vec::new(),
+            first_version: None,
+        };
+        self.keys.insert(key, awaited);
+    }
+
+    /// Makes the next request to `host` due immediately.
+    pub(crate) fn ask_again(&mut self, host: &HostId) {
+        if let Some(collection) = self.collections.get_mut(host) {
+            collection.next_request = None;
         }
     }
 
-    pub(crate) fn ask_again(&mut self, host: &HostId) {
-        self.collections.get_mut(host).into_iter().for_each(|collection| collection.next = None);
-    }
-
     pub(crate) fn remove(&mut self, key: &SlotKey) {
-        self.all.remove(key);
+        self.keys.remove(key);
     }
 
     /// Returns the next request for each host that has awaited keys.
     pub(crate) fn requests(&mut self, copies: Option<&Copies>) -> BTreeMap<HostId, Collect> {
         let mut requests = BTreeMap::new();
-        for ((slot, key), awaited) in &mut self.all {
-            let is_safe =
-                |version| copies.is_some_and(|copies| copies.lock().is_acknowledged(*slot, version));
+        for ((slot, key), awaited) in &mut self.keys {
+            let has_new_receipt = match copies {
+                Some(copies) => awaited.update_receipt(*slot, copies),
+                None => false,
+            };
             let collection = self.collections.entry(awaited.host.clone()).or_default();
-            if let Some(latest) = awaited.unacknowledged.iter().rposition(|(_, version)| is_safe(*version)) {
-                let (number, _) = awaited.unacknowledged[latest];
-                awaited.unacknowledged.drain(..=latest);
-                awaited.receipt = Receipt::Stored(number);
-                collection.next = None;
+            if has_new_receipt {
+                collection.next_request = None;
             }
+
             let Collect(keys) = requests.entry(awaited.host.clone()).or_insert_with(|| Collect(Vec::new()));
             keys.push((key.clone(), awaited.receipt));
         }
@@ -114,14 +149,17 @@ impl AwaitedKeys {
         now: Instant,
     ) -> Option<impl Future<Output = CollectResponse> + use<>> {
         let collection = self.collections.entry(host.clone()).or_default();
-        let is_due = !collection.is_in_flight && collection.next.is_none_or(|at| at <= now);
-        let peer = peer_of(node, &host).filter(|_| is_due)?;
+        if collection.is_in_flight || collection.next_request.is_some_and(|due| now < due) {
+            return None;
+        }
+        let peer = peer_of(node, &host)?;
 
         collection.is_in_flight = true;
-        collection.next = Some(now + TICK_INTERVAL);
-        Some(
-            async move { CollectResponse { result: peer.ask(&request, RELEASE_TIMEOUT).await, host, request } },
-        )
+        collection.next_request = Some(now + TICK_INTERVAL);
+        Some(async move {
+            let result = peer.ask(&request, RELEASE_TIMEOUT).await;
+            CollectResponse { host, request, result }
+        })
     }
 
     /// Returns what a response reports about the keys that are still awaited from its host.
@@ -129,6 +167,7 @@ impl AwaitedKeys {
         let CollectResponse { host, request: Collect(keys), result } = response;
         let collection = self.collections.entry(host.clone()).or_default();
         collection.is_in_flight = false;
+
         let collected = match result {
             Ok(collected) => collected,
             // The node is running, but the host and all its actors have stopped.
@@ -146,38 +185,46 @@ impl AwaitedKeys {
 
     pub(crate) fn is_responding(&self, host: &HostId, now: Instant) -> bool {
         let last_response = self.collections.get(host).and_then(|collection| collection.last_response);
-        last_response.is_some_and(|at| now < at + TRANSFER_TIMEOUT)
+        last_response.is_some_and(|responded_at| now < responded_at + TRANSFER_TIMEOUT)
     }
 
-    /// Returns the keys whose actors on `host` have stopped, given that placement version `passed` is in full effect.
-    pub(crate) fn stopped_on(&self, host: &HostId, passed: u64) -> Vec<SlotKey> {
-        let stopped = self.all.iter().filter(|(_, awaited)| awaited.host == *host && awaited.until <= passed);
+    /// Returns the keys whose actors on `host` have stopped, given that placement version `number` is in full effect.
+    pub(crate) fn stopped_on(&self, host: &HostId, number: u64) -> Vec<SlotKey> {
+        let stopped =
+            self.keys.iter().filter(|(_, awaited)| awaited.host == *host && awaited.until <= number);
         stopped.map(|(key, _)| key.clone()).collect()
     }
 
+    /// Returns whether `key` is awaited, and `change` has no receipt yet.
     pub(crate) fn is_new(&self, key: &SlotKey, change: &LateChange) -> bool {
-        self.all.get(key).is_some_and(|awaited| awaited.receipt != Receipt::Stored(change.number))
+        self.keys.get(key).is_some_and(|awaited| awaited.receipt != Receipt::Stored(change.number))
     }
 
     pub(crate) fn set_receipt(&mut self, key: &SlotKey, receipt: Receipt) {
-        let Some(awaited) = self.all.get_mut(key) else { return };
+        let Some(awaited) = self.keys.get_mut(key) else { return };
         awaited.receipt = receipt;
         let host = awaited.host.clone();
         self.ask_again(&host);
     }
 
     /// Writes a collected change to the store. The receipt follows when the change has a backup.
-    pub(crate) fn write(&mut self, store: &mut Store, key: &SlotKey, change: LateChange, now: Instant) {
-        let Some(awaited) = self.all.get_mut(key).filter(|_| store.owns(key.0)) else { return };
+    pub(crate) fn write(&mut self, store: &mut Store, slot_key: &SlotKey, change: LateChange, now: Instant) {
+        let Some(awaited) = self.keys.get_mut(slot_key) else { return };
+        let (slot, key) = slot_key;
+        if !store.owns(*slot) {
+            return;
+        }
+
         let number = change.number;
-        let base = change.base.or(awaited.first);
-        match store.write_late((key.0, &key.1), base, change.into_state(now), now) {
+        let base = change.base.or(awaited.first_version);
+        let state = change.into_state(now);
+        match store.write_late(*slot, key, base, state, now) {
             Ok(version) => {
-                awaited.first.get_or_insert(version);
+                awaited.first_version.get_or_insert(version);
                 awaited.unacknowledged.truncate(1);
-                awaited.unacknowledged.push((number, version));
+                awaited.unacknowledged.push(WrittenChange { number, version });
             }
-            Err(_) => self.set_receipt(key, Receipt::Rejected),
+            Err(_) => self.set_receipt(slot_key, Receipt::Rejected),
         }
     }
 }

@@ -1,5 +1,8 @@
 //! The state of an actor that is still busy after its slot has been released. The slot's new owner collects the
 //! state from here.
+//!
+//! Each change of the state has a number. The actor's responses wait until the new owner has sent a [`Receipt`] for
+//! the changes that they could reveal.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -33,10 +36,12 @@ pub(crate) enum Receipt {
     Rejected,
 }
 
+/// What the host of a busy key reports about its actor.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Collected {
     /// The actor has stopped, and the new owner may start the next one.
     Gone,
+    /// The key is still busy, and this response has no change for it.
     Busy,
     Changed(LateChange),
 }
@@ -52,34 +57,54 @@ pub(crate) struct LateChange {
 
 impl LateChange {
     pub(crate) fn new(number: u64, base: Option<Version>, state: Option<HandedState>, now: Instant) -> Self {
-        let state = state.map(|state| (state.clone(), state.description.clone(), state.idle_time(now)));
+        // `HandedState` serializes neither its description nor the time of its last request.
+        let state = state.map(|state| {
+            let description = state.description.clone();
+            let idle_time = state.idle_time(now);
+            (state, description, idle_time)
+        });
         Self { number, base, state }
     }
 
     pub(crate) fn into_state(self, now: Instant) -> Option<HandedState> {
-        let (state, description, idle) = self.state?;
-        Some(HandedState { description, last_request: Some(before(now, idle)), ..state })
+        let (state, description, idle_time) = self.state?;
+        Some(HandedState { description, last_request: Some(before(now, idle_time)), ..state })
     }
 }
 
-/// Shared between the host and the actor.
+/// The changes of one busy actor, shared between the host and the actor.
 pub(crate) struct LateState(Mutex<Changes>);
 
 pub(crate) struct Changes {
-    /// The number of the latest change, and of the latest change that the new owner has stored.
-    latest: u64,
-    stored: u64,
+    /// The number of the latest change.
+    latest_number: u64,
+    /// The number of the latest change that the new owner has stored.
+    stored_number: u64,
     /// `None` before the first change. `Some(None)` if the actor has discarded its state.
     state: Option<Option<HandedState>>,
     /// The state that the store had when the slot was released.
     pub(crate) original: Option<HandedState>,
-    held: Vec<(u64, Caller, Outcome)>,
+    /// The responses that wait for a receipt, oldest first.
+    held: Vec<LateResponse>,
+}
+
+struct LateResponse {
+    /// The latest change that the response could reveal.
+    number: u64,
+    caller: Caller,
+    outcome: Outcome,
 }
 
 impl LateState {
-    /// `first` must be higher than the numbers of all earlier changes to the same key.
-    pub(crate) fn new(first: u64, original: Option<HandedState>) -> Self {
-        Self(Mutex::new(Changes { latest: first, stored: first, state: None, original, held: Vec::new() }))
+    /// `first_number` must be higher than the numbers of all earlier changes to the same key.
+    pub(crate) fn new(first_number: u64, original: Option<HandedState>) -> Self {
+        Self(Mutex::new(Changes {
+            latest_number: first_number,
+            stored_number: first_number,
+            state: None,
+            original,
+            held: Vec::new(),
+        }))
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Changes> {
@@ -90,30 +115,54 @@ impl LateState {
 impl Changes {
     /// Records the actor's state. Takes the `responses` if they must wait for the new owner.
     pub(crate) fn commit(&mut self, state: Option<HandedState>, responses: &mut Responses) {
-        let content = |state: &Option<HandedState>| {
-            state.as_ref().map(|state| (state.bytes.clone(), state.last_request))
-        };
-        if self.state.as_ref().is_none_or(|old| content(old) != content(&state)) {
-            (self.latest, self.state) = (self.latest + 1, Some(state));
+        if !self.is_latest(state.as_ref()) {
+            self.latest_number += 1;
+            self.state = Some(state);
         }
         self.hold(responses);
     }
 
+    /// Returns whether `state` equals the result of the latest change.
+    fn is_latest(&self, state: Option<&HandedState>) -> bool {
+        let Some(latest) = &self.state else { return false };
+        match (latest, state) {
+            (Some(latest), Some(state)) => {
+                latest.bytes == state.bytes && latest.last_request == state.last_request
+            }
+            (None, None) => true,
+            _ => false,
+        }
+    }
+
+    fn has_unstored(&self) -> bool {
+        self.stored_number < self.latest_number
+    }
+
+    /// Takes the `responses` if the new owner has not stored the latest change.
     pub(crate) fn hold(&mut self, responses: &mut Responses) {
-        if self.stored < self.latest {
-            self.held.extend(responses.drain(..).map(|(caller, outcome)| (self.latest, caller, outcome)));
+        if !self.has_unstored() {
+            return;
+        }
+        for (caller, outcome) in responses.drain(..) {
+            self.held.push(LateResponse { number: self.latest_number, caller, outcome });
         }
     }
 
     /// Returns the change that the new owner does not have yet, with its number.
     pub(crate) fn unstored(&self) -> Option<(u64, &Option<HandedState>)> {
-        self.state.as_ref().filter(|_| self.stored < self.latest).map(|state| (self.latest, state))
+        if !self.has_unstored() {
+            return None;
+        }
+        let state = self.state.as_ref()?;
+        Some((self.latest_number, state))
     }
 
     /// Records that the new owner has stored a change, and returns the responses that have waited for it.
-    pub(crate) fn stored(&mut self, number: u64) -> Responses {
-        self.stored = self.stored.max(number.min(self.latest));
-        let safe = self.held.drain(..self.held.partition_point(|(held, ..)| *held <= self.stored));
-        safe.map(|(_, caller, outcome)| (caller, outcome)).collect()
+    pub(crate) fn confirm(&mut self, number: u64) -> Responses {
+        let number = number.min(self.latest_number);
+        self.stored_number = self.stored_number.max(number);
+
+        let safe_count = self.held.partition_point(|response| response.number <= self.stored_number);
+        self.held.drain(..safe_count).map(|response| (response.caller, response.outcome)).collect()
     }
 }

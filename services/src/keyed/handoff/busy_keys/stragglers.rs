@@ -1,4 +1,5 @@
-//! The previous owner's side: the actors that still run after their slot was released.
+//! The *stragglers* of a host: the actors that still run after the host has released their slot. The slot's new
+//! owner collects their changes, and confirms each with a [`Receipt`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,102 +13,127 @@ use crate::keyed::backups::store::{Responses, Store};
 use crate::keyed::saved_state::HandedState;
 use crate::placement::hashing::Slot;
 
+/// The low bits of a change's number count the changes of one straggler. The high bits count the stragglers, so that
+/// a later straggler of the same key has higher numbers.
+const CHANGE_BITS: u32 = 32;
+
 /// A local actor whose slot has been released.
 struct Straggler {
-    late: Arc<LateState>,
+    changes: Arc<LateState>,
     /// The version of the actor's state in the store, when the slot was released.
     base: Option<Version>,
-    ended: Option<Instant>,
+    /// When the actor stopped. The straggler remains until its last change has been collected.
+    ended_at: Option<Instant>,
 }
 
 #[derive(Default)]
 pub(crate) struct Stragglers {
-    all: BTreeMap<SlotKey, Straggler>,
+    by_key: BTreeMap<SlotKey, Straggler>,
     /// The number of stragglers that this host has ever had.
     count: u64,
 }
 
 impl Stragglers {
     pub(crate) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.by_key.is_empty()
     }
 
     pub(crate) fn contains(&self, key: &SlotKey) -> bool {
-        self.all.contains_key(key)
+        self.by_key.contains_key(key)
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &SlotKey> {
-        self.all.keys()
+        self.by_key.keys()
     }
 
     pub(super) fn of_slot(&self, slot: Slot) -> impl Iterator<Item = &Arc<str>> {
-        of_slot(&self.all, slot).map(|(key, _)| key)
+        of_slot(&self.by_key, slot).map(|(key, _)| key)
     }
 
     /// Returns the number of stragglers that have stopped, and whose states the new owner lacks.
     pub(crate) fn uncollected(&self) -> usize {
-        self.all.values().filter(|straggler| straggler.ended.is_some()).count()
+        self.by_key.values().filter(|straggler| straggler.ended_at.is_some()).count()
     }
 
     /// Returns the slots with changes that their new owners have not collected.
     pub(crate) fn changed_slots(&self) -> impl Iterator<Item = Slot> {
-        let changed = self.all.iter().filter(|(_, straggler)| straggler.late.lock().unstored().is_some());
+        let changed =
+            self.by_key.iter().filter(|(_, straggler)| straggler.changes.lock().unstored().is_some());
         changed.map(|((slot, _), _)| *slot)
     }
 
     /// Adds a straggler, and returns the place where it saves its state from now on.
-    pub(crate) fn add(&mut self, key: SlotKey, mut store: Option<&mut Store>) -> Arc<LateState> {
+    pub(crate) fn add(&mut self, (slot, key): SlotKey, store: Option<&mut Store>) -> Arc<LateState> {
+        let mut base = None;
+        let mut original = None;
+        if let Some(store) = store {
+            base = store.detach(slot, &key, Activity::Dormant);
+            original = store.state(slot, &key);
+        }
+
         self.count += 1;
-        let base = store.as_mut().and_then(|store| store.detach(key.0, &key.1, Activity::Dormant));
-        let original = store.and_then(|store| store.state(key.0, &key.1));
-        let late = Arc::new(LateState::new(self.count << 32, original));
-        self.all.insert(key, Straggler { late: late.clone(), base, ended: None });
-        late
+        let changes = Arc::new(LateState::new(self.count << CHANGE_BITS, original));
+        self.by_key.insert((slot, key), Straggler { changes: changes.clone(), base, ended_at: None });
+        changes
     }
 
     /// Records the end of a straggler, with the state that it has saved for `hand_over`.
     pub(crate) fn end(&mut self, key: &SlotKey, state: Option<HandedState>, now: Instant) {
-        let Some(straggler) = self.all.get_mut(key) else { return };
-        straggler.ended = Some(now);
+        let Some(straggler) = self.by_key.get_mut(key) else { return };
+        straggler.ended_at = Some(now);
         if state.is_some() {
-            straggler.late.lock().commit(state, &mut Responses::new());
+            straggler.changes.lock().commit(state, &mut Responses::new());
         }
-        if straggler.late.lock().unstored().is_none() {
-            self.all.remove(key);
+        if straggler.changes.lock().unstored().is_none() {
+            self.by_key.remove(key);
         }
     }
 
     /// Gives up on the stragglers that ended before `limit` and were not collected. Returns their number.
     pub(crate) fn abandon(&mut self, limit: Instant) -> usize {
-        let before = self.all.len();
-        self.all.retain(|_, straggler| straggler.ended.is_none_or(|ended| limit < ended));
-        before - self.all.len()
+        let count_before = self.by_key.len();
+        self.by_key.retain(|_, straggler| straggler.ended_at.is_none_or(|ended_at| limit < ended_at));
+        count_before - self.by_key.len()
     }
 
-    /// Applies the new owner's receipt, and returns the key's next change if `room` has bytes left.
+    /// Applies the new owner's receipt, and returns the key's next change if the response has `bytes_left`.
     pub(crate) fn collect(
         &mut self,
-        key: &SlotKey,
+        slot_key: &SlotKey,
         receipt: Receipt,
-        room: &mut usize,
+        bytes_left: &mut usize,
         now: Instant,
     ) -> Collected {
-        let Some(straggler) = self.all.get(key) else { return Collected::Gone };
+        let Some(straggler) = self.by_key.get(slot_key) else { return Collected::Gone };
         if let Receipt::Stored(number) = receipt {
-            let responses = straggler.late.lock().stored(number);
-            responses.into_iter().for_each(|(caller, outcome)| caller.send(outcome));
+            let responses = straggler.changes.lock().confirm(number);
+            for (caller, outcome) in responses {
+                caller.send(outcome);
+            }
         }
 
-        let unstored = straggler.late.lock().unstored().map(|(number, state)| (number, state.clone()));
-        let unstored = unstored.filter(|_| receipt != Receipt::Rejected);
-        if straggler.ended.is_some() && unstored.is_none() {
-            self.all.remove(key);
+        let next_change = match receipt {
+            Receipt::Rejected => None,
+            Receipt::Nothing | Receipt::Stored(_) => {
+                straggler.changes.lock().unstored().map(|(number, state)| (number, state.clone()))
+            }
+        };
+        let Some((number, state)) = next_change else {
+            if straggler.ended_at.is_none() {
+                return Collected::Busy;
+            }
+            self.by_key.remove(slot_key);
             return Collected::Gone;
+        };
+        if *bytes_left == 0 {
+            return Collected::Busy;
         }
 
-        let Some((number, state)) = unstored.filter(|_| *room > 0) else { return Collected::Busy };
-        let size = state.as_ref().map_or(0, |state| state.size(&key.1) + state.description.len());
-        *room = room.saturating_sub(size);
+        if let Some(state) = &state {
+            let (_, key) = slot_key;
+            let size = state.size(key) + state.description.len();
+            *bytes_left = bytes_left.saturating_sub(size);
+        }
         Collected::Changed(LateChange::new(number, straggler.base, state, now))
     }
 }

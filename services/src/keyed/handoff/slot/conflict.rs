@@ -17,8 +17,13 @@ pub(crate) enum Winner {
 }
 
 impl Winner {
+    /// Returns whether the sender wins. `is_open` is whether the slot is open on the receiver, and thus not paused.
     pub(super) fn is_sender(self, is_open: bool) -> bool {
-        self == Self::Sender || self == Self::Unpaused && !is_open
+        match self {
+            Self::Sender => true,
+            Self::Receiver => false,
+            Self::Unpaused => !is_open,
+        }
     }
 }
 
@@ -26,7 +31,9 @@ impl SlotState {
     /// Adds the states of another host to the local states. The returned action settles the keys that have a
     /// running actor.
     pub(super) fn merge(&mut self, handoff: HandoffState, sender_wins: bool) -> SlotAction {
-        (self.custody, self.generation) = (Custody::Held, self.generation.max(handoff.generation));
+        self.custody = Custody::Held;
+        self.generation = self.generation.max(handoff.generation);
+
         for (key, state) in handoff.states {
             if sender_wins {
                 self.drop_loser(&key);
@@ -37,6 +44,7 @@ impl SlotState {
             self.state_bytes += state.size(&key);
             self.states.insert(key, state);
         }
+
         self.shrink_to(MAX_SLOT_STATES);
         SlotAction::ResolveConflict { sender_wins }
     }

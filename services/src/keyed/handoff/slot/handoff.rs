@@ -1,11 +1,15 @@
 //! The two sides of a slot's handoff from its previous owner to its new owner.
+//!
+//! One host at a time has *custody* of a slot's saved actor states: it is responsible for them, and counts any that are
+//! lost. A *fresh* handoff transfers that custody. Any other handoff carries only a copy of the states. The
+//! *generation* of a handoff increases with each owner of the slot.
 
 use std::time::Instant;
 
 use super::conflict::Winner;
 use super::{
-    Awaiting, Custody, GRACE_PERIOD, Phase, PlacementMode, PreviousOwner, STATE_RETENTION, SlotAction,
-    SlotState,
+    Awaiting, Custody, GRACE_PERIOD, HandoffId, Phase, PlacementMode, PreviousOwner, STATE_RETENTION,
+    SlotAction, SlotState,
 };
 use crate::keyed::handoff::messages::{HandoffState, Released};
 use crate::keyed::key::StopReason;
@@ -21,25 +25,27 @@ impl SlotState {
     pub(crate) fn ask_all<'h>(&mut self, hosts: impl Iterator<Item = &'h HostId>) {
         for host in hosts {
             let Awaiting::AllHosts { asked } = &mut self.awaiting else { return };
-            if let Err(at) = asked.binary_search(host) {
-                asked.insert(at, host.clone());
-                self.add_previous_owner(host, None, false);
+            if let Err(index) = asked.binary_search(host) {
+                asked.insert(index, host.clone());
+                self.add_previous_owner(host, None);
             }
         }
     }
 
-    pub(crate) fn add_previous_owner(
-        &mut self,
-        host: &HostId,
-        grace_until: Option<Instant>,
-        is_precaution: bool,
-    ) {
+    /// Makes the slot wait until `host` has released it.
+    pub(crate) fn add_previous_owner(&mut self, host: &HostId, grace_until: Option<Instant>) {
         match self.previous_owners.iter_mut().find(|owner| owner.period.host == *host) {
-            Some(known) => known.is_precaution &= is_precaution,
-            None => {
-                let period = OwnershipPeriod { host: host.clone(), from: u64::MAX, until: u64::MAX };
-                self.previous_owners.push(PreviousOwner { period, grace_until, is_precaution });
-            }
+            Some(owner) => owner.is_precaution = false,
+            None => self.previous_owners.push(PreviousOwner::unlisted(host, grace_until)),
+        }
+    }
+
+    /// Makes the slot wait for `host` as a precaution, unless the slot already waits for that host.
+    pub(super) fn add_possible_owner(&mut self, host: &HostId, grace_until: Option<Instant>) {
+        let is_known = self.previous_owners.iter().any(|owner| owner.period.host == *host);
+        if !is_known {
+            let owner = PreviousOwner { is_precaution: true, ..PreviousOwner::unlisted(host, grace_until) };
+            self.previous_owners.push(owner);
         }
     }
 
@@ -51,7 +57,12 @@ impl SlotState {
         is_over: impl Fn(&PreviousOwner) -> bool,
     ) {
         for owner in self.previous_owners.extract_if(.., |owner| is_over(owner)) {
-            let generation = if mode == PlacementMode::Fenced { owner.period.from } else { u64::MAX };
+            // This owner may have had newer states than the owners before it. Without fencing, the order of the
+            // owners is unknown.
+            let generation = match mode {
+                PlacementMode::Fenced => owner.period.from,
+                PlacementMode::ByView => u64::MAX,
+            };
             if self.phase == Phase::Waiting {
                 self.min_generation = self.min_generation.max(generation);
             }
@@ -68,18 +79,26 @@ impl SlotState {
 
     /// Clears `handoff.is_fresh` if the same handoff was already received, so that a duplicate is treated as
     /// a mere copy.
-    pub(crate) fn deduplicate(&mut self, from: &HostId, handoff: &mut HandoffState) {
-        if handoff.is_fresh {
-            let this = Some((from.clone(), handoff.generation));
-            handoff.is_fresh = std::mem::replace(&mut self.received, this.clone()) != this;
+    pub(crate) fn deduplicate(&mut self, sender: &HostId, handoff: &mut HandoffState) {
+        if !handoff.is_fresh {
+            return;
+        }
+
+        let id = HandoffId { sender: sender.clone(), generation: handoff.generation };
+        if self.last_handoff.as_ref() == Some(&id) {
+            handoff.is_fresh = false;
+        } else {
+            self.last_handoff = Some(id);
         }
     }
 
     /// Handles a previous owner's release of the slot in fenced placement.
-    pub(crate) fn receive_fenced(&mut self, from: &HostId, handoff: HandoffState) {
-        self.previous_owners.retain(|owner| owner.period.host != *from);
-        let is_later = (handoff.generation, handoff.is_fresh) >= (self.generation, self.has_custody());
-        if self.phase == Phase::Waiting && is_later {
+    pub(crate) fn receive_fenced(&mut self, sender: &HostId, handoff: HandoffState) {
+        self.previous_owners.retain(|owner| owner.period.host != *sender);
+
+        // The higher generation wins. Within one generation, the states in custody win over a copy.
+        let is_preferred = (handoff.generation, handoff.is_fresh) >= (self.generation, self.has_custody());
+        if self.phase == Phase::Waiting && is_preferred {
             self.adopt(handoff);
         } else if handoff.is_fresh {
             self.lose(Loss::Conflict, handoff.states.len());
@@ -93,39 +112,70 @@ impl SlotState {
     /// conflict. Without a `winner`, the previous owner's keys are unknown, so all local actors must stop.
     pub(crate) fn receive_by_view(
         &mut self,
-        from: &HostId,
+        sender: &HostId,
         handoff: HandoffState,
         given_to: Option<HostId>,
         winner: Option<Winner>,
         now: Instant,
     ) -> Option<SlotAction> {
-        self.previous_owners.retain(|owner| owner.period.host != *from);
+        self.previous_owners.retain(|owner| owner.period.host != *sender);
         let is_open = self.phase == Phase::Open;
-        let hint = (from.clone(), handoff.generation);
-        // That host may have answered before it received the slot, so it is asked again.
-        if let Some(next) = given_to.filter(|_| !is_open && !self.followed.contains(&hint)) {
-            self.followed.push(hint);
-            self.add_previous_owner(&next, Some(now + GRACE_PERIOD), false);
+        if !is_open && let Some(next_owner) = given_to {
+            let redirect = HandoffId { sender: sender.clone(), generation: handoff.generation };
+            self.follow_redirect(redirect, &next_owner, now);
         }
-        let has_used = self.running > 0 || self.is_used && (is_open || self.has_custody());
+
         if handoff.is_fresh && handoff.is_used {
-            (self.phase, self.awaiting) = (Phase::Waiting, Awaiting::Nobody);
-            self.is_draining = self.running > 0;
-            if let Some(winner) = winner.filter(|_| has_used) {
-                return Some(self.merge(handoff, winner.is_sender(is_open)));
-            }
-            self.adopt(handoff);
-            return has_used.then_some(SlotAction::Stop(StopReason::Replaced));
+            return self.receive_used_slot(handoff, winner);
         }
-        if !is_open {
-            if handoff.is_fresh {
-                self.awaiting = Awaiting::Nobody;
-            }
-            if !has_used && (handoff.is_fresh, handoff.generation) >= (self.has_custody(), self.generation) {
-                self.adopt(handoff);
-            }
+        if is_open {
+            return None;
+        }
+
+        if handoff.is_fresh {
+            self.awaiting = Awaiting::Nobody;
+        }
+        // States in custody win over a copy. Otherwise the higher generation wins.
+        let is_preferred = (handoff.is_fresh, handoff.generation) >= (self.has_custody(), self.generation);
+        if is_preferred && !self.is_used_here() {
+            self.adopt(handoff);
         }
         None
+    }
+
+    /// Waits for the host to which a previous owner has given the slot. That host may have responded before it
+    /// received the slot, so it is asked again.
+    fn follow_redirect(&mut self, redirect: HandoffId, next_owner: &HostId, now: Instant) {
+        if !self.followed_redirects.contains(&redirect) {
+            self.followed_redirects.push(redirect);
+            self.add_previous_owner(next_owner, Some(now + GRACE_PERIOD));
+        }
+    }
+
+    /// Takes custody of a slot in which the sender has run actors. If this host has used the slot too, returns the
+    /// action that resolves the conflict.
+    fn receive_used_slot(&mut self, handoff: HandoffState, winner: Option<Winner>) -> Option<SlotAction> {
+        let was_open = self.phase == Phase::Open;
+        let is_conflict = self.is_used_here();
+        self.phase = Phase::Waiting;
+        self.awaiting = Awaiting::Nobody;
+        self.is_draining = self.running_actors > 0;
+
+        if !is_conflict {
+            self.adopt(handoff);
+            return None;
+        }
+        let Some(winner) = winner else {
+            self.adopt(handoff);
+            return Some(SlotAction::Stop(StopReason::Replaced));
+        };
+        Some(self.merge(handoff, winner.is_sender(was_open)))
+    }
+
+    /// Returns whether this host runs actors in the slot, or has the latest results of actors that have run.
+    fn is_used_here(&self) -> bool {
+        let has_latest_states = self.phase == Phase::Open || self.has_custody();
+        self.running_actors > 0 || (self.is_used && has_latest_states)
     }
 
     /// Returns whether this host should accept a late handoff for a slot that it no longer owns. This host
@@ -147,51 +197,67 @@ impl SlotState {
         }
     }
 
+    /// Replaces the local states with the states of `handoff`.
     fn adopt(&mut self, handoff: HandoffState) {
         self.drop_states(Loss::Conflict);
         self.state_bytes = handoff.states.iter().map(|(key, state)| state.size(key)).sum();
+        self.states = handoff.states;
+
         self.generation = self.generation.max(handoff.generation);
-        (self.states, self.is_used) = (handoff.states, handoff.is_used);
+        self.is_used = handoff.is_used;
         self.custody = if handoff.is_fresh { Custody::Held } else { Custody::Unknown };
     }
 }
 
 /// Methods that the slot's previous owner uses during a handoff.
 impl SlotState {
-    /// Returns whether the slot can be released to the host `to` now. Only the slot's current owner may take
+    /// Returns whether the slot can be released to `requester` now. Only the slot's current owner may take
     /// over responsibility for the actor states. Any other host that requests the slot will soon learn that
     /// it is not the owner.
-    pub(crate) fn may_release(&self, mode: PlacementMode, to: &HostId) -> bool {
-        let may_ask = self.owner.as_ref() == Some(to) || mode == PlacementMode::ByView && !self.has_custody();
-        self.phase == Phase::Elsewhere && !self.is_draining && may_ask
+    pub(crate) fn may_release(&self, mode: PlacementMode, requester: &HostId) -> bool {
+        let is_owner = self.owner.as_ref() == Some(requester);
+        let is_open_to_all = mode == PlacementMode::ByView && !self.has_custody();
+        self.phase == Phase::Elsewhere && !self.is_draining && (is_owner || is_open_to_all)
     }
 
-    pub(crate) fn release(&mut self, slot: Slot, to: &HostId, now: Instant) -> Released {
-        let given_to = match &self.custody {
-            Custody::Sent { to: first, at } | Custody::Confirmed { to: first, at } => {
-                (first != to && now < *at + STATE_RETENTION).then(|| first.clone())
+    /// Releases the slot to `requester`, together with its states. The states also stay here, because the response
+    /// may get lost.
+    pub(crate) fn release(&mut self, slot: Slot, requester: &HostId, now: Instant) -> Released {
+        let given_to = self.recent_receiver(now).filter(|receiver| *receiver != requester).cloned();
+
+        let is_repetition = matches!(&self.custody, Custody::Sent { receiver, .. } if receiver == requester);
+        let is_fresh = self.has_custody() || is_repetition;
+        if is_fresh {
+            self.custody = Custody::Sent { receiver: requester.clone(), sent_at: now };
+            // If that host hands the slot back later, the handoff must not count as a duplicate.
+            self.last_handoff.take_if(|handoff| handoff.sender == *requester);
+        }
+
+        let handoff = HandoffState {
+            generation: self.generation,
+            is_fresh,
+            is_used: self.is_used,
+            states: self.states.clone(),
+        };
+        Released { slot, handoff, given_to }
+    }
+
+    /// Returns the host to which this host has sent the slot within `STATE_RETENTION`.
+    fn recent_receiver(&self, now: Instant) -> Option<&HostId> {
+        match &self.custody {
+            Custody::Sent { receiver, sent_at } | Custody::Confirmed { receiver, sent_at } => {
+                (now < *sent_at + STATE_RETENTION).then_some(receiver)
             }
             Custody::Unknown | Custody::Held => None,
-        };
-        let is_fresh =
-            self.has_custody() || matches!(&self.custody, Custody::Sent { to: first, .. } if first == to);
-        if is_fresh {
-            self.custody = Custody::Sent { to: to.clone(), at: now };
-            // If that host hands the slot back later, the handoff must not count as a duplicate.
-            self.received.take_if(|(from, _)| from == to);
         }
-        let generation = self.generation;
-        let is_used = self.is_used;
-        let states = self.states.clone();
-        Released { slot, handoff: HandoffState { generation, is_fresh, is_used, states }, given_to }
     }
 
-    pub(crate) fn acknowledged(&mut self, by: &HostId, generation: u64) {
-        if let Custody::Sent { to, at } = &self.custody
-            && self.generation == generation
-            && (to == by || self.owner.as_ref() == Some(by))
-        {
-            self.custody = Custody::Confirmed { to: to.clone(), at: *at };
+    /// Ends this host's responsibility for the states, if `host` is their receiver or the slot's owner.
+    pub(crate) fn acknowledged(&mut self, host: &HostId, generation: u64) {
+        let Custody::Sent { receiver, sent_at } = &self.custody else { return };
+        let may_acknowledge = receiver == host || self.owner.as_ref() == Some(host);
+        if may_acknowledge && generation == self.generation {
+            self.custody = Custody::Confirmed { receiver: receiver.clone(), sent_at: *sent_at };
         }
     }
 

@@ -1,4 +1,7 @@
 //! Tracks a slot's running actors and saved actor states.
+//!
+//! One host at a time is responsible for the saved states, and reports those that it drops as lost. Other hosts may
+//! have copies. A slot is *draining* while its actors are being stopped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,11 +11,15 @@ use super::{Custody, Phase, STATE_RETENTION, SlotState};
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::saved_state::{HandedState, MAX_SLOT_STATES, MIN_EXPIRY_INTERVAL};
 
+/// The maximum number of scans for idle states within one idle timeout.
+const MAX_SCANS_PER_TIMEOUT: u32 = 256;
+
 impl SlotState {
     pub(crate) fn is_used(&self) -> bool {
         self.is_used
     }
 
+    /// Returns whether this host is responsible for the states of a closed slot, and has not sent them.
     pub(crate) fn has_custody(&self) -> bool {
         matches!(self.custody, Custody::Held)
     }
@@ -38,18 +45,24 @@ impl SlotState {
     /// Records that the actor for `key` has started. Returns the actor state that was handed off for that
     /// key, if any.
     pub(crate) fn started(&mut self, key: &str) -> Option<HandedState> {
-        self.running += 1;
+        self.running_actors += 1;
         self.is_used = true;
-        let handed = self.states.remove(key)?;
-        self.state_bytes -= handed.size(key);
-        Some(handed)
+
+        let state = self.states.remove(key)?;
+        self.state_bytes -= state.size(key);
+        Some(state)
     }
 
     /// Records that an actor has stopped. Returns `true` if the slot was draining and this was its last
     /// actor.
     pub(crate) fn ended(&mut self) -> bool {
-        self.running -= 1;
-        self.running == 0 && std::mem::take(&mut self.is_draining)
+        self.running_actors -= 1;
+
+        let is_drained = self.is_draining && self.running_actors == 0;
+        if is_drained {
+            self.is_draining = false;
+        }
+        is_drained
     }
 
     /// Returns whether the slot moved away at least `time` ago, and still has actors.
@@ -61,7 +74,8 @@ impl SlotState {
 
     /// Stops waiting for the slot's actors, so that the slot can be released without them.
     pub(crate) fn forget_actors(&mut self) {
-        (self.running, self.is_draining) = (0, false);
+        self.running_actors = 0;
+        self.is_draining = false;
     }
 
     pub(crate) fn take_states(&mut self) -> BTreeMap<Arc<str>, HandedState> {
@@ -76,9 +90,11 @@ impl SlotState {
     }
 
     /// Stores the saved state of a stopped actor, so that the next actor for `key` can restore it.
-    pub(crate) fn keep_state(&mut self, key: Arc<str>, handed: HandedState) {
-        self.state_bytes += handed.size(&key);
-        self.state_bytes -= self.states.insert(key.clone(), handed).map_or(0, |old| old.size(&key));
+    pub(crate) fn keep_state(&mut self, key: Arc<str>, state: HandedState) {
+        self.state_bytes += state.size(&key);
+        if let Some(replaced) = self.states.insert(key.clone(), state) {
+            self.state_bytes -= replaced.size(&key);
+        }
         self.shrink_to(MAX_SLOT_STATES);
     }
 
@@ -87,21 +103,29 @@ impl SlotState {
         if self.state_bytes <= max_bytes {
             return;
         }
+
         let mut sizes: Vec<_> =
             self.states.iter().map(|(key, state)| (state.size(key), key.clone())).collect();
         sizes.sort_unstable();
-        while let Some((size, key)) = sizes.pop().filter(|_| self.state_bytes > max_bytes) {
+
+        while self.state_bytes > max_bytes
+            && let Some((size, key)) = sizes.pop()
+        {
             self.states.remove(&key);
             self.state_bytes -= size;
-            self.lose(Loss::TooLarge, self.is_responsible().into());
+            if self.is_responsible() {
+                self.lose(Loss::TooLarge, 1);
+            }
         }
     }
 
     /// Returns the time before which [`expire_if_moved`](Self::expire_if_moved) and
     /// [`expire_if_idle`](Self::expire_if_idle) drop nothing, or `None` if no state can expire in this phase.
     pub(crate) fn earliest_expiry(&self) -> Option<Instant> {
+        if self.state_bytes == 0 {
+            return None;
+        }
         match self.phase {
-            _ if self.state_bytes == 0 => None,
             Phase::Elsewhere => self.since.map(|since| since + STATE_RETENTION),
             Phase::Waiting => None,
             Phase::Open => self.next_expiry,
@@ -111,34 +135,38 @@ impl SlotState {
     /// Drops the actor states of a slot that has moved away, if the new owner has not fetched them within
     /// `STATE_RETENTION`.
     pub(crate) fn expire_if_moved(&mut self, now: Instant) {
-        if self.phase == Phase::Elsewhere && !self.is_draining && self.is_older_than(STATE_RETENTION, now) {
+        let has_moved = self.phase == Phase::Elsewhere && !self.is_draining;
+        if has_moved && self.has_states_older_than(STATE_RETENTION, now) {
             self.drop_states(Loss::NoSuccessor);
         }
     }
 
-    /// Drops the saved states of an open slot whose keys have had no request within the timeout `idle`. Returns
+    /// Drops the saved states of an open slot whose keys have had no request within `idle_timeout`. Returns
     /// the number of dropped states.
-    pub(crate) fn expire_if_idle(&mut self, idle: Duration, now: Instant) -> usize {
-        if self.phase != Phase::Open || self.next_expiry.is_some_and(|at| now < at) {
+    pub(crate) fn expire_if_idle(&mut self, idle_timeout: Duration, now: Instant) -> usize {
+        if self.phase != Phase::Open || self.next_expiry.is_some_and(|due| now < due) {
             return 0;
         }
-        let before = self.states.len();
-        let mut oldest = now;
+
+        let count_before = self.states.len();
+        let mut oldest_request = now;
         self.states.retain(|key, state| {
             let last_request = *state.last_request.get_or_insert(now);
-            let is_idle = last_request + idle <= now;
+            let is_idle = last_request + idle_timeout <= now;
             if is_idle {
                 self.state_bytes -= state.size(key);
             } else {
-                oldest = oldest.min(last_request);
+                oldest_request = oldest_request.min(last_request);
             }
             !is_idle
         });
-        self.next_expiry = Some((oldest + idle).max(now + MIN_EXPIRY_INTERVAL.max(idle / 256)));
-        before - self.states.len()
+
+        let earliest_scan = now + MIN_EXPIRY_INTERVAL.max(idle_timeout / MAX_SCANS_PER_TIMEOUT);
+        self.next_expiry = Some(earliest_scan.max(oldest_request + idle_timeout));
+        count_before - self.states.len()
     }
 
-    fn is_older_than(&self, age: Duration, now: Instant) -> bool {
+    fn has_states_older_than(&self, age: Duration, now: Instant) -> bool {
         self.state_bytes > 0 && self.since.is_some_and(|since| now.saturating_duration_since(since) >= age)
     }
 
@@ -150,7 +178,10 @@ impl SlotState {
         self.state_bytes = 0;
     }
 
-    pub(super) fn lose(&mut self, loss: Loss, states: usize) {
-        self.losses.extend((states > 0).then_some((loss, states)));
+    /// Records the loss of `count` states, for the host to report.
+    pub(super) fn lose(&mut self, loss: Loss, count: usize) {
+        if count > 0 {
+            self.losses.push((loss, count));
+        }
     }
 }

@@ -1,3 +1,5 @@
+//! Hands a single slot from host to host, without a network or actors.
+
 use bytes::Bytes;
 
 use super::*;
@@ -6,36 +8,60 @@ use crate::placement::versions::tests::{host, offers};
 
 /// Returns placements, numbered from 1, that assign the only slot to each of `owners` in turn.
 fn placements(owners: &[usize]) -> Vec<Placement> {
-    let mut all = vec![Placement::default()];
-    for (number, owner) in (1..).zip(owners) {
-        all.push(all[all.len() - 1].next(number, &offers([*owner]), 0));
+    let mut placements = vec![Placement::default()];
+    for (number, &owner) in (1..).zip(owners) {
+        let previous = placements.last().unwrap();
+        let next = previous.next(number, &offers([owner]), 0);
+        placements.push(next);
     }
-    all
+    placements
 }
 
-/// Returns the slots of host `i` after it has applied placement `number` and opened the slots that are ready.
-fn host_at(i: usize, mode: PlacementMode, all: &[Placement], number: usize) -> Slots {
-    let mut slots = Slots::new(host(i), mode, Rule::Seniority);
-    apply(&mut slots, all, number);
+/// Returns the slots of a host after it has applied placement `number` and opened the slots that are ready.
+fn host_at(host_index: usize, mode: PlacementMode, placements: &[Placement], number: usize) -> Slots {
+    let mut slots = Slots::new(host(host_index), mode, Rule::Seniority);
+    apply(&mut slots, placements, number);
     slots
 }
 
-fn apply(slots: &mut Slots, all: &[Placement], number: usize) {
-    slots.apply(number as u64, &all[number], false, Instant::now());
-    slots.open_ready(true, Instant::now());
+fn apply(slots: &mut Slots, placements: &[Placement], number: usize) {
+    let is_new = false;
+    slots.apply(number as u64, &placements[number], is_new, Instant::now());
+    open_ready(slots);
+}
+
+fn open_ready(slots: &mut Slots) {
+    let knows_all_hosts = true;
+    slots.open_ready(knows_all_hosts, Instant::now());
+}
+
+/// Returns the `wait_id` of the request that `new` has for `old`.
+fn wait_id(new: &Slots, old: &Slots) -> u64 {
+    new.wanted()[&old.me][&0]
+}
+
+/// Returns the response of `old` to a release request from `new`.
+fn release(old: &mut Slots, new: &Slots) -> Option<Released> {
+    old.release(&new.me, &[0], MAX_SLOT_STATES, Instant::now()).pop()
+}
+
+/// Delivers a response from `old` to `new`. Returns whether `new` has applied it.
+fn receive(new: &mut Slots, old: &Slots, released: Released, wait_id: u64) -> bool {
+    new.released(&old.me, released, wait_id, |_| {}, None, Instant::now())
 }
 
 /// Makes `new` request the slot from `old`. Returns whether `old` released it.
 fn ask(new: &mut Slots, old: &mut Slots) -> bool {
-    let wait = new.wanted()[&old.me][&0];
-    let released = old.release(&new.me, &[0], MAX_SLOT_STATES, Instant::now()).pop();
+    let wait_id = wait_id(new, old);
+    let released = release(old, new);
     let is_released = released.is_some();
     if let Some(released) = released {
-        let handoff = (0, released.handoff.generation);
-        assert!(new.released(&old.me, released, wait, |_| {}, None, Instant::now()));
-        old.acknowledged(&new.me, &[handoff]);
+        let generation = released.handoff.generation;
+        assert!(receive(new, old, released, wait_id));
+        old.acknowledged(&new.me, &[(0, generation)]);
     }
-    new.open_ready(true, Instant::now());
+
+    open_ready(new);
     is_released
 }
 
@@ -86,8 +112,9 @@ fn owner_that_missed_an_ownership_change_stops_its_actors_and_waits() {
 #[test]
 fn new_owner_waits_for_all_previous_owners() {
     let all = placements(&[0, 1, 2]);
-    let [mut first, mut second, mut third] =
-        [(0, 1), (1, 3), (2, 3)].map(|(i, at)| host_at(i, PlacementMode::Fenced, &all, at));
+    let mut first = host_at(0, PlacementMode::Fenced, &all, 1);
+    let mut second = host_at(1, PlacementMode::Fenced, &all, 3);
+    let mut third = host_at(2, PlacementMode::Fenced, &all, 3);
     first.at(0).started("key");
     assert!(ask(&mut third, &mut second));
     assert_eq!(third.phase(0), Phase::Waiting);
@@ -107,7 +134,7 @@ fn state_is_dropped_if_a_later_owner_has_not_answered() {
     end_with_state(&mut first);
     assert!(ask(&mut third, &mut first));
     third.forget_previous_owners(|_| true);
-    third.open_ready(true, Instant::now());
+    open_ready(&mut third);
     assert!(third.phase(0) == Phase::Open && third.at(0).started("key").is_none());
 }
 
@@ -115,21 +142,26 @@ fn state_is_dropped_if_a_later_owner_has_not_answered() {
 /// the state from host 0 only after the slot has moved on. Returns hosts 2 and 3.
 fn hand_off_late(skip: impl Fn(&mut SlotState)) -> (Slots, Slots) {
     let all = placements(&[0, 1, 2, 3]);
-    let [mut first, mut third, mut fourth] =
-        [(0, 1), (2, 3), (3, 4)].map(|(i, at)| host_at(i, PlacementMode::Fenced, &all, at));
+    let mut first = host_at(0, PlacementMode::Fenced, &all, 1);
+    let mut third = host_at(2, PlacementMode::Fenced, &all, 3);
+    let mut fourth = host_at(3, PlacementMode::Fenced, &all, 4);
+
     first.at(0).started("key");
     apply(&mut first, &all, 3);
     end_with_state(&mut first);
+
     skip(third.at(0));
-    let wait = third.wanted()[&first.me][&0];
-    let late = first.release(&third.me, &[0], MAX_SLOT_STATES, Instant::now()).pop().unwrap();
+    let wait_id = wait_id(&third, &first);
+    let late_response = release(&mut first, &third).unwrap();
     apply(&mut third, &all, 4);
-    assert!(third.released(&first.me, late, wait, |_| {}, None, Instant::now()));
+    assert!(receive(&mut third, &first, late_response, wait_id));
 
     apply(&mut first, &all, 4);
     skip(fourth.at(0));
-    assert!(ask(&mut fourth, &mut first) && ask(&mut fourth, &mut third));
-    assert!(fourth.phase(0) == Phase::Open && first.is_drained());
+    assert!(ask(&mut fourth, &mut first));
+    assert!(ask(&mut fourth, &mut third));
+    assert_eq!(fourth.phase(0), Phase::Open);
+    assert!(first.is_drained());
     (third, fourth)
 }
 
@@ -170,13 +202,15 @@ fn best_effort_owner_is_replaced_once_despite_lost_or_duplicate_responses() {
     other.at(0).started("key");
     apply(&mut other, &apart, 2);
     other.at(0).ended();
-    let mut answer = || other.release(&host(0), &[0], MAX_SLOT_STATES, Instant::now()).pop().unwrap();
-    drop(answer());
+
+    let _lost_response = release(&mut other, &owner).unwrap();
     for expected in [vec![(0, SlotAction::Stop(StopReason::Replaced))], vec![]] {
         owner.take_steps();
         owner.ask_for(&host(1), &[0], Instant::now());
-        owner.released(&host(1), answer(), owner.wanted()[&host(1)][&0], |_| {}, None, Instant::now());
+        let response = release(&mut other, &owner).unwrap();
+        let wait_id = wait_id(&owner, &other);
+        receive(&mut owner, &other, response, wait_id);
         assert_eq!(owner.take_steps(), expected);
-        owner.open_ready(true, Instant::now());
+        open_ready(&mut owner);
     }
 }
