@@ -46,37 +46,39 @@ impl GracefulShutdown {
         listener: impl Into<HttpListener>,
         router: Router,
     ) -> Result<LeaveReport, ShutdownError> {
-        let listener = self.open(listener.into(), TcpListener::from_std).await?;
+        let listener = self.open_listener(listener.into(), TcpListener::from_std).await?;
 
         // Without `with_state`, axum would turn a handler into a service for each request.
         let router: Router = router.with_state(());
-        let node = self.node.clone();
-        let service = service_fn({
-            let router = router.clone();
-            move |request| respond(node.clone(), router.clone(), request)
-        });
-        let server = axum::serve(listener, service.into_make_service_with_connect_info::<SocketAddr>());
-        let report = self.run(server.with_graceful_shutdown(self.stop_serving())).await;
+        let cluster = self.cluster.clone();
+        let service_router = router.clone();
+        let service = service_fn(move |request| respond(cluster.clone(), service_router.clone(), request));
 
-        // The router may own the handle of a singleton, which would be cancelled before the leave could wait for it.
+        let server = axum::serve(listener, service.into_make_service_with_connect_info::<SocketAddr>())
+            .with_graceful_shutdown(self.stop_serving());
+        let report = self.run(server).await;
+
+        // The router outlives the leave, because it may own the handle of a singleton. Dropping that handle would cancel
+        // the singleton before the leave could wait for it.
         drop(router);
         report
     }
 }
 
-async fn respond(node: Cluster, mut router: Router, request: Request) -> Result<Response, Infallible> {
+async fn respond(cluster: Cluster, mut router: Router, request: Request) -> Result<Response, Infallible> {
     // HTTP/2 forbids the `Connection` header. Its clients get a GOAWAY frame when the server stops.
     let is_http1 = request.version() <= Version::HTTP_11;
-    let mut response = match probes::respond(&node, request.uri().path()) {
+    let mut response = match probes::respond(&cluster, request.uri().path()) {
         Some(ProbeResponse { passes: true, body }) => body.into_response(),
         Some(ProbeResponse { passes: false, body }) => {
             (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
         }
-        // A router is always ready.
+        // A router is always ready, so `poll_ready` is unnecessary.
         None => router.call(request).await?,
     };
 
-    if has_begun(&node) && is_http1 && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+    let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    if has_begun(&cluster) && is_http1 && !is_upgrade {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     Ok(response)

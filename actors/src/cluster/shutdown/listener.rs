@@ -1,4 +1,4 @@
-//! The socket of an HTTP server.
+//! Opens the socket of an HTTP server that a `GracefulShutdown` runs.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -21,7 +21,9 @@ pub struct HttpListener(Source);
 
 #[derive(Debug)]
 enum Source {
+    /// A host and a port that have yet to be resolved and bound.
     Address(String),
+    /// The application's own socket, or the error of its conversion, which `From` cannot return.
     Bound(io::Result<TcpListener>),
 }
 
@@ -60,7 +62,10 @@ impl From<SocketAddr> for HttpListener {
 
 impl From<TcpListener> for HttpListener {
     fn from(listener: TcpListener) -> Self {
-        Self(Source::Bound(listener.set_nonblocking(true).map(|()| listener)))
+        match listener.set_nonblocking(true) {
+            Ok(()) => Self(Source::Bound(Ok(listener))),
+            Err(error) => Self(Source::Bound(Err(error))),
+        }
     }
 }
 
@@ -71,19 +76,22 @@ impl From<tokio::net::TcpListener> for HttpListener {
 }
 
 impl GracefulShutdown {
-    /// Opens the socket, and passes it to `adopt`. A failure ends the replica before it gets any work.
-    pub(super) async fn open<T>(
+    /// Opens the socket, and passes it to `adopt`, which hands it to the server. After a failure, the node leaves and
+    /// stops before it gets any work.
+    pub(super) async fn open_listener<T>(
         &self,
-        listener: HttpListener,
+        HttpListener(source): HttpListener,
         adopt: impl FnOnce(TcpListener) -> io::Result<T>,
     ) -> Result<T, ShutdownError> {
-        let listener = match listener.0 {
+        let bound = match source {
             Source::Bound(listener) => listener,
-            Source::Address(address) => bind(&address).await.map_err(|error| explain(&address, &error)),
+            Source::Address(address) => {
+                bind(&address).await.map_err(|error| explain_bind_error(&address, &error))
+            }
         };
-        let adopted = listener.and_then(|listener| {
+        let adopted = bound.and_then(|listener| {
             let addr = listener.local_addr()?;
-            tracing::info!(node = self.node.view().local().name(), %addr, "serving HTTP");
+            tracing::info!(node = self.cluster.view().local().name(), %addr, "serving HTTP");
             adopt(listener)
         });
 
@@ -94,27 +102,29 @@ impl GracefulShutdown {
     }
 }
 
+/// Resolves `address`, and listens on the first result that can be bound.
 async fn bind(address: &str) -> io::Result<TcpListener> {
     let mut last_error = io::Error::other("the name has no address");
     for addr in lookup_host(address).await? {
         match listen(addr) {
+            Ok(listener) => return Ok(listener),
             // With the name's next address, two replicas would share one port without noticing.
-            Err(error) if error.kind() != io::ErrorKind::AddrInUse => last_error = error,
-            result => return result,
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
+            Err(error) => last_error = error,
         }
     }
     Err(last_error)
 }
 
 fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // A restart must not wait for its old connections to expire. On Windows, the option would take a port that is in use.
     socket.set_reuseaddr(cfg!(unix))?;
     socket.bind(addr)?;
     socket.listen(BACKLOG)?.into_std()
 }
 
-fn explain(address: &str, error: &io::Error) -> io::Error {
+fn explain_bind_error(address: &str, error: &io::Error) -> io::Error {
     let is_malformed =
         error.kind() == io::ErrorKind::InvalidInput || address.starts_with(':') || address.contains('/');
     let message = if is_malformed {

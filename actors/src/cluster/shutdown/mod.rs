@@ -1,4 +1,7 @@
 //! The graceful shutdown of a service: report not ready, drain, stop the server, and leave.
+//!
+//! This file has the public type, and [`steps`] performs the shutdown. A *replica* is one running copy of the
+//! application, together with its node.
 
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -87,8 +90,10 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 #[doc(alias = "SIGTERM", alias = "drain")]
 pub struct GracefulShutdown {
     kind: Kind,
-    node: Cluster,
+    cluster: Cluster,
+    /// The state that all clones share with the signal thread.
     controls: Arc<Latest<Controls>>,
+    /// The time limit for the whole shutdown.
     deadline: Duration,
     /// `None` for the default.
     drain_delay: Option<Duration>,
@@ -100,8 +105,9 @@ pub struct GracefulShutdown {
 /// The two public shutdowns divide their time differently, and give a second signal different meanings.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
+    /// The application has created the `GracefulShutdown`.
     WithDrain,
-    /// `Cluster::shutdown_on_signal`.
+    /// The application has called `Cluster::shutdown_on_signal`.
     WithoutDrain,
 }
 
@@ -142,11 +148,12 @@ impl From<ShutdownError> for io::Error {
 
 impl fmt::Debug for GracefulShutdown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { node, deadline, drain_delay, .. } = self;
-        let mut fields = f.debug_struct("GracefulShutdown");
-        let drain_delay = drain_delay.unwrap_or(DEFAULT_DRAIN_DELAY);
-        fields.field("node", node).field("deadline", deadline).field("drain_delay", &drain_delay);
-        fields.finish_non_exhaustive()
+        let drain_delay = self.drain_delay.unwrap_or(DEFAULT_DRAIN_DELAY);
+        f.debug_struct("GracefulShutdown")
+            .field("node", &self.cluster)
+            .field("deadline", &self.deadline)
+            .field("drain_delay", &drain_delay)
+            .finish_non_exhaustive()
     }
 }
 
@@ -169,31 +176,34 @@ impl GracefulShutdown {
     /// # Errors
     /// - [`ShutdownError::Signals`] if the signal handlers cannot be installed.
     /// - [`ShutdownError::Variable`] if a variable is not a duration.
-    pub fn on_signal(node: &Cluster) -> Result<Self, ShutdownError> {
-        let shutdown = Self::manual(node);
+    pub fn on_signal(cluster: &Cluster) -> Result<Self, ShutdownError> {
+        let mut shutdown = Self::manual(cluster);
         #[cfg(feature = "testing")]
-        if let Some(signals) = node.node().simulated_signals.get() {
+        if let Some(signals) = cluster.node().simulated_signals.get() {
             *lock(signals) = Arc::downgrade(&shutdown.controls);
             return Ok(shutdown);
         }
-        let read =
-            |variable| variables::duration(variable).map_err(|why| ShutdownError::Variable { variable, why });
-        let shutdown = Self { drain_delay: read(variables::DRAIN_DELAY)?, ..shutdown }
-            .deadline(read(variables::DEADLINE)?.unwrap_or(DEFAULT_DEADLINE));
-        node.node().core.waits.can_skip.store(true, Relaxed);
+
+        shutdown.drain_delay = variables::duration(variables::DRAIN_DELAY)?;
+        if let Some(deadline) = variables::duration(variables::DEADLINE)? {
+            shutdown = shutdown.deadline(deadline);
+        }
+
+        // Let the log mention that Ctrl-C skips a wait.
+        cluster.node().core.waits.can_skip.store(true, Relaxed);
         shutdown.listen().map_err(ShutdownError::Signals)
     }
 
     /// Creates a shutdown that ignores signals, and waits for [`begin`](Self::begin).
-    pub fn manual(node: &Cluster) -> Self {
-        node.node().life.advance(Phase::Starting);
-        Self::new(node, Kind::WithDrain)
+    pub fn manual(cluster: &Cluster) -> Self {
+        cluster.node().life.advance(Phase::Starting);
+        Self::new(cluster, Kind::WithDrain)
     }
 
-    fn new(node: &Cluster, kind: Kind) -> Self {
+    fn new(cluster: &Cluster, kind: Kind) -> Self {
         Self {
             kind,
-            node: node.clone(),
+            cluster: cluster.clone(),
             controls: Arc::new(Latest::new(Controls::default())),
             deadline: DEFAULT_DEADLINE,
             drain_delay: None,
@@ -219,13 +229,13 @@ impl GracefulShutdown {
 
     /// Begins the shutdown, as a signal does. Further calls have no effect.
     pub fn begin(&self) {
-        begin(&self.node);
+        begin(&self.cluster);
     }
 
     /// Returns whether the shutdown has begun. From then on, answer HTTP requests with `Connection: close`, so that
     /// clients move their keep-alive connections to other replicas before the server stops.
     pub fn has_begun(&self) -> bool {
-        has_begun(&self.node)
+        has_begun(&self.cluster)
     }
 
     /// Returns a future that completes when the shutdown begins, or once this `GracefulShutdown` and all its clones
@@ -251,7 +261,7 @@ impl GracefulShutdown {
     /// ```
     #[doc(alias = "WebSocket", alias = "server-sent events")]
     pub fn close_stream(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        self.node.node().client_streams.closing()
+        self.cluster.node().client_streams.closing()
     }
 
     /// Returns a future to pass to the server as its shutdown signal. The future completes when the server
@@ -283,7 +293,7 @@ impl GracefulShutdown {
         &self,
         server: impl IntoFuture<Output = io::Result<()>>,
     ) -> Result<LeaveReport, ShutdownError> {
-        readiness::begin_serving(&self.node);
+        readiness::begin_serving(&self.cluster);
         self.finish_startup();
         let _running = self.enter(Run::InProgress);
         self.publish_deadline();
@@ -293,45 +303,49 @@ impl GracefulShutdown {
     /// Records that a call is in progress, so that an operator's command can begin the shutdown.
     fn enter(&self, run: Run) -> RunGuard<'_> {
         self.controls.modify(|controls| controls.run = run);
-        *lock(&self.node.node().running_shutdown) = Arc::downgrade(&self.controls);
-        RunGuard(&self.controls)
+        *lock(&self.cluster.node().running_shutdown) = Arc::downgrade(&self.controls);
+        RunGuard { controls: &self.controls }
     }
 
     /// Waits until the node stops for any reason.
     async fn node_stopped(&self) {
-        let _ = self.node.node().core.closing.follow().until(|closing| *closing).await;
+        let mut closing = self.cluster.node().core.closing.follow();
+        let _ = closing.until(|is_closing| *is_closing).await;
     }
 
     /// Waits until the replica reaches `phase`, or until all clones of this shutdown have been dropped.
     fn until(&self, phase: Phase) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let mut life = self.node.node().life.follow();
+        let mut life = self.cluster.node().life.follow();
         let mut controls = self.controls.follow();
         async move {
             tokio::select! {
                 biased;
                 _ = life.until(|life| life.phase >= phase) => {}
-                _dropped = controls.until(|_| false) => {}
+                // This condition never holds, so the wait ends only when the controls are dropped.
+                _ = controls.until(|_| false) => {}
             }
         }
     }
 }
 
-fn has_begun(node: &Cluster) -> bool {
-    node.node().life.borrow().shutdown.is_some()
+fn has_begun(cluster: &Cluster) -> bool {
+    cluster.node().life.borrow().shutdown.is_some()
 }
 
 /// Begins the shutdown if necessary, and returns the time at which it began.
-fn begin(node: &Cluster) -> Instant {
-    node.node().replicas.begin_shutdown();
-    if let Some(earlier) = node.node().begin_shutdown() {
-        return earlier.at;
+fn begin(cluster: &Cluster) -> Instant {
+    let node = cluster.node();
+    node.replicas.begin_shutdown();
+    let earlier_start = node.begin_shutdown();
+    if let Some(start) = earlier_start {
+        return start.at;
     }
 
-    tracing::info!(node = node.view().local().name(), "graceful shutdown has begun");
+    tracing::info!(node = cluster.view().local().name(), "graceful shutdown has begun");
     now()
 }
 
 /// Returns whether the node has no seeds and has never had a peer, so that it need not wait for a successor.
-fn is_standalone(node: &Cluster) -> bool {
-    !node.view().has_met_peers() && !node.node().joining.attempts.has_seeds()
+fn is_standalone(cluster: &Cluster) -> bool {
+    !cluster.view().has_met_peers() && !cluster.node().joining.attempts.has_seeds()
 }

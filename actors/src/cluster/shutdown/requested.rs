@@ -10,14 +10,18 @@ use crate::cluster::shutdown_controls::{Controls, Run};
 use crate::public_types::leave_report::LeaveReport;
 use crate::runtime::Latest;
 
+/// A command's handle to the shutdown that it has requested.
+///
 /// After the leave, the shutdown waits up to a second for this value to be dropped. A command can therefore
 /// respond before the process exits.
-pub struct RequestedShutdown(Arc<Latest<Controls>>);
+pub struct RequestedShutdown {
+    controls: Arc<Latest<Controls>>,
+}
 
 /// Begins the application's graceful shutdown. Returns `None`, and does nothing, unless the application is in a
 /// call to `GracefulShutdown::startup` or `GracefulShutdown::run`.
-pub fn request_shutdown(node: &Cluster) -> Option<RequestedShutdown> {
-    let controls = lock(&node.node().running_shutdown).upgrade()?;
+pub fn request_shutdown(cluster: &Cluster) -> Option<RequestedShutdown> {
+    let controls = lock(&cluster.node().running_shutdown).upgrade()?;
     if matches!(controls.borrow().run, Run::Idle | Run::Ended(_)) {
         return None;
     }
@@ -26,8 +30,8 @@ pub fn request_shutdown(node: &Cluster) -> Option<RequestedShutdown> {
         controls.waiting_commands += 1;
         controls.was_asked_to_stop = true;
     });
-    begin(node);
-    Some(RequestedShutdown(controls))
+    begin(cluster);
+    Some(RequestedShutdown { controls })
 }
 
 impl RequestedShutdown {
@@ -35,9 +39,9 @@ impl RequestedShutdown {
     /// call.
     pub async fn report(&mut self) -> Option<LeaveReport> {
         let is_over = |controls: &Controls| !matches!(controls.run, Run::Starting | Run::InProgress);
-        let _ = self.0.follow().until(is_over).await;
+        let _ = self.controls.follow().until(is_over).await;
 
-        match &self.0.borrow().run {
+        match &self.controls.borrow().run {
             Run::Left(report) | Run::Ended(report) => report.clone(),
             _ => None,
         }
@@ -46,6 +50,6 @@ impl RequestedShutdown {
 
 impl Drop for RequestedShutdown {
     fn drop(&mut self) {
-        self.0.modify(|controls| controls.waiting_commands -= 1);
+        self.controls.modify(|controls| controls.waiting_commands -= 1);
     }
 }

@@ -14,13 +14,14 @@ use crate::cluster::signals::{DUPLICATE_WINDOW, Signal, Signals};
 use crate::cluster::{Cluster, WeakCluster};
 use crate::runtime::{Latest, now, thread};
 
-/// The shutdown of a startup that has not succeeded, until another shutdown listens. Signal handlers cannot be removed,
-/// so without its thread, a process that hangs after `main` would ignore all signals.
+/// Keeps the shutdown of a failed startup, and thus its signal thread, alive until another shutdown listens.
+///
+/// Signal handlers cannot be removed. Without that thread, a process that hangs after `main` would ignore all signals.
 static ABANDONED: Mutex<Option<GracefulShutdown>> = Mutex::new(None);
 
 struct SignalThread {
     signals: Signals,
-    node: WeakCluster,
+    cluster: WeakCluster,
     controls: Arc<Latest<Controls>>,
     kind: Kind,
 }
@@ -28,38 +29,42 @@ struct SignalThread {
 impl GracefulShutdown {
     /// Installs the signal handlers, and starts their thread.
     pub(super) fn listen(self) -> io::Result<Self> {
-        let node = self.node.downgrade();
+        let cluster = self.cluster.downgrade();
         let controls = self.controls.clone();
         let kind = self.kind;
-        let (report, listening) = mpsc::channel();
-        let (keep_running, dropped) = oneshot::channel();
+        let (result_sender, result_receiver) = mpsc::channel();
+        let (keep_running, shutdown_dropped) = oneshot::channel();
 
         thread::start("signals", async move || match Signals::listen() {
-            Err(error) => drop(report.send(Err(error))),
             Ok(signals) => {
-                drop(report.send(Ok(())));
-                SignalThread { signals, node, controls, kind }.run(dropped).await;
+                let _ = result_sender.send(Ok(()));
+                SignalThread { signals, cluster, controls, kind }.run(shutdown_dropped).await;
+            }
+            Err(error) => {
+                let _ = result_sender.send(Err(error));
             }
         })?;
-        listening.recv().map_err(io::Error::other)??;
+        let listen_result = result_receiver.recv().map_err(io::Error::other)?;
+        listen_result?;
 
-        lock(&ABANDONED).take();
+        // This shutdown follows the signals from now on.
+        *lock(&ABANDONED) = None;
         Ok(Self { signal_thread: Some(Arc::new(keep_running)), ..self })
     }
 
     /// Keeps following signals after the application has dropped this shutdown.
     pub(super) fn keep_listening(&self) {
         if self.signal_thread.is_some() {
-            lock(&ABANDONED).replace(self.clone());
+            *lock(&ABANDONED) = Some(self.clone());
         }
     }
 }
 
 impl SignalThread {
-    async fn run(mut self, dropped: oneshot::Receiver<()>) {
+    async fn run(mut self, shutdown_dropped: oneshot::Receiver<()>) {
         tokio::select! {
-            _ = dropped => {}
-            () = exit_after_unfinished_startup(self.node.clone(), self.controls.clone()) => {}
+            _ = shutdown_dropped => {}
+            () = exit_after_unfinished_startup(self.cluster.clone(), self.controls.clone()) => {}
             () = self.follow_signals() => {}
         }
     }
@@ -67,35 +72,50 @@ impl SignalThread {
     async fn follow_signals(&mut self) {
         loop {
             let signal = self.signals.next().await;
-            let Some(node) = self.node.upgrade() else { return };
+            let Some(cluster) = self.cluster.upgrade() else { return };
 
-            if !self.is_first_signal(&node) {
-                self.controls.modify(|controls| {
-                    controls.was_asked_to_stop = true;
-                    controls.is_hurried |= signal == Signal::Interrupt || self.kind == Kind::WithoutDrain;
-                });
-                continue;
+            if self.is_first_signal(&cluster) {
+                self.handle_first_signal(signal, cluster);
+                self.signals.skip_duplicates().await;
+            } else {
+                self.handle_further_signal(signal);
             }
-
-            // Any other node may be part of a deploy, because Fly.io and some process managers send SIGINT.
-            let stops_alone = signal == Signal::Interrupt && is_standalone(&node);
-            node.node().core.waits.stops_alone.fetch_or(stops_alone, Relaxed);
-            begin(&node);
-            drop(node);
-
-            self.controls.modify(|controls| {
-                controls.was_asked_to_stop = true;
-                controls.was_interrupted_alone = stops_alone;
-            });
-            self.signals.skip_duplicates().await;
         }
     }
 
-    fn is_first_signal(&self, node: &Cluster) -> bool {
+    /// Begins the shutdown.
+    fn handle_first_signal(&self, signal: Signal, cluster: Cluster) {
+        // SIGINT alone does not prove that a developer has pressed Ctrl-C, because Fly.io and some process managers
+        // send it during a deploy. So only a node without seeds and peers skips the wait for a successor.
+        let stops_alone = signal == Signal::Interrupt && is_standalone(&cluster);
+        if stops_alone {
+            cluster.node().core.waits.stops_alone.store(true, Relaxed);
+        }
+        begin(&cluster);
+        drop(cluster);
+
+        self.controls.modify(|controls| {
+            controls.was_asked_to_stop = true;
+            controls.was_interrupted_alone = stops_alone;
+        });
+    }
+
+    /// Shortens a shutdown that has already begun. A shutdown with a drain is not shortened by SIGTERM, because some
+    /// process managers send that signal twice.
+    fn handle_further_signal(&self, signal: Signal) {
+        let must_hurry = signal == Signal::Interrupt || self.kind == Kind::WithoutDrain;
+        self.controls.modify(|controls| {
+            controls.was_asked_to_stop = true;
+            controls.is_hurried |= must_hurry;
+        });
+    }
+
+    fn is_first_signal(&self, cluster: &Cluster) -> bool {
         match self.kind {
             // Another listener may just have begun the shutdown because of the same signal.
             Kind::WithDrain => {
-                node.node().life.borrow().shutdown.is_none_or(|start| now() < start.at + DUPLICATE_WINDOW)
+                let shutdown_start = cluster.node().life.borrow().shutdown;
+                shutdown_start.is_none_or(|start| now() < start.at + DUPLICATE_WINDOW)
             }
             Kind::WithoutDrain => !self.controls.borrow().was_asked_to_stop,
         }

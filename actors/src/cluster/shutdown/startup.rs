@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::FutureExt;
 
+use super::steps::OpenRequests;
 use super::{GracefulShutdown, ShutdownError, is_standalone};
 use crate::cluster::life::Phase;
 use crate::cluster::shutdown_controls::{Run, RunGuard};
@@ -33,12 +34,15 @@ impl GracefulShutdown {
 
         // The startup and its result outlive the leave, because dropping their handles could cancel a running singleton.
         let mut startup = pin!(AssertUnwindSafe(startup.into_future()).catch_unwind());
+
+        // The outer `Result` holds a panic, and the inner one the result of the startup.
         let outcome = tokio::select! {
             biased;
             () = self.begun() => Ok(Err(ShutdownError::StartupCancelled.into())),
             () = self.node_stopped() => Ok(Err(ShutdownError::Stopped.into())),
             outcome = &mut startup => outcome,
         };
+
         match outcome {
             Ok(Ok(value)) if !self.has_begun() => {
                 self.finish_startup();
@@ -46,7 +50,7 @@ impl GracefulShutdown {
             }
             // The application sees the error only after the leave, which can take a while.
             Ok(Err(ref error)) if !self.has_begun() => {
-                tracing::warn!(node = self.node.view().local().name(), %error, "the startup failed");
+                tracing::warn!(node = self.cluster.view().local().name(), %error, "the startup failed");
             }
             _ => {}
         }
@@ -59,7 +63,8 @@ impl GracefulShutdown {
         }
     }
 
-    /// Until [`finish_startup`](Self::finish_startup), a request to stop ends the process even if this thread blocks.
+    /// Records that the startup has begun. Until [`finish_startup`](Self::finish_startup), a request to stop ends the
+    /// process even if this thread blocks.
     pub(super) fn enter_startup(&self) -> RunGuard<'_> {
         self.controls.modify(|controls| controls.unfinished_startup = Some(self.deadline));
         self.enter(Run::Starting)
@@ -72,12 +77,15 @@ impl GracefulShutdown {
     /// Leaves without a drain, because the replica has never served a request.
     pub(super) async fn abandon_startup(&self) {
         let _running = self.enter(Run::InProgress);
-        self.node.node().core.waits.stops_alone.store(is_standalone(&self.node), Relaxed);
+        let node = self.cluster.node();
+        let stops_alone = is_standalone(&self.cluster);
+        node.core.waits.stops_alone.store(stops_alone, Relaxed);
         self.keep_listening();
-        self.begin();
-        self.node.node().life.advance(Phase::Closing);
 
-        // The leave logs its losses, and the caller has a more useful error.
-        let _ = self.leave_and_stop(false).await;
+        self.begin();
+        node.life.advance(Phase::Closing);
+
+        // The result is ignored, because the leave logs its losses, and the caller has a more useful error.
+        let _ = self.leave_and_stop(OpenRequests::Finished).await;
     }
 }

@@ -1,4 +1,7 @@
 //! The steps of a graceful shutdown, and the time that each of them gets.
+//!
+//! The server first keeps serving for the drain delay. It then finishes its open requests, and finally the node leaves
+//! and stops. The shutdown is *hurried* if the user presses Ctrl-C during these steps, which shortens all waits.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -28,47 +31,68 @@ const SLOW_SERVER_THRESHOLD: Duration = Duration::from_millis(1500);
 /// The time that an operator's command gets to pass the report on, before the process may exit.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// What became of the server's open requests before the leave.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OpenRequests {
+    Finished,
+    /// The server has not stopped in time.
+    Abandoned,
+}
+
 impl GracefulShutdown {
     pub(super) async fn serve_and_leave(
         &self,
         server: impl Future<Output = io::Result<()>>,
     ) -> Result<LeaveReport, ShutdownError> {
+        // If the server stops the actix system, that stop is deferred until the node has left.
         let mut system_stop = None;
-        let served = self.serve(pin!(server), &mut system_stop).await;
+        let server_result = self.serve(pin!(server), &mut system_stop).await;
 
-        let requests_abandoned = served.is_none();
-        let report = self.leave_and_stop(requests_abandoned).await;
+        let requests = if server_result.is_some() { OpenRequests::Finished } else { OpenRequests::Abandoned };
+        let leave_result = self.leave_and_stop(requests).await;
         drop(system_stop);
 
-        served.transpose().map_err(ShutdownError::Server)?;
-        report
+        if let Some(Err(error)) = server_result {
+            return Err(ShutdownError::Server(error));
+        }
+        leave_result
     }
 
     /// Lets the services plan their handoff, which begins before the leave.
     pub(super) fn publish_deadline(&self) {
-        self.node.node().life.modify(|life| life.shutdown_deadline = Some(self.deadline));
+        self.cluster.node().life.modify(|life| life.shutdown_deadline = Some(self.deadline));
     }
 
-    pub(super) async fn leave_and_stop(
-        &self,
-        requests_abandoned: bool,
-    ) -> Result<LeaveReport, ShutdownError> {
+    pub(super) async fn leave_and_stop(&self, requests: OpenRequests) -> Result<LeaveReport, ShutdownError> {
+        let requests_abandoned = requests == OpenRequests::Abandoned;
         if requests_abandoned {
             tracing::warn!("the server has not stopped in time; leaving the cluster with open requests");
         }
-        self.node.node().client_streams.close_all();
-        let report = self.leave().await.ok().map(|report| LeaveReport { requests_abandoned, ..report });
-        warn_if_system_has_stopped(&self.node).await;
+        self.cluster.node().client_streams.close_all();
+
+        let report = match self.leave().await {
+            Ok(report) => Some(LeaveReport { requests_abandoned, ..report }),
+            Err(Stopped) => None,
+        };
+        warn_if_system_has_stopped(&self.cluster).await;
 
         self.controls.modify(|controls| controls.run = Run::Left(report.clone()));
-        // `shutdown_on_signal` has no commands, and its caller may have no timers.
-        if self.controls.borrow().waiting_commands > 0 {
-            let mut controls = self.controls.follow();
-            let _ = timeout(REPORT_TIMEOUT, controls.until(|controls| controls.waiting_commands == 0)).await;
+        self.wait_for_commands().await;
+
+        self.cluster.shutdown().await;
+        report.ok_or(ShutdownError::Stopped)
+    }
+
+    /// Gives the operators' commands time to respond with the report of the leave.
+    async fn wait_for_commands(&self) {
+        // Avoid a needless timer, because the caller of `shutdown_on_signal` may have no runtime with timers.
+        if self.controls.borrow().waiting_commands == 0 {
+            return;
         }
 
-        self.node.shutdown().await;
-        report.ok_or(ShutdownError::Stopped)
+        let mut controls = self.controls.follow();
+        let all_responded = controls.until(|controls| controls.waiting_commands == 0);
+        let _ = timeout(REPORT_TIMEOUT, all_responded).await;
     }
 
     /// Drives the server future during the drain delay, and then until the server stops. Returns the server's
@@ -78,24 +102,29 @@ impl GracefulShutdown {
         mut server: Pin<&mut S>,
         system_stop: &mut Option<DeferredStop>,
     ) -> Option<io::Result<()>> {
+        // Serve until the shutdown begins.
         tokio::select! {
             biased;
             () = self.begun() => {}
             () = self.node_stopped() => {}
             result = &mut server => return Some(result),
         }
-        let began = begin(&self.node);
+
+        // Keep serving during the drain delay.
+        let began_at = begin(&self.cluster);
         tokio::select! {
             biased;
             result = &mut server => {
                 tracing::warn!("the server exited during the drain delay; pass it GracefulShutdown::stop_serving");
                 return Some(result);
             }
-            () = self.drain(began) => {}
+            () = self.drain(began_at) => {}
         }
+
+        // Entering `Closing` completes `stop_serving`, which tells the server to stop.
         *system_stop = DeferredStop::for_server::<S>();
-        self.node.node().life.advance(Phase::Closing);
-        let stopped = async {
+        self.cluster.node().life.advance(Phase::Closing);
+        let server_stopped = async {
             match system_stop {
                 Some(system_stop) => system_stop.finish(server).await,
                 None => server.await,
@@ -103,70 +132,95 @@ impl GracefulShutdown {
         };
         tokio::select! {
             biased;
-            result = stopped => Some(result),
-            () = self.requests_timeout(began) => None,
+            result = server_stopped => Some(result),
+            () = self.requests_timeout(began_at) => None,
         }
     }
 
     /// Waits for the drain delay, and closes the application's streams.
-    async fn drain(&self, began: Instant) {
-        let node = self.node.node();
-        let default =
-            if node.core.waits.stops_alone.load(Relaxed) { Duration::ZERO } else { DEFAULT_DRAIN_DELAY };
-        let requested = self.drain_delay.unwrap_or(default);
-        let drain_delay = requested.min(self.deadline / 2);
-        if drain_delay < requested {
-            tracing::warn!(?drain_delay, "drain delay reduced to half of the shutdown deadline");
-        }
+    async fn drain(&self, began_at: Instant) {
+        let node = self.cluster.node();
+        let drain_delay = self.effective_drain_delay();
         if !drain_delay.is_zero() {
+            let drain_end = began_at + drain_delay;
             node.core.log_wait(&format!("the drain delay of {drain_delay:?}"));
-            node.client_streams.spread_until(began + drain_delay);
+            node.client_streams.spread_until(drain_end);
             tokio::select! {
                 biased;
                 () = self.hurried() => {}
                 () = self.node_stopped() => {}
-                () = sleep_until((began + drain_delay).into()) => {}
+                () = sleep_until(drain_end.into()) => {}
             }
         }
+
         node.client_streams.close_all_and_wait().await;
     }
 
+    /// Returns the configured or default drain delay, limited to half of the deadline.
+    fn effective_drain_delay(&self) -> Duration {
+        // After Ctrl-C on a node without seeds and peers, there is no successor to wait for.
+        let stops_alone = self.cluster.node().core.waits.stops_alone.load(Relaxed);
+        let default = if stops_alone { Duration::ZERO } else { DEFAULT_DRAIN_DELAY };
+        let requested = self.drain_delay.unwrap_or(default);
+
+        let drain_delay = requested.min(self.deadline / 2);
+        if drain_delay < requested {
+            tracing::warn!(?drain_delay, "drain delay reduced to half of the shutdown deadline");
+        }
+        drain_delay
+    }
+
     /// Waits until the server has had its time to finish the open requests.
-    pub(super) async fn requests_timeout(&self, began: Instant) {
+    pub(super) async fn requests_timeout(&self, began_at: Instant) {
         // If the signal arrived during startup, the drain delay may have ended long ago.
-        let remaining = (began + self.deadline).saturating_duration_since(now());
-        let limit = match self.kind {
+        let remaining = time_until(began_at + self.deadline);
+        let max_wait = match self.kind {
             Kind::WithDrain => remaining / 2,
             Kind::WithoutDrain => remaining / 4 * 3,
         };
 
-        let minimum = sleep(MIN_REQUESTS_TIMEOUT.min(self.deadline / 8));
-        let hurried = async {
-            let mut hurried = pin!(self.hurried());
-            if timeout(SLOW_SERVER_THRESHOLD, &mut hurried).await.is_err() {
-                self.node.node().core.log_wait("the server's open requests and streams");
-                hurried.await;
-            }
-        };
-        let _ = timeout(limit, hurried).await;
-        minimum.await;
+        // Both timers start now. Ctrl-C ends the maximum wait early, but not the minimum wait.
+        let min_wait = MIN_REQUESTS_TIMEOUT.min(self.deadline / 8);
+        let min_wait_over = sleep(min_wait);
+        let _ = timeout(max_wait, self.hurried_logging_slow_server()).await;
+        min_wait_over.await;
     }
 
+    /// Waits like [`hurried`](Self::hurried). If that takes long, logs that the shutdown is waiting for the server.
+    async fn hurried_logging_slow_server(&self) {
+        let mut hurried = pin!(self.hurried());
+        let is_slow = timeout(SLOW_SERVER_THRESHOLD, &mut hurried).await.is_err();
+        if is_slow {
+            self.cluster.node().core.log_wait("the server's open requests and streams");
+            hurried.await;
+        }
+    }
+
+    /// Leaves the cluster in the remaining time. Ctrl-C cancels that leave, and starts a short one.
     async fn leave(&self) -> Result<LeaveReport, Stopped> {
-        let deadline = begin(&self.node) + self.deadline;
-        let remaining = || deadline.saturating_duration_since(now());
+        let began_at = begin(&self.cluster);
+        let deadline = began_at + self.deadline;
         // Allow some time to leave even if the deadline has passed, because leaving late is better than not
         // leaving.
-        let minimum = HURRIED_LEAVE_TIMEOUT.min(self.deadline / 4);
+        let min_timeout = HURRIED_LEAVE_TIMEOUT.min(self.deadline / 4);
+
+        let full_timeout = time_until(deadline).max(min_timeout);
         tokio::select! {
             biased;
             () = self.hurried(), if self.kind == Kind::WithDrain => {}
-            report = self.node.leave(remaining().max(minimum)) => return report,
+            report = self.cluster.leave(full_timeout) => return report,
         }
-        self.node.leave(remaining().clamp(minimum, HURRIED_LEAVE_TIMEOUT)).await
+
+        let short_timeout = time_until(deadline).clamp(min_timeout, HURRIED_LEAVE_TIMEOUT);
+        self.cluster.leave(short_timeout).await
     }
 
+    /// Waits until the user presses Ctrl-C during the shutdown.
     async fn hurried(&self) {
         let _ = self.controls.follow().until(|controls| controls.is_hurried).await;
     }
+}
+
+fn time_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(now())
 }

@@ -18,13 +18,16 @@ use tokio::task::yield_now;
 use crate::cluster::Cluster;
 
 /// The exit code of a stand-in that the server has not stopped.
-const UNUSED: i32 = -1;
+const NOT_STOPPED_BY_SERVER: i32 = -1;
 
 /// Holds back a stop of the application's system until this value is dropped.
 pub(super) struct DeferredStop {
+    /// The application's real system.
     application: System,
+    /// An empty system, which the server stops instead of the real one.
     stand_in: System,
-    /// The thread of the stand-in, which returns the first exit code that it gets. `None` discards that code.
+    /// The thread of the stand-in, which returns the first exit code that it gets. If this is `None`, the real system
+    /// is never stopped.
     thread: Option<JoinHandle<io::Result<i32>>>,
 }
 
@@ -34,7 +37,8 @@ impl DeferredStop {
     ///
     /// The name of a type is only a guess. Released programs rely on it, because they pass their server to `run`.
     pub(super) fn for_server<S>() -> Option<Self> {
-        if type_name::<S>().starts_with("actix_server::") { Self::of_current_system() } else { None }
+        let is_actix_web = type_name::<S>().starts_with("actix_server::");
+        if is_actix_web { Self::of_current_system() } else { None }
     }
 
     /// Returns a value that never stops the real system, because other nodes in the process may still need it.
@@ -47,32 +51,32 @@ impl DeferredStop {
 
     fn of_current_system() -> Option<Self> {
         let application = System::try_current()?;
-        let warn =
-            |error: &io::Error| tracing::warn!(%error, "cannot keep the arbiters running for the leave");
-        Self::new(application).inspect_err(warn).ok()
+        match Self::new(application) {
+            Ok(deferred) => Some(deferred),
+            Err(error) => {
+                tracing::warn!(%error, "cannot keep the arbiters running for the leave");
+                None
+            }
+        }
     }
 
     fn new(application: System) -> io::Result<Self> {
-        let (report, started) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let thread = std::thread::Builder::new().name("stand-in system".to_owned()).spawn(move || {
             let runtime = Builder::new_current_thread().build()?;
             let runner = System::with_tokio_rt(move || runtime);
-            drop(report.send(System::current()));
+            let _ = sender.send(System::current());
             runner.run_with_code()
         })?;
-        Ok(Self { application, stand_in: started.recv().map_err(io::Error::other)?, thread: Some(thread) })
+
+        let stand_in = receiver.recv().map_err(io::Error::other)?;
+        Ok(Self { application, stand_in, thread: Some(thread) })
     }
 
     /// Runs `server` to its end, with the stand-in as the current system.
     pub(super) async fn finish<S: Future>(&self, mut server: Pin<&mut S>) -> S::Output {
-        struct Restore<'a>(&'a System);
-        impl Drop for Restore<'_> {
-            fn drop(&mut self) {
-                System::set_current(self.0.clone());
-            }
-        }
         poll_fn(|cx| {
-            let _restore = Restore(&self.application);
+            let _restore = RestoreSystem { system: &self.application };
             System::set_current(self.stand_in.clone());
             server.as_mut().poll(cx)
         })
@@ -82,26 +86,41 @@ impl DeferredStop {
 
 impl Drop for DeferredStop {
     fn drop(&mut self) {
-        self.stand_in.stop_with_code(UNUSED);
-        if let Some(Ok(Ok(code))) = self.thread.take().map(JoinHandle::join)
-            && code != UNUSED
-        {
-            self.application.stop_with_code(code);
+        // If the server has already stopped the stand-in, the thread returns the server's code instead of this one.
+        self.stand_in.stop_with_code(NOT_STOPPED_BY_SERVER);
+
+        let Some(thread) = self.thread.take() else { return };
+        let Ok(Ok(exit_code)) = thread.join() else { return };
+        if exit_code != NOT_STOPPED_BY_SERVER {
+            self.application.stop_with_code(exit_code);
         }
     }
 }
 
-/// Call this right after the leave.
-pub(super) async fn warn_if_system_has_stopped(node: &Cluster) {
+/// A guard that makes `system` the current system again, even if the server panics.
+struct RestoreSystem<'a> {
+    system: &'a System,
+}
+
+impl Drop for RestoreSystem<'_> {
+    fn drop(&mut self) {
+        System::set_current(self.system.clone());
+    }
+}
+
+/// Logs a warning if the application's system has stopped too early. Call this right after the leave.
+pub(super) async fn warn_if_system_has_stopped(cluster: &Cluster) {
     let Some(system) = System::try_current() else { return };
 
     // A stop passes through the system's task and then the arbiter's task, and a quick leave may not have yielded.
     yield_now().await;
     yield_now().await;
+
+    // Only a running arbiter accepts a task.
     let is_running = system.arbiter().spawn(async {});
     if !is_running {
         tracing::warn!(
-            node = node.view().local().name(),
+            node = cluster.view().local().name(),
             "the actix system stopped before the node had left, which ended the jobs and actors on its arbiters; \
              run actix-web with GracefulShutdown::serve_actix or serve_actix_servers"
         );

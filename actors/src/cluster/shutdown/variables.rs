@@ -6,18 +6,28 @@ use std::time::Duration;
 use memberlist_protocol::config::Span;
 use memberlist_protocol::util::secrets::without_secrets;
 
+use super::ShutdownError;
+
 pub(super) const DRAIN_DELAY: &str = "MEMBERLIST_DRAIN_DELAY";
 pub(super) const DEADLINE: &str = "MEMBERLIST_SHUTDOWN_DEADLINE";
 
 /// Returns the duration in a variable, or `None` if the variable is unset or empty.
-pub(super) fn duration(variable: &str) -> Result<Option<Duration>, String> {
-    match std::env::var(variable) {
-        Ok(text) if text.trim().is_empty() => Ok(None),
-        Ok(text) => match text.parse() {
-            Ok(Span(duration)) => Ok(Some(duration)),
-            Err(error) => Err(without_secrets(&error.to_string())),
-        },
-        Err(VarError::NotPresent) => Ok(None),
-        Err(VarError::NotUnicode(_)) => Err("not valid UTF-8".to_owned()),
+pub(super) fn duration(variable: &'static str) -> Result<Option<Duration>, ShutdownError> {
+    let invalid = |why| ShutdownError::Variable { variable, why };
+    let text = match std::env::var(variable) {
+        Ok(text) => text,
+        Err(VarError::NotPresent) => return Ok(None),
+        Err(VarError::NotUnicode(_)) => return Err(invalid("not valid UTF-8".to_owned())),
+    };
+    if text.trim().is_empty() {
+        return Ok(None);
+    }
+
+    match text.parse() {
+        Ok(Span(duration)) => Ok(Some(duration)),
+        Err(error) => {
+            let reason = without_secrets(&error.to_string());
+            Err(invalid(reason))
+        }
     }
 }

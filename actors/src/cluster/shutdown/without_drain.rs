@@ -1,10 +1,11 @@
 //! A graceful shutdown in one call, for applications without a load balancer.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
+use super::steps::OpenRequests;
 use super::{GracefulShutdown, Kind, begin};
 use crate::cluster::Cluster;
 use crate::public_types::Stopped;
@@ -53,27 +54,36 @@ impl Cluster {
             () = shutdown.node_stopped() => return Err(io::Error::other(Stopped)),
         }
 
-        // The time counts from the signal, even if another shutdown began earlier.
-        let began = begin(self);
-        let shutdown = shutdown.deadline(within.saturating_add(now() - began));
+        // `within` counts from the signal. Another shutdown may have begun earlier, so add the time since then.
+        let began_at = begin(self);
+        let elapsed = now() - began_at;
+        let shutdown = shutdown.deadline(within.saturating_add(elapsed));
         shutdown.publish_deadline();
         self.node().client_streams.close_all();
 
-        // The caller may not have a runtime with timers, and the node's runtime ends with the node.
-        let (mut timer, expired) = oneshot::channel::<()>();
-        let timed = shutdown.clone();
-        thread::start("shutdown", async move || {
-            tokio::select! {
-                () = timer.closed() => {}
-                () = timed.requests_timeout(began) => {}
-            }
-        })?;
-        let requests_abandoned = tokio::select! {
+        let timed_out = start_requests_timer(shutdown.clone(), began_at)?;
+        let requests = tokio::select! {
             biased;
-            _ = stop_serving() => false,
-            _ = expired => true,
+            _ = stop_serving() => OpenRequests::Finished,
+            _ = timed_out => OpenRequests::Abandoned,
         };
 
-        shutdown.leave_and_stop(requests_abandoned).await.map_err(|_| io::Error::other(Stopped))
+        shutdown.leave_and_stop(requests).await.map_err(|_| io::Error::other(Stopped))
     }
+}
+
+/// Returns a receiver that completes when the time for the open requests is over. Dropping it cancels the timer.
+///
+/// The timer has its own thread, because the caller may not have a runtime with timers, and the node's runtime ends
+/// with the node.
+fn start_requests_timer(shutdown: GracefulShutdown, began_at: Instant) -> io::Result<oneshot::Receiver<()>> {
+    let (mut sender, receiver) = oneshot::channel();
+    thread::start("shutdown", async move || {
+        tokio::select! {
+            () = sender.closed() => {}
+            () = shutdown.requests_timeout(began_at) => {}
+        }
+        // The sender is dropped here, which completes the receiver.
+    })?;
+    Ok(receiver)
 }

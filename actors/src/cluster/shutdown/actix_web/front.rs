@@ -1,4 +1,5 @@
-//! The probes and the connection draining, in front of an actix-web application.
+//! A wrapper around an actix-web application. It responds to `/livez` and `/readyz`, and closes keep-alive connections
+//! once a shutdown has begun.
 //!
 //! This is not a middleware, because the type of a wrapped `App` has no name that a signature could return.
 
@@ -21,8 +22,8 @@ use crate::cluster::shutdown::has_begun;
 
 /// Wraps the factory of an application, and then the service that the factory creates. `B` is the response body.
 pub struct Front<S, B> {
-    /// Cloning the node's handle for each request would update a counter that all workers share.
-    node: Rc<Cluster>,
+    /// Each request clones the `Rc`, because cloning the `Cluster` would update a counter that all workers share.
+    cluster: Rc<Cluster>,
     app: S,
     body: PhantomData<B>,
 }
@@ -30,7 +31,7 @@ pub struct Front<S, B> {
 pin_project_lite::pin_project! {
     /// The application's response to one request.
     pub struct Responding<F, B> {
-        node: Rc<Cluster>,
+        cluster: Rc<Cluster>,
         #[pin]
         response: F,
         body: PhantomData<B>,
@@ -38,8 +39,8 @@ pin_project_lite::pin_project! {
 }
 
 impl<S, B> Front<S, B> {
-    pub(super) fn new(node: Cluster, app: S) -> Self {
-        Self { node: Rc::new(node), app, body: PhantomData }
+    pub(super) fn new(cluster: Cluster, app: S) -> Self {
+        Self { cluster: Rc::new(cluster), app, body: PhantomData }
     }
 }
 
@@ -55,9 +56,12 @@ where
     type Future = LocalBoxFuture<'static, Result<Self::Service, Self::InitError>>;
 
     fn new_service(&self, config: Self::Config) -> Self::Future {
-        let node = Cluster::clone(&self.node);
-        let app = self.app.new_service(config);
-        Box::pin(async move { Ok(Front::new(node, app.await?)) })
+        let cluster = Cluster::clone(&self.cluster);
+        let new_app = self.app.new_service(config);
+        Box::pin(async move {
+            let app = new_app.await?;
+            Ok(Front::new(cluster, app))
+        })
     }
 }
 
@@ -67,19 +71,22 @@ where
 {
     type Response = Response<EitherBody<B>>;
     type Error = Error;
+    /// The left side is the immediate response to a probe, and the right side is the application's response.
     type Future = Either<Ready<Result<Self::Response, Error>>, Responding<S::Future, B>>;
 
     actix_service::forward_ready!(app);
 
     fn call(&self, request: Request) -> Self::Future {
-        let Some(ProbeResponse { passes, body }) = probes::respond(&self.node, request.path()) else {
+        let Some(ProbeResponse { passes, body }) = probes::respond(&self.cluster, request.path()) else {
             let response = self.app.call(request);
-            return Either::Right(Responding { node: self.node.clone(), response, body: PhantomData });
+            return Either::Right(Responding { cluster: self.cluster.clone(), response, body: PhantomData });
         };
 
         let status = if passes { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         let response = HttpResponse::build(status).content_type(ContentType::plaintext()).body(body);
-        Either::Left(ready(Ok(drain(&self.node, response.map_into_right_body().into()))))
+        let mut response: Self::Response = response.map_into_right_body().into();
+        close_connection_during_shutdown(&self.cluster, &mut response);
+        Either::Left(ready(Ok(response)))
     }
 }
 
@@ -92,18 +99,20 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
-        let response = match std::task::ready!(this.response.poll(cx)) {
+        let result = std::task::ready!(this.response.poll(cx));
+        let mut response = match result {
             Ok(response) => response.into().map_body(|_, body| EitherBody::left(body)),
             // The server would send the same response, but would keep the connection open.
             Err(error) => error.error_response().map_into_right_body().into(),
         };
-        Poll::Ready(Ok(drain(this.node, response)))
+        close_connection_during_shutdown(this.cluster, &mut response);
+        Poll::Ready(Ok(response))
     }
 }
 
-fn drain<B>(node: &Cluster, mut response: Response<B>) -> Response<B> {
-    if has_begun(node) && !response.upgrade() {
+/// Makes the client open its next connection to another replica. An upgrade, such as a WebSocket, is not affected.
+fn close_connection_during_shutdown<B>(cluster: &Cluster, response: &mut Response<B>) {
+    if has_begun(cluster) && !response.upgrade() {
         response.head_mut().set_connection_type(ConnectionType::Close);
     }
-    response
 }

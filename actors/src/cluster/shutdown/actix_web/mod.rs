@@ -64,8 +64,11 @@ impl GracefulShutdown {
         B: MessageBody + 'static,
     {
         // `app` outlives the leave, because it may own the handle of a running singleton.
-        let listen = |listener| Ok(self.actix_server(app.clone()).listen(listener)?.run());
-        let server = self.open(listener.into(), listen).await?;
+        let create_server = |listener| {
+            let server = self.actix_server(app.clone()).listen(listener)?;
+            Ok(server.run())
+        };
+        let server = self.open_listener(listener.into(), create_server).await?;
         self.serve_actix_servers([server]).await
     }
 
@@ -82,10 +85,11 @@ impl GracefulShutdown {
         S::Response: Into<Response<B>>,
         B: MessageBody + 'static,
     {
-        let node = self.node.clone();
-        let server = HttpServer::new(move || Front::new(node.clone(), app().into_factory()));
+        let cluster = self.cluster.clone();
+        let server = HttpServer::new(move || Front::new(cluster.clone(), app().into_factory()));
 
-        // The shutdown limits the open requests itself, and reports those that it abandons.
+        // The server's own timeout must not expire first, because the shutdown limits the open requests itself, and
+        // reports those that it abandons.
         server.disable_signals().shutdown_timeout(self.deadline.as_secs() + 1)
     }
 
@@ -120,42 +124,36 @@ impl GracefulShutdown {
         servers: impl IntoIterator<Item = Server>,
     ) -> Result<LeaveReport, ShutdownError> {
         let servers = self.start_workers(servers).await.map_err(ShutdownError::Server)?;
-        let servers = join_all(servers.into_iter().map(|server| self.run_actix_server(server)));
-        self.run(servers.map(|results| results.into_iter().collect())).await
+        let runs = servers.into_iter().map(|server| self.run_actix_server(server));
+        let all_servers = join_all(runs).map(|results| results.into_iter().collect::<io::Result<()>>());
+        self.run(all_servers).await
     }
 
-    /// The first poll of a server blocks until its workers have built their applications. That is part of the startup,
-    /// because a factory can fail, or wait for a database.
+    /// Starts the workers of all servers. If a server fails, stops the other servers and the node.
+    ///
+    /// This is part of the startup, because an application's factory can fail, or wait for a database.
     async fn start_workers(&self, servers: impl IntoIterator<Item = Server>) -> io::Result<Vec<Server>> {
         let _running = self.enter_startup();
         let mut started = Vec::new();
         for mut server in servers {
-            let error = match AssertUnwindSafe(&mut server).catch_unwind().now_or_never() {
-                None => {
-                    started.push(server);
-                    continue;
-                }
-                Some(Ok(result)) => {
-                    result.err().unwrap_or_else(|| io::Error::other("it was stopped before it started"))
-                }
-                Some(Err(_panic)) => io::Error::other("a worker panicked while it started"),
-            };
-
-            for server in started {
-                let _ = tokio::join!(server.handle().stop(false), server);
+            if let Err(error) = poll_first_time(&mut server) {
+                abort_servers(started).await;
+                self.abandon_startup().await;
+                return Err(error);
             }
-            self.abandon_startup().await;
-            return Err(error);
+            started.push(server);
         }
         Ok(started)
     }
 
+    /// Runs one server until it ends by itself, or until the shutdown stops it.
     async fn run_actix_server(&self, mut server: Server) -> io::Result<()> {
         tokio::select! {
             biased;
             result = &mut server => {
                 if !self.has_begun() {
-                    tracing::warn!(error = result.as_ref().err().map(tracing::field::display), "an HTTP server has ended");
+                    let error = result.as_ref().err().map(tracing::field::display);
+                    tracing::warn!(error, "an HTTP server has ended");
                     self.begin();
                 }
                 return result;
@@ -163,19 +161,47 @@ impl GracefulShutdown {
             () = self.begun() => {}
         }
 
-        let stop = pin!(async {
-            tokio::select! {
-                biased;
-                result = &mut server => return result,
-                () = self.stop_serving() => {}
-            }
-            let stopped = server.handle().stop(true);
-            tokio::join!(server, stopped).0
-        });
         // A stop through the handle leaves the system running, but the server may also follow a signal of its own.
+        let drain_and_stop = pin!(self.drain_and_stop(server));
         match DeferredStop::forever() {
-            Some(system_stop) => system_stop.finish(stop).await,
-            None => stop.await,
+            Some(system_stop) => system_stop.finish(drain_and_stop).await,
+            None => drain_and_stop.await,
         }
+    }
+
+    /// Keeps a server running during the drain delay, and then stops it gracefully.
+    async fn drain_and_stop(&self, mut server: Server) -> io::Result<()> {
+        tokio::select! {
+            biased;
+            result = &mut server => return result,
+            () = self.stop_serving() => {}
+        }
+
+        let is_graceful = true;
+        let stop = server.handle().stop(is_graceful);
+        let (result, ()) = tokio::join!(server, stop);
+        result
+    }
+}
+
+/// Polls a new server once, which blocks until its workers have built their applications.
+fn poll_first_time(server: &mut Server) -> io::Result<()> {
+    let outcome = AssertUnwindSafe(server).catch_unwind().now_or_never();
+    match outcome {
+        // The server is running.
+        None => Ok(()),
+        Some(Ok(Ok(()))) => Err(io::Error::other("it was stopped before it started")),
+        Some(Ok(Err(error))) => Err(error),
+        Some(Err(_panic)) => Err(io::Error::other("a worker panicked while it started")),
+    }
+}
+
+/// Stops the servers one after another, without waiting for their open requests.
+async fn abort_servers(servers: Vec<Server>) {
+    let is_graceful = false;
+    for server in servers {
+        let stop = server.handle().stop(is_graceful);
+        // A server handles the command only while it is polled.
+        let _ = tokio::join!(stop, server);
     }
 }
