@@ -1,4 +1,4 @@
-//! Hooks for the CLI, which builds its node from a settings file.
+//! Hooks for the agent, which is the standalone node that the CLI builds from a settings file.
 
 use memberlist_protocol::config::ConfigError;
 use memberlist_protocol::keyring::Keys;
@@ -8,7 +8,8 @@ use crate::assembly::builder::ClusterBuilder;
 /// Marks a configured builder as that of `memberlist agent`.
 pub fn for_agent(mut builder: ClusterBuilder) -> ClusterBuilder {
     builder.plan.is_agent = true;
-    // The agent saves a drain with its other tags, where released versions read and change it too.
+    // The agent needs no drain file. It saves the tag `drain` with its other tags, where released versions read and
+    // change that tag too.
     builder.plan.drain_store = None;
     builder
 }
@@ -16,7 +17,10 @@ pub fn for_agent(mut builder: ClusterBuilder) -> ClusterBuilder {
 /// Returns the errors in the builder's arguments with which a start would fail, apart from those in its `Config`.
 pub fn start_errors(builder: &ClusterBuilder) -> Vec<ConfigError> {
     let plan = &builder.plan;
-    let address_error = plan.bad_argument.clone().or_else(|| plan.check_addresses().err());
+    let address_error = match &plan.argument_error {
+        Some(error) => Some(error.clone()),
+        None => plan.check_addresses().err(),
+    };
     plan.setting_errors().chain(address_error).collect()
 }
 

@@ -1,5 +1,6 @@
 //! The builder that configures and starts a node.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,17 +11,18 @@ use bytes::Bytes;
 use memberlist_protocol::config::address::{Address, AddressError, BindAddr, Host};
 use memberlist_protocol::config::{Config, ConfigError};
 use memberlist_protocol::keyring::Key;
-use memberlist_protocol::membership::Tags;
+use memberlist_protocol::membership::{Tags, check_name};
 use memberlist_protocol::wire::packet::Labels;
 use tokio::sync::oneshot;
 
 use crate::assembly::plan::StartPlan;
 use crate::assembly::{environment, start};
 use crate::cluster::Cluster;
-use crate::cluster::registration::Registration;
+use crate::cluster::handle::{NodeThread, StateSettings};
+use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::cluster::shared_value::{Shared, SharedValue};
 use crate::cluster::simulation::NetworkKind;
-use crate::cluster::state_settings::StateSettings;
+use crate::joining::advertise::Advertised;
 use crate::joining::discover::{Discover, SeedSource};
 use crate::joining::resolve;
 use crate::joining::resolve::Resolver;
@@ -38,6 +40,9 @@ use crate::test_hooks::process::Process;
 
 /// The default port for an address without a port. HashiCorp memberlist also uses 7946.
 pub const DEFAULT_PORT: u16 = memberlist_protocol::config::address::DEFAULT_PORT;
+
+/// The rule for the name of a machine, for error messages.
+pub(super) const MACHINE_LIMIT: &str = "1 to 255 bytes without control characters";
 
 impl Cluster {
     /// Returns a builder for a node called `name`.
@@ -81,7 +86,7 @@ impl ClusterBuilder {
             labels: Labels::new(""),
             keyring: None,
             keyring_file: None,
-            plaintext: false,
+            allows_plaintext: false,
             is_tcp_only: false,
             bootstraps: false,
             states: StateSettings::default(),
@@ -93,20 +98,20 @@ impl ClusterBuilder {
             #[cfg(feature = "tls")]
             tls: None,
             resolver: resolve::default_resolver(),
-            sources: Vec::new(),
+            seed_sources: Vec::new(),
             expects_seeds: false,
             store: None,
             peer_store: None,
             drain_store: None,
-            seed: None,
-            watchdog: true,
+            rng_seed: None,
+            has_watchdog: true,
             max_wire_version: None,
             hooks: Hooks::default(),
             trace_hook: None,
             admit: None,
             registrations: Vec::new(),
             shared_values: Vec::new(),
-            bad_argument: None,
+            argument_error: None,
             is_from_env: false,
             is_agent: false,
         };
@@ -115,16 +120,16 @@ impl ClusterBuilder {
 
     /// Sets the protocol settings, usually to one of the presets [`Config::lan`], [`Config::wan`] or
     /// [`Config::local`]. The default is `lan`.
-    pub fn config(mut self, c: Config) -> Self {
-        self.plan.config = Arc::new(c);
+    pub fn config(mut self, config: Config) -> Self {
+        self.plan.config = Arc::new(config);
         self
     }
 
     /// Sets the bind address from a `SocketAddr`. Prefer [`bind_addr`](Self::bind_addr), which also accepts
     /// strings.
     #[doc(hidden)]
-    pub fn bind(mut self, a: SocketAddr) -> Self {
-        self.plan.bind = a;
+    pub fn bind(mut self, addr: SocketAddr) -> Self {
+        self.plan.bind = addr;
         self
     }
 
@@ -140,9 +145,10 @@ impl ClusterBuilder {
     /// If the node binds to `0.0.0.0` or `::` without an [`advertise_addr`](Self::advertise_addr), it
     /// chooses among the host's addresses, as described there. `::` listens on IPv4 and IPv6, and `0.0.0.0`
     /// only on IPv4.
-    pub fn bind_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, a: A) -> Self {
-        if let Some(addr) = self.address("bind", a.try_into(), DEFAULT_PORT) {
-            self.plan.bind = addr;
+    pub fn bind_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, addr: A) -> Self {
+        match resolve_argument("bind", addr.try_into(), DEFAULT_PORT) {
+            Ok(addr) => self.plan.bind = addr,
+            Err(error) => self.record_error(error),
         }
         self
     }
@@ -150,8 +156,8 @@ impl ClusterBuilder {
     /// Sets the advertised address from a `SocketAddr`. Prefer [`advertise_addr`](Self::advertise_addr),
     /// which also accepts strings.
     #[doc(hidden)]
-    pub fn advertise(mut self, a: SocketAddr) -> Self {
-        self.plan.advertise = Some(a);
+    pub fn advertise(mut self, addr: SocketAddr) -> Self {
+        self.plan.advertise = Some(addr);
         self
     }
 
@@ -181,43 +187,25 @@ impl ClusterBuilder {
     /// - an IPv4 link-local address;
     /// - an address reserved for documentation;
     /// - a loopback address, if the node is bound to all addresses.
-    pub fn advertise_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, a: A) -> Self {
-        self.plan.advertise = self.address("advertise", a.try_into(), 0).or(self.plan.advertise);
+    pub fn advertise_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, addr: A) -> Self {
+        match resolve_argument("advertise", addr.try_into(), 0) {
+            Ok(addr) => self.plan.advertise = Some(addr),
+            Err(error) => self.record_error(error),
+        }
         self
     }
 
-    /// Resolves an address argument. If the argument is invalid, stores the error for `start` to return.
-    fn address(
-        &mut self,
-        field: &'static str,
-        a: Result<BindAddr, impl Into<AddressError>>,
-        port: u16,
-    ) -> Option<SocketAddr> {
-        let (value, why) = match a.map_err(Into::into) {
-            Ok(BindAddr(Address { host: Host::Ip(ip), port: own })) => {
-                return Some(SocketAddr::new(ip, own.unwrap_or(port)));
-            }
-            Ok(BindAddr(Address { host: Host::Name(name), port: own })) => {
-                let found = (name.as_str(), own.unwrap_or(port)).to_socket_addrs().map(Vec::from_iter);
-                match found.map(|found| found.iter().find(|addr| addr.is_ipv4()).or(found.first()).copied()) {
-                    Ok(Some(addr)) => return Some(addr),
-                    Ok(None) => (name, "the name resolves to no address".to_owned()),
-                    Err(error) => (name, error.to_string()),
-                }
-            }
-            Err(error) => (error.text.clone(), error.why()),
-        };
-        let limit = format!("an address such as 0.0.0.0:7946 ({why})");
-        self.plan.bad_argument.get_or_insert(ConfigError::new(field, format!("{value:?}"), limit));
-        None
+    /// Stores the error for an invalid argument, so that `start` can return it. Only the first error is kept.
+    fn record_error(&mut self, error: ConfigError) {
+        self.plan.argument_error.get_or_insert(error);
     }
 
     /// Sets the cluster label, at most 255 bytes. The default is empty.
     ///
     /// Nodes with different labels ignore each other, which prevents two clusters from merging by accident.
     /// The label is not secret, and is no substitute for a [`key`](Self::key).
-    pub fn label(mut self, l: impl Into<String>) -> Self {
-        self.plan.labels.own = l.into();
+    pub fn label(mut self, label: impl Into<String>) -> Self {
+        self.plan.labels.own = label.into();
         self
     }
 
@@ -226,8 +214,8 @@ impl ClusterBuilder {
     ///
     /// Use this to change the label in a rolling deploy: all nodes first accept the new label, then send it,
     /// and finally stop accepting the old label.
-    pub fn accept_labels<I: IntoIterator<Item = String>>(mut self, l: I) -> Self {
-        self.plan.labels.accepted = l.into_iter().collect();
+    pub fn accept_labels<I: IntoIterator<Item = String>>(mut self, labels: I) -> Self {
+        self.plan.labels.accepted = labels.into_iter().collect();
         self
     }
 
@@ -235,13 +223,13 @@ impl ClusterBuilder {
     /// [`keyring`](Self::keyring) with a single key.
     ///
     /// A node on a non-loopback address requires a key, unless you call [`plaintext`](Self::plaintext).
-    pub fn key(self, k: Key) -> Self {
-        self.keyring(Keyring::new(k))
+    pub fn key(self, key: Key) -> Self {
+        self.keyring(Keyring::new(key))
     }
 
     /// Sets the cluster's encryption keys. Later changes to the keyring also apply to this node.
-    pub fn keyring(mut self, k: Keyring) -> Self {
-        self.plan.keyring = Some(k);
+    pub fn keyring(mut self, keyring: Keyring) -> Self {
+        self.plan.keyring = Some(keyring);
         self
     }
 
@@ -265,16 +253,16 @@ impl ClusterBuilder {
     ///
     /// If the file cannot be read, startup fails with [`StartError::KeyringFile`]. The node does not use the
     /// configured key instead, because that key may have been compromised.
-    pub fn keyring_file(mut self, p: impl Into<PathBuf>) -> Self {
-        self.plan.keyring_file = Some(KeyringFile::new(p.into()));
+    pub fn keyring_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.plan.keyring_file = Some(KeyringFile::new(path.into()));
         self
     }
 
     /// Stores the encryption keys in memory instead of in a [`keyring_file`](Self::keyring_file). Intended
     /// for tests.
     #[cfg(feature = "testing")]
-    pub fn memory_keyring(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
-        self.plan.keyring_file = Some(KeyringFile::Memory(s.clone()));
+    pub fn memory_keyring(mut self, store: &crate::runtime::store::MemoryStore) -> Self {
+        self.plan.keyring_file = Some(KeyringFile::Memory(store.clone()));
         self
     }
 
@@ -282,7 +270,7 @@ impl ClusterBuilder {
     ///
     /// Anyone who can reach the node's port can then join the cluster, and read or forge messages.
     pub fn plaintext(mut self) -> Self {
-        self.plan.plaintext = true;
+        self.plan.allows_plaintext = true;
         self
     }
 
@@ -294,8 +282,8 @@ impl ClusterBuilder {
     ///
     /// Without this setting, a node that finds UDP blocked falls back to TCP after a few seconds, and keeps
     /// warning about it.
-    pub fn tcp_only(mut self, on: bool) -> Self {
-        self.plan.is_tcp_only = on;
+    pub fn tcp_only(mut self, is_enabled: bool) -> Self {
+        self.plan.is_tcp_only = is_enabled;
         self
     }
 
@@ -303,16 +291,44 @@ impl ClusterBuilder {
     ///
     /// Use this for one start only. With this setting, every replica that starts during a partition or with a
     /// wrong key becomes ready without the data of its peers.
-    pub fn bootstrap(mut self, on: bool) -> Self {
-        self.plan.bootstraps = on;
+    pub fn bootstrap(mut self, is_enabled: bool) -> Self {
+        self.plan.bootstraps = is_enabled;
+        self
+    }
+
+    /// Sets the name of the machine on which this node runs, such as the name of its Kubernetes node. By default, the
+    /// machine is unknown.
+    ///
+    /// Keyed actors with `keep_state` prefer a replica on another machine for their backups.
+    ///
+    /// [`start`](Self::start) fails unless the name has 1 to 255 bytes and no control characters.
+    #[doc(alias = "failure domain", alias = "anti-affinity")]
+    pub fn machine(mut self, name: impl Into<String>) -> Self {
+        let name = name.into();
+        if check_name(&name).is_err() {
+            let error = ConfigError::new("machine", format!("{} bytes long", name.len()), MACHINE_LIMIT);
+            self.record_error(error);
+        }
+
+        self.plan.states.machine = Some(name);
+        self
+    }
+
+    /// Lets the replica become ready even if it cannot read the states of its peers' keyed actors.
+    ///
+    /// Before its first readiness, a replica with `keep_state` samples those states. By default, a replica that cannot
+    /// read most of them stays unready, which stops the rollout of an incompatible release. A rollback may need this
+    /// override. A key whose state is unreadable still refuses requests until the state is deleted.
+    pub fn accept_unreadable_states(mut self) -> Self {
+        self.plan.states.accepts_unreadable = true;
         self
     }
 
     /// Sets the node's opaque metadata, like `NodeMeta` in HashiCorp memberlist. Prefer [`tag`](Self::tag).
     /// Metadata and tags share a limit of 512 bytes.
     #[doc(alias = "NodeMeta")]
-    pub fn meta(mut self, m: Bytes) -> Self {
-        self.plan.meta = m;
+    pub fn meta(mut self, meta: Bytes) -> Self {
+        self.plan.meta = meta;
         self
     }
 
@@ -321,8 +337,8 @@ impl ClusterBuilder {
     ///
     /// Tags and any metadata share a limit of 512 bytes. Each tag uses 4 bytes in addition to its key and
     /// value. Use [`Cluster::set_tags`] to change the tags later.
-    pub fn tag(mut self, k: impl Into<String>, v: impl Into<String>) -> Self {
-        self.plan.tags.insert(k.into(), v.into());
+    pub fn tag(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.plan.tags.insert(key.into(), value.into());
         self
     }
 
@@ -388,24 +404,24 @@ impl ClusterBuilder {
     /// Use this if a message that arrives right after the join must not fail with `NoHandler`, and
     /// `Cluster::serve` otherwise.
     pub fn serve<M: PeerMessage>(self, to: Recipient<M>) -> Self {
-        self.register(Registration::messages(0, None, to))
+        self.register(Registration::messages(DEFAULT_HANDLER, None, to))
     }
 
     /// Registers a handler that receives each message with its sender; see [`Cluster::serve_from`].
     pub fn serve_from<M: PeerMessage>(self, to: Recipient<FromPeer<M>>) -> Self {
-        self.register(Registration::messages_from(0, to))
+        self.register(Registration::messages_from(DEFAULT_HANDLER, to))
     }
 
     /// Registers a handler that receives each message with its sender and deadline; see
     /// [`Cluster::serve_requests`].
     pub fn serve_requests<M: PeerMessage>(self, to: Recipient<Request<M>>) -> Self {
-        self.register(Registration::requests(0, to))
+        self.register(Registration::requests(DEFAULT_HANDLER, to))
     }
 
     /// Registers the handler for uploads whose head (the message sent before the body) has type `M`; see
     /// [`Cluster::serve_upload`].
     pub fn serve_upload<M: PeerMessage>(self, to: Recipient<Upload<M>>) -> Self {
-        self.register(Registration::uploads(0, to))
+        self.register(Registration::uploads(DEFAULT_HANDLER, to))
     }
 
     /// Registers a handler for untyped bytes; see [`Cluster::serve_bytes`]. Prefer [`serve`](Self::serve).
@@ -426,7 +442,8 @@ impl ClusterBuilder {
     /// [`Cluster::share_value`].
     pub fn share_value<T: SharedValue>(mut self, value: &Shared<T>) -> Self {
         let value = value.clone();
-        self.plan.shared_values.push((T::KEY, Box::new(move |node| value.attach(node))));
+        let attach = move |node| value.attach(node);
+        self.plan.shared_values.push((T::KEY, Box::new(attach)));
         self
     }
 
@@ -438,8 +455,8 @@ impl ClusterBuilder {
     /// Sets the payload of the node's ping acks, at most 512 bytes; see [`Cluster::set_ping_payload`]. Prefer
     /// [`tag`](Self::tag).
     #[doc(alias = "AckPayload")]
-    pub fn ping_payload(mut self, p: impl Into<Bytes>) -> Self {
-        self.plan.ping_payload = p.into();
+    pub fn ping_payload(mut self, payload: impl Into<Bytes>) -> Self {
+        self.plan.ping_payload = payload.into();
         self
     }
 
@@ -448,15 +465,15 @@ impl ClusterBuilder {
     /// By default, the node has a dedicated thread and actix system, so it outlives the application's system
     /// and can still [leave](Cluster::leave). On a custom arbiter, the node stops with the arbiter. Several
     /// nodes may share an arbiter, but no code on that arbiter may block.
-    pub fn arbiter(mut self, a: ArbiterHandle) -> Self {
-        self.arbiter = Some(a);
+    pub fn arbiter(mut self, arbiter: ArbiterHandle) -> Self {
+        self.arbiter = Some(arbiter);
         self
     }
 
     /// Sets the network implementation (the transport). The default is [`SystemNetwork`].
     #[doc(alias = "transport")]
-    pub fn network<N: Network>(mut self, n: N) -> Self {
-        self.plan.network = Arc::new(n);
+    pub fn network<N: Network>(mut self, network: N) -> Self {
+        self.plan.network = Arc::new(network);
         self.plan.network_kind = NetworkKind::of::<N>();
         self
     }
@@ -474,15 +491,15 @@ impl ClusterBuilder {
     /// [`key`](Self::key). If only one of two nodes uses TLS, they can neither push/pull nor open a link.
     /// Both nodes log the mismatch.
     #[cfg(feature = "tls")]
-    pub fn tls(mut self, t: crate::Tls) -> Self {
-        self.plan.tls = Some(t);
+    pub fn tls(mut self, tls: crate::Tls) -> Self {
+        self.plan.tls = Some(tls);
         self
     }
 
     /// Sets the resolver for host names. The default is `DnsResolver::system`, or
     /// [`SystemResolver`](crate::SystemResolver) if the `dns` feature is disabled.
-    pub fn resolver<R: Resolver>(mut self, r: R) -> Self {
-        self.plan.resolver = Arc::new(r);
+    pub fn resolver<R: Resolver>(mut self, resolver: R) -> Self {
+        self.plan.resolver = Arc::new(resolver);
         self
     }
 
@@ -519,8 +536,8 @@ impl ClusterBuilder {
     ///
     /// New replicas can found a second cluster if DNS omits the running one for 15 s, or if no seed refuses
     /// them and one of the later rows applies.
-    pub fn seeds<D: Discover>(mut self, d: D) -> Self {
-        self.plan.sources.push(SeedSource::new(d));
+    pub fn seeds<D: Discover>(mut self, source: D) -> Self {
+        self.plan.seed_sources.push(SeedSource::new(source));
         self
     }
 
@@ -533,20 +550,21 @@ impl ClusterBuilder {
     /// A damaged or missing file does not prevent startup. An unresponsive disk only causes delays: one
     /// second at startup, and half a second at shutdown.
     #[doc(alias = "snapshot")]
-    pub fn rejoin_file(self, p: impl Into<PathBuf>) -> Self {
-        let file = FileStore::new(p);
-        let peers = StorePlace::new(file.with_suffix(".peers"));
-        let drain = StorePlace::new(file.with_suffix(".drain"));
+    pub fn rejoin_file(self, path: impl Into<PathBuf>) -> Self {
+        let file = FileStore::new(path);
+        let peer_file = file.with_suffix(".peers");
+        let drain_file = file.with_suffix(".drain");
+
         let mut builder = self.store(file);
-        builder.plan.peer_store = Some(peers);
-        builder.plan.drain_store = Some(drain);
+        builder.plan.peer_store = Some(StorePlace::new(peer_file));
+        builder.plan.drain_store = Some(StorePlace::new(drain_file));
         builder
     }
 
     /// Saves the node's rejoin state in a custom store instead of in a [`rejoin_file`](Self::rejoin_file).
     /// With a custom store, the node forgets dead and absent members when it restarts.
-    pub fn store<S: Store>(mut self, s: S) -> Self {
-        self.plan.store = Some(StorePlace::new(s));
+    pub fn store<S: Store>(mut self, store: S) -> Self {
+        self.plan.store = Some(StorePlace::new(store));
         self.plan.peer_store = None;
         self.plan.drain_store = None;
         self
@@ -555,10 +573,13 @@ impl ClusterBuilder {
     /// Saves the node's rejoin state in memory instead of in a [`rejoin_file`](Self::rejoin_file). Intended
     /// for tests.
     #[cfg(feature = "testing")]
-    pub fn memory_store(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
-        self.plan.store = Some(StorePlace::Memory(s.clone()));
-        self.plan.peer_store = Some(StorePlace::Memory(s.second()));
-        self.plan.drain_store = Some(StorePlace::Memory(s.second().second()));
+    pub fn memory_store(mut self, store: &crate::runtime::store::MemoryStore) -> Self {
+        // `second` simulates a further file next to a store.
+        let peer_store = store.second();
+        let drain_store = peer_store.second();
+        self.plan.store = Some(StorePlace::Memory(store.clone()));
+        self.plan.peer_store = Some(StorePlace::Memory(peer_store));
+        self.plan.drain_store = Some(StorePlace::Memory(drain_store));
         self
     }
 
@@ -575,31 +596,31 @@ impl ClusterBuilder {
     ///
     /// On a `MemoryNetwork` with a paused clock, the seed also determines session keys, new cookie keys, and the
     /// ids and election timeouts of Raft voters. Everywhere else, those values stay unpredictable.
-    pub fn rng_seed(mut self, s: u64) -> Self {
-        self.plan.seed = Some(s);
+    pub fn rng_seed(mut self, seed: u64) -> Self {
+        self.plan.rng_seed = Some(seed);
         self
     }
 
     /// Seeds the random number generator. Prefer [`rng_seed`](Self::rng_seed), because the name `seed` is
     /// easily confused with [`seeds`](Self::seeds).
     #[doc(hidden)]
-    pub fn seed(self, s: u64) -> Self {
-        self.rng_seed(s)
+    pub fn seed(self, seed: u64) -> Self {
+        self.rng_seed(seed)
     }
 
     /// Injects panics at fail points, for tests. This also disables the watchdog, which does not support
     /// virtual time.
     #[cfg(feature = "testing")]
     #[doc(alias = "fail_points")]
-    pub fn strikes(mut self, s: crate::test_hooks::fail_points::testing::Strikes) -> Self {
-        self.plan.hooks.strikes = Some(s);
+    pub fn strikes(mut self, strikes: crate::test_hooks::fail_points::testing::Strikes) -> Self {
+        self.plan.hooks.strikes = Some(strikes);
         self.without_watchdog()
     }
 
     /// Records the node's events and restarts in a trace, for tests. This also disables the watchdog.
     #[cfg(feature = "testing")]
-    pub fn trace(mut self, t: crate::test_hooks::trace::Trace) -> Self {
-        self.plan.hooks.trace = Some(t);
+    pub fn trace(mut self, trace: crate::test_hooks::trace::Trace) -> Self {
+        self.plan.hooks.trace = Some(trace);
         self.without_watchdog()
     }
 
@@ -607,7 +628,7 @@ impl ClusterBuilder {
     /// watchdog does not support.
     #[cfg(feature = "testing")]
     pub fn without_watchdog(mut self) -> Self {
-        self.plan.watchdog = false;
+        self.plan.has_watchdog = false;
         self
     }
 
@@ -634,38 +655,90 @@ impl ClusterBuilder {
     /// Returns a [`StartError`] if, for example, a setting is invalid or the address is in use. If startup
     /// fails or the future is dropped, no tasks or sockets are left behind.
     pub async fn start(self) -> Result<Cluster, StartError> {
-        let advertised = self
-            .plan
-            .check()
-            .map_err(|error| if self.plan.is_from_env { environment::name_variable(error) } else { error })?;
-        if self.plan.admit.as_ref().is_some_and(|to| !to.connected()) {
+        let advertised = self.check_settings()?;
+        self.check_actors()?;
+        let plan = self.plan.with_faults();
+
+        let (reply, response) = oneshot::channel();
+        let thread = if let Some(arbiter) = self.arbiter {
+            let startup = Process::start(start::start(plan, advertised, NodeThread::Arbiter));
+            let is_spawned = arbiter.spawn(async move {
+                let result = startup.await;
+                let _ = reply.send(result);
+            });
+            if !is_spawned {
+                return Err(arbiter_stopped());
+            }
+            None
+        } else {
+            let main = move || Process::start(start::run_dedicated_thread(plan, advertised, reply));
+            let thread = thread::start("memberlist", main).map_err(StartError::Thread)?;
+            Some(thread)
+        };
+
+        let Ok(result) = response.await else { return Err(arbiter_stopped()) };
+        let started = result?;
+        Ok(started.into_cluster(thread))
+    }
+
+    /// Checks all settings, and returns the address to advertise.
+    fn check_settings(&self) -> Result<Advertised, ConfigError> {
+        match self.plan.check() {
+            Err(error) if self.plan.is_from_env => Err(environment::mention_variable(error)),
+            result => result,
+        }
+    }
+
+    /// Checks that the registered actors are still running, and that their message types do not conflict.
+    fn check_actors(&self) -> Result<(), StartError> {
+        if self.plan.admit.as_ref().is_some_and(|actor| !actor.connected()) {
             return Err(StartError::ActorStopped("admission".to_owned()));
         }
-        if let Some(purpose) = self.plan.registrations.iter().find_map(Registration::gone) {
+        if let Some(purpose) = self.plan.registrations.iter().find_map(Registration::purpose_if_stopped) {
             return Err(StartError::ActorStopped(purpose.to_owned()));
         }
-        if let Some((first, second)) = Registration::conflict(&self.plan.registrations) {
-            let (kind, types) = (first.kind(), [first.name(), second.name()]);
-            return Err(StartError::SameKind { kind, types });
+        if let Some((first, second)) = Registration::find_conflict(&self.plan.registrations) {
+            return Err(StartError::SameKind { kind: first.kind(), types: [first.name(), second.name()] });
         }
-        let (sender, started) = oneshot::channel();
-        let plan = self.plan.with_faults();
-        let gone = || StartError::Thread(std::io::Error::other("the arbiter has stopped"));
-        let thread = match self.arbiter {
-            None => {
-                let run = move || Process::start(start::run(plan, advertised, sender));
-                Some(thread::start("memberlist", run).map_err(StartError::Thread)?)
-            }
-            Some(arbiter) => {
-                let start = Process::start(start::start(plan, advertised, false));
-                let start = async move { drop(sender.send(start.await)) };
-                if !arbiter.spawn(start) {
-                    return Err(gone());
-                }
-                None
-            }
-        };
-        let (node, actor) = started.await.map_err(|_| gone())??.take().ok_or_else(gone)?;
-        Ok(Cluster::new(node, actor, thread))
+        Ok(())
     }
+}
+
+fn arbiter_stopped() -> StartError {
+    StartError::Thread(io::Error::other("the arbiter has stopped"))
+}
+
+/// Converts the address argument of the setting `field` to a socket address. This blocks while a host name is resolved.
+fn resolve_argument(
+    field: &'static str,
+    argument: Result<BindAddr, impl Into<AddressError>>,
+    default_port: u16,
+) -> Result<SocketAddr, ConfigError> {
+    let BindAddr(Address { host, port }) = argument.map_err(|error| {
+        let error: AddressError = error.into();
+        invalid_address(field, &error.text, &error.why())
+    })?;
+
+    let port = port.unwrap_or(default_port);
+    match host {
+        Host::Ip(ip) => Ok(SocketAddr::new(ip, port)),
+        Host::Name(name) => {
+            resolve_host(&name, port).map_err(|reason| invalid_address(field, &name, &reason))
+        }
+    }
+}
+
+/// Returns the first IPv4 address of a host, or else its first address.
+fn resolve_host(name: &str, port: u16) -> Result<SocketAddr, String> {
+    let addrs: Vec<_> = (name, port).to_socket_addrs().map_err(|error| error.to_string())?.collect();
+    let first_ipv4 = addrs.iter().find(|addr| addr.is_ipv4());
+    match first_ipv4.or(addrs.first()) {
+        Some(addr) => Ok(*addr),
+        None => Err("the name resolves to no address".to_owned()),
+    }
+}
+
+fn invalid_address(field: &'static str, value: &str, reason: &str) -> ConfigError {
+    let limit = format!("an address such as 0.0.0.0:7946 ({reason})");
+    ConfigError::new(field, format!("{value:?}"), limit)
 }

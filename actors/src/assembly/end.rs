@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use memberlist_protocol::wire::packet::packing::Packer;
 
-use crate::cluster::handle::HandleNode;
+use crate::cluster::handle::{HandleNode, NodeThread};
 use crate::context::NodeLocal;
 use crate::joining::snapshot::SnapshotWriter;
 use crate::membership::delegates::DelegatesState;
 use crate::membership::node_state::MembershipState;
 use crate::messaging::handlers::Handlers;
 use crate::public_types::NodeEvent;
-use crate::runtime::logs;
+use crate::runtime::{Core, logs};
 use crate::supervisor::{Ended, Supervisor};
 
 /// How long a stopping node waits for its final events to reach subscribers.
@@ -23,19 +23,29 @@ const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends this node's leave message directly to a few members. The internal actors are bypassed, because the
 /// node may be stopping after those actors have failed.
-pub(crate) fn announce_leave(local: &Rc<NodeLocal>, state: &Rc<RefCell<MembershipState>>) {
-    let Ok(state) = state.try_borrow() else { return };
-    let mut buf = vec![0; local.core.config.udp_buffer_size];
-    let mut packer = Packer::body(&mut buf).speaking(local.core.config.wire);
-    if !packer.push(&state.leave_message()) {
+pub(crate) fn announce_leave(local: &NodeLocal, membership: &RefCell<MembershipState>) {
+    let core = &local.core;
+    let Ok(membership) = membership.try_borrow() else { return };
+
+    let mut buffer = vec![0; core.config.udp_buffer_size];
+    let mut packer = Packer::body(&mut buffer).speaking(core.config.wire);
+    let fits = packer.push(&membership.leave_message());
+    if !fits {
         return;
     }
-    let (Some(packet), Ok(mut rng)) = (packer.finish(), local.rng.try_borrow_mut()) else { return };
-    let mut out = Vec::new();
-    for member in local.core.random_peers(local.core.retransmit_limit() as usize, &mut rng) {
-        let run = Some(member.id.run());
-        if local.codec().wrap(local.run(), run, &packet, &mut out).is_ok() {
-            let _ = local.endpoint.try_send(&out, member.addr);
+    let Some(body) = packer.finish() else { return };
+
+    let Ok(mut rng) = local.rng.try_borrow_mut() else { return };
+    let recipient_count = core.retransmit_limit() as usize;
+    let recipients = core.random_peers(recipient_count, &mut rng);
+
+    let mut datagram = Vec::new();
+    for member in recipients {
+        // The codec adds the label and the encryption, for which it needs the instance numbers of both nodes.
+        let recipient_instance = Some(member.id.run());
+        let wrapped = local.codec().wrap(local.run(), recipient_instance, &body, &mut datagram);
+        if wrapped.is_ok() {
+            let _ = local.endpoint.try_send(&datagram, member.addr);
         }
     }
 }
@@ -69,12 +79,18 @@ impl CloseGuard {
         self.node.core.link_events.close(None);
         self.node.core.pings.close(None);
     }
+
+    /// Returns whether a request to stop has arrived too late to be handled, and consumes that request.
+    fn take_stop_request(&self) -> bool {
+        let notified = pin!(self.node.stop.notified());
+        notified.enable()
+    }
 }
 
 impl Drop for CloseGuard {
     fn drop(&mut self) {
-        // A stop request may have arrived too late to be handled.
-        if !self.is_reason_logged && !pin!(self.node.stop.notified()).enable() {
+        let is_expected = self.is_reason_logged || self.take_stop_request();
+        if !is_expected {
             tracing::error!(
                 node = %self.node.core.logs.node(),
                 "the node's actix system has stopped before the node left; peers will declare this \
@@ -88,47 +104,62 @@ impl Drop for CloseGuard {
 
 /// Waits until the node stops, logs the reason, and releases the remaining resources.
 pub(crate) async fn run_until_end(
-    mut closing: CloseGuard,
+    mut guard: CloseGuard,
     local: Rc<NodeLocal>,
-    snapshots: Option<Rc<SnapshotWriter>>,
+    snapshot_writer: Option<Rc<SnapshotWriter>>,
     supervisor: Supervisor,
-    own_thread: bool,
 ) {
-    let ended = tokio::select! {
+    let reason = tokio::select! {
         biased;
-        () = closing.node.stop.notified() => {
-            closing.is_reason_logged = true;
+        () = guard.node.stop.notified() => {
+            // If this task is dropped during the wait, the guard must not report a requested stop as an error.
+            guard.is_reason_logged = true;
             supervisor.stop().await;
             Ended::Stopped
         }
-        ended = supervisor.ended() => ended,
+        reason = supervisor.ended() => reason,
     };
+
     local.core.logs.write_last_summaries();
-    let name = local.core.logs.node();
-    if let Ended::Panicked(panic) = &ended {
+    report_end(&local.core, &reason);
+    // If the arbiter is gone, the guard logs that when it is dropped.
+    guard.is_reason_logged = reason != Ended::ArbiterGone;
+
+    if let Some(writer) = snapshot_writer {
+        writer.write_last(&guard.node.joining).await;
+    }
+
+    // Pumps are the tasks that forward events to subscribers.
+    let mut pump_count = local.pumps.follow();
+    drop(local);
+    guard.close();
+    if guard.node.thread == NodeThread::Dedicated {
+        // Keep the thread alive while the final events are forwarded.
+        let all_forwarded = pump_count.until(|count| *count == 0);
+        let _ = tokio::time::timeout(FINAL_EVENTS_TIMEOUT, all_forwarded).await;
+    }
+}
+
+/// Logs that the node has stopped, and publishes a panic of the supervisor.
+fn report_end(core: &Core, reason: &Ended) {
+    let name = core.logs.node();
+    if let Ended::Panicked(panic) = reason {
         let panic = logs::text(panic);
         tracing::error!(
             node = %name, %panic,
             "the supervisor panicked; the node is stopping, and must be restarted to rejoin the \
                 cluster"
         );
-        local.core.node_events.publish(&NodeEvent::GaveUp { actor: "Supervisor" });
+        core.node_events.publish(&NodeEvent::GaveUp { actor: "Supervisor" });
     }
-    closing.is_reason_logged = ended != Ended::ArbiterGone;
-    let view = local.core.view();
-    if ended == Ended::Stopped && view.alive_count() > 1 && !view.local().state.is_gone() {
-        tracing::info!(node = %name, "the node has stopped without leaving; peers will declare it dead");
-    } else if closing.is_reason_logged {
-        tracing::info!(node = %name, "the node has stopped");
-    }
-    if let Some(snapshots) = snapshots {
-        snapshots.write_last(&closing.node.joining).await;
-    }
-    let mut pumps = local.pumps.follow();
-    drop(local);
-    closing.close();
-    if own_thread {
-        // Keep the thread alive while the final events are forwarded.
-        let _ = tokio::time::timeout(FINAL_EVENTS_TIMEOUT, pumps.until(|running| *running == 0)).await;
+
+    let view = core.view();
+    let is_still_in_cluster = view.alive_count() > 1 && !view.local().state.is_gone();
+    match reason {
+        Ended::ArbiterGone => {}
+        Ended::Stopped if is_still_in_cluster => {
+            tracing::info!(node = %name, "the node has stopped without leaving; peers will declare it dead");
+        }
+        _ => tracing::info!(node = %name, "the node has stopped"),
     }
 }

@@ -6,5 +6,4 @@ pub(crate) mod end;
 pub(crate) mod environment;
 pub(crate) mod plan;
 pub(crate) mod start;
-mod state_settings;
 mod supervised;

@@ -1,11 +1,13 @@
 //! The settings and components that the builder has collected. This module validates them before any socket
 //! is bound.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use actix::Recipient;
 use bytes::Bytes;
+use memberlist_protocol::config::address::DEFAULT_PORT;
 use memberlist_protocol::config::{Config, ConfigError};
 use memberlist_protocol::keyring::EncryptionMode;
 use memberlist_protocol::membership::member::{MAX_META, MemberError};
@@ -13,12 +15,11 @@ use memberlist_protocol::membership::{Tags, canonical, check_name};
 use memberlist_protocol::wire::message::Ack;
 use memberlist_protocol::wire::packet::Labels;
 use rand::SeedableRng;
-use rand::rngs::Xoshiro256PlusPlus;
+use rand::rngs::{SysRng, Xoshiro256PlusPlus};
 
-use crate::cluster::handle::HandleNode;
+use crate::cluster::handle::{HandleNode, StateSettings};
 use crate::cluster::registration::Registration;
 use crate::cluster::simulation::NetworkKind;
-use crate::cluster::state_settings::StateSettings;
 use crate::joining::advertise::Advertised;
 use crate::joining::discover::{MAX_SOURCES, SeedSource};
 use crate::joining::drain::{self, DrainFile};
@@ -32,6 +33,9 @@ use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
 use crate::test_hooks::fail_points::Hooks;
 
+/// Maximum number of characters of an invalid name that an error shows.
+const MAX_SHOWN_NAME_CHARS: usize = 40;
+
 /// A function that attaches a `Shared` value to the node. It is called once the node exists.
 pub(super) type Attach = Box<dyn FnOnce(Arc<HandleNode>) -> Result<[Registration; 2], ShareError> + Send>;
 
@@ -44,8 +48,9 @@ pub(crate) struct StartPlan {
     pub(crate) labels: Labels,
     pub(crate) keyring: Option<Keyring>,
     pub(crate) keyring_file: Option<KeyringFile>,
-    pub(crate) plaintext: bool,
+    pub(crate) allows_plaintext: bool,
     pub(crate) is_tcp_only: bool,
+    /// Whether the node becomes ready even if it cannot join its seeds.
     pub(crate) bootstraps: bool,
     pub(crate) states: StateSettings,
     pub(crate) meta: Bytes,
@@ -56,36 +61,40 @@ pub(crate) struct StartPlan {
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::Tls>,
     pub(crate) resolver: Arc<dyn Resolver>,
-    pub(crate) sources: Vec<SeedSource>,
+    pub(crate) seed_sources: Vec<SeedSource>,
     /// Whether `MEMBERLIST_JOIN` is set, even if it is empty.
     pub(crate) expects_seeds: bool,
+    /// The rejoin file, or a custom store in its place.
     pub(crate) store: Option<StorePlace>,
     /// The peer file, next to the rejoin file.
     pub(crate) peer_store: Option<StorePlace>,
     /// The file of an operator's drain, next to the rejoin file.
     pub(crate) drain_store: Option<StorePlace>,
-    pub(crate) seed: Option<u64>,
-    pub(crate) watchdog: bool,
+    pub(crate) rng_seed: Option<u64>,
+    pub(crate) has_watchdog: bool,
     /// Overrides the highest wire protocol version that the node advertises. Used only in tests.
     pub(crate) max_wire_version: Option<u8>,
+    /// The fail points and the event trace of a test.
     pub(crate) hooks: Hooks,
     pub(crate) trace_hook: Option<Box<dyn TraceHook>>,
+    /// The actor that decides whether to admit new members.
     pub(crate) admit: Option<Recipient<Admit>>,
     pub(crate) registrations: Vec<Registration>,
     /// The `Shared` values to attach, with their keys.
     pub(crate) shared_values: Vec<(&'static str, Attach)>,
     /// The error for the first invalid builder argument.
-    pub(crate) bad_argument: Option<ConfigError>,
+    pub(crate) argument_error: Option<ConfigError>,
     /// Whether the builder was created by `from_env`, in which case startup errors mention the relevant
     /// environment variable.
     pub(crate) is_from_env: bool,
+    /// Whether the node is the CLI's standalone agent.
     pub(crate) is_agent: bool,
 }
 
 impl StartPlan {
     /// Checks all settings, and returns the address to advertise.
     pub(crate) fn check(&self) -> Result<Advertised, ConfigError> {
-        if let Some(error) = &self.bad_argument {
+        if let Some(error) = &self.argument_error {
             return Err(error.clone());
         }
         self.config.validate()?;
@@ -109,8 +118,8 @@ impl StartPlan {
 
     fn check_name(&self) -> Result<(), ConfigError> {
         check_name(&self.name).map_err(|error| {
-            let value: String = self.name.chars().take(40).collect();
-            let value = format!("{value:?}, {} bytes", self.name.len());
+            let prefix: String = self.name.chars().take(MAX_SHOWN_NAME_CHARS).collect();
+            let value = format!("{prefix:?}, {} bytes", self.name.len());
             ConfigError::new("name", value, format!("1 to 255 bytes without control characters ({error})"))
         })
     }
@@ -146,6 +155,8 @@ impl StartPlan {
                 "either meta or tags, because HashiCorp's wire protocol stores tags in the metadata",
             ));
         }
+
+        // Measure both values in the form that they have on the wire.
         let (tags, meta) = wire.own_words(Some(self.tags.clone()), Some(self.meta.clone()));
         let len = wire.words_len(&tags.unwrap_or_default(), &meta.unwrap_or_default());
         if len > MAX_META {
@@ -158,32 +169,16 @@ impl StartPlan {
         Ok(())
     }
 
-    /// Reads the drain that an operator set before the restart, and adds its tag.
-    pub(super) async fn restore_drain(&mut self) -> Result<Option<DrainFile>, StartError> {
-        let Some(place) = self.drain_store.take() else { return Ok(None) };
-        let store = RunningStore::start(place).map_err(StartError::Thread)?;
-        let name = self.name.clone();
-
-        let add_tag = || {
-            drain::set_tag(&mut self.tags, true);
-            let fits = self.check_metadata();
-            drain::set_tag(&mut self.tags, fits.is_ok());
-            fits.map_err(|error| error.to_string())
-        };
-        Ok(Some(DrainFile::restore(store, name, add_tag).await))
-    }
-
     fn check_seeds(&self) -> Result<(), ConfigError> {
-        if self.sources.len() > MAX_SOURCES {
-            let sources = format!("{} sources", self.sources.len());
-            return Err(ConfigError::new("seeds", sources, format!("at most {MAX_SOURCES} sources")));
+        if self.seed_sources.len() > MAX_SOURCES {
+            let value = format!("{} sources", self.seed_sources.len());
+            return Err(ConfigError::new("seeds", value, format!("at most {MAX_SOURCES} sources")));
         }
-        for seed in self.sources.iter().flat_map(SeedSource::fixed) {
-            if let Err(JoinError::BadSeed { seed, reason }) =
-                seed::parse(seed, memberlist_protocol::config::address::DEFAULT_PORT)
-            {
-                let why = why(&seed, reason);
-                let limit = format!("a node address such as 10.0.0.1:7946 or db.example ({why})");
+
+        for text in self.seed_sources.iter().flat_map(SeedSource::fixed) {
+            if let Err(JoinError::BadSeed { seed, reason }) = seed::parse(text, DEFAULT_PORT) {
+                let explanation = why(&seed, reason);
+                let limit = format!("a node address such as 10.0.0.1:7946 or db.example ({explanation})");
                 return Err(ConfigError::new("seeds", format!("{seed:?}"), limit));
             }
         }
@@ -193,13 +188,20 @@ impl StartPlan {
     /// Returns an error if other hosts can reach this node and the node would accept unencrypted traffic. The
     /// check is skipped if the application has explicitly allowed plaintext.
     fn check_encryption(&self, advertised: SocketAddr) -> Result<(), ConfigError> {
+        if self.allows_plaintext {
+            return Ok(());
+        }
+
         // Other hosts can reach the node if either address is not loopback.
-        let open = [advertised, self.bind].into_iter().find(|addr| !canonical(*addr).ip().is_loopback());
-        let Some(open) = open.filter(|_| !self.plaintext) else { return Ok(()) };
+        let is_reachable = |addr: &SocketAddr| !canonical(*addr).ip().is_loopback();
+        let Some(reachable_addr) = [advertised, self.bind].into_iter().find(is_reachable) else {
+            return Ok(());
+        };
+
         if self.keyring.is_none() && self.keyring_file.is_none() {
             return Err(ConfigError::new(
                 "key",
-                format!("not set, and {open} is not on loopback{}", self.tls_hint()),
+                format!("not set, and {reachable_addr} is not on loopback{}", self.tls_hint()),
                 "a key, set with .key(..), or .plaintext(), which lets anyone who can reach the port \
                     join and forge messages",
             ));
@@ -207,29 +209,12 @@ impl StartPlan {
         if self.config.sealing() != EncryptionMode::Required {
             return Err(ConfigError::new(
                 "gossip_verify_incoming",
-                format!("false, and {open} is not on loopback"),
+                format!("false, and {reachable_addr} is not on loopback"),
                 "true, or false with .plaintext(), which lets anyone who can reach the port join and \
                     forge messages",
             ));
         }
         Ok(())
-    }
-
-    /// Wraps the node's network in a fault-injection layer, so that tests can inject faults without changing
-    /// the application.
-    #[cfg(feature = "testing")]
-    pub(crate) fn with_faults(mut self) -> Self {
-        use crate::network::faulty::Faulty;
-        if self.network.faults().is_none() {
-            let faulty = Faulty::new(self.network.clone(), self.seed.unwrap_or_default());
-            self.network = Arc::new(faulty);
-        }
-        self
-    }
-
-    #[cfg(not(feature = "testing"))]
-    pub(crate) fn with_faults(self) -> Self {
-        self
     }
 
     /// Returns a hint to append to the "missing encryption key" error. The hint explains that TLS is no
@@ -242,17 +227,59 @@ impl StartPlan {
         ""
     }
 
+    /// Wraps the node's network in a fault-injection layer, so that tests can inject faults without changing
+    /// the application.
+    #[cfg(feature = "testing")]
+    pub(crate) fn with_faults(mut self) -> Self {
+        use crate::network::faulty::Faulty;
+        if self.network.faults().is_none() {
+            let faulty = Faulty::new(self.network.clone(), self.rng_seed.unwrap_or_default());
+            self.network = Arc::new(faulty);
+        }
+        self
+    }
+
+    #[cfg(not(feature = "testing"))]
+    pub(crate) fn with_faults(self) -> Self {
+        self
+    }
+
+    /// Reads the drain file. If an operator drained the node before the restart, adds the tag `drain`, unless the tags
+    /// would then be too large.
+    pub(super) async fn restore_drain(&mut self) -> Result<Option<DrainFile>, StartError> {
+        let Some(place) = self.drain_store.take() else { return Ok(None) };
+        let store = RunningStore::start(place).map_err(StartError::Thread)?;
+        let name = self.name.clone();
+        let file = DrainFile::restore(store, name, || self.add_drain_tag()).await;
+        Ok(Some(file))
+    }
+
+    fn add_drain_tag(&mut self) -> Result<(), String> {
+        drain::set_tag(&mut self.tags, true);
+        if let Err(error) = self.check_metadata() {
+            drain::set_tag(&mut self.tags, false);
+            return Err(error.to_string());
+        }
+        Ok(())
+    }
+
     /// Creates the node's random number generator, from the operating system or from the configured seed.
     ///
     /// If a seed is configured, the generator for the node's first start depends only on that seed. Each
     /// restart of the node on the same network gets a different generator.
     pub(crate) fn rng(&self) -> Result<Xoshiro256PlusPlus, StartError> {
-        let Some(seed) = self.seed else {
-            return Xoshiro256PlusPlus::try_from_rng(&mut rand::rngs::SysRng)
-                .map_err(|error| StartError::Thread(std::io::Error::other(error.to_string())));
+        let Some(seed) = self.rng_seed else {
+            return Xoshiro256PlusPlus::try_from_rng(&mut SysRng).map_err(|error| {
+                let error = io::Error::other(error.to_string());
+                StartError::Thread(error)
+            });
         };
-        let first = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let before = self.network.note_start(&self.name, seed);
-        Ok((0..before).fold(first, |mut last, _| Xoshiro256PlusPlus::from_rng(&mut last)))
+
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let earlier_starts = self.network.note_start(&self.name, seed);
+        for _ in 0..earlier_starts {
+            rng = Xoshiro256PlusPlus::from_rng(&mut rng);
+        }
+        Ok(rng)
     }
 }

@@ -1,9 +1,14 @@
-//! Node startup: binds the sockets, restores the state saved by the previous instance, and starts the actors.
+//! Node startup: restores the state saved by the previous instance, binds the sockets, and starts the actors.
+//!
+//! The actors share their state through *contexts*, such as [`Core`], [`NodeShared`] and [`JoiningNode`]. Each context
+//! refers to earlier ones, which determines the order of the steps. The order of the random draws must not change
+//! either, because a test with a fixed seed must replay identically.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Instant, SystemTime};
 
 use actix::Addr;
@@ -11,25 +16,26 @@ use memberlist_protocol::config::Config;
 use memberlist_protocol::config::address::DEFAULT_PORT;
 use memberlist_protocol::detector::probe::Detector;
 use memberlist_protocol::gossip::relay::Relays;
-use memberlist_protocol::keyring::{EncryptionMode, Key};
+use memberlist_protocol::keyring::EncryptionMode;
 use memberlist_protocol::membership::table::Members;
-use memberlist_protocol::membership::{Member, canonical};
+use memberlist_protocol::membership::{Member, View, canonical};
 use memberlist_protocol::wire::packet::{Labels, PacketCodec, SPARE_LABEL};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::oneshot;
 
 use crate::assembly::end::{CloseGuard, run_until_end};
-use crate::assembly::plan::{Attach, StartPlan};
+use crate::assembly::plan::StartPlan;
 use crate::assembly::supervised::{ActorStates, start_actors};
-use crate::cluster::handle::HandleNode;
+use crate::cluster::Cluster;
+use crate::cluster::handle::{HandleNode, NodeThread};
 use crate::cluster::node_actor::Node;
 use crate::cluster::registration::Registration;
 use crate::cluster::simulation::SimulationRng;
 use crate::context::{NodeLocal, NodeShared};
 use crate::joining::advertise::Advertised;
 use crate::joining::advertise::route::AutoAddress;
-use crate::joining::discover::SeedSource;
+use crate::joining::discover::{RunningSource, SeedSource};
 use crate::joining::snapshot::RestoredSnapshot;
 use crate::joining::{JoiningNode, advertise, discover, snapshot};
 use crate::membership::context::MembershipNode;
@@ -37,224 +43,196 @@ use crate::membership::delegates::DelegatesState;
 use crate::membership::node_state::MembershipState;
 use crate::messaging::broadcasts::SeenBroadcasts;
 use crate::messaging::local::MessagingLocal;
+use crate::network::Endpoint;
 #[cfg(feature = "tls")]
 use crate::network::secured::Secured;
 use crate::public_types::StartError;
+use crate::runtime::store::RunningStore;
 use crate::runtime::timers::Timers;
-use crate::runtime::{Core, logs, now, store};
+use crate::runtime::{Core, logs, now};
 use crate::security::{Credentials, Keyring, keyring};
 
-/// A guard for a newly started node. It stops the node if it is dropped before `take` is called.
-pub(crate) struct StartedNode(Option<(Arc<HandleNode>, Addr<Node>)>);
+/// A guard for a newly started node. It stops the node if it is dropped before `into_cluster` is called.
+pub(crate) struct StartedNode {
+    handle: Arc<HandleNode>,
+    actor: Addr<Node>,
+    stops_on_drop: bool,
+}
 
 impl StartedNode {
-    /// Takes the node out of the guard, so that it keeps running.
-    pub(crate) fn take(mut self) -> Option<(Arc<HandleNode>, Addr<Node>)> {
-        self.0.take()
+    /// Passes the node to the application's first handle, which keeps it running.
+    pub(crate) fn into_cluster(mut self, thread: Option<JoinHandle<()>>) -> Cluster {
+        self.stops_on_drop = false;
+        Cluster::new(self.handle.clone(), self.actor.clone(), thread)
     }
 }
 
 impl Drop for StartedNode {
     fn drop(&mut self) {
-        if let Some((handle, _)) = &self.0 {
-            handle.stop.notify_one();
+        if self.stops_on_drop {
+            self.handle.stop();
         }
     }
 }
 
-/// Runs a node on its dedicated thread until the node stops. The startup result is sent through the `starter`
-/// channel. Startup is cancelled if that channel's receiver is dropped.
-pub(crate) async fn run(
+/// A seed source, and the random generator for its searches.
+type SeedSearch = (RunningSource, Xoshiro256PlusPlus);
+
+/// Runs a node on its dedicated thread until the node stops. The result of the startup is sent through `reply`.
+/// The startup is cancelled if the receiver is dropped.
+pub(crate) async fn run_dedicated_thread(
     plan: StartPlan,
     advertised: Advertised,
-    mut starter: oneshot::Sender<Result<StartedNode, StartError>>,
+    mut reply: oneshot::Sender<Result<StartedNode, StartError>>,
 ) {
-    let started = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = starter.closed() => return,
-        started = start(plan, advertised, true) => started,
+        () = reply.closed() => return,
+        result = start(plan, advertised, NodeThread::Dedicated) => result,
     };
-    let node = started.as_ref().ok().and_then(|started| started.0.as_ref());
-    let done = node.map(|(handle, _)| handle.done.follow());
-    drop(starter.send(started));
+
+    let done = result.as_ref().ok().map(|started| started.handle.done.follow());
+    let _ = reply.send(result);
     if let Some(mut done) = done {
-        let _ = done.until(|done| *done).await;
+        let _ = done.until(|is_done| *is_done).await;
     }
 }
 
-/// Starts a node on the current thread. `own_thread` indicates that the thread is dedicated to the node, and
-/// exits when the node stops.
+/// Starts a node on the current thread.
 pub(crate) async fn start(
     mut plan: StartPlan,
     advertised: Advertised,
-    own_thread: bool,
+    thread: NodeThread,
 ) -> Result<StartedNode, StartError> {
-    let bind = plan.bind;
+    // Turn off the features that the configured wire protocol does not support.
     plan.config = Arc::new(Config::clone(&plan.config).on_its_wire());
-    if let Some(file) = plan.keyring_file.take() {
-        plan.keyring = Some(keyring::open(file, plan.keyring.take(), &plan.name).await?);
-    }
+
+    // Read the files of the previous instance, and bind the sockets.
+    open_keyring_file(&mut plan).await?;
     let drain_file = plan.restore_drain().await?;
-    let [store, peer_store] = [plan.store.take(), plan.peer_store.take()]
-        .map(|place| place.map(store::RunningStore::start).transpose().map_err(StartError::Thread));
-    let mut restored = match store? {
-        Some(store) => Some(snapshot::read(store, peer_store?, &plan.name, &plan.labels, &plan.config).await),
-        None => None,
-    };
+    let mut restored = read_rejoin_file(&mut plan).await?;
     #[cfg(feature = "testing")]
     let faults = plan.network.faults();
-    #[cfg(feature = "tls")]
-    if let Some(tls) = &plan.tls {
-        tls.warn();
-        plan.network = Arc::new(Secured::new(plan.network, tls.clone()));
-    }
-    let endpoint = plan.network.bind(bind).await.map_err(|error| StartError::Bind(bind, error))?;
+    let endpoint = bind(&mut plan).await?;
+
     let mut rng = plan.rng()?;
-    let simulation_rng = plan.seed.and_then(|_| SimulationRng::new(plan.network_kind, &plan.name, &rng));
-    let start = now();
-    let addr = advertise(&advertised, canonical(endpoint.local_addr()));
+    let simulation_rng = match plan.rng_seed {
+        Some(_) => SimulationRng::new(plan.network_kind, &plan.name, &rng),
+        None => None,
+    };
+    let started_at = now();
+    let addr = advertised_address(&advertised, canonical(endpoint.local_addr()));
 
-    plan.sources.retain(|source| !source.is_empty());
-    let lacks_seeds = plan.expects_seeds && plan.sources.is_empty() && !addr.ip().is_loopback();
-    if lacks_seeds {
-        // A search without seeds still checks the peers that find this node.
-        plan.sources.push(SeedSource::new(Vec::<String>::new()));
-    }
-    // The threads of the seed sources exit if this function returns an error.
-    let sources =
-        std::mem::take(&mut plan.sources).into_iter().map(|source| source.start(plan.config.join_timeout));
-    let sources: Vec<_> = sources.collect::<Result<_, _>>().map_err(StartError::Thread)?;
+    // Start the sources of seeds. Their threads exit if a later step fails.
+    plan.seed_sources.retain(|source| !source.is_empty());
+    let lacks_seeds = plan.expects_seeds && plan.seed_sources.is_empty() && !addr.ip().is_loopback();
+    let sources = start_seed_sources(&mut plan, lacks_seeds)?;
 
-    let local = local_member(&mut plan, addr, restored.as_ref(), &mut rng, start);
-    let mut members = Members::new(plan.config.clone(), local, rng.random());
+    // Create the member table.
+    let local_member = local_member(&mut plan, addr, restored.as_ref(), &mut rng, started_at);
+    let mut members = Members::new(plan.config.clone(), local_member, rng.random());
     if let Some(restored) = &mut restored {
-        restored.restore_members(&mut members, start);
+        restored.restore_members(&mut members, started_at);
     }
     let view = members.view();
+
     // Callers on other threads use a separate generator, so that they do not disturb the node's random
     // sequence.
     let mut shared_rng = Xoshiro256PlusPlus::seed_from_u64(rng.clone().random());
-    let searches: Vec<_> =
+    let searches: Vec<SeedSearch> =
         sources.into_iter().map(|source| (source, Xoshiro256PlusPlus::from_rng(&mut shared_rng))).collect();
     let snapshot_rng = restored.is_some().then(|| Xoshiro256PlusPlus::from_rng(&mut shared_rng));
     log_start(&plan, endpoint.local_addr(), addr);
-    let (codec, credentials) = encryption(&mut plan, restored.as_ref(), &mut rng)?;
-    let timers = Timers::new().map_err(StartError::Thread)?;
-    let network = plan.network.clone();
-    let time_of_day = Box::new(move || network.time_of_day());
-    let mut core = Core::new(plan.config.clone(), view.clone(), shared_rng, plan.hooks, timers, time_of_day);
-    core.trace_hook = plan.trace_hook.map(std::panic::AssertUnwindSafe);
+
+    // Create the contexts that any thread may use.
+    let (codec, credentials) = codec_and_credentials(&mut plan, restored.as_ref(), &mut rng)?;
+    let core = create_core(&mut plan, view.clone(), shared_rng)?;
     let shared = NodeShared::new(core, credentials, plan.is_tcp_only);
     #[cfg(feature = "testing")]
     let shared = shared.with_faults(faults);
     let shared = Arc::new(shared);
-    // If the operating system chose this node's port, seeds are unlikely to listen on the same port.
-    let chosen = bind.port() == 0 && advertised.addr.port() == 0;
-    let seed_port = if chosen { DEFAULT_PORT } else { addr.port() };
-    let address = advertised.choice.map(|choice| AutoAddress::new(plan.network.clone(), bind, choice));
-    let is_address_automatic = address.is_some();
-    let joining =
-        Arc::new(JoiningNode::new(shared.clone(), plan.network.clone(), plan.resolver, seed_port, address));
-    #[cfg(feature = "testing")]
-    if plan.network_kind == crate::cluster::simulation::NetworkKind::TestCluster {
-        joining.attempts.trust_names();
-    }
-    if lacks_seeds {
-        wait_for_peers(&joining);
-    }
-    if plan.bootstraps {
-        joining.attempts.bootstrap();
-    }
-    let handle = HandleNode::new(
-        joining.clone(),
-        plan.network.clone(),
-        plan.network_kind,
-        simulation_rng,
-        &endpoint,
-        own_thread,
-        plan.states,
-    );
-    #[cfg(feature = "tls")]
-    let handle = handle.with_tls(plan.tls.take());
-    let handle = Arc::new(handle);
+    let is_address_automatic = advertised.choice.is_some();
+    let joining = create_joining(&plan, &shared, advertised, addr, lacks_seeds);
+    let handle = create_handle(&mut plan, &joining, simulation_rng, &endpoint, thread);
+
     if let Some(file) = drain_file {
         joining.drain.resume(file);
     }
-    *shared.ping_payload() = plan.ping_payload;
-    let registrations = share_values(&handle, plan.registrations, plan.shared_values)?;
+    *shared.ping_payload() = std::mem::take(&mut plan.ping_payload);
+    let registrations = attach_shared_values(&mut plan, &handle)?;
 
-    // The state of each actor, which survives its restarts.
-    let detector = Detector::new(plan.config.clone(), start, &mut rng);
-    let membership = Rc::new(RefCell::new(MembershipState::new(members, &mut rng, start)));
-    let node = Rc::new(NodeLocal::new(shared.clone(), codec, endpoint, rng));
-    let local_messaging = Rc::new(MessagingLocal::new(node.clone(), handle.messaging.clone()));
-    let handlers = local_messaging.handlers.clone();
-    let membership_node = MembershipNode {
-        core: shared.core.clone(),
-        shared: shared.clone(),
-        local: node.clone(),
-        joining: joining.clone(),
-        messaging: handle.messaging.clone(),
-        local_messaging,
-        detector: RefCell::new(detector),
-        relays: RefCell::new(Relays::new(&plan.config)),
-        seen_broadcasts: SeenBroadcasts::default(),
-        shares: handle.shares.clone(),
-        gated: plan.admit.is_some(),
-    };
+    // Create the state that survives the restarts of the actors, and start the actors.
+    let detector = Detector::new(plan.config.clone(), started_at, &mut rng);
+    let membership = MembershipState::new(members, &mut rng, started_at);
+    let local = Rc::new(NodeLocal::new(shared.clone(), codec, endpoint, rng));
+    let membership_node = create_membership_node(&plan, &handle, &local, detector);
+    let handlers = membership_node.local_messaging.handlers.clone();
     let delegates = Rc::new(RefCell::new(DelegatesState::new(view, plan.admit)));
     let states = ActorStates {
         handle: handle.clone(),
         node: Rc::new(membership_node),
-        membership,
+        membership: Rc::new(RefCell::new(membership)),
         delegates: delegates.clone(),
-        last_run: restored.as_ref().and_then(|restored| restored.run),
+        previous_instance: restored.as_ref().and_then(|restored| restored.run),
     };
-    let (supervisor, actor) = start_actors(states, registrations, plan.watchdog, start);
+    let (supervisor, actor) = start_actors(states, registrations, plan.has_watchdog, started_at);
 
-    let snapshots = restored.and_then(|restored| restored.resume(&joining, &node, snapshot_rng));
+    // Start the background tasks.
+    let snapshot_writer = restored.and_then(|restored| restored.resume(&joining, &local, snapshot_rng));
     if is_address_automatic {
         let joining = joining.clone();
-        node.spawn_restarting("address", async move || advertise::watch(&joining).await);
+        local.spawn_restarting("address", async move || advertise::watch(&joining).await);
     }
     #[cfg(feature = "tls")]
     if let Some(tls) = handle.tls.clone() {
-        node.spawn_restarting("certificate", async move || tls.clone().watch().await);
+        local.spawn_restarting("certificate", async move || tls.clone().watch().await);
     }
-    for (i, (source, rng)) in searches.into_iter().enumerate() {
-        let requester = source.requester(i);
-        joining.attempts.add_source(requester);
-        discover::spawn_search(&node, joining.clone(), source, requester, rng);
-    }
+    spawn_seed_searches(&local, &joining, searches);
     joining.attempts.publish(&shared, &shared.core.view());
-    let closing = CloseGuard::new(handle.clone(), delegates, handlers);
-    supervisor.spawn("keeper", run_until_end(closing, node, snapshots, supervisor.clone(), own_thread));
-    Ok(StartedNode(Some((handle, actor))))
+
+    let close_guard = CloseGuard::new(handle.clone(), delegates, handlers);
+    supervisor.spawn("keeper", run_until_end(close_guard, local, snapshot_writer, supervisor.clone()));
+    Ok(StartedNode { handle, actor, stops_on_drop: true })
 }
 
-/// Attaches the builder's `Shared` values to the node. Returns `registrations`, extended with the
-/// registrations of the actors that replicate those values.
-fn share_values(
-    handle: &Arc<HandleNode>,
-    mut registrations: Vec<Registration>,
-    values: Vec<(&'static str, Attach)>,
-) -> Result<Vec<Registration>, StartError> {
-    for (key, share) in values {
-        match share(handle.clone()) {
-            Ok(more) => registrations.extend(more),
-            Err(error) => {
-                // Release the values that are already attached, so that another node can share them.
-                handle.close();
-                return Err(StartError::Share(key, error));
-            }
-        }
+/// Replaces the configured keyring with the keyring from the keyring file, if the node has such a file.
+async fn open_keyring_file(plan: &mut StartPlan) -> Result<(), StartError> {
+    let Some(file) = plan.keyring_file.take() else { return Ok(()) };
+    let configured = plan.keyring.take();
+    let keyring = keyring::open(file, configured, &plan.name).await?;
+    plan.keyring = Some(keyring);
+    Ok(())
+}
+
+/// Returns the state that the previous instance has saved, or `None` if the node has no rejoin file.
+async fn read_rejoin_file(plan: &mut StartPlan) -> Result<Option<RestoredSnapshot>, StartError> {
+    let Some(place) = plan.store.take() else { return Ok(None) };
+    let store = RunningStore::start(place).map_err(StartError::Thread)?;
+    let peer_store = match plan.peer_store.take() {
+        Some(place) => Some(RunningStore::start(place).map_err(StartError::Thread)?),
+        None => None,
+    };
+
+    let restored = snapshot::read(store, peer_store, &plan.name, &plan.labels, &plan.config).await;
+    Ok(Some(restored))
+}
+
+/// Binds the node's sockets. If TLS is configured, first wraps the network in TLS.
+async fn bind(plan: &mut StartPlan) -> Result<Arc<dyn Endpoint>, StartError> {
+    #[cfg(feature = "tls")]
+    if let Some(tls) = &plan.tls {
+        tls.warn();
+        let secured = Secured::new(plan.network.clone(), tls.clone());
+        plan.network = Arc::new(secured);
     }
-    Ok(registrations)
+
+    let addr = plan.bind;
+    plan.network.bind(addr).await.map_err(|error| StartError::Bind(addr, error))
 }
 
 /// Returns the address that this node advertises to peers. Logs how the address was chosen, and warns if
 /// peers are unlikely to reach it.
-fn advertise(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
+fn advertised_address(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
     let mut addr = advertised.addr;
     if addr.port() == 0 {
         addr.set_port(bound.port());
@@ -268,21 +246,17 @@ fn advertise(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
     addr
 }
 
-/// Keeps a node with an empty `MEMBERLIST_JOIN` from founding a second cluster before the running one has searched.
-fn wait_for_peers(node: &JoiningNode) {
-    node.attempts.expect_peers_within(node.core.config.discover_interval.saturating_mul(2));
-    tracing::warn!(
-        name: logs::LogCause::Joining.event_name(),
-        node = %node.core.logs.node(),
-        "MEMBERLIST_JOIN is set but empty, so this replica cannot search for its cluster; set the seeds, or unset \
-            the variable for a single replica"
-    );
-}
-
-fn log_start(plan: &StartPlan, bound: SocketAddr, advertised: SocketAddr) {
-    let is_encrypted = plan.keyring.is_some() && plan.config.sealing() != EncryptionMode::Off;
-    let encryption = if is_encrypted { "on" } else { "off" };
-    tracing::info!(node = %logs::name(&plan.name), %bound, %advertised, encryption, "the node has started");
+/// `lacks_seeds` means that `MEMBERLIST_JOIN` is set but empty, and that other hosts can reach the node.
+fn start_seed_sources(plan: &mut StartPlan, lacks_seeds: bool) -> Result<Vec<RunningSource>, StartError> {
+    let mut sources = std::mem::take(&mut plan.seed_sources);
+    if lacks_seeds {
+        // A search without seeds still checks the peers that find this node.
+        sources.push(SeedSource::new(Vec::<String>::new()));
+    }
+    sources
+        .into_iter()
+        .map(|source| source.start(plan.config.join_timeout).map_err(StartError::Thread))
+        .collect()
 }
 
 /// Creates this node's own member record. If the node has restored its saved state, the record's incarnation
@@ -292,45 +266,192 @@ fn local_member(
     addr: SocketAddr,
     restored: Option<&RestoredSnapshot>,
     rng: &mut Xoshiro256PlusPlus,
-    start: Instant,
+    started_at: Instant,
 ) -> Member {
+    // The ID contains a random instance number, called `run`, which must differ from that of the previous instance.
     let wire = plan.config.wire;
+    let previous_instance = restored.and_then(|restored| restored.run);
     let mut id = wire.identify(plan.name.as_str(), rng);
-    while wire.has_instances() && restored.is_some_and(|last| last.run == Some(id.run())) {
+    while wire.has_instances() && previous_instance == Some(id.run()) {
         id = wire.identify(plan.name.as_str(), rng);
     }
-    let mut local = Member::new(id, addr, restored.map_or(1, |last| last.incarnation), start);
-    let (tags, meta) =
-        wire.own_words(Some(std::mem::take(&mut plan.tags)), Some(std::mem::take(&mut plan.meta)));
-    (local.tags, local.meta) = (tags.unwrap_or_default().into(), meta.unwrap_or_default().into());
-    local.versions = plan.config.versions();
-    if let Some(max) = plan.max_wire_version {
-        local.versions.protocol.max = max;
+    let incarnation = restored.map_or(1, |restored| restored.incarnation);
+    let mut member = Member::new(id, addr, incarnation, started_at);
+
+    // Store the tags and the metadata in the form that peers will see.
+    let tags = std::mem::take(&mut plan.tags);
+    let meta = std::mem::take(&mut plan.meta);
+    let (tags, meta) = wire.own_words(Some(tags), Some(meta));
+    member.tags = tags.unwrap_or_default().into();
+    member.meta = meta.unwrap_or_default().into();
+
+    member.versions = plan.config.versions();
+    if let Some(max_version) = plan.max_wire_version {
+        member.versions.protocol.max = max_version;
     }
+
     if wire.has_instances() {
-        let since = plan.network.time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        local = local.with_start(u32::try_from(since.as_secs()).unwrap_or(u32::MAX));
+        let unix_time = plan.network.time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let unix_seconds = u32::try_from(unix_time.as_secs()).unwrap_or(u32::MAX);
+        member = member.with_start(unix_seconds);
     }
-    local
+    member
 }
 
-/// Creates the packet codec, and the keys and labels that it uses.
-fn encryption(
+fn log_start(plan: &StartPlan, bound: SocketAddr, advertised: SocketAddr) {
+    let is_encrypted = plan.keyring.is_some() && plan.config.sealing() != EncryptionMode::Off;
+    let encryption = if is_encrypted { "on" } else { "off" };
+    tracing::info!(node = %logs::name(&plan.name), %bound, %advertised, encryption, "the node has started");
+}
+
+/// Creates the packet codec, and the keys and labels that it uses. Restored labels override the configured labels.
+fn codec_and_credentials(
     plan: &mut StartPlan,
     restored: Option<&RestoredSnapshot>,
     rng: &mut Xoshiro256PlusPlus,
 ) -> Result<(PacketCodec, Credentials), StartError> {
-    let configured = std::mem::replace(&mut plan.labels, Labels::new(""));
-    let labels = restored.map_or_else(|| configured.clone(), |last| last.labels.clone());
-    let mode: EncryptionMode = plan.config.sealing();
-    let keys: Option<Vec<Key>> = plan.keyring.as_ref().map(Keyring::list);
+    let configured_labels = std::mem::replace(&mut plan.labels, Labels::new(""));
+    let labels = match restored {
+        Some(restored) => restored.labels.clone(),
+        None => configured_labels.clone(),
+    };
+
+    let mode = plan.config.sealing();
+    let keys = plan.keyring.as_ref().map(Keyring::list);
     let mut codec = PacketCodec::new(&plan.config, labels.clone(), keys.as_deref(), mode)?;
     if plan.config.wire.has_random_nonces() {
         codec = codec.salted(rng.random());
     }
-    let max_label = labels.longest().max(SPARE_LABEL);
-    let mut credentials = Credentials::new(plan.keyring.take(), labels, mode, max_label);
-    credentials.configured = configured;
+
+    let max_label_len = labels.longest().max(SPARE_LABEL);
+    let mut credentials = Credentials::new(plan.keyring.take(), labels, mode, max_label_len);
+    credentials.configured = configured_labels;
     credentials.are_from_settings = plan.is_from_env || plan.is_agent;
     Ok((codec, credentials))
+}
+
+fn create_core(plan: &mut StartPlan, view: View, shared_rng: Xoshiro256PlusPlus) -> Result<Core, StartError> {
+    let timers = Timers::new().map_err(StartError::Thread)?;
+    let network = plan.network.clone();
+    let time_of_day = Box::new(move || network.time_of_day());
+    let hooks = std::mem::take(&mut plan.hooks);
+
+    let mut core = Core::new(plan.config.clone(), view, shared_rng, hooks, timers, time_of_day);
+    core.trace_hook = plan.trace_hook.take().map(std::panic::AssertUnwindSafe);
+    Ok(core)
+}
+
+/// Creates the context for joins. `addr` is the advertised address with its final port.
+fn create_joining(
+    plan: &StartPlan,
+    shared: &Arc<NodeShared>,
+    advertised: Advertised,
+    addr: SocketAddr,
+    lacks_seeds: bool,
+) -> Arc<JoiningNode> {
+    // If the operating system chose this node's port, seeds are unlikely to listen on the same port.
+    let is_port_automatic = plan.bind.port() == 0 && advertised.addr.port() == 0;
+    let seed_port = if is_port_automatic { DEFAULT_PORT } else { addr.port() };
+    let network = &plan.network;
+    let auto_address = advertised.choice.map(|choice| AutoAddress::new(network.clone(), plan.bind, choice));
+    let joining =
+        JoiningNode::new(shared.clone(), network.clone(), plan.resolver.clone(), seed_port, auto_address);
+
+    #[cfg(feature = "testing")]
+    if plan.network_kind == crate::cluster::simulation::NetworkKind::TestCluster {
+        joining.attempts.trust_names();
+    }
+    if lacks_seeds {
+        expect_peers(&joining);
+    }
+    if plan.bootstraps {
+        joining.attempts.bootstrap();
+    }
+    Arc::new(joining)
+}
+
+/// Keeps a node with an empty `MEMBERLIST_JOIN` from founding a second cluster, until the running cluster has had time
+/// to find the node.
+fn expect_peers(joining: &JoiningNode) {
+    let max_wait = joining.core.config.discover_interval.saturating_mul(2);
+    joining.attempts.expect_peers_within(max_wait);
+    tracing::warn!(
+        name: logs::LogCause::Joining.event_name(),
+        node = %joining.core.logs.node(),
+        "MEMBERLIST_JOIN is set but empty, so this replica cannot search for its cluster; set the seeds, or unset \
+            the variable for a single replica"
+    );
+}
+
+fn create_handle(
+    plan: &mut StartPlan,
+    joining: &Arc<JoiningNode>,
+    simulation_rng: Option<SimulationRng>,
+    endpoint: &Arc<dyn Endpoint>,
+    thread: NodeThread,
+) -> Arc<HandleNode> {
+    let state_settings = std::mem::take(&mut plan.states);
+    let handle = HandleNode::new(
+        joining.clone(),
+        plan.network.clone(),
+        plan.network_kind,
+        simulation_rng,
+        endpoint,
+        thread,
+        state_settings,
+    );
+    #[cfg(feature = "tls")]
+    let handle = handle.with_tls(plan.tls.take());
+    Arc::new(handle)
+}
+
+/// Attaches the builder's `Shared` values to the node. Returns the builder's registrations, extended with the
+/// registrations of the actors that replicate those values.
+fn attach_shared_values(
+    plan: &mut StartPlan,
+    handle: &Arc<HandleNode>,
+) -> Result<Vec<Registration>, StartError> {
+    let mut registrations = std::mem::take(&mut plan.registrations);
+    for (key, attach) in plan.shared_values.drain(..) {
+        match attach(handle.clone()) {
+            Ok(value_registrations) => registrations.extend(value_registrations),
+            Err(error) => {
+                // Release the values that are already attached, so that another node can share them.
+                handle.close();
+                return Err(StartError::Share(key, error));
+            }
+        }
+    }
+    Ok(registrations)
+}
+
+/// Creates the context of the membership actors.
+fn create_membership_node(
+    plan: &StartPlan,
+    handle: &HandleNode,
+    local: &Rc<NodeLocal>,
+    detector: Detector,
+) -> MembershipNode {
+    let local_messaging = MessagingLocal::new(local.clone(), handle.messaging.clone());
+    MembershipNode {
+        core: handle.core.clone(),
+        shared: handle.shared.clone(),
+        local: local.clone(),
+        joining: handle.joining.clone(),
+        messaging: handle.messaging.clone(),
+        local_messaging: Rc::new(local_messaging),
+        detector: RefCell::new(detector),
+        relays: RefCell::new(Relays::new(&plan.config)),
+        seen_broadcasts: SeenBroadcasts::default(),
+        shares: handle.shares.clone(),
+        gated: plan.admit.is_some(),
+    }
+}
+
+fn spawn_seed_searches(local: &NodeLocal, joining: &Arc<JoiningNode>, searches: Vec<SeedSearch>) {
+    for (index, (source, rng)) in searches.into_iter().enumerate() {
+        let requester = source.requester(index);
+        joining.attempts.add_source(requester);
+        discover::spawn_search(local, joining.clone(), source, requester, rng);
+    }
 }

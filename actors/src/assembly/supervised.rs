@@ -32,6 +32,12 @@ use crate::supervisor;
 use crate::supervisor::watchdog::Heartbeat;
 use crate::supervisor::{Child, Supervisor};
 
+/// The mailbox capacity of each of the five membership actors.
+const MEMBERSHIP_MAILBOX_CAPACITY: usize = 16;
+
+/// The mailbox capacity of the `Replicator` and of the `Node` actor.
+const LARGE_MAILBOX_CAPACITY: usize = 256;
+
 /// The contexts and the state of the node's actors, as far as the startup has created them.
 pub(super) struct ActorStates {
     pub(super) handle: Arc<HandleNode>,
@@ -39,23 +45,29 @@ pub(super) struct ActorStates {
     pub(super) membership: Rc<RefCell<MembershipState>>,
     pub(super) delegates: Rc<RefCell<DelegatesState>>,
     /// The instance ID that this node had before it restarted, if known.
-    pub(super) last_run: Option<u64>,
+    pub(super) previous_instance: Option<u64>,
 }
 
 /// Starts the node's actors under a supervisor. The start order matters: the supervisor restarts the actors
 /// in that order, and stops them in reverse order.
 pub(super) fn start_actors(
-    ActorStates { handle, node, membership, delegates, last_run }: ActorStates,
+    states: ActorStates,
     registrations: Vec<Registration>,
-    watchdog: bool,
-    start: Instant,
+    has_watchdog: bool,
+    started_at: Instant,
 ) -> (Supervisor, Addr<Node>) {
-    let queue = Rc::new(RefCell::new(QueueState::new(&node.local, start)));
-    let (stream_packets, received) = ReceivedPackets::new();
-    let transport = Rc::new(RefCell::new(TransportState::new(&node.local, received)));
+    let ActorStates { handle, node, membership, delegates, previous_instance } = states;
+    let queue = Rc::new(RefCell::new(QueueState::new(&node.local, started_at)));
+    let (stream_packets, received_packets) = ReceivedPackets::new();
+    let transport = Rc::new(RefCell::new(TransportState::new(&node.local, received_packets)));
 
-    let heartbeat = watchdog.then(|| handle.heartbeat.get_or_init(|| watch_thread(&node.core)).clone());
-    let supervisor = supervise(&node.local, &membership, heartbeat);
+    let heartbeat = if has_watchdog {
+        let heartbeat = handle.heartbeat.get_or_init(|| start_watchdog(&node.core));
+        Some(heartbeat.clone())
+    } else {
+        None
+    };
+    let supervisor = start_supervisor(&node.local, &membership, heartbeat);
     let _ = node.local.supervisor.set(supervisor.clone());
     let logs = node.core.logs.clone();
     node.local.spawn_restarting("logs", async move || logs::summarize(logs.clone()).await);
@@ -63,25 +75,54 @@ pub(super) fn start_actors(
     supervise_actor(&supervisor, STATE, &node, membership, NodeState::new);
     supervise_actor(&supervisor, QUEUE, &node, queue, BroadcastQueue::new);
 
-    // Register the builder's handlers before anything is read from the network.
-    let first = Delegates::new(node.clone(), delegates.clone());
+    // Register the builder's handlers before anything is read from the network. The `Delegates` actor starts later, so
+    // a temporary instance adds them to its state.
+    let temporary_delegates = Delegates::new(node.clone(), delegates.clone());
     for registration in registrations {
-        first.register(registration.into_message(&node.shared, node.core.number()));
+        let number = node.core.number();
+        let message = registration.into_message(&node.shared, number);
+        temporary_delegates.register(message);
     }
 
     supervise_actor(&supervisor, DETECTOR, &node, Rc::default(), FailureDetector::new);
 
-    let mut former_instances = FormerInstances::new(start);
-    if let Some(run) = last_run {
-        former_instances.note(run, start);
+    let mut former_instances = FormerInstances::new(started_at);
+    if let Some(instance) = previous_instance {
+        former_instances.note(instance, started_at);
     }
     let peer_links = LinkNode::new(node.local_messaging.clone(), handle.inbounds.clone());
-    let transport_node =
-        Rc::new(TransportNode::new(node.clone(), peer_links, former_instances, stream_packets));
-    supervise_actor(&supervisor, TRANSPORT, &transport_node, transport, Transport::new);
+    let transport_node = TransportNode::new(node.clone(), peer_links, former_instances, stream_packets);
+    supervise_actor(&supervisor, TRANSPORT, &Rc::new(transport_node), transport, Transport::new);
     supervise_actor(&supervisor, DELEGATES, &node, delegates, Delegates::new);
 
-    let maps = Rc::new(MapsNode {
+    let replicator = supervise_replicator(&supervisor, &node, &handle);
+    *lock(&handle.replicator) = Some(replicator);
+
+    let node_actor =
+        supervisor.supervise(NODE, LARGE_MAILBOX_CAPACITY, move || Node { node: handle.clone() });
+    (supervisor, node_actor)
+}
+
+/// Starts one of the five membership actors. Each restart calls `new_actor` with the same context and state.
+fn supervise_actor<A: Child, C: 'static, S: 'static>(
+    supervisor: &Supervisor,
+    name: &'static str,
+    context: &Rc<C>,
+    state: Rc<S>,
+    new_actor: fn(Rc<C>, Rc<S>) -> A,
+) {
+    let context = context.clone();
+    let factory = move || new_actor(context.clone(), state.clone());
+    supervisor.supervise(name, MEMBERSHIP_MAILBOX_CAPACITY, factory);
+}
+
+/// Starts the actor that replicates shared maps.
+fn supervise_replicator(
+    supervisor: &Supervisor,
+    node: &MembershipNode,
+    handle: &HandleNode,
+) -> Addr<Replicator> {
+    let context = Rc::new(MapsNode {
         core: node.core.clone(),
         shared: node.shared.clone(),
         local: node.local.clone(),
@@ -90,40 +131,25 @@ pub(super) fn start_actors(
         replicas: handle.replicas.clone(),
     });
     let state = Rc::default();
-    let replicator =
-        supervisor.supervise(REPLICATOR, 256, move || Replicator::new(maps.clone(), Rc::clone(&state)));
-    *lock(&handle.replicator) = Some(replicator);
-
-    let actor = supervisor.supervise(NODE, 256, move || Node { node: handle.clone() });
-    (supervisor, actor)
-}
-
-/// Starts one of the five actors. Each restart calls `new` with the same context and state.
-fn supervise_actor<A: Child, N: 'static, S: 'static>(
-    supervisor: &Supervisor,
-    name: &'static str,
-    node: &Rc<N>,
-    state: Rc<S>,
-    new: fn(Rc<N>, Rc<S>) -> A,
-) {
-    let node = node.clone();
-    supervisor.supervise(name, 16, move || new(node.clone(), state.clone()));
+    let factory = move || Replicator::new(context.clone(), Rc::clone(&state));
+    supervisor.supervise(REPLICATOR, LARGE_MAILBOX_CAPACITY, factory)
 }
 
 /// Starts the watchdog that reports the stalls of the node's thread.
-fn watch_thread(core: &Arc<Core>) -> Arc<Heartbeat> {
-    let weak = Arc::downgrade(core);
-    let report = move |actor, since| {
-        if let Some(core) = weak.upgrade() {
-            up(&core.counters.stalls);
-            log!(core, LogLine::Stalled, warn, actor, ?since, "an internal handler has stalled");
-            core.node_events.publish(&NodeEvent::Stalled { actor, since });
-        }
+fn start_watchdog(core: &Arc<Core>) -> Arc<Heartbeat> {
+    // Called on the watchdog's thread, while a handler is still stalled.
+    let weak_core = Arc::downgrade(core);
+    let on_stall = move |actor, since| {
+        let Some(core) = weak_core.upgrade() else { return };
+        up(&core.counters.stalls);
+        log!(core, LogLine::Stalled, warn, actor, ?since, "an internal handler has stalled");
+        core.node_events.publish(&NodeEvent::Stalled { actor, since });
     };
 
-    let weak = Arc::downgrade(core);
+    // Called after each step that took a millisecond or more.
+    let weak_core = Arc::downgrade(core);
     let on_slow_step = move |task, duration| {
-        let Some(core) = weak.upgrade() else { return };
+        let Some(core) = weak_core.upgrade() else { return };
         core.counters.recent_stalls.record(duration, Instant::now());
         if duration >= core.config.stall_after / 2 {
             log!(
@@ -137,50 +163,62 @@ fn watch_thread(core: &Arc<Core>) -> Arc<Heartbeat> {
         }
     };
 
-    Heartbeat::watched(core.config.stall_after, Box::new(report), Box::new(on_slow_step))
+    Heartbeat::watched(core.config.stall_after, Box::new(on_stall), Box::new(on_slow_step))
 }
 
-/// Starts the supervisor. Its events are logged, counted, and published as node events.
-fn supervise(
-    node: &Rc<NodeLocal>,
-    state: &Rc<RefCell<MembershipState>>,
+fn start_supervisor(
+    local: &Rc<NodeLocal>,
+    membership: &Rc<RefCell<MembershipState>>,
     heartbeat: Option<Arc<Heartbeat>>,
 ) -> Supervisor {
-    let (weak, state) = (Rc::downgrade(node), Rc::downgrade(state));
+    let weak_local = Rc::downgrade(local);
+    let weak_membership = Rc::downgrade(membership);
     let observer = move |event| {
-        let (Some(node), Some(state)) = (weak.upgrade(), state.upgrade()) else { return };
-        match event {
-            supervisor::Event::Restarted { actor, panic, nth } => {
-                let what = logs::text(panic.clone());
-                log!(
-                    node.core, LogLine::Panicked(actor), error, actor, panic = %what, nth,
-                    "an actor panicked and was restarted"
-                );
-                node.core.counters.restarted(actor);
-                node.core.counters.drop(DropReason::Panicked);
-                let local = node.core.view.borrow().local().id.clone();
-                node.core.hooks.record("restart", &local, actor.as_bytes());
-                node.core.node_events.publish(&NodeEvent::Restarted { actor, panic, nth });
-            }
-            supervisor::Event::AllRestarted => {
-                log!(node.core, LogLine::AllRestarted, error, "all actors were restarted");
-            }
-            supervisor::Event::TaskPanicked { task, panic } => {
-                let panic = logs::text(panic);
-                log!(node.core, LogLine::Panicked(task), error, task, %panic, "a task panicked");
-                node.core.counters.drop(DropReason::Panicked);
-            }
-            supervisor::Event::GaveUp { actor, panic } => {
-                let panic = logs::text(panic);
-                tracing::error!(
-                    node = %node.core.logs.node(), actor, %panic,
-                    "too many panics; the node is stopping, and must be restarted to rejoin the \
-                        cluster"
-                );
-                node.core.node_events.publish(&NodeEvent::GaveUp { actor });
-                announce_leave(&node, &state);
-            }
-        }
+        let Some(local) = weak_local.upgrade() else { return };
+        let Some(membership) = weak_membership.upgrade() else { return };
+        handle_supervisor_event(&local, &membership, event);
     };
-    Supervisor::with_pulse(node.core.config.restarts.clone(), observer, heartbeat)
+    Supervisor::with_pulse(local.core.config.restarts.clone(), observer, heartbeat)
+}
+
+/// Logs, counts and publishes a panic. If the supervisor gives up, tells the peers that this node leaves.
+fn handle_supervisor_event(
+    local: &NodeLocal,
+    membership: &RefCell<MembershipState>,
+    event: supervisor::Event,
+) {
+    let core = &local.core;
+    match event {
+        supervisor::Event::Restarted { actor, panic, nth } => {
+            let panic_text = logs::text(panic.clone());
+            log!(
+                core, LogLine::Panicked(actor), error, actor, panic = %panic_text, nth,
+                "an actor panicked and was restarted"
+            );
+            core.counters.restarted(actor);
+            core.counters.drop(DropReason::Panicked);
+
+            let local_id = core.view.borrow().local().id.clone();
+            core.hooks.record("restart", &local_id, actor.as_bytes());
+            core.node_events.publish(&NodeEvent::Restarted { actor, panic, nth });
+        }
+        supervisor::Event::AllRestarted => {
+            log!(core, LogLine::AllRestarted, error, "all actors were restarted");
+        }
+        supervisor::Event::TaskPanicked { task, panic } => {
+            let panic = logs::text(panic);
+            log!(core, LogLine::Panicked(task), error, task, %panic, "a task panicked");
+            core.counters.drop(DropReason::Panicked);
+        }
+        supervisor::Event::GaveUp { actor, panic } => {
+            let panic = logs::text(panic);
+            tracing::error!(
+                node = %core.logs.node(), actor, %panic,
+                "too many panics; the node is stopping, and must be restarted to rejoin the \
+                    cluster"
+            );
+            core.node_events.publish(&NodeEvent::GaveUp { actor });
+            announce_leave(local, membership);
+        }
+    }
 }

@@ -1,4 +1,5 @@
-//! Gives local actors addresses, and resolves the addresses of other actors.
+//! Gives local actors addresses, and resolves the addresses of other actors. An address refers to a node, and to a
+//! random number under which the actor is registered there as a handler.
 
 use actix::Recipient;
 use memberlist_protocol::wire::handler_name::ADDRESS_NUMBERS;
@@ -8,7 +9,7 @@ use rand::rngs::SysRng;
 
 use super::Cluster;
 use crate::cluster::handle::HandleNode;
-use crate::cluster::registration::Registration;
+use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::messaging::address::watch::FindEnded;
 use crate::messaging::address::{Exposed, Remote};
 use crate::messaging::subscription::Subscription;
@@ -52,13 +53,20 @@ impl Cluster {
     pub fn expose<M: PeerMessage>(&self, to: Recipient<M>) -> Result<Exposed<M>, Stopped> {
         check_numbered::<M>();
         let node = self.node();
-        node.messaging.exposed.responder.get_or_init(|| answer_polls(node));
+        let exposed = &node.messaging.exposed;
+        exposed.responder.get_or_init(|| serve_polls(node));
 
         let actor = to.clone();
-        let number = node.messaging.exposed.insert(Box::new(move || actor.connected()), || draw_number(node));
-        let serving = node.register(Registration::messages(number, None, to));
-        let serving = serving.inspect_err(|_| node.messaging.exposed.remove(number))?;
-        Ok(Exposed::new(node.messaging.clone(), number, serving))
+        let is_running = Box::new(move || actor.connected());
+        let number = exposed.insert(is_running, || random_address_number(node));
+
+        match node.register(Registration::messages(number, None, to)) {
+            Ok(subscription) => Ok(Exposed::new(node.messaging.clone(), number, subscription)),
+            Err(stopped) => {
+                exposed.remove(number);
+                Err(stopped)
+            }
+        }
     }
 
     /// Returns a handle to the actor at `address`, which may be on this node. This causes no network traffic.
@@ -69,12 +77,14 @@ impl Cluster {
     }
 }
 
-fn answer_polls(node: &HandleNode) -> Result<Subscription, Stopped> {
+/// Registers the handler that tells polling peers which of this node's addresses have ended.
+fn serve_polls(node: &HandleNode) -> Result<Subscription, Stopped> {
     let exposed = node.messaging.exposed.clone();
-    node.register(Registration::responder(0, move |poll: FindEnded| poll.answer(&exposed)))
+    let respond = move |poll: FindEnded| poll.answer(&exposed);
+    node.register(Registration::responder(DEFAULT_HANDLER, respond))
 }
 
-fn draw_number(node: &HandleNode) -> u64 {
+fn random_address_number(node: &HandleNode) -> u64 {
     match &node.simulation_rng {
         Some(seeded) => seeded.next_generator().random_range(ADDRESS_NUMBERS),
         None => UnwrapErr(SysRng).random_range(ADDRESS_NUMBERS),

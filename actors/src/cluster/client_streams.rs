@@ -1,4 +1,7 @@
 //! Decides when a graceful shutdown ends each of the application's WebSockets and event streams.
+//!
+//! The streams are closed at different times during the drain delay, which is the period in which the server keeps
+//! serving after the shutdown has begun. Otherwise all clients would reconnect at the same moment.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,35 +28,47 @@ const GOLDEN_STEP: u32 = 0x9e37_79b9;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Serving,
-    Spreading { from: Instant, over: Duration },
+    /// The open streams are closed one after the other, within `duration` after `start`.
+    Spreading {
+        start: Instant,
+        duration: Duration,
+    },
     Closed,
 }
 
 pub(crate) struct ClientStreams {
+    /// Each open stream follows this value, so followers indicate open streams.
     phase: Latest<Phase>,
-    last_position: AtomicU32,
+    /// The point within the spreading period at which the next stream will be closed, scaled to the range of `u32`.
+    next_position: AtomicU32,
 }
 
 impl ClientStreams {
     pub(super) fn new() -> Self {
-        Self { phase: Latest::new(Phase::Serving), last_position: AtomicU32::new(0) }
+        Self { phase: Latest::new(Phase::Serving), next_position: AtomicU32::new(0) }
     }
 
     /// Returns a future that completes when a stream that is opened now must end.
     pub(crate) fn closing(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut phase = self.phase.follow();
-        // A client that the load balancer sends back to this replica must not reconnect in a loop.
-        let is_early = *phase.borrow() == Phase::Serving;
-        let fraction = f64::from(self.last_position.fetch_add(GOLDEN_STEP, Relaxed)) / f64::from(u32::MAX);
+        let is_opened_before_shutdown = *phase.borrow() == Phase::Serving;
+        let position = self.next_position.fetch_add(GOLDEN_STEP, Relaxed);
+        let fraction = f64::from(position) / f64::from(u32::MAX);
+
         async move {
             let _ = phase.until(|phase| *phase != Phase::Serving).await;
-            let current = *phase.borrow();
-            let closed = phase.until(|phase| *phase == Phase::Closed);
-            match current {
-                Phase::Spreading { from, over } if is_early => {
-                    _ = timeout_at((from + over.mul_f64(fraction)).into(), closed).await;
-                }
-                _ => _ = closed.await,
+
+            let current_phase = *phase.borrow();
+            let all_closed = phase.until(|phase| *phase == Phase::Closed);
+            if let Phase::Spreading { start, duration } = current_phase
+                && is_opened_before_shutdown
+            {
+                let closing_time = start + duration.mul_f64(fraction);
+                let _ = timeout_at(closing_time.into(), all_closed).await;
+            } else {
+                // A stream that was opened during the shutdown stays open to the end. Otherwise a client that the load
+                // balancer sends back to this replica would reconnect in a loop.
+                let _ = all_closed.await;
             }
         }
     }
@@ -62,8 +77,8 @@ impl ClientStreams {
     pub(super) fn spread_until(&self, end: Instant) {
         let remaining = end.saturating_duration_since(now());
         if remaining > 2 * CLOSING_TIME {
-            let over = remaining - END_MARGIN.min(remaining / 2);
-            self.phase.replace(Phase::Spreading { from: now(), over });
+            let margin = END_MARGIN.min(remaining / 2);
+            self.phase.replace(Phase::Spreading { start: now(), duration: remaining - margin });
         }
     }
 
@@ -74,8 +89,10 @@ impl ClientStreams {
 
     /// Ends the remaining streams, and gives them time to close their connections.
     pub(super) async fn close_all_and_wait(&self) {
-        let (mut has_streams, deadline) = (self.phase.has_followers(), now() + REACTION_TIMEOUT);
+        let mut has_streams = self.phase.has_followers();
+        let deadline = now() + REACTION_TIMEOUT;
         self.close_all();
+
         while has_streams && now() < deadline {
             sleep(CLOSING_TIME).await;
             has_streams = self.phase.has_followers();

@@ -73,9 +73,9 @@ impl Cluster {
     /// actors to respond, but uses at most three quarters of the leave timeout for this wait. The
     /// registration lasts until the actor stops.
     pub fn before_leave(&self, to: Recipient<BeforeLeave>) {
-        let mut all = lock(&self.node().before_leave);
-        all.retain(Recipient::connected);
-        all.push(to);
+        let mut actors = lock(&self.node().before_leave);
+        actors.retain(Recipient::connected);
+        actors.push(to);
     }
 
     /// Returns a stream of membership events. Use this if you need a `Stream`, for example in a `select!`
@@ -87,10 +87,11 @@ impl Cluster {
     pub fn events(&self, replay: Replay) -> impl Stream<Item = MemberEvent> + Send + use<> {
         let node = self.node();
         let (events, queue) = Events::new(&node.core);
-        let subscribing =
-            NewSubscription { number: node.core.number(), queue: Some(queue), replay, pump: None };
+        let number = node.core.number();
+        let subscription = NewSubscription { number, queue: Some(queue), replay, pump: None };
+
         // If the node has stopped, the stream ends immediately.
-        let _ = node.shared.mailboxes.delegates.push_unbounded(ToDelegates::Subscribe(subscribing));
+        let _ = node.shared.mailboxes.delegates.push_unbounded(ToDelegates::Subscribe(subscription));
         events
     }
 }

@@ -27,7 +27,7 @@ pub enum Select {
 }
 
 impl Select {
-    pub(crate) fn names(&self, member: &Member) -> bool {
+    fn includes(&self, member: &Member) -> bool {
         match self {
             Self::Others => true,
             Self::Tagged(key, value) => member.tags.get(key) == Some(value),
@@ -54,11 +54,13 @@ impl Cluster {
     /// Each member has its own queue, so a slow or dead member does not delay the rest. The result reports
     /// only whether the message was queued.
     pub fn send_all<M: PeerMessage>(&self, to: Select, msg: &M) -> Fanout {
-        let mut fanout = Fanout::default();
         // All links share the encoded bytes.
-        let bytes = peer_message::encode(msg);
+        let encoded = peer_message::encode(msg);
+
+        let mut fanout = Fanout::default();
         for peer in self.peers_of(&to) {
-            match bytes.clone().and_then(|bytes| peer.queue::<M>(bytes)) {
+            let result = encoded.clone().and_then(|bytes| peer.queue::<M>(bytes));
+            match result {
                 Ok(_) => fanout.queued += 1,
                 Err(error) => fanout.refused.push((peer.id().clone(), error)),
             }
@@ -82,19 +84,24 @@ impl Cluster {
         msg: &M,
         within: Duration,
     ) -> impl Stream<Item = (NodeId, Result<M::Result, AskError>)> + Send + Unpin + use<M> {
-        let bytes = peer_message::encode(msg);
-        // Send the requests now, not when the stream is first polled.
-        let ask = |peer: Peer| {
-            (peer.id().clone(), Box::pin(peer.request_if_reachable::<M>(bytes.clone(), within)) as _)
+        let encoded = peer_message::encode(msg);
+        let send_request = |peer: Peer| -> PendingAnswer<'static, _> {
+            let response = peer.request_if_reachable::<M>(encoded.clone(), within);
+            (peer.id().clone(), Box::pin(response))
         };
-        PendingAnswers(self.peers_of(&to).into_iter().map(ask).collect())
+
+        // Send the requests now, not when the stream is first polled.
+        let pending = self.peers_of(&to).into_iter().map(send_request).collect();
+        Responses { pending }
     }
 
     /// Returns a `Peer` for each selected member.
-    pub(super) fn peers_of(&self, to: &Select) -> Vec<Peer> {
+    pub(super) fn peers_of(&self, selection: &Select) -> Vec<Peer> {
         let view = self.view();
-        let others = view.alive().filter(|member| member.id != view.local().id && to.names(member));
-        others.map(|member| Peer::new(member.id.clone(), self.node().messaging.clone())).collect()
+        view.alive()
+            .filter(|member| member.id != view.local().id && selection.includes(member))
+            .map(|member| Peer::new(member.id.clone(), self.node().messaging.clone()))
+            .collect()
     }
 }
 
@@ -103,20 +110,23 @@ impl Peer {
     /// the member is already unreachable.
     fn request_if_reachable<M: PeerMessage>(
         &self,
-        bytes: Result<Bytes, SendError>,
+        encoded: Result<Bytes, SendError>,
         within: Duration,
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
-        let (mut view, name) = (self.node.core.view.follow(), self.id().shared_name().clone());
+        let mut view = self.node.core.view.follow();
+        let name = self.id().shared_name().clone();
         let is_reachable = !view.borrow().is_unreachable(&name);
-        let response = is_reachable.then(|| self.request::<M>(bytes, within));
+        let response = if is_reachable { Some(self.request::<M>(encoded, within)) } else { None };
+
         async move {
-            let unreachable = Cause::Unreachable;
-            let Some(response) = response else { return Err(AskError::NotSent(NotSent::Never(unreachable))) };
+            let Some(response) = response else {
+                return Err(AskError::NotSent(NotSent::Never(Cause::Unreachable)));
+            };
             tokio::select! {
                 biased;
                 response = response => response,
                 Ok(()) = view.until(|view| view.is_unreachable(&name)) => {
-                    Err(AskError::NotSent(NotSent::Unknown(unreachable)))
+                    Err(AskError::NotSent(NotSent::Unknown(Cause::Unreachable)))
                 }
             }
         }
@@ -124,12 +134,17 @@ impl Peer {
 }
 
 /// A stream of the responses to pending requests.
-struct PendingAnswers<R>(Vec<PendingAnswer<'static, Result<R, AskError>>>);
+struct Responses<R> {
+    pending: Vec<PendingAnswer<'static, Result<R, AskError>>>,
+}
 
-impl<R> Stream for PendingAnswers<R> {
+impl<R> Stream for Responses<R> {
     type Item = (NodeId, Result<R, AskError>);
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.0.is_empty() { Poll::Ready(None) } else { poll_first(&mut self.0, cx).map(Some) }
+        if self.pending.is_empty() {
+            return Poll::Ready(None);
+        }
+        poll_first(&mut self.pending, cx).map(Some)
     }
 }

@@ -1,21 +1,20 @@
-//! The state shared by all handles to a node.
+//! `HandleNode`, the state that all `Cluster` handles to a node share.
 
-use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use actix::{Addr, Recipient};
-use memberlist_protocol::internal::{SortedSet, lock};
-use memberlist_protocol::membership::{MemberState, Name};
+use memberlist_protocol::internal::SortedSet;
+use memberlist_protocol::membership::MemberState;
 use tokio::sync::Notify;
 
 use crate::cluster::client_streams::ClientStreams;
 use crate::cluster::life::{Life, Phase, ShutdownStart};
+use crate::cluster::member_states::MemberGauges;
 use crate::cluster::readiness_checks::ReadinessChecks;
 use crate::cluster::shutdown_controls::ControlsSlot;
 use crate::cluster::simulation::{NetworkKind, SimulationRng};
-use crate::cluster::state_settings::StateSettings;
 use crate::context::NodeShared;
 use crate::joining::JoiningNode;
 use crate::maps::replicator::{Replicas, Replicator};
@@ -27,10 +26,23 @@ use crate::public_types::BeforeLeave;
 use crate::runtime::{Core, Latest, now};
 use crate::supervisor::Heartbeat;
 
-/// The per-member gauges, keyed by member state (such as dead or flapping) and then by member name. A gauge
-/// is 1 while the member is in that state, and 0 afterwards. The gauge is not simply removed, because a
-/// metrics exporter would then keep reporting the last value.
-pub(crate) type MemberStates = BTreeMap<&'static str, BTreeMap<Name, u64>>;
+/// The thread on which a node's actors run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NodeThread {
+    /// A thread that belongs to the node, and exits when the node stops.
+    Dedicated,
+    /// An arbiter that the application has provided.
+    Arbiter,
+}
+
+/// The node's settings for the states of keyed actors. Only the crate `services` acts on them.
+#[derive(Default)]
+pub(crate) struct StateSettings {
+    /// The name of the machine on which the node runs, so that backups can prefer another machine.
+    pub(crate) machine: Option<String>,
+    /// Whether the node may become ready although it cannot read the states of its peers.
+    pub(crate) accepts_unreadable: bool,
+}
 
 /// The state behind the application's `Cluster` handles: the contexts that any thread may use, and the fields
 /// that only the handles use.
@@ -46,7 +58,7 @@ pub(crate) struct HandleNode {
     pub(crate) shares: Arc<AtomicUsize>,
     /// The per-member gauges from the previous metrics snapshot. They record which members were dead,
     /// flapping or in another reported state.
-    pub(super) member_states: Mutex<MemberStates>,
+    pub(super) member_gauges: Mutex<MemberGauges>,
     /// The keys of the `Shared` values attached to this node.
     pub(super) shared_values: Mutex<SortedSet<&'static str>>,
     /// The node's copies of shared maps, sets, cells and counters.
@@ -57,6 +69,7 @@ pub(crate) struct HandleNode {
     /// The node's network, which the handles use to read the wall-clock time.
     pub(super) network: Arc<dyn Network>,
     pub(crate) network_kind: NetworkKind,
+    /// Set only in a simulation with a fixed seed.
     pub(crate) simulation_rng: Option<SimulationRng>,
     /// The node's sockets. The reference is weak, because a handle must not keep the port of a stopped node.
     pub(super) endpoint: Weak<dyn Endpoint>,
@@ -64,17 +77,18 @@ pub(crate) struct HandleNode {
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
     /// The links from peers, whose responses a leave delivers.
     pub(crate) inbounds: Arc<Inbounds>,
+    /// The node's progress from its startup to its shutdown.
     pub(crate) life: Latest<Life>,
     pub(super) checks: ReadinessChecks,
     pub(crate) states: StateSettings,
+    /// The application's WebSockets and event streams, which a shutdown closes.
     pub(crate) client_streams: ClientStreams,
     /// The shutdown whose `startup` or `run` was called last.
     pub(super) running_shutdown: ControlsSlot,
     /// Set if the node belongs to a `TestCluster`.
     #[cfg(feature = "testing")]
     pub(crate) simulated_signals: OnceLock<ControlsSlot>,
-    /// Whether the node runs on a dedicated thread.
-    pub(super) own_thread: bool,
+    pub(crate) thread: NodeThread,
     /// Measures the stalls of the node's thread. It is not set in virtual time.
     pub(crate) heartbeat: AssertUnwindSafe<OnceLock<Arc<Heartbeat>>>,
     /// Signals the node to stop.
@@ -90,21 +104,23 @@ impl HandleNode {
         network_kind: NetworkKind,
         simulation_rng: Option<SimulationRng>,
         endpoint: &Arc<dyn Endpoint>,
-        own_thread: bool,
+        thread: NodeThread,
         states: StateSettings,
     ) -> Self {
         let messaging = Arc::new(MessagingNode::new(joining.shared.clone()));
+        let replicas = Arc::new(Replicas::new(messaging.clone(), network.clone()));
+
         Self {
             core: joining.core.clone(),
             shared: joining.shared.clone(),
-            replicas: Arc::new(Replicas::new(messaging.clone(), network.clone())),
+            replicas,
             messaging,
             replicator: Mutex::default(),
             joining,
             #[cfg(feature = "tls")]
             tls: None,
             shares: Arc::default(),
-            member_states: Mutex::default(),
+            member_gauges: Mutex::default(),
             shared_values: Mutex::default(),
             network,
             network_kind,
@@ -119,7 +135,7 @@ impl HandleNode {
             running_shutdown: Mutex::default(),
             #[cfg(feature = "testing")]
             simulated_signals: OnceLock::new(),
-            own_thread,
+            thread,
             heartbeat: AssertUnwindSafe::default(),
             stop: Notify::new(),
             done: Latest::new(false),
@@ -129,12 +145,6 @@ impl HandleNode {
     #[cfg(feature = "tls")]
     pub(crate) fn with_tls(self, tls: Option<crate::Tls>) -> Self {
         Self { tls, ..self }
-    }
-
-    /// Passes the address of the `Replicator` actor to `connect` the first time this method is called. Later
-    /// calls return `None`. A concurrent call blocks until `connect` has returned.
-    pub(super) fn take_replicator<R>(&self, connect: impl FnOnce(Addr<Replicator>) -> R) -> Option<R> {
-        lock(&self.replicator).take().map(connect)
     }
 
     /// Closes all queues between the actors and their callers. Waiting callers get errors.
@@ -148,10 +158,11 @@ impl HandleNode {
         if self.core.is_stopped() { Phase::Stopped } else { self.life.borrow().phase }
     }
 
+    /// Returns the current time and the losses so far, so that a leave can report only the later losses.
     pub(super) fn losses_until_now(&self) -> ShutdownStart {
         ShutdownStart {
             at: now(),
-            lost_before: self.core.counters.keyed.state_counts(),
+            states: self.core.counters.keyed.state_counts(),
             lost_messages: self.core.intake.lost(),
         }
     }
@@ -159,13 +170,15 @@ impl HandleNode {
     /// Begins the shutdown. Returns the earlier start if it has begun before.
     pub(super) fn begin_shutdown(&self) -> Option<ShutdownStart> {
         let start = self.losses_until_now();
-        let mut earlier = None;
+        let mut earlier_start = None;
         self.life.modify(|life| {
-            earlier = life.shutdown;
-            life.shutdown.get_or_insert(start);
+            earlier_start = life.shutdown;
+            if earlier_start.is_none() {
+                life.shutdown = Some(start);
+            }
             life.advance(Phase::Draining);
         });
-        earlier
+        earlier_start
     }
 
     /// Returns the current counters and queue lengths.
@@ -173,23 +186,32 @@ impl HandleNode {
         self.core.counters.schedules.update_overdue(self.network.time_of_day());
         let mut metrics = self.core.counters.read();
         metrics.inboxes = self.shared.mailboxes.metrics();
+
         let links = self.messaging.links.all();
-        let linked: usize = links.iter().map(|link| link.status().queued).sum();
-        (metrics.links, metrics.links_queued_bytes) =
-            (links.len() as u64, self.messaging.links.budget.used() as u64);
-        metrics.user_messages_waiting = (self.shared.datagrams.len() + linked) as u64;
+        let queued_on_links: usize = links.iter().map(|link| link.status().queued).sum();
+        metrics.links = links.len() as u64;
+        metrics.links_queued_bytes = self.messaging.links.budget.used() as u64;
+        metrics.user_messages_waiting = (self.shared.datagrams.len() + queued_on_links) as u64;
+
         let view = self.core.view.borrow().clone();
-        let states = [MemberState::Alive, MemberState::Suspect, MemberState::Dead, MemberState::Left];
-        let names = ["alive", "suspect", "dead", "left"];
-        metrics.members = names.into_iter().zip(states.map(|state| view.count(state) as u64)).collect();
+        let states = [
+            ("alive", MemberState::Alive),
+            ("suspect", MemberState::Suspect),
+            ("dead", MemberState::Dead),
+            ("left", MemberState::Left),
+        ];
+        metrics.members = states.into_iter().map(|(name, state)| (name, view.count(state) as u64)).collect();
         metrics.unreachable = view.unreachable().len() as u64;
-        metrics.member_states = self.member_states(&view);
+        metrics.member_states = self.update_member_gauges(&view);
+
         metrics.maps = self.replicas.metrics();
         metrics.log_lines_left_out = self.core.logs.left_out();
         #[cfg(feature = "tls")]
         {
-            metrics.certificate_expiry = self.tls.as_ref().and_then(crate::Tls::expiry);
-            metrics.certificate_expiring = self.tls.as_ref().and_then(crate::Tls::warning).is_some().into();
+            let tls = self.tls.as_ref();
+            metrics.certificate_expiry = tls.and_then(crate::Tls::expiry);
+            let has_warning = tls.and_then(crate::Tls::warning).is_some();
+            metrics.certificate_expiring = u64::from(has_warning);
         }
         metrics
     }

@@ -3,7 +3,7 @@
 use actix::{Addr, Recipient};
 
 use crate::cluster::Cluster;
-use crate::cluster::registration::Registration;
+use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::cluster::shared_value::{Shared, SharedValue};
 use crate::messaging::subscription::Subscription;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
@@ -76,7 +76,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub fn serve<M: PeerMessage>(&self, to: Recipient<M>) -> Result<Subscription, Stopped> {
-        self.node().register(Registration::messages(0, None, to))
+        self.node().register(Registration::messages(DEFAULT_HANDLER, None, to))
     }
 
     /// Registers a handler that receives each message with its sender, as a [`FromPeer`]. The sender of a
@@ -88,7 +88,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub fn serve_from<M: PeerMessage>(&self, to: Recipient<FromPeer<M>>) -> Result<Subscription, Stopped> {
-        self.node().register(Registration::messages_from(0, to))
+        self.node().register(Registration::messages_from(DEFAULT_HANDLER, to))
     }
 
     /// Registers a handler that receives each message with its sender and deadline, as a [`Request`]. Use this
@@ -146,7 +146,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub fn serve_requests<M: PeerMessage>(&self, to: Recipient<Request<M>>) -> Result<Subscription, Stopped> {
-        self.node().register(Registration::requests(0, to))
+        self.node().register(Registration::requests(DEFAULT_HANDLER, to))
     }
 
     /// Registers an actor as the handler for [uploads](crate::Peer::upload) whose head (the message sent
@@ -162,7 +162,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub fn serve_upload<M: PeerMessage>(&self, to: Recipient<Upload<M>>) -> Result<Subscription, Stopped> {
-        self.node().register(Registration::uploads(0, to))
+        self.node().register(Registration::uploads(DEFAULT_HANDLER, to))
     }
 
     /// Registers a handler for untyped bytes, like `NotifyMsg` in HashiCorp memberlist. Prefer
@@ -200,8 +200,10 @@ impl Cluster {
     /// Returns a [`ShareError`] if, for example, the value is too large or its key is already in use. The
     /// value is not shared in that case.
     pub fn share_value<T: SharedValue>(&self, value: &Shared<T>) -> Result<(), ShareError> {
-        for registration in value.attach(self.node().clone())? {
-            self.node().register(registration).map_err(|_| SendError::Stopped)?.detach();
+        let registrations = value.attach(self.node().clone())?;
+        for registration in registrations {
+            let subscription = self.node().register(registration).map_err(|_| SendError::Stopped)?;
+            subscription.detach();
         }
         Ok(())
     }

@@ -16,7 +16,6 @@ use tokio::sync::oneshot;
 
 use crate::cluster::Cluster;
 use crate::cluster::registration::Registration;
-use crate::context::actor_messages::ToDelegates;
 use crate::maps::handles::{Shareable, SharedMap};
 use crate::maps::replicator::MapOptions;
 use crate::messaging::peer::{Peer, Sent};
@@ -42,19 +41,14 @@ impl Cluster {
     /// Returns [`Stopped`] if the node has stopped.
     #[doc(hidden)]
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), Stopped> {
-        self.node()
-            .shared
-            .mailboxes
-            .delegates
-            .push_unbounded(ToDelegates::Work(Box::pin(task)))
-            .map_err(|_| Stopped)
+        self.node().spawn(task)
     }
 
-    /// Calls `look` with the current view, which is cheaper than cloning it. `look` must be quick and must not
+    /// Calls `read` with the current view, which is cheaper than cloning it. `read` must be quick and must not
     /// call the node, because the node cannot publish a new view in the meantime. Used by the services crate.
     #[doc(hidden)]
-    pub fn with_view<R>(&self, look: impl FnOnce(&View) -> R) -> R {
-        look(&self.node().core.view.borrow())
+    pub fn with_view<R>(&self, read: impl FnOnce(&View) -> R) -> R {
+        read(&self.node().core.view.borrow())
     }
 
     /// Returns whether the node has a trace hook. The services crate skips its tracing work if there is no
@@ -92,14 +86,18 @@ impl Cluster {
     /// Returns [`Stopped`] if the node has stopped.
     #[doc(hidden)]
     pub async fn can_connect(&self, addr: SocketAddr, timeout: Duration) -> Result<bool, Stopped> {
-        let (endpoint, (reply, answer)) = (self.node().endpoint.clone(), oneshot::channel());
+        let endpoint = self.node().endpoint.clone();
+        let (reply, response) = oneshot::channel();
+
         // An endpoint may be called only from the node's thread.
         self.spawn(async move {
-            let dialing = endpoint.upgrade().map(|endpoint| endpoint.dial_without_handshake(addr));
-            let Some(dialing) = dialing else { return };
-            let _ = reply.send(matches!(tokio::time::timeout(timeout, dialing).await, Ok(Ok(_))));
+            // The endpoint is released before the wait, so that the wait does not keep a stopped node's port.
+            let dial = endpoint.upgrade().map(|endpoint| endpoint.dial_without_handshake(addr));
+            let Some(dial) = dial else { return };
+            let is_connected = matches!(tokio::time::timeout(timeout, dial).await, Ok(Ok(_)));
+            let _ = reply.send(is_connected);
         })?;
-        answer.await.map_err(|_| Stopped)
+        response.await.map_err(|_| Stopped)
     }
 
     /// Returns the problems that suggest a proxy which rewrites source addresses. Used by `doctor`.
@@ -169,16 +167,14 @@ impl Cluster {
         mut call: impl FnMut(FromPeer<M>) + Send + 'static,
     ) -> Result<Subscription, Stopped> {
         peer_message::check_numbered::<M>();
-        let call = move |message, _| {
+        let label = SpanLabel::child(M::KIND, None);
+        let forward = move |message, _size| {
             call(message);
+            // Report that the receivers keep up.
             true
         };
-        self.node().register(Registration::in_place(
-            number,
-            SpanLabel::child(M::KIND, None),
-            None,
-            Box::new(call),
-        ))
+        let registration = Registration::in_place(number, label, None, Box::new(forward));
+        self.node().register(registration)
     }
 
     /// Registers an [in-place handler](Self::serve_in_place) for the envelopes published on a topic. An
@@ -196,12 +192,9 @@ impl Cluster {
     ) -> Result<Subscription, Stopped> {
         peer_message::check_numbered::<M>();
         let label = SpanLabel { kind, name: Some(topic), relation: SpanRelation::Link };
-        self.node().register(Registration::in_place(
-            number,
-            label,
-            None,
-            Box::new(move |message, _| call(message)),
-        ))
+        let forward = move |message, _size| call(message);
+        let registration = Registration::in_place(number, label, None, Box::new(forward));
+        self.node().register(registration)
     }
 
     /// Registers an upload handler under the numeric ID `number`. The handler receives the uploads sent by
@@ -262,7 +255,7 @@ impl Peer {
     #[doc(hidden)]
     pub fn send_encoded<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
         // The bytes may come from another type that has the same encoding. In that case, `M` may not be
-        // registered yet.
+        // registered yet, and `MessageType::of` registers it.
         if readable::is_new::<M>() {
             MessageType::of::<M>();
         }
@@ -277,9 +270,11 @@ impl Peer {
     /// local setting is returned. Applications should rely on that setting rather than call this method.
     #[doc(hidden)]
     pub fn max_ordered(&self) -> usize {
-        let own = Limits::of(&self.node.core.config).over(Carrier::Main);
-        let theirs = self.node.links.get(self.id()).and_then(|link| link.limits());
-        theirs.map_or(own, |theirs| own.min(theirs.over(Carrier::Main)))
+        let local_max = Limits::of(&self.node.core.config).over(Carrier::Main);
+        let peer_limits = self.node.links.get(self.id()).and_then(|link| link.limits());
+        let Some(peer_limits) = peer_limits else { return local_max };
+        let peer_max = peer_limits.over(Carrier::Main);
+        local_max.min(peer_max)
     }
 }
 

@@ -1,52 +1,58 @@
-//! The progress of a node's join, for the services and for `doctor`.
+//! The progress of a node's join, for the crate `services` and for the CLI's `doctor` command.
+//!
+//! *Work* means keyed actors, singletons and jobs. A *probe* is a check of the node's readiness.
 
 use crate::cluster::Cluster;
 use crate::joining::decision::Decision;
 use crate::joining::health::JoinHealth;
 
 /// Returns whether the node has found its cluster. A node that is barred from work counts as searching.
-pub fn join_decision(node: &Cluster) -> Decision {
-    let decision = node.node().joining.attempts.decision();
-    if decision.allows_work() && is_barred_from_work(node) { Decision::Searching } else { decision }
+pub fn join_decision(cluster: &Cluster) -> Decision {
+    let decision = cluster.node().joining.attempts.decision();
+    if decision.allows_work() && is_barred_from_work(cluster) { Decision::Searching } else { decision }
 }
 
 /// Returns whether the node is in its cluster, and if not, why not.
-pub fn join_health(node: &Cluster) -> JoinHealth {
-    node.node().joining.attempts.health(&node.node().core, &node.view())
+pub fn join_health(cluster: &Cluster) -> JoinHealth {
+    let node = cluster.node();
+    node.joining.attempts.health(&node.core, &cluster.view())
 }
 
 /// Returns whether the node is starting, or has found its cluster within the last start period.
-pub fn is_new(node: &Cluster) -> bool {
-    node.node().joining.attempts.is_new(&node.node().core)
+pub fn is_new(cluster: &Cluster) -> bool {
+    let node = cluster.node();
+    node.joining.attempts.is_new(&node.core)
 }
 
 /// Returns whether the application or its platform has checked the readiness.
-pub fn is_probed(node: &Cluster) -> bool {
-    node.node().joining.attempts.is_probed()
+pub fn is_probed(cluster: &Cluster) -> bool {
+    cluster.node().joining.attempts.is_probed()
 }
 
 /// Returns whether the node must give up its work, because a probe waits for it to find its cluster.
-pub fn is_barred_from_work(node: &Cluster) -> bool {
-    node.node().joining.attempts.is_barred_from_work(node.node().checks.block_work())
+pub fn is_barred_from_work(cluster: &Cluster) -> bool {
+    let node = cluster.node();
+    let has_pending_checks = node.checks.are_blocking_work();
+    node.joining.attempts.is_barred_from_work(has_pending_checks)
 }
 
 /// Returns whether the node has become ready because its seeds were gone or by a bootstrap, and has not joined a peer
 /// since.
-pub fn is_presumed_alone(node: &Cluster) -> bool {
-    node.node().joining.attempts.is_presumed_alone()
+pub fn is_presumed_alone(cluster: &Cluster) -> bool {
+    cluster.node().joining.attempts.is_presumed_alone()
 }
 
 /// Returns whether the node has never had a peer, and its seeds cannot name another node.
-pub fn is_only_seed(node: &Cluster) -> bool {
-    node.node().joining.attempts.is_only_seed()
+pub fn is_only_seed(cluster: &Cluster) -> bool {
+    cluster.node().joining.attempts.is_only_seed()
 }
 
 /// Returns whether `MEMBERLIST_JOIN` is set but empty, and the node is reachable from other hosts.
-pub fn lacks_seeds(node: &Cluster) -> bool {
-    node.node().joining.attempts.lacks_seeds()
+pub fn lacks_seeds(cluster: &Cluster) -> bool {
+    cluster.node().joining.attempts.lacks_seeds()
 }
 
 /// Returns the seeds that have been failing for the start period, although the node has found its cluster.
-pub fn absent_seeds(node: &Cluster) -> Vec<String> {
-    node.node().joining.attempts.absent_seeds()
+pub fn absent_seeds(cluster: &Cluster) -> Vec<String> {
+    cluster.node().joining.attempts.absent_seeds()
 }

@@ -41,7 +41,8 @@ impl Cluster {
     /// # Errors
     /// Returns a [`JoinError`] if no seed was reached. The error lists each seed and why it failed.
     pub async fn join(&self, seeds: &[&str]) -> Result<Joined, JoinError> {
-        self.node().join(seeds.iter().map(|seed| (*seed).to_owned()).collect()).await
+        let seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
+        self.node().join(seeds).await
     }
 
     /// Joins a cluster through seeds from any iterator of strings. Prefer [`join`](Cluster::join) or
@@ -54,7 +55,8 @@ impl Cluster {
         &self,
         seeds: impl IntoIterator<Item: Into<String>>,
     ) -> Result<Joined, JoinError> {
-        self.node().join(seeds.into_iter().map(Into::into).collect()).await
+        let seeds = seeds.into_iter().map(Into::into).collect();
+        self.node().join(seeds).await
     }
 
     /// Returns whether the node has joined a cluster. If the node is alone, the returned state includes the
@@ -94,7 +96,8 @@ impl Cluster {
     pub fn readiness(&self) -> Readiness {
         self.node().life.advance(Phase::Started);
         self.node().joining.attempts.note_probe();
-        readiness::readiness(self, false)
+        let awaits_startup = false;
+        readiness::readiness(self, awaits_startup)
     }
 
     /// Adds a condition that must pass before [`readiness`](Self::readiness) reports "ready", for example

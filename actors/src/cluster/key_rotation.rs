@@ -45,8 +45,13 @@ impl Keyring {
     /// # Errors
     /// Returns a [`Rollout`] with the step that failed, the nodes that did not apply it (including dead
     /// members), and the reasons.
-    pub async fn rotate_cluster(&self, c: &Cluster, to: Key, within: Duration) -> Result<Rollout, Rollout> {
-        c.rotate(rotation::to_key(to), within).await
+    pub async fn rotate_cluster(
+        &self,
+        cluster: &Cluster,
+        to: Key,
+        within: Duration,
+    ) -> Result<Rollout, Rollout> {
+        cluster.roll_out(rotation::steps_to_key(to), within).await
     }
 }
 
@@ -81,8 +86,12 @@ impl Cluster {
     /// Returns a [`Rollout`] with the step that failed, the nodes that did not apply it, and the reasons.
     #[doc(alias = "enable_encryption")]
     pub async fn seal_cluster(&self, within: Duration) -> Result<Rollout, Rollout> {
-        let steps = self.keyring().map(|node| rotation::to_encryption(&node)).unwrap_or_default();
-        self.rotate(steps, within).await
+        let steps = match self.keyring() {
+            Some(keyring) => rotation::steps_to_encryption(&keyring),
+            // `roll_out` reports the missing key.
+            None => Vec::new(),
+        };
+        self.roll_out(steps, within).await
     }
 
     /// Changes the label of a running, encrypted cluster.
@@ -94,22 +103,28 @@ impl Cluster {
     /// # Errors
     /// Returns a [`Rollout`] with the step that failed, the nodes that did not apply it, and the reasons.
     pub async fn relabel_cluster(&self, label: &str, within: Duration) -> Result<Rollout, Rollout> {
-        self.rotate(rotation::to_label(label), within).await
+        self.roll_out(rotation::steps_to_label(label), within).await
     }
 
-    async fn rotate(&self, steps: Vec<RotationCommand>, within: Duration) -> Result<Rollout, Rollout> {
-        let local = self.view().local().id.clone();
-        let failed = |why: &str| Rollout::impossible(local.clone(), why);
+    /// Applies `steps` to all nodes, provided that the cluster supports such a change.
+    async fn roll_out(&self, steps: Vec<RotationCommand>, within: Duration) -> Result<Rollout, Rollout> {
+        let node = self.node();
+        let local_id = self.view().local().id.clone();
         if self.keyring().is_none() {
-            return Err(failed("cluster-wide changes require an encryption key"));
+            return Err(Rollout::impossible(local_id, "cluster-wide changes require an encryption key"));
         }
-        if !self.node().core.config.wire.has_key_rotation() {
-            return Err(failed(
+        if !node.core.config.wire.has_key_rotation() {
+            return Err(Rollout::impossible(
+                local_id,
                 "HashiCorp's wire protocol does not support cluster-wide changes; change the keys on \
                 each node",
             ));
         }
-        let rotated = self.node().work(rotation::rotate(self.node().joining.clone(), steps, within)).await;
-        rotated.ok().flatten().unwrap_or_else(|| Err(failed("this node is overloaded or has stopped")))
+
+        let rotation = rotation::rotate(node.joining.clone(), steps, within);
+        match node.run_on_node_thread(rotation).await {
+            Ok(Some(result)) => result,
+            Ok(None) | Err(_) => Err(Rollout::impossible(local_id, "this node is overloaded or has stopped")),
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! The steps of a graceful leave. Each step gets a share of the remaining time, so that the later steps always run.
+//! The steps of a graceful leave, which [`Cluster::leave`](crate::Cluster::leave) documents. Each step gets a share of
+//! the remaining time, so that the later steps always run.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,7 +10,6 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
 use crate::cluster::handle::HandleNode;
-use crate::cluster::life::ShutdownStart;
 use crate::context::actor_messages::{ToQueue, ToState};
 use crate::joining::push_pull_now::push_pull_before_leave;
 use crate::metrics::{DropReason, StateCounts};
@@ -22,8 +22,9 @@ use crate::runtime::{Inbox, Reply, after, now};
 /// The interval at which a leave checks handlers and links. Polling spares each message a notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The time that accepted work leaves for the later steps, unless that is more than half of the remaining time.
-const TIME_AFTER_WORK: Duration = Duration::from_secs(4);
+/// The maximum time that is reserved for the steps after the wait for accepted messages. At most half of the
+/// remaining time is reserved.
+const MAX_RESERVED_TIME: Duration = Duration::from_secs(4);
 
 /// Maximum number of times that a command is sent to an actor that panics.
 const MAX_ATTEMPTS: usize = 3;
@@ -35,7 +36,8 @@ pub(crate) fn time_before_leave(within: Duration) -> Duration {
 
 impl HandleNode {
     pub(crate) async fn leave(self: &Arc<Self>, within: Duration) -> Result<LeaveReport, Stopped> {
-        let _not_ready = self.life.begin_leave();
+        let _leaving = self.life.begin_leave();
+
         let node = self.clone();
         let leave = async move {
             tokio::select! {
@@ -44,48 +46,49 @@ impl HandleNode {
                 never = node.core.log_waits() => match never {},
             }
         };
-        Ok(self.work(leave).await?.unwrap_or(LeaveReport::new(false)))
+        let report = self.run_on_node_thread(leave).await?;
+
+        // After a panic, report that the leave was not announced.
+        Ok(report.unwrap_or(LeaveReport::new(false)))
     }
 
     async fn run_leave(&self, within: Duration) -> LeaveReport {
-        let end = after(within);
-        let half_of_the_rest = || end.saturating_duration_since(now()) / 2;
-        // In a shutdown, the handoff has begun before the leave.
-        let shutdown = self.life.borrow().shutdown;
-        let ShutdownStart { lost_before, lost_messages, .. } =
-            shutdown.unwrap_or_else(|| self.losses_until_now());
+        let deadline = after(within);
+        // In a shutdown, the handoff has begun before the leave, so the losses count from the start of the shutdown.
+        let shutdown_start = self.life.borrow().shutdown;
+        let baseline = shutdown_start.unwrap_or_else(|| self.losses_until_now());
 
         self.notify_before_leave(time_before_leave(within)).await;
 
         // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
-        let _refusal = self.core.intake.refuse();
-        let end_of_work = end - half_of_the_rest().min(TIME_AFTER_WORK);
-        self.finish_work(end_of_work).await;
-        let unforwarded = self.flush_recipients(end_of_work).await;
+        let _messages_refused = self.core.intake.refuse();
+        let reserved_time = half_of_time_until(deadline).min(MAX_RESERVED_TIME);
+        let work_deadline = deadline - reserved_time;
+        self.finish_work(work_deadline).await;
+        let unforwarded = self.flush_recipients(work_deadline).await;
 
-        let (_refused, lost_maps) = self.replicas.hand_over(half_of_the_rest()).await;
+        let (_writes_refused, lost_maps) = self.replicas.hand_over(half_of_time_until(deadline)).await;
         let view = self.core.view();
-        let is_alone = !view.alive().any(|member| member.id != view.local().id);
+        let is_alone = view.alive().all(|member| member.id == view.local().id);
 
-        let deadline = after(half_of_the_rest());
-        let ((drained, discarded), (), (), _) = tokio::join!(
-            self.messaging.links.drain(&self.core, deadline),
-            self.deliver_responses(deadline),
-            wait_while(deadline, || self.messaging.transfers.count() > 0),
-            timeout_at(deadline.into(), self.flush_gossip()),
-        );
-        let discarded = discarded + unforwarded + self.report_unfinished_uploads();
+        let delivery_deadline = after(half_of_time_until(deadline));
+        let (drained, undelivered) = self.deliver_outgoing(delivery_deadline).await;
+        let unfinished_uploads = self.report_unfinished_uploads();
 
-        let recipients = self.announce_leave(end).await;
+        let recipient_count = self.announce_leave(deadline).await;
+        let is_announced = recipient_count.is_some_and(|count| count > 0 || is_alone);
+
         let states = self.core.counters.keyed.state_counts();
+        let unhandled = self.report_unhandled() + self.core.intake.lost() - baseline.lost_messages;
+        let lost_states = self.report_lost_states(states, baseline.states.lost, &lost_maps);
         LeaveReport {
             drained,
-            discarded,
-            unhandled: self.report_unhandled() + self.core.intake.lost() - lost_messages,
-            lost_states: self.report_lost_states(states, lost_before.lost, &lost_maps),
-            uncertain_states: states.uncertain - lost_before.uncertain,
+            discarded: undelivered + unforwarded + unfinished_uploads,
+            unhandled,
+            lost_states,
+            uncertain_states: states.uncertain - baseline.states.uncertain,
             lost_maps,
-            ..LeaveReport::new(recipients.is_some_and(|recipients| recipients > 0 || is_alone))
+            ..LeaveReport::new(is_announced)
         }
     }
 
@@ -93,23 +96,24 @@ impl HandleNode {
     async fn notify_before_leave(&self, within: Duration) {
         let deadline = after(within);
         let actors = lock(&self.before_leave).clone();
-        let answers: Vec<_> =
+        let responses: Vec<_> =
             actors.iter().map(|actor| actor.send(BeforeLeave { within, deadline })).collect();
-        for answer in answers {
-            let _ = timeout_at(deadline.into(), answer).await;
+        for response in responses {
+            let _ = timeout_at(deadline.into(), response).await;
         }
     }
 
-    /// Waits for the handlers, and for the uploads that have begun. Steady uploads must not prolong the leave.
+    /// Waits for the handlers, and for the uploads that have already begun. Later uploads do not count, because a
+    /// steady series of uploads must not prolong the leave.
     async fn finish_work(&self, deadline: Instant) {
-        let next_transfer = self.core.number();
+        let first_later_transfer = self.core.number();
 
         let wait = self.core.waits.begin("the handlers of accepted messages".to_owned());
         wait_while(deadline, || self.core.intake.unfinished() > 0).await;
         drop(wait);
 
         let _wait = self.core.waits.begin("outgoing uploads and responses".to_owned());
-        wait_while(deadline, || self.messaging.transfers.has_older_than(next_transfer)).await;
+        wait_while(deadline, || self.messaging.transfers.has_older_than(first_later_transfer)).await;
     }
 
     /// Moves the messages of remote `Recipient`s to the send queues. Returns the number of abandoned messages.
@@ -126,55 +130,69 @@ impl HandleNode {
         messages as u64
     }
 
+    /// Delivers the queued messages, responses, uploads and gossip concurrently. Returns the number of acknowledged
+    /// messages and the number of abandoned messages.
+    async fn deliver_outgoing(&self, deadline: Instant) -> (u64, u64) {
+        let messages = self.messaging.links.drain(&self.core, deadline);
+        let responses = self.deliver_responses(deadline);
+        let uploads = wait_while(deadline, || self.messaging.transfers.count() > 0);
+        let gossip = timeout_at(deadline.into(), self.flush_gossip());
+        let (message_counts, ..) = tokio::join!(messages, responses, uploads, gossip);
+        message_counts
+    }
+
     async fn deliver_responses(&self, deadline: Instant) {
-        let mut are_pending = self.inbounds.watch_responses(&self.core);
-        wait_while(deadline, &mut are_pending).await;
-        if are_pending() {
+        let mut has_pending_responses = self.inbounds.watch_responses(&self.core);
+        wait_while(deadline, &mut has_pending_responses).await;
+        if has_pending_responses() {
             tracing::warn!(node = %self.core.logs.node(), "leaving before the callers have confirmed all responses");
         }
     }
 
     /// Sends this node's queued broadcasts, and the unsent changes of its shared states.
     async fn flush_gossip(&self) {
-        let flushed = async {
+        let broadcasts = async {
             if self.messaging.has_queued_broadcasts() {
                 command(&self.shared.mailboxes.queue, ToQueue::Flush).await;
             }
         };
-        let exchanged = async {
+        let shared_states = async {
             if self.shares.load(Relaxed) > 0 {
                 push_pull_before_leave(&self.shared).await;
             }
         };
-        tokio::join!(flushed, exchanged);
+        tokio::join!(broadcasts, shared_states);
     }
 
-    /// Sends the leave message. Returns the number of its recipients, or `None` if it could not be sent.
-    async fn announce_leave(&self, end: Instant) -> Option<usize> {
-        let sent = async {
-            let message = command(&self.shared.mailboxes.state, |reply| ToState::Leave { reply }).await?;
-            command(&self.shared.mailboxes.queue, |reply| {
-                ToQueue::SendLeave(Box::new((message.clone(), reply)))
-            })
-            .await
-        };
-        let recipients = timeout_at(end.into(), sent).await.ok().flatten();
+    /// Tells the peers that this node has left. Returns the number of recipients of the leave message, or `None` if
+    /// the message could not be sent.
+    async fn announce_leave(&self, deadline: Instant) -> Option<usize> {
+        let sent = timeout_at(deadline.into(), self.send_leave_message()).await;
+        let recipient_count = sent.unwrap_or(None);
 
         // The leave message is a datagram. If UDP may be blocked, also send it over streams to a few members, which
         // gossip it.
         if self.core.counters.udp_lost.load(Relaxed) > 0 {
-            let _ = timeout_at(end.into(), push_pull_before_leave(&self.shared)).await;
+            let _ = timeout_at(deadline.into(), push_pull_before_leave(&self.shared)).await;
         }
 
         // Messages for the application may cross the leave message. Their senders close the connections when they
         // have received the refusals.
         if self.core.intake.has_handlers() {
-            let deadline = end.min(after(self.core.config.probe_timeout));
-            wait_while(deadline, || self.inbounds.has_connections(&self.core)).await;
+            let close_deadline = deadline.min(after(self.core.config.probe_timeout));
+            wait_while(close_deadline, || self.inbounds.has_connections(&self.core)).await;
         }
-        recipients
+        recipient_count
     }
 
+    /// Marks this node as left in its own table, and sends the leave message. Returns the number of recipients.
+    async fn send_leave_message(&self) -> Option<usize> {
+        let mailboxes = &self.shared.mailboxes;
+        let message = command(&mailboxes.state, |reply| ToState::Leave { reply }).await?;
+        command(&mailboxes.queue, |reply| ToQueue::SendLeave(Box::new((message.clone(), reply)))).await
+    }
+
+    /// Logs and returns the number of messages that the handlers have not finished.
     fn report_unhandled(&self) -> u64 {
         let messages = self.core.intake.unfinished();
         if messages > 0 {
@@ -186,6 +204,7 @@ impl HandleNode {
         messages
     }
 
+    /// Logs and returns the number of outgoing uploads that are still in flight.
     fn report_unfinished_uploads(&self) -> u64 {
         let uploads = self.messaging.transfers.count();
         if uploads > 0 {
@@ -194,6 +213,7 @@ impl HandleNode {
         uploads
     }
 
+    /// Logs and returns the number of keyed actor states that the leave has lost or has not handed off.
     fn report_lost_states(&self, states: StateCounts, lost_before: u64, lost_maps: &[String]) -> u64 {
         let node = self.core.logs.node();
         let StateCounts { lost, held, .. } = states;
@@ -202,11 +222,16 @@ impl HandleNode {
         }
 
         let keyed_states = lost - lost_before + held;
-        if self.core.waits.stops_alone.load(Relaxed) && (keyed_states > 0 || !lost_maps.is_empty()) {
+        let has_losses = keyed_states > 0 || !lost_maps.is_empty();
+        if self.core.waits.stops_alone.load(Relaxed) && has_losses {
             tracing::warn!(%node, keyed_states, shared_values = ?lost_maps, "state without a file ends with the only replica");
         }
         keyed_states
     }
+}
+
+fn half_of_time_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(now()) / 2
 }
 
 /// Sends an idempotent command to an actor, and returns the response. Repeats the command if the actor panics.

@@ -3,7 +3,7 @@
 use actix::Recipient;
 
 use crate::cluster::Cluster;
-use crate::cluster::registration::Registration;
+use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::messaging::handlers::Batch;
 use crate::messaging::subscription::Subscription;
 use crate::public_types::Stopped;
@@ -18,12 +18,12 @@ pub struct LibraryHandlers<'a>(pub &'a Cluster);
 impl LibraryHandlers<'_> {
     /// See [`Cluster::serve`].
     pub fn serve<M: PeerMessage>(self, to: Recipient<M>) -> Result<Subscription, Stopped> {
-        self.register(Registration::messages(0, None, to))
+        self.register(Registration::messages(DEFAULT_HANDLER, None, to))
     }
 
     /// See [`Cluster::serve_from`].
     pub fn serve_from<M: PeerMessage>(self, to: Recipient<FromPeer<M>>) -> Result<Subscription, Stopped> {
-        self.register(Registration::messages_from(0, to))
+        self.register(Registration::messages_from(DEFAULT_HANDLER, to))
     }
 
     /// See [`Cluster::serve_at`].
@@ -63,6 +63,7 @@ impl LibraryHandlers<'_> {
     }
 
     fn register(self, registration: Registration) -> Result<Subscription, Stopped> {
-        self.0.node().register(registration.of_library())
+        let Self(cluster) = self;
+        cluster.node().register(registration.of_library())
     }
 }

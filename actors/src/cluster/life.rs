@@ -1,4 +1,4 @@
-//! The phases of a replica's life.
+//! The phases of a replica's life. A replica is one running copy of the application, together with its node.
 //!
 //! ```text
 //!  New ──► Starting ──► Started ──► Serving ──► Draining ──► Closing ──► Stopped
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use crate::metrics::StateCounts;
 use crate::runtime::Latest;
 
+/// The order of the variants matters, because later phases compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     /// The application has not revealed whether its startup is over.
@@ -20,6 +21,7 @@ pub(crate) enum Phase {
     New,
     /// The application has created a `GracefulShutdown`, and so will report the end of its startup.
     Starting,
+    /// The application's startup is over.
     Started,
     /// `GracefulShutdown::run` has begun.
     Serving,
@@ -35,11 +37,13 @@ pub(crate) enum Phase {
 }
 
 impl Phase {
+    /// Returns whether a leave or a shutdown has begun.
     pub(crate) fn is_ending(self) -> bool {
         self > Self::Serving
     }
 }
 
+/// The replica's current phase, and the details of its startup and shutdown.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Life {
     pub(crate) phase: Phase,
@@ -49,14 +53,15 @@ pub(crate) struct Life {
     /// The time that a shutdown may take, once a `GracefulShutdown` is running.
     pub(crate) shutdown_deadline: Option<Duration>,
     /// The number of calls of `leave` so far.
-    leaves: u64,
+    leave_count: u64,
 }
 
+/// The time at which a shutdown began, and the losses that its report must not include.
 #[derive(Clone, Copy)]
 pub(crate) struct ShutdownStart {
     pub(crate) at: Instant,
     /// The actor states that the node had lost until then.
-    pub(crate) lost_before: StateCounts,
+    pub(crate) states: StateCounts,
     /// The accepted messages that the node had lost until then.
     pub(crate) lost_messages: u64,
 }
@@ -73,40 +78,45 @@ impl Life {
 impl Latest<Life> {
     /// Enters `phase`, unless the replica is already past it.
     pub(crate) fn advance(&self, phase: Phase) {
-        // Every readiness probe comes here, and must not wake the followers.
+        // Every readiness probe calls this method, and `modify` would wake all tasks that wait for a change.
         let is_reached = self.borrow().startup >= phase;
         if !is_reached {
             self.modify(|life| life.advance(phase));
         }
     }
 
+    /// Enters [`Phase::Leaving`] until the returned guard is dropped, unless a shutdown has begun.
     pub(super) fn begin_leave(&self) -> LeaveInProgress<'_> {
         self.modify(|life| {
-            life.leaves += 1;
+            life.leave_count += 1;
             match &mut life.phase {
                 Phase::Leaving { calls } => *calls += 1,
                 _ => life.advance(Phase::Leaving { calls: 1 }),
             }
         });
-        LeaveInProgress(self)
+        LeaveInProgress { life: self }
     }
 
     /// Waits until no leave is in progress. Returns false if a further leave or a shutdown has begun in the meantime.
-    pub(super) async fn outlast_leaves(&self) -> bool {
+    pub(super) async fn wait_for_leaves(&self) -> bool {
         let before = *self.borrow();
         let _ = self.follow().until(|life| !matches!(life.phase, Phase::Leaving { .. })).await;
 
         let after = *self.borrow();
-        after.leaves == before.leaves && after.shutdown.is_some() == before.shutdown.is_some()
+        let has_new_leave = after.leave_count != before.leave_count;
+        let has_new_shutdown = after.shutdown.is_some() != before.shutdown.is_some();
+        !has_new_leave && !has_new_shutdown
     }
 }
 
 /// A guard that keeps the replica in [`Phase::Leaving`].
-pub(super) struct LeaveInProgress<'a>(&'a Latest<Life>);
+pub(super) struct LeaveInProgress<'a> {
+    life: &'a Latest<Life>,
+}
 
 impl Drop for LeaveInProgress<'_> {
     fn drop(&mut self) {
-        self.0.modify(|life| match &mut life.phase {
+        self.life.modify(|life| match &mut life.phase {
             Phase::Leaving { calls: 1 } => life.phase = life.startup,
             Phase::Leaving { calls } => *calls -= 1,
             _ => {}

@@ -5,12 +5,13 @@
 //! - the peers whose traffic this node is rejecting.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use memberlist_protocol::internal::{lock, sort_by_key};
 use memberlist_protocol::membership::{MemberState, Name, View};
 
-use crate::cluster::handle::{HandleNode, MemberStates};
+use crate::cluster::handle::HandleNode;
 use crate::joining::health::{JoinHealth, OddSide};
 use crate::runtime::Subject;
 
@@ -35,60 +36,109 @@ const REFUSAL_WINDOW: Duration = Duration::from_secs(30);
 /// sender could create an unlimited number of time series.
 const NON_MEMBER_LABEL: &str = "a stranger";
 
+/// The per-member gauges, keyed by member state (such as dead or flapping) and then by member name. A gauge
+/// is 1 while the member is in that state, and 0 afterwards. The gauge is not simply removed, because a
+/// metrics exporter would then keep reporting the last value.
+pub(super) type MemberGauges = BTreeMap<&'static str, BTreeMap<Name, u64>>;
+
 impl HandleNode {
     /// Updates and returns the gauges that report which members are in each state, such as dead or flapping.
-    pub(super) fn member_states(&self, view: &View) -> MemberStates {
-        let mut states = lock(&self.member_states);
-        for names in states.values_mut() {
-            if names.len() > MAX_RETAINED_NAMES - MAX_REPORTED_NAMES {
-                // Forget the members that the previous snapshot already reported as 0.
-                names.retain(|_, is_active| *is_active > 0);
-            }
-            names.values_mut().for_each(|is_active| *is_active = 0);
-        }
-        let mut note = |state, name: &Name, is_active: bool| {
-            states.entry(state).or_default().insert(name.clone(), is_active.into());
-        };
+    pub(super) fn update_member_gauges(&self, view: &View) -> MemberGauges {
+        let mut gauges = lock(&self.member_gauges);
+        reset(&mut gauges);
 
         let health = self.joining.attempts.health(&self.core, view);
-        let local = view.local().id.shared_name();
-        note("joined", local, health == JoinHealth::Healthy);
-        note("cut_off", local, is_cut_off(&health));
-        // Peers do not know the name of a refused node that was never a member.
-        if is_cut_off(&health) && matches!(health, JoinHealth::Mismatch { .. }) {
-            note("refused", local, true);
+        report_local_node(&mut gauges, view, &health);
+        for name in view.flapping().take(MAX_REPORTED_NAMES) {
+            raise(&mut gauges, "flapping", name);
+        }
+        report_dead_members(&mut gauges, view);
+        for (peer, is_name_taken) in self.core.refused.lately(REFUSAL_WINDOW) {
+            report_refused_peer(&mut gauges, view, &peer, is_name_taken);
         }
 
-        view.flapping().take(MAX_REPORTED_NAMES).for_each(|name| note("flapping", name, true));
-        if view.count(MemberState::Dead) > 0 {
-            let is_dead = |state, name: &str| state == MemberState::Dead && !view.is_on_probation(name);
-            let mut dead: Vec<_> = view.all().filter(|member| is_dead(member.state, member.name())).collect();
-            sort_by_key(&mut dead, |member| Reverse(member.since));
-            let correlated = dead.chunk_by(|late, early| {
-                late.since.saturating_duration_since(early.since) <= CORRELATION_INTERVAL
-            });
-            let states = correlated.flat_map(|members| {
-                let state = if members.len() < MIN_CORRELATED_DEATHS { "dead" } else { "dead_together" };
-                members.iter().map(move |member| (state, member.id.shared_name()))
-            });
-            states.take(MAX_REPORTED_NAMES).for_each(|(state, name)| note(state, name, true));
-        }
-        for (who, is_name_taken) in self.core.refused.lately(REFUSAL_WINDOW) {
-            match who.member(view) {
-                // Such a peer has its own name, but knows a second node under this node's name.
-                Some(member) if is_name_taken && matches!(who, Subject::Node(_, at) if at == member.addr) => {
-                    note("duplicate_name", local, true);
-                }
-                Some(member) if is_name_taken => note("duplicate_name", member.id.shared_name(), true),
-                Some(member) => note("refused", member.id.shared_name(), true),
-                None => note("refused", &NON_MEMBER_LABEL.into(), true),
-            }
-        }
-        states.clone()
+        gauges.clone()
     }
 }
 
-/// Returns whether this node is the one to look at. A majority that a single seed refuses is not.
+/// Sets all gauges to 0, and makes room for new names.
+fn reset(gauges: &mut MemberGauges) {
+    for by_name in gauges.values_mut() {
+        if by_name.len() > MAX_RETAINED_NAMES - MAX_REPORTED_NAMES {
+            // Forget the members that the previous snapshot already reported as 0.
+            by_name.retain(|_, gauge| *gauge > 0);
+        }
+        for gauge in by_name.values_mut() {
+            *gauge = 0;
+        }
+    }
+}
+
+fn report_local_node(gauges: &mut MemberGauges, view: &View, health: &JoinHealth) {
+    let local_name = view.local().id.shared_name();
+    set(gauges, "joined", local_name, *health == JoinHealth::Healthy);
+    set(gauges, "cut_off", local_name, is_cut_off(health));
+
+    // Peers do not know the name of a refused node that was never a member, so that node reports itself.
+    if is_cut_off(health) && matches!(health, JoinHealth::Mismatch { .. }) {
+        raise(gauges, "refused", local_name);
+    }
+}
+
+/// Reports the most recent deaths. A series of correlated deaths has the state `dead_together`.
+fn report_dead_members(gauges: &mut MemberGauges, view: &View) {
+    if view.count(MemberState::Dead) == 0 {
+        return;
+    }
+
+    let mut dead: Vec<_> = view
+        .all()
+        .filter(|member| member.state == MemberState::Dead && !view.is_on_probation(member.name()))
+        .collect();
+    sort_by_key(&mut dead, |member| Reverse(member.since));
+
+    let all_series = dead.chunk_by(|later, earlier| {
+        later.since.saturating_duration_since(earlier.since) <= CORRELATION_INTERVAL
+    });
+    let mut capacity = MAX_REPORTED_NAMES;
+    for series in all_series {
+        let state = if series.len() < MIN_CORRELATED_DEATHS { "dead" } else { "dead_together" };
+        for member in series.iter().take(capacity) {
+            raise(gauges, state, member.id.shared_name());
+        }
+        capacity = capacity.saturating_sub(series.len());
+    }
+}
+
+/// Reports a peer whose traffic this node has rejected. `is_name_taken` means that the cause was a duplicate name.
+fn report_refused_peer(gauges: &mut MemberGauges, view: &View, peer: &Subject, is_name_taken: bool) {
+    let Some(member) = peer.member(view) else {
+        raise(gauges, "refused", &NON_MEMBER_LABEL.into());
+        return;
+    };
+    if !is_name_taken {
+        raise(gauges, "refused", member.id.shared_name());
+        return;
+    }
+
+    // A peer at the member's address is the rightful owner of its name. The conflict is then that the peer knows a
+    // second node under this node's name.
+    let is_at_member_address = matches!(peer, Subject::Node(_, addr) if *addr == member.addr);
+    let duplicated_id = if is_at_member_address { &view.local().id } else { &member.id };
+    raise(gauges, "duplicate_name", duplicated_id.shared_name());
+}
+
+/// Sets a gauge to 1.
+fn raise(gauges: &mut MemberGauges, state: &'static str, name: &Name) {
+    set(gauges, state, name, true);
+}
+
+fn set(gauges: &mut MemberGauges, state: &'static str, name: &Name, is_active: bool) {
+    gauges.entry(state).or_default().insert(name.clone(), u64::from(is_active));
+}
+
+/// Returns whether this node is outside its cluster, and the fault may be on its side. If a single seed refuses a
+/// majority, the nodes of that majority are not cut off.
 fn is_cut_off(health: &JoinHealth) -> bool {
     match health {
         JoinHealth::Healthy | JoinHealth::Starting | JoinHealth::Left => false,

@@ -1,4 +1,7 @@
 //! `Cluster`, the application's handle to a running node, with the node's readiness, leave and shutdown.
+//!
+//! This file has the basic methods of `Cluster`, and the submodules add one topic each. Most methods delegate to
+//! [`HandleNode`], the state that all handles to a node share.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -53,7 +56,6 @@ pub(crate) mod shutdown;
 mod shutdown_controls;
 pub(crate) mod signals;
 pub(crate) mod simulation;
-pub(crate) mod state_settings;
 mod tags;
 
 /// A handle to a running node.
@@ -78,11 +80,15 @@ mod tags;
 /// # }).unwrap();
 /// ```
 #[derive(Clone)]
-pub struct Cluster(Arc<Owner>);
+pub struct Cluster {
+    owner: Arc<Owner>,
+}
 
 /// A handle that does not keep the node running. Created by [`Cluster::downgrade`].
 #[derive(Clone)]
-pub struct WeakCluster(Weak<Owner>);
+pub struct WeakCluster {
+    owner: Weak<Owner>,
+}
 
 impl std::fmt::Debug for WeakCluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -93,7 +99,7 @@ impl std::fmt::Debug for WeakCluster {
 /// Two weak handles are equal if they refer to the same node.
 impl PartialEq for WeakCluster {
     fn eq(&self, other: &Self) -> bool {
-        Weak::ptr_eq(&self.0, &other.0)
+        Weak::ptr_eq(&self.owner, &other.owner)
     }
 }
 
@@ -102,26 +108,29 @@ impl Eq for WeakCluster {}
 impl WeakCluster {
     /// Returns a [`Cluster`] handle, or `None` if all `Cluster` handles have been dropped.
     pub fn upgrade(&self) -> Option<Cluster> {
-        self.0.upgrade().map(Cluster)
+        self.owner.upgrade().map(|owner| Cluster { owner })
     }
 }
 
+/// Keeps the node running for as long as a `Cluster` handle exists.
 struct Owner {
     node: Arc<HandleNode>,
     actor: Addr<Node>,
+    /// The node's dedicated thread, if it has one. The first call of `shutdown` takes it.
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        if !self.node.core.is_stopped() {
-            let local = self.node.core.view().local().clone();
-            if !local.state.is_gone() {
-                let node = &local.id;
-                tracing::warn!(%node, "the last Cluster handle was dropped; shutting down without leaving");
-            }
-            self.node.stop();
+        if self.node.core.is_stopped() {
+            return;
         }
+
+        let local = self.node.core.view().local().clone();
+        if !local.state.is_gone() {
+            tracing::warn!(node = %local.id, "the last Cluster handle was dropped; shutting down without leaving");
+        }
+        self.node.stop();
     }
 }
 
@@ -137,22 +146,23 @@ impl std::fmt::Debug for Cluster {
 
 impl Cluster {
     pub(crate) fn new(node: Arc<HandleNode>, actor: Addr<Node>, thread: Option<JoinHandle<()>>) -> Self {
-        Self(Arc::new(Owner { node, actor, thread: Mutex::new(thread) }))
+        let owner = Owner { node, actor, thread: Mutex::new(thread) };
+        Self { owner: Arc::new(owner) }
     }
 
     pub(crate) fn node(&self) -> &Arc<HandleNode> {
-        &self.0.node
+        &self.owner.node
     }
 
     /// Returns a handle that does not keep the node running. Use it in tasks that should end with the node.
     pub fn downgrade(&self) -> WeakCluster {
-        WeakCluster(Arc::downgrade(&self.0))
+        WeakCluster { owner: Arc::downgrade(&self.owner) }
     }
 
     /// Returns the address of the [`Node`] actor, which offers the basic membership operations as actix
     /// messages. The address does not keep the node running.
     pub fn addr(&self) -> Addr<Node> {
-        self.0.actor.clone()
+        self.owner.actor.clone()
     }
 
     /// Returns whether the node is running. A node stops after [`shutdown`](Cluster::shutdown), or if its
@@ -190,8 +200,9 @@ impl Cluster {
     #[cfg(feature = "testing")]
     pub fn faults(&self) -> crate::network::faulty::Faults {
         let view = self.node().core.view.follow();
-        let find = Arc::new(move |name: &str| view.borrow().get(name).cloned());
-        self.node().shared.faults.clone().unwrap_or_default().of(find)
+        let find_member = Arc::new(move |name: &str| view.borrow().get(name).cloned());
+        let faults = self.node().shared.faults.clone().unwrap_or_default();
+        faults.of(find_member)
     }
 
     /// Returns a snapshot of the membership as this node currently sees it. This is a local read. After a
@@ -224,9 +235,8 @@ impl Cluster {
     #[doc(hidden)]
     pub fn is_oldest(&self) -> bool {
         let view = self.view();
-        view.oldest().is_some_and(|oldest| oldest.id == view.local().id)
-            && self.join_state().is_ready()
-            && self.is_in_touch()
+        let is_oldest_in_view = view.oldest().is_some_and(|oldest| oldest.id == view.local().id);
+        is_oldest_in_view && self.join_state().is_ready() && self.is_in_touch()
     }
 
     /// Returns whether this node is in contact with its peers. The node is in contact if a recent response
@@ -237,10 +247,11 @@ impl Cluster {
     /// pause, this method returns `false` until peers respond again. A pause is not detected if
     /// `probe_interval` is 0, or if the host's clocks were also stopped.
     pub fn is_in_touch(&self) -> bool {
-        let (node, members) = (self.node(), self.with_view(View::alive_count));
-        members == 1
-            || node.core.config.probe_interval.is_zero()
-            || node.core.contact.is_recent(&node.core.config, members)
+        let core = &self.node().core;
+        let alive_count = self.with_view(View::alive_count);
+        let is_alone = alive_count == 1;
+        let is_probing_off = core.config.probe_interval.is_zero();
+        is_alone || is_probing_off || core.contact.is_recent(&core.config, alive_count)
     }
 
     /// Returns the recent suspicions of the named member: who raised and confirmed each suspicion, the
@@ -253,7 +264,8 @@ impl Cluster {
     /// Returns the Lifeguard local health score. 0 is healthy. The higher the score, the longer this node
     /// waits before it suspects a peer.
     pub fn health(&self) -> u8 {
-        u8::try_from(self.node().core.counters.health.load(Relaxed)).unwrap_or(u8::MAX)
+        let score = self.node().core.counters.health.load(Relaxed);
+        u8::try_from(score).unwrap_or(u8::MAX)
     }
 
     /// Returns the wall-clock time. This is the system time, except in tests on an in-memory network, which
@@ -396,19 +408,33 @@ impl Cluster {
     pub async fn shutdown(&self) {
         self.node().stop();
         let mut done = self.node().done.follow();
-        let _ = done.until(|done| *done).await;
-        let thread = lock(&self.0.thread).take();
+        let _ = done.until(|is_done| *is_done).await;
+
+        let thread = lock(&self.owner.thread).take();
         if let Some(thread) = thread {
-            // Joining a thread blocks, so do it on a separate thread.
-            let (sender, ended) = oneshot::channel();
-            let waits = std::thread::Builder::new().spawn(move || _ = sender.send(thread.join().is_ok()));
-            let view = self.view();
-            let node = view.local().name();
-            if let Err(error) = waits {
-                tracing::warn!(node, %error, "cannot wait for the node's thread to end");
-            } else if ended.await == Ok(false) {
-                tracing::error!(node, "the node's thread ended with a panic");
-            }
+            self.wait_for_thread(thread).await;
+        }
+    }
+
+    /// Waits until the node's thread has exited, and logs if that thread has panicked.
+    async fn wait_for_thread(&self, thread: JoinHandle<()>) {
+        // Joining a thread blocks, so do it on a separate thread.
+        let (sender, receiver) = oneshot::channel();
+        let spawned = std::thread::Builder::new().spawn(move || {
+            let has_panicked = thread.join().is_err();
+            let _ = sender.send(has_panicked);
+        });
+
+        let view = self.view();
+        let node = view.local().name();
+        if let Err(error) = spawned {
+            tracing::warn!(node, %error, "cannot wait for the node's thread to end");
+            return;
+        }
+
+        let has_panicked = receiver.await.unwrap_or(false);
+        if has_panicked {
+            tracing::error!(node, "the node's thread ended with a panic");
         }
     }
 
@@ -420,10 +446,10 @@ impl Cluster {
 
 /// Checks at compile time that `Cluster` can be shared between threads.
 const _: () = {
-    const fn shared<T: Send + Sync + Clone>() {}
-    shared::<Cluster>();
-    const fn message<T: Message + Send>() {}
-    message::<MemberEvent>();
+    const fn assert_shareable<T: Send + Sync + Clone>() {}
+    const fn assert_message<T: Message + Send>() {}
+    assert_shareable::<Cluster>();
+    assert_message::<MemberEvent>();
 };
 
 /// Lets tests use the node as the target of an injected fault.

@@ -126,40 +126,94 @@ impl std::fmt::Debug for Subscribe {
 #[rtype(result = "()")]
 pub struct Shutdown;
 
-/// Implements an actix `Handler` for `Node` that awaits an async method and responds with its result.
-macro_rules! answer_later {
-    ($message:ident, |$node:ident, $m:ident| $answer:expr) => {
-        impl Handler<$message> for Node {
-            type Result = ResponseActFuture<Self, <$message as Message>::Result>;
-            fn handle(&mut self, $m: $message, _: &mut Context<Self>) -> Self::Result {
-                let $node = self.node.clone();
-                Box::pin(async move { $answer.await }.into_actor(self))
-            }
-        }
-    };
+impl Handler<Join> for Node {
+    type Result = ResponseActFuture<Self, Result<Joined, JoinError>>;
+
+    fn handle(&mut self, request: Join, _: &mut Context<Self>) -> Self::Result {
+        let node = self.node.clone();
+        let response = async move { node.join(request.seeds).await };
+        Box::pin(response.into_actor(self))
+    }
 }
 
-answer_later!(Join, |node, m| node.join(m.seeds));
-answer_later!(Leave, |node, m| node.leave(m.within));
-answer_later!(SetMeta, |node, m| node.update(None, Some(m.meta)));
-answer_later!(SetTags, |node, m| node.update(Some(m.tags), None));
-answer_later!(Ping, |node, m| node.shared.ping(&m.name, m.addr));
-answer_later!(ForceLeave, |node, m| node.force_leave(m.name));
+impl Handler<Leave> for Node {
+    type Result = ResponseActFuture<Self, Result<LeaveReport, Stopped>>;
 
-/// Implements an actix `Handler` for `Node` that calls a synchronous method and responds with its result.
-macro_rules! answer_now {
-    ($message:ident, |$node:ident, $m:pat_param| $answer:expr) => {
-        impl Handler<$message> for Node {
-            type Result = <$message as Message>::Result;
-            fn handle(&mut self, $m: $message, _: &mut Context<Self>) -> Self::Result {
-                let $node = &self.node;
-                $answer
-            }
-        }
-    };
+    fn handle(&mut self, request: Leave, _: &mut Context<Self>) -> Self::Result {
+        let node = self.node.clone();
+        let response = async move { node.leave(request.within).await };
+        Box::pin(response.into_actor(self))
+    }
 }
 
-answer_now!(SetPingPayload, |node, m| node.set_ping_payload(m.payload));
-answer_now!(Members, |node, _| Ok(node.core.view()));
-answer_now!(Subscribe, |node, m| node.register(Registration::events(m.to, m.replay)));
-answer_now!(Shutdown, |node, _| node.stop());
+impl Handler<Members> for Node {
+    type Result = Result<View, Stopped>;
+
+    fn handle(&mut self, _: Members, _: &mut Context<Self>) -> Self::Result {
+        Ok(self.node.core.view())
+    }
+}
+
+impl Handler<SetMeta> for Node {
+    type Result = ResponseActFuture<Self, Result<(), UpdateError>>;
+
+    fn handle(&mut self, request: SetMeta, _: &mut Context<Self>) -> Self::Result {
+        let node = self.node.clone();
+        let response = async move { node.update(None, Some(request.meta)).await };
+        Box::pin(response.into_actor(self))
+    }
+}
+
+impl Handler<SetTags> for Node {
+    type Result = ResponseActFuture<Self, Result<(), UpdateError>>;
+
+    fn handle(&mut self, request: SetTags, _: &mut Context<Self>) -> Self::Result {
+        let node = self.node.clone();
+        let response = async move { node.update(Some(request.tags), None).await };
+        Box::pin(response.into_actor(self))
+    }
+}
+
+impl Handler<SetPingPayload> for Node {
+    type Result = Result<(), UpdateError>;
+
+    fn handle(&mut self, request: SetPingPayload, _: &mut Context<Self>) -> Self::Result {
+        self.node.set_ping_payload(request.payload)
+    }
+}
+
+impl Handler<Ping> for Node {
+    type Result = ResponseActFuture<Self, Result<Duration, AskError>>;
+
+    fn handle(&mut self, request: Ping, _: &mut Context<Self>) -> Self::Result {
+        let node = self.node.clone();
+        let response = async move { node.shared.ping(&request.name, request.addr).await };
+        Box::pin(response.into_actor(self))
+    }
+}
+
+impl Handler<ForceLeave> for Node {
+    type Result = ResponseActFuture<Self, Result<(), UpdateError>>;
+
+    fn handle(&mut self, request: ForceLeave, _: &mut Context<Self>) -> Self::Result {
+        let node = self.node.clone();
+        let response = async move { node.force_leave(request.name).await };
+        Box::pin(response.into_actor(self))
+    }
+}
+
+impl Handler<Subscribe> for Node {
+    type Result = Result<Subscription, Stopped>;
+
+    fn handle(&mut self, request: Subscribe, _: &mut Context<Self>) -> Self::Result {
+        self.node.register(Registration::events(request.to, request.replay))
+    }
+}
+
+impl Handler<Shutdown> for Node {
+    type Result = ();
+
+    fn handle(&mut self, _: Shutdown, _: &mut Context<Self>) {
+        self.node.stop();
+    }
+}

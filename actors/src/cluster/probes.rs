@@ -1,4 +1,5 @@
-//! The results of `/livez` and `/readyz`, which every server and the admin reports share.
+//! The results of the liveness probe `/livez` and the readiness probe `/readyz`, which a platform such as Kubernetes
+//! requests over HTTP. Every server and the admin reports share these results.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -25,17 +26,21 @@ pub struct ProbeResponse {
 
 impl Probe {
     /// Runs the pending readiness checks. If `awaits_startup` is set, the probe fails until the startup is over.
-    pub fn of(node: &Cluster, awaits_startup: bool) -> Self {
+    pub fn of(cluster: &Cluster, awaits_startup: bool) -> Self {
         // A check is application code. Its panic must not stop the metrics and the reports, which show the problem.
-        let readiness = catch_unwind(AssertUnwindSafe(|| readiness(node, awaits_startup)))
-            .unwrap_or_else(|_| Readiness::Waiting(vec!["a readiness check that panics".to_owned()]));
-        Self { readiness, is_drained: node.view().local().tags().contains_key(DRAIN_TAG) }
+        let readiness = match catch_unwind(AssertUnwindSafe(|| readiness(cluster, awaits_startup))) {
+            Ok(readiness) => readiness,
+            Err(_panic) => Readiness::Waiting(vec!["a readiness check that panics".to_owned()]),
+        };
+        let is_drained = cluster.view().local().tags().contains_key(DRAIN_TAG);
+        Self { readiness, is_drained }
     }
 
-    /// Responds to a request for `/readyz`. From now on, the replica needs its cluster in order to work.
-    pub fn requested(node: &Cluster, awaits_startup: bool) -> Self {
-        node.node().joining.attempts.note_probe();
-        Self::of(node, awaits_startup)
+    /// Responds to a request for `/readyz`. From now on, the replica gets keys, singletons and jobs only if it has
+    /// found its cluster.
+    pub fn requested(cluster: &Cluster, awaits_startup: bool) -> Self {
+        cluster.node().joining.attempts.note_probe();
+        Self::of(cluster, awaits_startup)
     }
 
     /// Returns whether the probe passes.
@@ -64,17 +69,21 @@ impl Probe {
 }
 
 /// The liveness probe, which passes while the node's actors are running.
-pub fn liveness(node: &Cluster) -> ProbeResponse {
-    let passes = node.is_running();
-    ProbeResponse { passes, body: if passes { "it runs\n" } else { "it has stopped\n" } }
+pub fn liveness(cluster: &Cluster) -> ProbeResponse {
+    let passes = cluster.is_running();
+    let body = if passes { "it runs\n" } else { "it has stopped\n" };
+    ProbeResponse { passes, body }
 }
 
 /// Returns the response if `path` belongs to a probe. The method is irrelevant, because HAProxy uses `OPTIONS`.
 #[cfg(any(feature = "actix-web", feature = "axum"))]
-pub(super) fn respond(node: &Cluster, path: &str) -> Option<ProbeResponse> {
+pub(super) fn respond(cluster: &Cluster, path: &str) -> Option<ProbeResponse> {
     match path {
-        "/livez" => Some(liveness(node)),
-        "/readyz" => Some(Probe::requested(node, true).public_response()),
+        "/livez" => Some(liveness(cluster)),
+        "/readyz" => {
+            let awaits_startup = true;
+            Some(Probe::requested(cluster, awaits_startup).public_response())
+        }
         _ => None,
     }
 }

@@ -1,8 +1,9 @@
-//! The tasks that forward events and messages from a subscriber's queue to its mailbox, one at a time.
+//! Pumps, which are the tasks that forward events and messages from a subscriber's queue to its mailbox, one at a time.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use actix::Recipient;
 use futures_core::Stream;
@@ -17,15 +18,16 @@ use crate::runtime::{Core, Follower, SubscriberQueue};
 pub(crate) struct Events {
     queue: Arc<SubscriberQueue<MemberEvent>>,
     view: Follower<View>,
-    /// The sequence number of the last membership event that the subscriber's latest snapshot includes.
-    known: u64,
+    /// The revision (sequence number) of the last membership event that the subscriber's latest snapshot includes.
+    snapshot_rev: u64,
 }
 
 impl Events {
     /// Creates the event stream for a new subscriber, and the queue from which the stream reads its events.
     pub(crate) fn new(core: &Core) -> (Self, Arc<SubscriberQueue<MemberEvent>>) {
         let queue = SubscriberQueue::new(core.config.subscriber_queue_depth, usize::MAX, Overflow::Restart);
-        (Self { queue: queue.clone(), view: core.view.follow(), known: 0 }, queue)
+        let events = Self { queue: queue.clone(), view: core.view.follow(), snapshot_rev: 0 };
+        (events, queue)
     }
 }
 
@@ -34,25 +36,24 @@ impl Stream for Events {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<MemberEvent>> {
         loop {
-            match self.queue.poll_next(cx) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(None) => return Poll::Ready(None),
-                Poll::Ready(Some(Next::Lagged)) => {
+            let event = match ready!(self.queue.poll_next(cx)) {
+                None => return Poll::Ready(None),
+                Some(Next::Item(event)) => event,
+                Some(Next::Lagged) => {
                     let view = self.view.borrow().clone();
-                    self.known = view.rev();
+                    self.snapshot_rev = view.rev();
                     return Poll::Ready(Some(MemberEvent::Snapshot(view)));
                 }
-                Poll::Ready(Some(Next::Item(event))) => {
-                    // The latest snapshot may already cover events that are still in the queue.
-                    let snapshot = matches!(event, MemberEvent::Snapshot(_));
-                    if event.rev() < self.known || (!snapshot && event.rev() == self.known) {
-                        continue;
-                    }
-                    if snapshot {
-                        self.known = event.rev();
-                    }
-                    return Poll::Ready(Some(event));
-                }
+            };
+
+            // The latest snapshot may already cover events that are still in the queue. Those events are skipped.
+            let is_snapshot = matches!(event, MemberEvent::Snapshot(_));
+            if is_snapshot && event.rev() >= self.snapshot_rev {
+                self.snapshot_rev = event.rev();
+                return Poll::Ready(Some(event));
+            }
+            if event.rev() > self.snapshot_rev {
+                return Poll::Ready(Some(event));
             }
         }
     }
@@ -64,10 +65,12 @@ impl Drop for Events {
     }
 }
 
-pub(crate) async fn pump_events(mut events: Events, to: Recipient<MemberEvent>) {
-    while let Some(event) = std::future::poll_fn(|cx| Pin::new(&mut events).poll_next(cx)).await {
+/// Forwards member events to a subscriber, until the stream ends or the subscriber stops.
+pub(crate) async fn pump_events(mut events: Events, subscriber: Recipient<MemberEvent>) {
+    while let Some(event) = poll_fn(|cx| Pin::new(&mut events).poll_next(cx)).await {
         // `send` completes when the event has been handled, so the mailbox holds one event at a time.
-        if to.send(event).await.is_err() && !to.connected() {
+        let result = subscriber.send(event).await;
+        if result.is_err() && !subscriber.connected() {
             return;
         }
     }
@@ -75,14 +78,17 @@ pub(crate) async fn pump_events(mut events: Events, to: Recipient<MemberEvent>) 
 
 /// Forwards the items of a subscriber's queue to its mailbox, one at a time. Unlike `pump_events`, this
 /// function does not replace missed items with a snapshot.
-pub(crate) async fn pump<T>(queue: Arc<SubscriberQueue<T>>, to: Recipient<T>, core: Arc<Core>)
+pub(crate) async fn pump<T>(queue: Arc<SubscriberQueue<T>>, subscriber: Recipient<T>, core: Arc<Core>)
 where
     T: actix::Message<Result = ()> + Send,
 {
-    while let Some(next) = std::future::poll_fn(|cx| queue.poll_next(cx)).await {
+    while let Some(next) = poll_fn(|cx| queue.poll_next(cx)).await {
         let Next::Item(item) = next else { continue };
-        if to.send(item).await.is_err() && !to.connected() {
-            core.counters.drop_many(DropReason::HandlerGone, 1 + queue.abandon());
+        let result = subscriber.send(item).await;
+        if result.is_err() && !subscriber.connected() {
+            // The current item is lost, and so are all queued items.
+            let queued_count = queue.abandon();
+            core.counters.drop_many(DropReason::HandlerGone, 1 + queued_count);
             return;
         }
     }

@@ -1,4 +1,5 @@
-//! Decides whether a replica is ready for requests, and whether it is eligible for keys, singletons and jobs.
+//! Decides whether a replica is *ready* for the requests of clients, and whether it is *eligible* for work, which
+//! means keyed actors, singletons and jobs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use memberlist_protocol::internal::{lock, panic_error};
 use tokio::time::sleep;
 
 use crate::cluster::life::Phase;
-use crate::cluster::readiness_checks::CheckProgress;
+use crate::cluster::readiness_checks::{CheckProgress, CheckStage};
 use crate::cluster::{Cluster, WeakCluster};
 use crate::joining::attempts::SLOW_START_THRESHOLD;
 use crate::public_types::JoinState;
@@ -26,97 +27,110 @@ const PANIC_BACKOFF: Duration = Duration::from_secs(10);
 const STARTUP: &str = "the end of the startup";
 
 /// Returns whether a graceful shutdown has begun, or a leave is in progress.
-pub fn is_stopping(node: &Cluster) -> bool {
-    node.node().life.borrow().phase.is_ending()
+pub fn is_stopping(cluster: &Cluster) -> bool {
+    cluster.node().life.borrow().phase.is_ending()
 }
 
 /// Waits until [`is_stopping`] may have changed since this call.
-pub fn phase_changed(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
-    let mut life = node.node().life.follow();
-    async move { _ = life.changed().await }
+pub fn phase_changed(cluster: &Cluster) -> impl Future<Output = ()> + Send + use<> {
+    let mut life = cluster.node().life.follow();
+    async move {
+        let _ = life.changed().await;
+    }
 }
 
 /// Returns the same as [`Cluster::readiness`], but does not end the application's startup. If
 /// `awaits_startup` is set, the replica is not ready until that startup is over.
-pub fn readiness(node: &Cluster, awaits_startup: bool) -> Readiness {
-    let phase = node.node().phase();
+pub fn readiness(cluster: &Cluster, awaits_startup: bool) -> Readiness {
+    let phase = cluster.node().phase();
     if phase == Phase::Stopped {
         return Readiness::Stopped;
     }
     if phase.is_ending() {
         return Readiness::ShuttingDown;
     }
-    let join_state = node.join_state();
+    let join_state = cluster.join_state();
     if !join_state.is_ready() {
         return Readiness::NotJoined(join_state);
     }
 
-    let checks = &node.node().checks;
-    let mut awaited = checks.run(false);
+    let checks = &cluster.node().checks;
+    let mut awaited = checks.run(CheckStage::BeforeWork);
     if awaits_startup && phase == Phase::Starting {
         awaited.push(STARTUP.to_owned());
     }
     // While the replica is ineligible, a check that needs work would pass without the work.
     if awaited.is_empty() {
-        awaited = checks.run(true);
+        awaited = checks.run(CheckStage::AfterWork);
     }
 
-    log_progress(node, phase, &awaited);
+    log_progress(cluster, phase, &awaited);
     if awaited.is_empty() { Readiness::Ready } else { Readiness::Waiting(awaited) }
 }
 
 /// Logs once that the replica is ready, and once what it waits for if its start is slow.
-fn log_progress(node: &Cluster, phase: Phase, awaited: &[String]) {
-    let mut progress = lock(&node.node().checks.progress);
-    match (*progress, awaited) {
-        (CheckProgress::WasReady, _) => {}
-        (_, []) if phase == Phase::Starting => {}
-        (_, []) => {
+fn log_progress(cluster: &Cluster, phase: Phase, awaited: &[String]) {
+    let mut progress = lock(&cluster.node().checks.progress);
+    if *progress == CheckProgress::WasReady {
+        return;
+    }
+
+    if awaited.is_empty() {
+        if phase != Phase::Starting {
             *progress = CheckProgress::WasReady;
-            let after = Duration::from_millis(node.node().core.clock.read());
-            tracing::info!(node = node.view().local().name(), ?after, "this replica is ready");
+            let uptime = Duration::from_millis(cluster.node().core.clock.read());
+            tracing::info!(node = cluster.view().local().name(), after = ?uptime, "this replica is ready");
         }
-        (CheckProgress::NotRun, _) => *progress = CheckProgress::WaitingSince(now()),
-        (CheckProgress::WaitingSince(since), _) if since + SLOW_START_THRESHOLD <= now() => {
+        return;
+    }
+
+    match *progress {
+        CheckProgress::NotRun => *progress = CheckProgress::WaitingSince(now()),
+        CheckProgress::WaitingSince(since) if since + SLOW_START_THRESHOLD <= now() => {
             *progress = CheckProgress::Slow;
             let waiting_for = awaited.join(", ");
-            tracing::info!(node = node.view().local().name(), waiting_for, "this replica is not ready yet");
+            tracing::info!(
+                node = cluster.view().local().name(),
+                waiting_for,
+                "this replica is not ready yet"
+            );
         }
         _ => {}
     }
 }
 
-/// Ends the application's startup, and logs when the replica has become ready.
-pub(super) fn begin_serving(node: &Cluster) {
-    node.node().life.advance(Phase::Serving);
-    start_polling(node);
+/// Ends the application's startup. Polls the checks, so that the log reports when the replica has become ready.
+pub(super) fn begin_serving(cluster: &Cluster) {
+    cluster.node().life.advance(Phase::Serving);
+    start_polling(cluster);
 }
 
 /// Returns whether the node should get keys, singletons and jobs. This runs no application code, so any thread may call
 /// it. If readiness checks are pending, they are polled in the background from now on.
-pub fn eligibility(node: &Cluster) -> Eligibility {
-    let eligibility = peek_eligibility(node);
+pub fn eligibility(cluster: &Cluster) -> Eligibility {
+    let eligibility = peek_eligibility(cluster);
     if eligibility == Eligibility::Eligible {
         // A `GracefulShutdown` that is created later must not move the replica's work away and back again.
-        node.node().life.advance(Phase::Started);
+        cluster.node().life.advance(Phase::Started);
     }
     eligibility
 }
 
 /// Returns the same as [`eligibility`], but a `GracefulShutdown` can still begin a startup afterwards.
-pub fn peek_eligibility(node: &Cluster) -> Eligibility {
-    let life = *node.node().life.borrow();
-    // The order matters: a replica that was never ready must not rise in rank when its shutdown begins.
-    if !node.join_state().is_ready() {
+pub fn peek_eligibility(cluster: &Cluster) -> Eligibility {
+    let life = *cluster.node().life.borrow();
+
+    // The order matters: a replica that was never ready must not become more eligible when its shutdown begins.
+    if !cluster.join_state().is_ready() {
         Eligibility::Joining
-    } else if node.node().checks.block_work() {
-        start_polling(node);
+    } else if cluster.node().checks.are_blocking_work() {
+        start_polling(cluster);
         Eligibility::Starting
     } else if life.startup == Phase::Starting {
         Eligibility::Starting
     } else if life.phase.is_ending() {
         Eligibility::Stopping
-    } else if node.with_view(|view| view.local().tags().contains_key(DRAIN_TAG)) {
+    } else if cluster.with_view(|view| view.local().tags().contains_key(DRAIN_TAG)) {
         Eligibility::Drained
     } else {
         Eligibility::Eligible
@@ -125,7 +139,7 @@ pub fn peek_eligibility(node: &Cluster) -> Eligibility {
 
 /// Polls the pending checks, because the application may have no readiness probe.
 struct Poller {
-    node: WeakCluster,
+    cluster: WeakCluster,
     is_polling: Arc<AtomicBool>,
 }
 
@@ -136,17 +150,24 @@ impl Drop for Poller {
 }
 
 /// Starts a [`Poller`], unless one is running. If the poller fails, the next call replaces it.
-fn start_polling(node: &Cluster) {
-    let is_polling = &node.node().checks.is_polling;
-    if is_polling.swap(true, Relaxed) {
+fn start_polling(cluster: &Cluster) {
+    let is_polling = &cluster.node().checks.is_polling;
+    let was_polling = is_polling.swap(true, Relaxed);
+    if was_polling {
         return;
     }
-    let poller = Poller { node: node.downgrade(), is_polling: is_polling.clone() };
-    // A check must not stall the node's thread. However, another thread would not share a paused clock.
-    if node.node().network_kind.is_clock_paused() {
-        let _stopped = node.spawn(poller.run());
-    } else if let Err(error) = thread::start("readiness", || poller.run()) {
-        tracing::error!(node = node.view().local().name(), %error, "cannot start a thread for the readiness checks");
+    let poller = Poller { cluster: cluster.downgrade(), is_polling: is_polling.clone() };
+
+    // The poller gets a thread, because a check must not stall the node. However, that thread would not share a
+    // paused clock.
+    if cluster.node().network_kind.is_clock_paused() {
+        let _ = cluster.spawn(poller.run());
+        return;
+    }
+
+    let started = thread::start("readiness", || poller.run());
+    if let Err(error) = started {
+        tracing::error!(node = cluster.view().local().name(), %error, "cannot start a thread for the readiness checks");
     }
 }
 
@@ -159,20 +180,28 @@ impl Poller {
 
     /// Runs the checks once. Returns the delay until the next poll, or `None` if no further poll is needed.
     fn poll(&self) -> Option<Duration> {
-        let node = self.node.upgrade().filter(Cluster::is_running)?;
-        let is_pending = || {
-            if node.node().phase() != Phase::Serving {
-                return !node.node().checks.run(false).is_empty();
-            }
-            !matches!(readiness(&node, true), Readiness::Ready | Readiness::NotJoined(JoinState::Left))
-        };
-        match catch_unwind(AssertUnwindSafe(is_pending)) {
+        let cluster = self.cluster.upgrade().filter(Cluster::is_running)?;
+        match catch_unwind(AssertUnwindSafe(|| run_checks(&cluster))) {
             Ok(is_pending) => is_pending.then_some(POLL_INTERVAL),
             Err(panic) => {
                 let error = panic_error(panic);
-                tracing::error!(node = node.view().local().name(), error, "a readiness check panicked");
+                tracing::error!(node = cluster.view().local().name(), error, "a readiness check panicked");
                 Some(PANIC_BACKOFF)
             }
         }
     }
+}
+
+/// Runs the pending checks, and returns whether the replica is still waiting. A replica that is serving waits until it
+/// is ready. In any other phase, it waits only for the checks that keep it from getting work.
+fn run_checks(cluster: &Cluster) -> bool {
+    let node = cluster.node();
+    if node.phase() != Phase::Serving {
+        let failed = node.checks.run(CheckStage::BeforeWork);
+        return !failed.is_empty();
+    }
+
+    let awaits_startup = true;
+    let readiness = readiness(cluster, awaits_startup);
+    !matches!(readiness, Readiness::Ready | Readiness::NotJoined(JoinState::Left))
 }

@@ -1,4 +1,7 @@
-//! The readiness checks that a replica has yet to pass.
+//! The readiness checks that a replica has yet to pass. A check that has passed once is removed.
+//!
+//! *Work* means keyed actors, singletons and jobs. Most checks must pass before the replica gets work, but some
+//! checks wait for that work to arrive; see [`CheckStage`].
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -16,13 +19,30 @@ pub(crate) struct ReadinessChecks {
     pub(super) progress: Mutex<CheckProgress>,
 }
 
+/// When a check runs, relative to the replica's work.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CheckStage {
+    /// The check must pass before the replica gets work.
+    BeforeWork,
+    /// The check waits for the replica's share of the work.
+    AfterWork,
+}
+
+impl CheckStage {
+    fn of(check: &ReadinessCheck) -> Self {
+        if check.needs_work { Self::AfterWork } else { Self::BeforeWork }
+    }
+}
+
 /// The progress towards the first readiness, for the log.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum CheckProgress {
     #[default]
     NotRun,
     WaitingSince(Instant),
+    /// The log has reported that the start is slow.
     Slow,
+    /// The log has reported that the replica is ready.
     WasReady,
 }
 
@@ -57,19 +77,21 @@ impl ReadinessChecks {
     }
 
     /// Returns whether a pending check keeps the replica from getting work.
-    pub(super) fn block_work(&self) -> bool {
-        lock(&self.pending).iter().any(|check| !check.needs_work)
+    pub(super) fn are_blocking_work(&self) -> bool {
+        lock(&self.pending).iter().any(|check| CheckStage::of(check) == CheckStage::BeforeWork)
     }
 
-    /// Runs the pending checks whose `needs_work` has the given value. Removes the checks that pass, and
-    /// returns the descriptions of the checks that fail.
-    pub(super) fn run(&self, needs_work: bool) -> Vec<String> {
+    /// Runs the pending checks of one stage. Removes the checks that pass, and returns the descriptions of the checks
+    /// that fail.
+    pub(super) fn run(&self, stage: CheckStage) -> Vec<String> {
         // The checks call application code, so run them without holding the lock.
         let mut checks = lock(&self.pending).clone();
-        checks.retain(|check| check.needs_work == needs_work);
+        checks.retain(|check| CheckStage::of(check) == stage);
         let (passed, failed): (Vec<_>, Vec<_>) = checks.into_iter().partition(ReadinessCheck::passes);
+
         if !passed.is_empty() {
-            lock(&self.pending).retain(|check| !passed.iter().any(|passed| passed.is(check)));
+            let has_passed = |check: &ReadinessCheck| passed.iter().any(|other| other.is(check));
+            lock(&self.pending).retain(|check| !has_passed(check));
         }
         failed.iter().map(|check| check.description().to_owned()).collect()
     }

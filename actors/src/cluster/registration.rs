@@ -1,5 +1,11 @@
 //! Registrations of the application's actors for events, messages and shared state. Both the builder and the
 //! handle of a running node use them.
+//!
+//! The builder collects registrations before the node exists. A [`Registration`] therefore holds a function, which
+//! later builds the message that tells the `Delegates` actor about the application's actor.
+//!
+//! Two numbers occur here. The registration's `number` is unique within the node, and lets a `Subscription` cancel the
+//! registration. The `handler_id` lets senders choose between several handlers of one message type.
 
 use std::sync::Arc;
 
@@ -23,209 +29,278 @@ use crate::runtime::subscribers::Overflow;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{NewSubscription, Pump, SubscriberQueue};
 
+/// The ID of the handler that receives a message whose sender has not selected a handler.
+pub(crate) const DEFAULT_HANDLER: u64 = 0;
+
 /// Maximum number of shared states from peers that may be queued for the application to merge.
 const MAX_PENDING_MERGES: usize = 1024;
 
 /// Maximum size, in bytes, of a queue that holds either ping events or shared states received from peers.
-const MAX_BYTES: usize = 4 << 20;
+const MAX_QUEUED_BYTES: usize = 4 << 20;
 
-/// A function that builds a registration message for the `Delegates` actor. The message registers an
-/// application actor, and the `u64` argument is the registration's ID.
-type MessageConstructor = Box<dyn FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send>;
+/// A function that builds the message for the `Delegates` actor. The `u64` argument is the registration's number.
+type BuildMessage = Box<dyn FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send>;
 
 /// A pending registration of an actor for events or messages.
 pub(crate) struct Registration {
+    /// What the actor is registered for, such as "member events". It appears in errors.
     purpose: String,
-    /// The message type that the actor handles, paired with an upload flag. The flag is true if the actor
-    /// handles uploads rather than ordinary messages.
-    serves: Option<(MessageType, bool)>,
-    connected: Box<dyn Fn() -> bool + Send>,
-    message: MessageConstructor,
+    /// `None` unless the registration is for a handler of typed messages.
+    served: Option<ServedType>,
+    is_actor_running: Box<dyn Fn() -> bool + Send>,
+    build_message: BuildMessage,
+}
+
+/// What a handler receives.
+struct ServedType {
+    message_type: MessageType,
+    delivery: Delivery,
+}
+
+/// One message type can have both a handler for ordinary messages and a handler for uploads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    Message,
+    /// The message is the head of an upload, and a streamed body follows it.
+    Upload,
+}
+
+impl ServedType {
+    /// Returns whether two different types compete for the messages of one `KIND`.
+    fn conflicts_with(&self, other: &Self) -> bool {
+        self.message_type.kind() == other.message_type.kind()
+            && self.delivery == other.delivery
+            && !self.message_type.is_like(&other.message_type)
+    }
 }
 
 impl Registration {
     fn new<M>(
         purpose: impl Into<String>,
-        to: Recipient<M>,
-        message: impl FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send + 'static,
+        actor: Recipient<M>,
+        build_message: impl FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send + 'static,
     ) -> Self
     where
         M: Message<Result: Send> + Send + 'static,
     {
         Self {
             purpose: purpose.into(),
-            serves: None,
-            connected: Box::new(move || to.connected()),
-            message: Box::new(message),
+            served: None,
+            is_actor_running: Box::new(move || actor.connected()),
+            build_message: Box::new(build_message),
         }
     }
 
-    /// Creates the registration of a handler for messages of type `M`. If `uploads` is true, the handler
-    /// instead receives uploads whose head message has type `M`.
-    fn handler<M: PeerMessage, T: Message<Result: Send> + Send + 'static>(
-        to: Recipient<T>,
-        uploads: bool,
-        registration: impl FnOnce(u64, Recipient<T>) -> HandlerRegistration + Send + 'static,
-    ) -> Self {
-        peer_message::check::<M>();
-        let serves = Some((MessageType::of::<M>(), uploads));
-        let handler =
-            Self::new(M::KIND, to.clone(), move |_, number| ToDelegates::Serve(registration(number, to)));
-        Self { serves, ..handler }
+    pub(crate) fn into_message(self, shared: &Arc<NodeShared>, number: u64) -> ToDelegates {
+        (self.build_message)(shared, number)
+    }
+
+    /// Returns what the actor was registered for, such as "member events", or `None` if the actor is still running.
+    pub(crate) fn purpose_if_stopped(&self) -> Option<&str> {
+        let is_running = (self.is_actor_running)();
+        if is_running { None } else { Some(&self.purpose) }
     }
 
     /// Finds two registrations whose message types differ but have the same `KIND`, and returns those two
     /// types.
-    pub(crate) fn conflict(all: &[Self]) -> Option<(&MessageType, &MessageType)> {
-        let served = || all.iter().filter_map(|registration| registration.serves.as_ref());
-        let is_other = |(a, of): &(MessageType, bool), (b, other): &(MessageType, bool)| {
-            a.kind() == b.kind() && of == other && !a.is_like(b)
-        };
-        served().enumerate().find_map(|(at, this)| {
-            served().take(at).find(|before| is_other(before, this)).map(|before| (&before.0, &this.0))
-        })
-    }
-
-    /// Returns `None` if the registered actor is still running. Otherwise, returns a description of what the
-    /// actor was registered for, such as "member events".
-    pub(crate) fn gone(&self) -> Option<&str> {
-        (!(self.connected)()).then_some(&self.purpose)
+    pub(crate) fn find_conflict(registrations: &[Self]) -> Option<(&MessageType, &MessageType)> {
+        let served_types = registrations.iter().filter_map(|registration| registration.served.as_ref());
+        for (index, later) in served_types.clone().enumerate() {
+            for earlier in served_types.clone().take(index) {
+                if earlier.conflicts_with(later) {
+                    return Some((&earlier.message_type, &later.message_type));
+                }
+            }
+        }
+        None
     }
 
     /// Marks a handler as one of the library's own; see [`HandlerOwner::Library`].
     pub(crate) fn of_library(self) -> Self {
-        let build = self.message;
-        let message: MessageConstructor = Box::new(move |node, number| {
-            let mut message = build(node, number);
+        let build_original = self.build_message;
+        let build_message: BuildMessage = Box::new(move |shared, number| {
+            let mut message = build_original(shared, number);
             if let ToDelegates::Serve(handler) = &mut message {
                 handler.owner = HandlerOwner::Library;
             }
             message
         });
-        Self { message, ..self }
+        Self { build_message, ..self }
     }
+}
 
-    pub(crate) fn into_message(self, shared: &Arc<NodeShared>, number: u64) -> ToDelegates {
-        (self.message)(shared, number)
-    }
-
-    pub(crate) fn events(to: Recipient<MemberEvent>, replay: Replay) -> Self {
-        Self::new("member events", to.clone(), move |node, number| {
-            let (events, queue) = Events::new(&node.core);
-            let pump: Pump = Box::pin(pump::pump_events(events, to));
+/// Subscriptions to events. Each has a queue, and a task called a pump that forwards the queue's events to the actor.
+impl Registration {
+    pub(crate) fn events(actor: Recipient<MemberEvent>, replay: Replay) -> Self {
+        Self::new("member events", actor.clone(), move |shared, number| {
+            let (events, queue) = Events::new(&shared.core);
+            let pump: Pump = Box::pin(pump::pump_events(events, actor));
             ToDelegates::Subscribe(NewSubscription { number, queue: Some(queue), replay, pump: Some(pump) })
         })
     }
 
-    pub(crate) fn node_events(to: Recipient<NodeEvent>) -> Self {
-        Self::new("node events", to.clone(), move |node, number| {
+    pub(crate) fn node_events(actor: Recipient<NodeEvent>) -> Self {
+        Self::new("node events", actor.clone(), move |shared, number| {
+            let core = &shared.core;
             let queue =
-                SubscriberQueue::new(node.core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
-            node.core.node_events.add(number, queue.clone(), Some(NodeEvent::Stopped));
-            ToDelegates::Run(Box::pin(pump::pump(queue, to, node.core.clone())))
+                SubscriberQueue::new(core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
+            core.node_events.add(number, queue.clone(), Some(NodeEvent::Stopped));
+            let pump = pump::pump(queue, actor, core.clone());
+            ToDelegates::Run(Box::pin(pump))
         })
     }
 
-    pub(crate) fn link_events(to: Recipient<LinkEvent>) -> Self {
-        Self::new("link events", to.clone(), move |node, number| {
+    pub(crate) fn link_events(actor: Recipient<LinkEvent>) -> Self {
+        Self::new("link events", actor.clone(), move |shared, number| {
+            let core = &shared.core;
             let queue =
-                SubscriberQueue::new(node.core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
-            node.core.link_events.add(number, queue.clone(), None);
-            ToDelegates::Run(Box::pin(pump::pump(queue, to, node.core.clone())))
+                SubscriberQueue::new(core.config.subscriber_queue_depth, usize::MAX, Overflow::Refuse);
+            core.link_events.add(number, queue.clone(), None);
+            let pump = pump::pump(queue, actor, core.clone());
+            ToDelegates::Run(Box::pin(pump))
         })
     }
 
-    pub(crate) fn pings(to: Recipient<Pinged>) -> Self {
-        Self::new("ping events", to.clone(), move |node, number| {
+    pub(crate) fn pings(actor: Recipient<Pinged>) -> Self {
+        Self::new("ping events", actor.clone(), move |shared, number| {
+            let core = &shared.core;
             let queue =
-                SubscriberQueue::new(node.core.config.subscriber_queue_depth, MAX_BYTES, Overflow::Refuse);
-            node.core.pings.add(number, queue.clone(), None);
-            ToDelegates::Run(Box::pin(pump::pump(queue, to, node.core.clone())))
+                SubscriberQueue::new(core.config.subscriber_queue_depth, MAX_QUEUED_BYTES, Overflow::Refuse);
+            core.pings.add(number, queue.clone(), None);
+            let pump = pump::pump(queue, actor, core.clone());
+            ToDelegates::Run(Box::pin(pump))
         })
     }
+}
 
-    /// Creates a registration for a handler of messages of type `M`. `at` is the handler ID, which senders
-    /// use to select this handler. The default handler has ID 0. `name` identifies the handler in logs.
-    pub(crate) fn messages<M: PeerMessage>(at: u64, name: Option<Arc<str>>, to: Recipient<M>) -> Self {
-        Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::typed(number, at, name, to))
-    }
-
-    pub(crate) fn messages_from<M: PeerMessage>(at: u64, to: Recipient<FromPeer<M>>) -> Self {
-        Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::from_peer(number, at, to))
-    }
-
-    /// Creates a registration for a library handler that receives messages of type `M` as a variant of `T`; see
-    /// [`HandlerRegistration::variant`].
-    pub(crate) fn variant<M: PeerMessage, T: Handled, V: FnOnce(M) -> T + 'static>(
-        to: Recipient<T>,
-        variant: impl Fn(Option<&NodeId>) -> Option<V> + Send + Sync + 'static,
+/// Handlers for the messages of peers.
+impl Registration {
+    /// Creates a registration for a handler of messages of type `M`. `name` identifies the handler in logs.
+    pub(crate) fn messages<M: PeerMessage>(
+        handler_id: u64,
+        name: Option<Arc<str>>,
+        actor: Recipient<M>,
     ) -> Self {
-        Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::variant(number, to, variant))
-            .of_library()
-    }
-
-    pub(crate) fn requests<M: PeerMessage>(at: u64, to: Recipient<Request<M>>) -> Self {
-        Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::requests(number, at, to))
-    }
-
-    pub(crate) fn request_batches<M: PeerMessage>(at: u64, to: Recipient<Batch<Request<M>>>) -> Self {
-        Self::handler::<M, _>(to, false, move |number, to| {
-            HandlerRegistration::request_batches(number, at, to)
+        Self::actor_handler::<M, _>(actor, Delivery::Message, move |number, actor| {
+            HandlerRegistration::typed(number, handler_id, name, actor)
         })
     }
 
+    pub(crate) fn messages_from<M: PeerMessage>(handler_id: u64, actor: Recipient<FromPeer<M>>) -> Self {
+        Self::actor_handler::<M, _>(actor, Delivery::Message, move |number, actor| {
+            HandlerRegistration::from_peer(number, handler_id, actor)
+        })
+    }
+
+    pub(crate) fn requests<M: PeerMessage>(handler_id: u64, actor: Recipient<Request<M>>) -> Self {
+        Self::actor_handler::<M, _>(actor, Delivery::Message, move |number, actor| {
+            HandlerRegistration::requests(number, handler_id, actor)
+        })
+    }
+
+    pub(crate) fn request_batches<M: PeerMessage>(
+        handler_id: u64,
+        actor: Recipient<Batch<Request<M>>>,
+    ) -> Self {
+        Self::actor_handler::<M, _>(actor, Delivery::Message, move |number, actor| {
+            HandlerRegistration::request_batches(number, handler_id, actor)
+        })
+    }
+
+    pub(crate) fn uploads<M: PeerMessage>(handler_id: u64, actor: Recipient<Upload<M>>) -> Self {
+        Self::actor_handler::<M, _>(actor, Delivery::Upload, move |number, actor| {
+            HandlerRegistration::upload(number, handler_id, actor)
+        })
+    }
+
+    /// Creates a registration for a library handler that receives messages of type `M` as a variant of the enum `T`.
+    /// `conversion_for` returns the conversion for a sender, or `None` to refuse that sender.
+    pub(crate) fn variant<M: PeerMessage, T: Handled, V: FnOnce(M) -> T + 'static>(
+        actor: Recipient<T>,
+        conversion_for: impl Fn(Option<&NodeId>) -> Option<V> + Send + Sync + 'static,
+    ) -> Self {
+        let registration = Self::actor_handler::<M, _>(actor, Delivery::Message, move |number, actor| {
+            HandlerRegistration::variant(number, actor, conversion_for)
+        });
+        registration.of_library()
+    }
+
+    pub(crate) fn bytes(actor: Recipient<UserBytes>) -> Self {
+        Self::new("untyped bytes", actor.clone(), |_, number| {
+            ToDelegates::Serve(HandlerRegistration::bytes(number, actor))
+        })
+    }
+
+    /// Creates a registration that passes messages directly to the function `forward`, without a queue.
     pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
-        at: u64,
+        handler_id: u64,
         label: SpanLabel,
         gate: Option<Arc<FlowGate>>,
-        call: Forward<M>,
+        forward: Forward<M>,
     ) -> Self {
-        Self::function::<M>(move |number| HandlerRegistration::in_place(number, at, label, gate, call))
-    }
-
-    pub(crate) fn responder<M: PeerMessage>(
-        at: u64,
-        respond: impl Fn(M) -> M::Result + Send + Sync + 'static,
-    ) -> Self {
-        Self::function::<M>(move |number| HandlerRegistration::responder(number, at, respond))
-    }
-
-    fn function<M: PeerMessage>(
-        registration: impl FnOnce(u64) -> HandlerRegistration + Send + 'static,
-    ) -> Self {
-        peer_message::check::<M>();
-        let message = move |_: &Arc<NodeShared>, number| ToDelegates::Serve(registration(number));
-        let serves = Some((MessageType::of::<M>(), false));
-        Self { purpose: M::KIND.to_owned(), serves, connected: Box::new(|| true), message: Box::new(message) }
-    }
-
-    pub(crate) fn uploads<M: PeerMessage>(at: u64, to: Recipient<Upload<M>>) -> Self {
-        Self::handler::<M, _>(to, true, move |number, to| HandlerRegistration::upload(number, at, to))
-    }
-
-    pub(crate) fn bytes(to: Recipient<UserBytes>) -> Self {
-        Self::new("untyped bytes", to.clone(), |_, number| {
-            ToDelegates::Serve(HandlerRegistration::bytes(number, to))
+        Self::function_handler::<M>(move |number| {
+            HandlerRegistration::in_place(number, handler_id, label, gate, forward)
         })
     }
 
-    pub(crate) fn share<S: SharedState>(to: Addr<S>) -> Self {
-        Self::share_as(to, None)
+    /// Creates a registration for a function that responds to requests on the thread that reads them.
+    pub(crate) fn responder<M: PeerMessage>(
+        handler_id: u64,
+        respond: impl Fn(M) -> M::Result + Send + Sync + 'static,
+    ) -> Self {
+        Self::function_handler::<M>(move |number| HandlerRegistration::responder(number, handler_id, respond))
     }
 
-    /// Creates a registration for an actor whose state is shared with peers. `of` optionally describes the
-    /// type of that state. If `of` is given, a peer's state is checked against this type before it is merged.
-    pub(crate) fn share_as<S: SharedState>(to: Addr<S>, of: Option<MessageType>) -> Self {
+    /// Creates the registration of an actor that handles peers' messages of type `M`. The actor receives each message
+    /// as a `T`, such as `M` itself or `Request<M>`.
+    fn actor_handler<M: PeerMessage, T: Message<Result: Send> + Send + 'static>(
+        actor: Recipient<T>,
+        delivery: Delivery,
+        build_handler: impl FnOnce(u64, Recipient<T>) -> HandlerRegistration + Send + 'static,
+    ) -> Self {
+        peer_message::check::<M>();
+        let served = ServedType { message_type: MessageType::of::<M>(), delivery };
+        let registration = Self::new(M::KIND, actor.clone(), move |_, number| {
+            ToDelegates::Serve(build_handler(number, actor))
+        });
+        Self { served: Some(served), ..registration }
+    }
+
+    /// Creates the registration of a function that handles peers' messages of type `M`. A function never stops.
+    fn function_handler<M: PeerMessage>(
+        build_handler: impl FnOnce(u64) -> HandlerRegistration + Send + 'static,
+    ) -> Self {
+        peer_message::check::<M>();
+        let served = ServedType { message_type: MessageType::of::<M>(), delivery: Delivery::Message };
+        Self {
+            purpose: M::KIND.to_owned(),
+            served: Some(served),
+            is_actor_running: Box::new(|| true),
+            build_message: Box::new(move |_, number| ToDelegates::Serve(build_handler(number))),
+        }
+    }
+}
+
+/// Actors whose state is exchanged with peers during push/pull.
+impl Registration {
+    pub(crate) fn share<S: SharedState>(actor: Addr<S>) -> Self {
+        Self::share_as(actor, None)
+    }
+
+    /// If `state_type` is set, a peer's state is checked against this type before it is merged.
+    pub(crate) fn share_as<S: SharedState>(actor: Addr<S>, state_type: Option<MessageType>) -> Self {
         const { assert!(!S::KEY.is_empty() && S::KEY.len() <= MAX_KEY, "KEY must be 1 to 255 bytes long") };
-        let (export, merge) = (to.clone().recipient(), to.recipient());
-        Self::new(S::KEY, export.clone(), move |node, number| {
-            let merges = SubscriberQueue::new(MAX_PENDING_MERGES, MAX_BYTES, Overflow::Refuse);
-            let pump: Pump = Box::pin(pump::pump(merges.clone(), merge, node.core.clone()));
+        let exporter = actor.clone().recipient();
+        let merger = actor.recipient();
+
+        Self::new(S::KEY, exporter.clone(), move |shared, number| {
+            let merges = SubscriberQueue::new(MAX_PENDING_MERGES, MAX_QUEUED_BYTES, Overflow::Refuse);
+            let pump: Pump = Box::pin(pump::pump(merges.clone(), merger, shared.core.clone()));
             ToDelegates::Share(SharedStateRegistration {
                 number,
                 key: S::KEY,
-                of,
-                export,
+                of: state_type,
+                export: exporter,
                 merges,
                 pump: Some(pump),
                 left_out: false,

@@ -18,56 +18,87 @@ use crate::joining::attempts::JoinRequester;
 use crate::joining::{join, seed};
 use crate::messaging::subscription::Subscription;
 use crate::public_types::{Condition, JoinError, Joined, Stopped, UpdateError};
-use crate::runtime::{InboxRefusal, Pump, Reply};
+use crate::runtime::{InboxRefusal, Reply};
 
 impl HandleNode {
     pub(crate) fn stop(&self) {
         self.stop.notify_one();
     }
 
+    /// Spawns a task on the node's thread. The task is cancelled when the node stops.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), Stopped> {
+        let message = ToDelegates::Work(Box::pin(task));
+        self.shared.mailboxes.delegates.push_unbounded(message).map_err(|_| Stopped)
+    }
+
     /// Runs a future on the node's thread until it completes or the caller stops waiting. Returns `None` if
     /// the future panics.
-    pub(crate) async fn work<T: Send + 'static>(
+    pub(crate) async fn run_on_node_thread<T: Send + 'static>(
         &self,
-        work: impl Future<Output = T> + Send + 'static,
+        future: impl Future<Output = T> + Send + 'static,
     ) -> Result<Option<T>, Stopped> {
-        let (mut reply, answer) = oneshot::channel();
-        let work: Pump = Box::pin(async move {
+        let (mut reply, response) = oneshot::channel();
+        self.spawn(async move {
             tokio::select! {
                 biased;
                 () = reply.closed() => {}
-                done = work => drop(reply.send(done)),
+                output = future => {
+                    let _ = reply.send(output);
+                }
             }
-        });
-        self.shared.mailboxes.delegates.push_unbounded(ToDelegates::Work(work)).map_err(|_| Stopped)?;
-        let done = answer.await.ok();
-        if done.is_none() && self.core.is_stopped() { Err(Stopped) } else { Ok(done) }
+        })?;
+
+        match response.await {
+            Ok(output) => Ok(Some(output)),
+            Err(_) if self.core.is_stopped() => Err(Stopped),
+            Err(_) => Ok(None),
+        }
     }
 
     pub(crate) async fn join(self: &Arc<Self>, seeds: Vec<String>) -> Result<Joined, JoinError> {
-        if !self.life.outlast_leaves().await {
+        // If a join and a leave overlap, the later call wins.
+        let is_latest_call = self.life.wait_for_leaves().await;
+        if !is_latest_call {
             return Err(JoinError::Left);
         }
+
         let join = join::join(self.joining.clone(), seed::each(seeds), JoinRequester::Program);
-        self.work(join).await.map_err(|_| JoinError::Stopped)?.unwrap_or(Err(JoinError::Lost))
+        match self.run_on_node_thread(join).await {
+            Ok(Some(result)) => result,
+            Ok(None) => Err(JoinError::Lost),
+            Err(Stopped) => Err(JoinError::Stopped),
+        }
     }
 
+    /// Waits until the view satisfies the condition `until`. Returns false after the timeout `within`.
     pub(crate) async fn ready(self: &Arc<Self>, until: Condition, within: Duration) -> Result<bool, Stopped> {
-        Ok(self.work(join::ready(self.joining.clone(), until, within)).await?.unwrap_or(false))
+        let wait = join::ready(self.joining.clone(), until, within);
+        let is_satisfied = self.run_on_node_thread(wait).await?;
+        Ok(is_satisfied.unwrap_or(false))
     }
 
+    /// Replaces this node's tags, its metadata, or both. `None` keeps the current value.
     pub(crate) async fn update(&self, tags: Option<Tags>, meta: Option<Bytes>) -> Result<(), UpdateError> {
-        let (local, wire) = (self.core.view().local().clone(), self.core.config.wire);
-        let (sent_tags, sent_meta) = wire.own_words(tags.clone(), meta.clone());
-        let len = wire
-            .words_len(sent_tags.as_ref().unwrap_or(&local.tags), sent_meta.as_ref().unwrap_or(&local.meta));
+        let len = self.encoded_len_after_update(tags.clone(), meta.clone());
         if len > MAX_META {
             return Err(UpdateError::TooLarge { len, max: MAX_META });
         }
-        let own_update = Box::new(OwnUpdate { tags, meta, ..OwnUpdate::default() });
-        self.request_update(|reply| ToState::Update { update: own_update, reply }).await
+
+        let update = Box::new(OwnUpdate { tags, meta, ..OwnUpdate::default() });
+        self.request_update(|reply| ToState::Update { update, reply }).await
     }
 
+    /// Returns the number of bytes that this node's tags and metadata would have on the wire after an update.
+    fn encoded_len_after_update(&self, tags: Option<Tags>, meta: Option<Bytes>) -> usize {
+        let local = self.core.view().local().clone();
+        let wire = self.core.config.wire;
+        let (new_tags, new_meta) = wire.own_words(tags, meta);
+        let tags = new_tags.as_ref().unwrap_or(&local.tags);
+        let meta = new_meta.as_ref().unwrap_or(&local.meta);
+        wire.words_len(tags, meta)
+    }
+
+    /// Sets the tags that have a value, and removes those without. `drain` also begins or ends an operator's drain.
     pub(crate) async fn change_tags(
         &self,
         tag_changes: Vec<(String, Option<String>)>,
@@ -80,23 +111,29 @@ impl HandleNode {
     pub(crate) async fn force_leave(self: &Arc<Self>, name: String) -> Result<(), UpdateError> {
         if self.core.view().get(&name).is_none() {
             // This node has not seen the member since startup, but peers may list it as dead.
-            let _ = self.work(dead::ask_once(self.joining.clone())).await;
+            let query = dead::query_peers_once(self.joining.clone());
+            let _ = self.run_on_node_thread(query).await;
         }
         self.request_update(|reply| ToState::ForceLeave { name: name.into(), reply }).await
     }
 
-    pub(crate) async fn request_update(
+    /// Sends a command to the `NodeState` actor, and waits for its result.
+    async fn request_update(
         &self,
-        what: impl FnOnce(Reply<Result<(), UpdateError>>) -> ToState,
+        build_command: impl FnOnce(Reply<Result<(), UpdateError>>) -> ToState,
     ) -> Result<(), UpdateError> {
-        let (reply, answer) = oneshot::channel();
-        self.shared.mailboxes.state.command(what(reply)).map_err(|refused| match refused {
+        let (reply, response) = oneshot::channel();
+        let command = build_command(reply);
+        self.shared.mailboxes.state.command(command).map_err(|refusal| match refusal {
             InboxRefusal::Busy => UpdateError::Busy,
             InboxRefusal::Closed => UpdateError::Stopped,
         })?;
-        answer.await.unwrap_or_else(|_| {
-            Err(if self.core.is_stopped() { UpdateError::Stopped } else { UpdateError::Lost })
-        })
+
+        match response.await {
+            Ok(result) => result,
+            Err(_) if self.core.is_stopped() => Err(UpdateError::Stopped),
+            Err(_) => Err(UpdateError::Lost),
+        }
     }
 
     pub(crate) fn set_ping_payload(&self, payload: Bytes) -> Result<(), UpdateError> {

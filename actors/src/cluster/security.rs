@@ -49,7 +49,7 @@ impl Cluster {
     #[doc(alias = "encryption_mode")]
     pub fn sealing(&self) -> EncryptionMode {
         let credentials = &self.node().shared.credentials;
-        credentials.keyring.as_ref().map_or(EncryptionMode::Off, |_| credentials.read().sealing)
+        if credentials.keyring.is_some() { credentials.read().sealing } else { EncryptionMode::Off }
     }
 
     /// Sets the encryption mode of this node only. Has no effect on a node without keys. To enable encryption

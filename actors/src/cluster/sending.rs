@@ -8,21 +8,24 @@ use memberlist_protocol::membership::{NodeId, canonical};
 
 use super::Cluster;
 use crate::cluster::fanout::Select;
-use crate::context::actor_messages::WhenAlone;
-use crate::context::actor_messages::{AfterPing, ToDetector};
+use crate::cluster::registration::DEFAULT_HANDLER;
+use crate::context::actor_messages::{AfterPing, ToDetector, WhenAlone};
 use crate::context::datagrams::{Target, UntypedDatagram};
 use crate::messaging::own_broadcasts::{Broadcast, BroadcastSent};
 use crate::messaging::peer::Peer;
 use crate::public_types::SendError;
 use crate::public_types::peer_message::{NoResult, PeerMessage};
 
+/// The message kind of untyped bytes.
+const UNTYPED: &str = "";
+
 impl Cluster {
     /// Returns a handle to the member instance identified by `id`. Returns `None` if that instance is neither
     /// alive nor suspect, or if `id` identifies this node.
     pub fn peer(&self, id: &NodeId) -> Option<Peer> {
         let is_peer = self.with_view(|view| {
-            view.get(id.name()).is_some_and(|member| member.id == *id && member.state.is_present())
-                && view.local().id != *id
+            let Some(member) = view.get(id.name()) else { return false };
+            member.id == *id && member.state.is_present() && view.local().id != *id
         });
         is_peer.then(|| Peer::new(id.clone(), self.node().messaging.clone()))
     }
@@ -33,7 +36,8 @@ impl Cluster {
     /// Messages go to the local handlers without a network connection. Ordering, delivery results and
     /// backpressure are the same as for a remote peer.
     pub fn loopback(&self) -> Peer {
-        Peer::new(self.with_view(|view| view.local().id.clone()), self.node().messaging.clone()).at(0)
+        let local_id = self.with_view(|view| view.local().id.clone());
+        Peer::new(local_id, self.node().messaging.clone()).at(DEFAULT_HANDLER)
     }
 
     /// Returns a handle to every other member that is alive or suspect.
@@ -56,28 +60,41 @@ impl Cluster {
     /// [`SendError::NotAllowed`], [`SendError::Full`] or [`SendError::Stopped`].
     #[doc(alias = "SendToAddress")]
     pub fn send_to_address(&self, addr: SocketAddr, bytes: Bytes) -> Result<(), SendError> {
-        let (node, addr) = (self.node(), canonical(addr));
+        let node = self.node();
+        let addr = canonical(addr);
         if !node.core.config.allows(addr.ip()) {
             return Err(SendError::NotAllowed(addr));
         }
-        let to = Target { addr, id: None, run: NodeId::ANY_RUN };
-        node.shared.datagrams.check(&to, "", bytes.len(), node.shared.longest_datagram())?;
-        if node.shared.datagrams.check(&to, "", bytes.len(), node.shared.max_broadcast.load(Relaxed)).is_err()
-            && let Some(peer) =
-                self.peers().into_iter().find(|peer| peer.member().is_some_and(|m| m.addr == addr))
-        {
-            // Use the link, because not every network path can carry a datagram of this size.
-            return peer.send_bytes(bytes).map(drop);
+
+        let target = Target { addr, id: None, run: NodeId::ANY_RUN };
+        let datagrams = &node.shared.datagrams;
+        datagrams.check(&target, UNTYPED, bytes.len(), node.shared.longest_datagram())?;
+
+        // Not every network path can carry a datagram above the usual size. Use a link instead, if the target is a member.
+        let usual_size = node.shared.max_broadcast.load(Relaxed);
+        let is_oversized = datagrams.check(&target, UNTYPED, bytes.len(), usual_size).is_err();
+        if is_oversized && let Some(peer) = self.peer_at_address(addr) {
+            peer.send_bytes(bytes)?;
+            return Ok(());
         }
+
         // In HashiCorp's wire protocol, a packet is encrypted for the whole cluster rather than for one node.
-        if node.shared.credentials.encrypts() && node.core.config.wire.encrypts_for_one_receiver() {
-            let ask = ToDetector::Ping {
+        let must_identify_receiver =
+            node.shared.credentials.encrypts() && node.core.config.wire.encrypts_for_one_receiver();
+        if must_identify_receiver {
+            let datagram = UntypedDatagram { to: target, bytes };
+            let ping = ToDetector::Ping {
                 target: Box::new((NodeId::anybody(), addr)),
-                then: Box::new(AfterPing::Send(UntypedDatagram { to, bytes })),
+                then: Box::new(AfterPing::Send(datagram)),
             };
-            return node.shared.mailboxes.detector.command(ask).map_err(SendError::from);
+            return node.shared.mailboxes.detector.command(ping).map_err(SendError::from);
         }
-        node.shared.cast(&to, &bytes)
+
+        node.shared.cast(&target, &bytes)
+    }
+
+    fn peer_at_address(&self, addr: SocketAddr) -> Option<Peer> {
+        self.peers().into_iter().find(|peer| peer.member().is_some_and(|member| member.addr == addr))
     }
 
     /// Broadcasts untyped bytes to the [`serve_bytes`](Self::serve_bytes) handlers of all other members, like
@@ -93,8 +110,8 @@ impl Cluster {
     /// - [`SendError::Full`] if the node is overloaded.
     /// - [`SendError::Stopped`] if the node has stopped.
     #[doc(alias = "GetBroadcasts", alias = "QueueBroadcast", alias = "TransmitLimitedQueue")]
-    pub fn broadcast_bytes(&self, b: Broadcast) -> Result<BroadcastSent, SendError> {
-        self.node().messaging.broadcast_or_hold("", b)
+    pub fn broadcast_bytes(&self, broadcast: Broadcast) -> Result<BroadcastSent, SendError> {
+        self.node().messaging.broadcast_or_hold(UNTYPED, broadcast)
     }
 
     /// Broadcasts a message to the [handlers](Cluster::serve) of its type on all other members.

@@ -2,6 +2,7 @@
 //! replicas, which the `Replicator` actor keeps in sync with other nodes.
 
 use actix::{Addr, Recipient};
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::schema::Schema;
 
@@ -14,7 +15,7 @@ use crate::maps::replicator::{MapOptions, Replicator, wire};
 use crate::public_types::message_type::shape;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::readiness::ReadinessCheck;
-use crate::public_types::{Replay, SendError, ShareError};
+use crate::public_types::{Replay, SendError, ShareError, Stopped};
 
 impl Cluster {
     /// Opens the replicated map called `name`. This is the usual way to share state between nodes.
@@ -70,11 +71,11 @@ impl Cluster {
         }
 
         let description = format!("the shared value {name:?}");
-        let check = |map: &SharedMap<K, V>| {
+        let build_check = |map: &SharedMap<K, V>| {
             let replica = map.replica().clone();
             ReadinessCheck::new(&description, move || !replica.awaits_sync())
         };
-        open_with_check(self, &description, Box::pin(open), check).await
+        open_with_check(self, &description, Box::pin(open), build_check).await
     }
 
     /// Opens the replicated set called `name`. See [`shared_map_with`](Self::shared_map_with) for the initial
@@ -115,7 +116,8 @@ impl Cluster {
         options: MapOptions,
     ) -> Result<SharedCounter, ShareError> {
         SharedCounter::check_options(&options)?;
-        SharedCounter::new(self.shared_map_with(name, options).await?)
+        let map = self.shared_map_with(name, options).await?;
+        SharedCounter::new(map)
     }
 
     /// Opens a replicated map without options. If the map is already open on this node, returns that map with
@@ -168,7 +170,8 @@ impl Cluster {
     /// # Errors
     /// Returns the same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_counter(&self, name: &str) -> Result<SharedCounter, ShareError> {
-        SharedCounter::new(self.shared_map(name).await?)
+        let map = self.shared_map(name).await?;
+        SharedCounter::new(map)
     }
 
     async fn open_map<K: Shareable, V: Shareable>(
@@ -178,51 +181,70 @@ impl Cluster {
     ) -> Result<SharedMap<K, V>, ShareError> {
         let node = self.node();
         node.shared.check_kind(wire::Greet::KIND)?;
-        node.take_replicator(|replicator| {
-            registrations(replicator)
-                .into_iter()
-                .try_for_each(|each| node.register(each).map(|each| each.detach()))
-        })
-        .transpose()
-        .map_err(|_| SendError::Stopped)?;
+        self.register_replicator().map_err(|_| SendError::Stopped)?;
+
+        // A schema describes two types. For a map, these are the key and the value.
         let types = Schema { name: "".into(), message: shape::<K>(), result: shape::<V>() };
         node.replicas.open(name, types, options).await.map(SharedMap::new)
     }
+
+    /// Registers the `Replicator` actor when the first map is opened, so that a node without maps has no replication
+    /// overhead. Later calls do nothing.
+    fn register_replicator(&self) -> Result<(), Stopped> {
+        let node = self.node();
+        // The lock is held to the end, so that a concurrent call waits until the actor is registered.
+        let mut unregistered = lock(&node.replicator);
+        let Some(replicator) = unregistered.take() else { return Ok(()) };
+        for registration in replicator_registrations(replicator) {
+            node.register(registration)?.detach();
+        }
+        Ok(())
+    }
 }
 
-/// Returns the handler and subscriber registrations that the `Replicator` actor needs. The node registers
-/// them only when the first map is opened. A node without maps therefore has no replication overhead.
-fn registrations(replicator: Addr<Replicator>) -> [Registration; 14] {
-    fn without_sender<M: PeerMessage>(to: &Recipient<PeerCall>, variant: fn(M) -> PeerCall) -> Registration {
-        Registration::variant(to.clone(), move |_| Some(variant))
-    }
-    fn with_sender<M: PeerMessage>(
-        to: &Recipient<PeerCall>,
-        variant: fn(NodeId, M) -> PeerCall,
-    ) -> Registration {
-        Registration::variant(to.clone(), move |from| {
-            let from = from?.clone();
-            Some(move |msg| variant(from, msg))
-        })
-    }
-    let to = replicator.clone().recipient();
+/// Returns the handlers and subscriptions that the `Replicator` actor needs. The actor receives each message type of
+/// its peers as one variant of [`PeerCall`].
+fn replicator_registrations(replicator: Addr<Replicator>) -> [Registration; 14] {
+    let actor = replicator.clone().recipient();
     [
-        without_sender(&to, PeerCall::Greet),
-        without_sender(&to, PeerCall::Fetch),
-        without_sender(&to, PeerCall::Push),
-        without_sender(&to, PeerCall::Confirm),
-        without_sender(&to, PeerCall::GetLimits),
-        without_sender(&to, PeerCall::Compare),
-        without_sender(&to, PeerCall::FetchKept),
-        without_sender(&to, PeerCall::LookUp),
-        with_sender(&to, PeerCall::Announce),
-        with_sender(&to, PeerCall::Changes),
-        Registration::variant(to.clone(), |from| {
-            let from = from.cloned();
-            Some(|pull| PeerCall::Pull(from, pull))
-        }),
-        with_sender(&to, PeerCall::HandOver),
+        without_sender(&actor, PeerCall::Greet),
+        without_sender(&actor, PeerCall::Fetch),
+        without_sender(&actor, PeerCall::Push),
+        without_sender(&actor, PeerCall::Confirm),
+        without_sender(&actor, PeerCall::GetLimits),
+        without_sender(&actor, PeerCall::Compare),
+        without_sender(&actor, PeerCall::FetchKept),
+        without_sender(&actor, PeerCall::LookUp),
+        with_sender(&actor, PeerCall::Announce),
+        with_sender(&actor, PeerCall::Changes),
+        with_optional_sender(&actor, PeerCall::Pull),
+        with_sender(&actor, PeerCall::HandOver),
         Registration::events(replicator.clone().recipient(), Replay::None),
         Registration::share(replicator),
     ]
+}
+
+fn without_sender<M: PeerMessage>(actor: &Recipient<PeerCall>, variant: fn(M) -> PeerCall) -> Registration {
+    Registration::variant(actor.clone(), move |_sender| Some(variant))
+}
+
+/// The handler refuses a message whose sender is unknown.
+fn with_sender<M: PeerMessage>(
+    actor: &Recipient<PeerCall>,
+    variant: fn(NodeId, M) -> PeerCall,
+) -> Registration {
+    Registration::variant(actor.clone(), move |sender| {
+        let sender = sender?.clone();
+        Some(move |message| variant(sender, message))
+    })
+}
+
+fn with_optional_sender<M: PeerMessage>(
+    actor: &Recipient<PeerCall>,
+    variant: fn(Option<NodeId>, M) -> PeerCall,
+) -> Registration {
+    Registration::variant(actor.clone(), move |sender| {
+        let sender = sender.cloned();
+        Some(move |message| variant(sender, message))
+    })
 }

@@ -16,15 +16,24 @@ use memberlist_protocol::wire::native;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::handle::HandleNode;
-use crate::cluster::registration::Registration;
-use crate::context::actor_messages::ToDelegates;
+use crate::cluster::handle::{HandleNode, NodeThread};
+use crate::cluster::registration::{DEFAULT_HANDLER, Registration};
 use crate::metrics::DropReason;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{Export, Merge, SendError, ShareError, SharedState, peer_message, readable};
 use crate::runtime::{LogLine, Restarts, log, thread};
 use crate::supervisor::catch;
+
+/// Maximum total size of the changes waiting to be broadcast, in bytes. If the application writes more than
+/// this within one gossip interval, further writes fail with `SendError::Full`.
+const MAX_UNSENT_BYTES: usize = 8 << 20;
+
+/// Minimum interval between two broadcasts of the changes to a `Shared` value.
+const MIN_BROADCAST_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The capacity that gives an actix mailbox no limit.
+const UNBOUNDED_MAILBOX: usize = 0;
 
 /// A custom CRDT (conflict-free replicated data type) that can be replicated with [`Shared`].
 ///
@@ -88,14 +97,17 @@ pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
 /// Each update is broadcast, and the whole value is included in every push/pull (the periodic state exchange
 /// between two nodes). Maps do not count towards the limit, except for one checksum for each open map.
 #[doc(alias = "CRDT")]
-pub struct Shared<T: SharedValue>(Arc<SharedValueState<T>>);
+pub struct Shared<T: SharedValue> {
+    state: Arc<SharedValueState<T>>,
+}
 
 /// The node to which a `Shared` value is attached, and the address of the actor that replicates the value.
-type SharingNode<T> = (Arc<HandleNode>, WeakAddr<SharedValueActor<T>>);
+type Attachment<T> = (Arc<HandleNode>, WeakAddr<SharedValueActor<T>>);
 
 struct SharedValueState<T: SharedValue> {
     value: RwLock<T>,
-    node: RwLock<Option<SharingNode<T>>>,
+    /// `None` while the value is only local.
+    attachment: RwLock<Option<Attachment<T>>>,
     size: Mutex<SizeEstimate>,
     unsent: Mutex<UnsentChanges>,
 }
@@ -104,33 +116,30 @@ struct SharedValueState<T: SharedValue> {
 #[derive(Default)]
 struct UnsentChanges {
     changes: Vec<Bytes>,
-    bytes: usize,
+    total_len: usize,
     /// Whether the `SharedValueActor` is already scheduled to broadcast these changes.
     is_send_scheduled: bool,
 }
 
-/// Maximum total size of the changes waiting to be broadcast, in bytes. If the application writes more than
-/// this within one gossip interval, further writes fail with `SendError::Full`.
-const MAX_UNSENT: usize = 8 << 20;
-
 /// An upper bound on the encoded size of a value.
 #[derive(Clone, Copy, Debug)]
 struct SizeEstimate {
+    /// `usize::MAX` if the size is unknown.
     bytes: usize,
     /// Whether `bytes` is the exact size. The size is exact if nothing has been merged since the value was
     /// last encoded.
-    exact: bool,
+    is_exact: bool,
 }
 
 impl<T: SharedValue> Clone for Shared<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self { state: self.state.clone() }
     }
 }
 
 impl<T: SharedValue + fmt::Debug> fmt::Debug for Shared<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Shared").field(&self.0.value).finish()
+        f.debug_tuple("Shared").field(&self.state.value).finish()
     }
 }
 
@@ -147,11 +156,13 @@ thread_local! {
 }
 
 /// A guard that restores the previous value of `READING` when a read ends.
-struct Reading(usize);
+struct ReadingGuard {
+    previous_address: usize,
+}
 
-impl Drop for Reading {
+impl Drop for ReadingGuard {
     fn drop(&mut self) {
-        READING.set(self.0);
+        READING.set(self.previous_address);
     }
 }
 
@@ -159,24 +170,29 @@ impl<T: SharedValue> Shared<T> {
     /// Creates a value. It stays local until it is passed to [`share_value`](crate::Cluster::share_value).
     pub fn new(value: T) -> Self {
         const { assert!(!T::KEY.is_empty() && T::KEY.len() <= MAX_KIND, "KEY must be 1 to 64 bytes long") };
-        let size = Mutex::new(SizeEstimate { bytes: usize::MAX, exact: false });
-        let (node, unsent) = Default::default();
-        Self(Arc::new(SharedValueState { value: RwLock::new(value), node, size, unsent }))
+        let state = SharedValueState {
+            value: RwLock::new(value),
+            attachment: RwLock::default(),
+            size: Mutex::new(SizeEstimate { bytes: usize::MAX, is_exact: false }),
+            unsent: Mutex::default(),
+        };
+        Self { state: Arc::new(state) }
     }
 
-    /// Calls `look` with the local copy of the value, and returns its result.
+    /// Calls `reader` with the local copy of the value, and returns its result.
     ///
     /// The closure runs under a read lock that blocks changes. It should be short, and must not read the same
     /// value again, which could deadlock.
-    pub fn read<R>(&self, look: impl FnOnce(&T) -> R) -> R {
-        let value = ignore_poison(self.0.value.read());
-        let _reading = Reading(READING.replace(self.address()));
-        look(&value)
+    pub fn read<R>(&self, reader: impl FnOnce(&T) -> R) -> R {
+        let value = ignore_poison(self.state.value.read());
+        let previous_address = READING.replace(self.address());
+        let _reading = ReadingGuard { previous_address };
+        reader(&value)
     }
 
     /// Returns the memory address of the value's state, which is the same for all clones of this handle.
     fn address(&self) -> usize {
-        Arc::as_ptr(&self.0).addr()
+        Arc::as_ptr(&self.state).addr()
     }
 
     /// Merges a change into the local copy, and replicates the change to all other nodes.
@@ -195,64 +211,88 @@ impl<T: SharedValue> Shared<T> {
         if READING.get() == self.address() {
             return Err(ShareError::Reading);
         }
-        let node = ignore_poison(self.0.node.read()).clone();
-        let Some((node, actor)) = node else {
-            self.merge_in(change, usize::MAX);
+
+        let attachment = ignore_poison(self.state.attachment.read()).clone();
+        let Some((node, actor)) = attachment else {
+            // A local value has no size limit, so the change is not encoded, and its size is unknown.
+            self.merge_locally(change, usize::MAX);
             return Ok(());
         };
-        let change = Change(change);
-        let bytes = peer_message::encode(&change)?;
-        let len = bytes.len();
-        let actor = actor.upgrade().filter(|_| !node.core.is_stopped()).ok_or(SendError::Stopped)?;
+
+        let message = Change(change);
+        let encoded = peer_message::encode(&message)?;
+        let actor = actor.upgrade().ok_or(SendError::Stopped)?;
+        self.check_change(&node, encoded.len())?;
+
+        // Merge before queueing, so that a change whose merge panics is not sent.
+        let Change(change) = message;
+        self.merge_locally(change, encoded.len());
+        self.queue_for_broadcast(encoded, &actor);
+        Ok(())
+    }
+
+    /// Checks that the node can merge and broadcast a local change of `change_len` bytes.
+    fn check_change(&self, node: &HandleNode, change_len: usize) -> Result<(), ShareError> {
+        if node.core.is_stopped() {
+            return Err(SendError::Stopped.into());
+        }
         if node.messaging.links.is_leaving() {
             return Err(SendError::Leaving.into());
         }
-        self.check_capacity(len, node.shared.max_share(T::KEY))?;
+        self.check_capacity(change_len, node.shared.max_share(T::KEY))?;
+
         // Allow a single change to exceed the limit, because it could never be sent otherwise.
-        let waiting = lock(&self.0.unsent).bytes;
-        if waiting > 0 && waiting + len > MAX_UNSENT {
+        let unsent_len = lock(&self.state.unsent).total_len;
+        if unsent_len > 0 && unsent_len + change_len > MAX_UNSENT_BYTES {
             return Err(SendError::Full.into());
-        }
-        // Merge before queueing, so that a change whose merge panics is not sent.
-        self.merge_in(change.0, len);
-        let is_send_scheduled = {
-            let mut unsent = lock(&self.0.unsent);
-            unsent.changes.push(bytes);
-            unsent.bytes += len;
-            std::mem::replace(&mut unsent.is_send_scheduled, true)
-        };
-        if !is_send_scheduled {
-            actor.do_send(SendChanges);
         }
         Ok(())
     }
 
-    /// Checks that the encoded value will stay within `max` bytes after merging a change of `more` bytes.
+    /// Checks that the encoded value will stay within `max_len` bytes after merging a change of `change_len` bytes.
     ///
     /// A merge grows the value by at most the size of the change, so the node keeps a running upper bound on
-    /// the size. This method encodes and measures the value only if that bound plus `more` exceeds `max`.
-    fn check_capacity(&self, more: usize, max: usize) -> Result<(), ShareError> {
-        let size = *lock(&self.0.size);
-        let fits = |bytes: usize| bytes.saturating_add(more) <= max;
-        if fits(size.bytes) {
+    /// the size. This method encodes and measures the value only if that bound leaves no room for the change.
+    fn check_capacity(&self, change_len: usize, max_len: usize) -> Result<(), ShareError> {
+        let estimate = *lock(&self.state.size);
+        if estimate.bytes.saturating_add(change_len) <= max_len {
             return Ok(());
         }
-        let len = if size.exact { size.bytes } else { self.export()?.len() };
-        if fits(len) { Ok(()) } else { Err(ShareError::TooLarge { len: len.saturating_add(more), max }) }
+
+        let current_len = if estimate.is_exact { estimate.bytes } else { self.encode()?.len() };
+        let merged_len = current_len.saturating_add(change_len);
+        if merged_len > max_len {
+            return Err(ShareError::TooLarge { len: merged_len, max: max_len });
+        }
+        Ok(())
     }
 
-    fn merge_in(&self, other: T, len: usize) {
-        let mut value = ignore_poison(self.0.value.write());
+    /// Merges `other` into the local copy, and adds its encoded size to the size estimate.
+    fn merge_locally(&self, other: T, encoded_len: usize) {
+        let mut value = ignore_poison(self.state.value.write());
         value.merge(other);
-        let mut size = lock(&self.0.size);
-        *size = SizeEstimate { bytes: size.bytes.saturating_add(len), exact: false };
+        let mut size = lock(&self.state.size);
+        *size = SizeEstimate { bytes: size.bytes.saturating_add(encoded_len), is_exact: false };
     }
 
-    fn export(&self) -> Result<Bytes, SendError> {
-        let value = ignore_poison(self.0.value.read());
+    fn queue_for_broadcast(&self, change: Bytes, actor: &Addr<SharedValueActor<T>>) {
+        let mut unsent = lock(&self.state.unsent);
+        unsent.total_len += change.len();
+        unsent.changes.push(change);
+        let was_send_scheduled = std::mem::replace(&mut unsent.is_send_scheduled, true);
+        drop(unsent);
+
+        if !was_send_scheduled {
+            actor.do_send(SendChanges);
+        }
+    }
+
+    /// Encodes the whole value, and records its exact size.
+    fn encode(&self) -> Result<Bytes, SendError> {
+        let value = ignore_poison(self.state.value.read());
         let mut bytes = Vec::new();
         native::encode_payload(&*value, &mut bytes).map_err(SendError::Encode)?;
-        *lock(&self.0.size) = SizeEstimate { bytes: bytes.len(), exact: true };
+        *lock(&self.state.size) = SizeEstimate { bytes: bytes.len(), is_exact: true };
         Ok(bytes.into())
     }
 
@@ -260,30 +300,35 @@ impl<T: SharedValue> Shared<T> {
     /// actor's two registrations: one for push/pull, and one for broadcast changes. Replication starts once
     /// both are registered with the node.
     pub(crate) fn attach(&self, node: Arc<HandleNode>) -> Result<[Registration; 2], ShareError> {
-        let value = self.export()?;
-        readable::check::<Change<T>>(&value).map_err(SendError::Encode)?;
-        let (len, max) = (value.len(), node.shared.max_share(T::KEY));
-        if len > max {
-            return Err(ShareError::TooLarge { len, max });
+        let encoded = self.encode()?;
+        readable::check::<Change<T>>(&encoded).map_err(SendError::Encode)?;
+        let max_len = node.shared.max_share(T::KEY);
+        if encoded.len() > max_len {
+            return Err(ShareError::TooLarge { len: encoded.len(), max: max_len });
         }
-        let mut place = ignore_poison(self.0.node.write());
-        if place.as_ref().is_some_and(|(other, _)| !other.core.is_stopped()) {
+
+        // A value belongs to one running node, and a node has one value for each key.
+        let mut attachment = ignore_poison(self.state.attachment.write());
+        let is_attached = attachment.as_ref().is_some_and(|(other_node, _)| !other_node.core.is_stopped());
+        if is_attached {
             return Err(ShareError::Taken);
         }
-        let mut shared = lock(&node.shared_values);
-        if !shared.insert(T::KEY) {
+        let is_new_key = lock(&node.shared_values).insert(T::KEY);
+        if !is_new_key {
             return Err(ShareError::Taken);
         }
-        drop(shared);
-        let (sender, receiver) = channel::channel(0);
-        let actor = Addr::new(sender);
-        run(SharedValueActor { shared: self.clone(), node: node.clone() }, receiver, &node)?;
-        *lock(&self.0.unsent) = UnsentChanges::default();
-        *place = Some((node, actor.downgrade()));
-        Ok([
-            Registration::share_as(actor.clone(), Some(MessageType::of::<Change<T>>())),
-            Registration::messages::<Change<T>>(0, None, actor.recipient()).of_library(),
-        ])
+
+        let (sender, mailbox) = channel::channel(UNBOUNDED_MAILBOX);
+        let address = Addr::new(sender);
+        let actor = SharedValueActor { shared: self.clone(), node: node.clone() };
+        start_actor(actor, mailbox, &node)?;
+        *lock(&self.state.unsent) = UnsentChanges::default();
+        *attachment = Some((node, address.downgrade()));
+
+        let state_type = MessageType::of::<Change<T>>();
+        let push_pull = Registration::share_as(address.clone(), Some(state_type));
+        let changes = Registration::messages::<Change<T>>(DEFAULT_HANDLER, None, address.recipient());
+        Ok([push_pull, changes.of_library()])
     }
 }
 
@@ -292,23 +337,23 @@ impl<T: SharedValue> Shared<T> {
 ///
 /// The actor gets a dedicated thread, because merging calls application code. If the application has provided
 /// an arbiter for the node, the actor runs on that arbiter instead.
-fn run<T: SharedValue>(
+fn start_actor<T: SharedValue>(
     actor: SharedValueActor<T>,
-    receiver: AddressReceiver<SharedValueActor<T>>,
-    node: &Arc<HandleNode>,
+    mailbox: AddressReceiver<SharedValueActor<T>>,
+    node: &HandleNode,
 ) -> Result<(), ShareError> {
     let restarts = Restarts::new(&node.core, "shared value");
-    if node.own_thread {
-        let main = move || restarts.run_actor(actor, receiver);
-        thread::start("shared value", main).map(drop).map_err(|error| ShareError::Thread(error.to_string()))
-    } else {
-        let run = async move { restarts.spawn_actor(actor, receiver) };
-        node.shared
-            .mailboxes
-            .delegates
-            .push_unbounded(ToDelegates::Work(Box::pin(run)))
-            .map_err(|_| SendError::Stopped.into())
+    match node.thread {
+        NodeThread::Dedicated => {
+            let started = thread::start("shared value", move || restarts.run_actor(actor, mailbox));
+            started.map_err(|error| ShareError::Thread(error.to_string()))?;
+        }
+        NodeThread::Arbiter => {
+            let spawned = node.spawn(async move { restarts.spawn_actor(actor, mailbox) });
+            spawned.map_err(|_| SendError::Stopped)?;
+        }
     }
+    Ok(())
 }
 
 /// The message that carries a change of a `Shared` value to peers.
@@ -337,18 +382,29 @@ impl<T: SharedValue> SharedValueActor<T> {
     ///
     /// The merged value is allowed to reach twice the size limit, because concurrent changes on several nodes
     /// can together exceed the limit.
-    fn merge_in(&self, other: T, len: usize) {
-        let max = self.node.shared.max_share(T::KEY).saturating_mul(2);
-        if !matches!(catch(|| self.shared.check_capacity(len, max)), Ok(Ok(()))) {
-            return self.node.core.counters.drop(DropReason::Unshared);
+    fn merge_from_peer(&self, other: T, encoded_len: usize) {
+        let max_len = self.node.shared.max_share(T::KEY).saturating_mul(2);
+        let fits = matches!(catch(|| self.shared.check_capacity(encoded_len, max_len)), Ok(Ok(())));
+        if !fits {
+            self.node.core.counters.drop(DropReason::Unshared);
+            return;
         }
-        if let Err(panic) = catch(|| self.shared.merge_in(other, len)) {
+
+        let merged = catch(|| self.shared.merge_locally(other, encoded_len));
+        if let Err(panic) = merged {
             self.node.core.counters.drop(DropReason::Panicked);
             log!(
                 self.node.core, LogLine::Panicked("merge"), error, key = T::KEY, %panic,
                 "merging a shared value panicked"
             );
         }
+    }
+
+    /// Broadcasts the encoded changes as one message. Returns whether the node has accepted the broadcast.
+    fn broadcast(&self, changes: Vec<Bytes>) -> bool {
+        let Ok(Some(merged)) = catch(|| merge_changes::<T>(changes)) else { return false };
+        let message_type = MessageType::of::<Change<T>>();
+        self.node.messaging.broadcast_checked(&message_type, merged).is_ok()
     }
 }
 
@@ -360,41 +416,43 @@ struct SendChanges;
 impl<T: SharedValue> Handler<SendChanges> for SharedValueActor<T> {
     type Result = ();
     fn handle(&mut self, _: SendChanges, ctx: &mut Context<Self>) {
-        let changes = {
-            let mut unsent = lock(&self.shared.0.unsent);
-            unsent.bytes = 0;
-            unsent.is_send_scheduled = !unsent.changes.is_empty();
-            std::mem::take(&mut unsent.changes)
-        };
+        let mut unsent = lock(&self.shared.state.unsent);
+        let changes = std::mem::take(&mut unsent.changes);
+        unsent.total_len = 0;
+        // A broadcast schedules the next one, so that the changes in between are batched.
+        unsent.is_send_scheduled = !changes.is_empty();
+        drop(unsent);
         if changes.is_empty() {
             return;
         }
+
         // HashiCorp's wire protocol has no typed messages, so values replicate only by push/pull there.
-        if self.node.core.config.wire.has_typed_messages() {
-            let bytes = catch(|| merge_changes::<T>(changes)).ok().flatten();
-            let send =
-                |bytes| self.node.messaging.broadcast_checked(&MessageType::of::<Change<T>>(), bytes).ok();
-            if bytes.and_then(send).is_none() {
+        let core = &self.node.core;
+        if core.config.wire.has_typed_messages() {
+            let is_sent = self.broadcast(changes);
+            if !is_sent {
                 // Peers receive the changes with the next push/pull.
-                self.node.core.counters.drop(DropReason::Undelivered);
+                core.counters.drop(DropReason::Undelivered);
             }
         }
-        ctx.notify_later(SendChanges, self.node.core.config.gossip_interval.max(MIN_BROADCAST_INTERVAL));
+
+        let interval = core.config.gossip_interval.max(MIN_BROADCAST_INTERVAL);
+        ctx.notify_later(SendChanges, interval);
     }
 }
 
-/// Minimum interval between two broadcasts of the changes to a `Shared` value.
-const MIN_BROADCAST_INTERVAL: Duration = Duration::from_millis(10);
-
 /// Merges several encoded changes into a single change.
 fn merge_changes<T: SharedValue>(changes: Vec<Bytes>) -> Option<Bytes> {
-    if let [one] = &changes[..] {
-        return Some(one.clone());
+    if let [only_change] = &changes[..] {
+        return Some(only_change.clone());
     }
-    let mut read = changes.iter().filter_map(|bytes| native::decode_payload::<T>(bytes).ok());
-    let mut all = read.next()?;
-    read.for_each(|change| all.merge(change));
-    peer_message::encode(&Change(all)).ok()
+
+    let mut decoded = changes.iter().filter_map(|bytes| native::decode_payload::<T>(bytes).ok());
+    let mut merged = decoded.next()?;
+    for change in decoded {
+        merged.merge(change);
+    }
+    peer_message::encode(&Change(merged)).ok()
 }
 
 impl<T: SharedValue> Actor for SharedValueActor<T> {
@@ -416,36 +474,42 @@ impl<T: SharedValue> SharedState for SharedValueActor<T> {
 impl<T: SharedValue> Handler<Export> for SharedValueActor<T> {
     type Result = MessageResult<Export>;
     fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
-        let exported = catch(|| self.shared.export());
-        MessageResult(exported.ok().and_then(Result::ok).unwrap_or_default())
+        match catch(|| self.shared.encode()) {
+            Ok(Ok(encoded)) => MessageResult(encoded),
+            // The encoding has failed or panicked.
+            _ => MessageResult(Bytes::new()),
+        }
     }
 }
 
 impl<T: SharedValue> Handler<Merge> for SharedValueActor<T> {
     type Result = ();
     fn handle(&mut self, merge: Merge, _: &mut Context<Self>) {
-        match catch(|| native::decode_payload(&merge.state)) {
-            Ok(Ok(other)) => self.merge_in(other, merge.state.len()),
-            _ => {
-                self.node.core.counters.drop(DropReason::Undecodable);
-                let key = T::KEY;
-                log!(
-                    self.node.core,
-                    LogLine::Undecodable,
-                    warn,
-                    key,
-                    why = readable::why_not::<T>(&merge.state),
-                    "cannot decode a shared value from a peer as the local type"
-                );
-            }
-        }
+        let Ok(Ok(other)) = catch(|| native::decode_payload(&merge.state)) else {
+            self.node.core.counters.drop(DropReason::Undecodable);
+            log!(
+                self.node.core,
+                LogLine::Undecodable,
+                warn,
+                key = T::KEY,
+                why = readable::why_not::<T>(&merge.state),
+                "cannot decode a shared value from a peer as the local type"
+            );
+            return;
+        };
+        self.merge_from_peer(other, merge.state.len());
     }
 }
 
 impl<T: SharedValue> Handler<Change<T>> for SharedValueActor<T> {
     type Result = ();
-    fn handle(&mut self, change: Change<T>, _: &mut Context<Self>) {
-        let len = catch(|| peer_message::encode_in(&change, <[u8]>::len));
-        self.merge_in(change.0, len.ok().and_then(Result::ok).unwrap_or_default());
+    fn handle(&mut self, message: Change<T>, _: &mut Context<Self>) {
+        // The change arrives decoded, so encode it again to measure its size.
+        let encoded_len = match catch(|| peer_message::encode_in(&message, <[u8]>::len)) {
+            Ok(Ok(len)) => len,
+            _ => 0,
+        };
+        let Change(change) = message;
+        self.merge_from_peer(change, encoded_len);
     }
 }

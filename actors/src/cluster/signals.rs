@@ -27,7 +27,9 @@ pub(super) struct Signals {
 impl Signals {
     pub(super) fn listen() -> io::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+        let terminate = signal(SignalKind::terminate())?;
+        let interrupt = signal(SignalKind::interrupt())?;
+        Ok(Self { terminate, interrupt })
     }
 
     pub(super) async fn next(&mut self) -> Signal {
@@ -39,16 +41,19 @@ impl Signals {
 }
 
 #[cfg(windows)]
-pub(super) struct Signals(tokio::signal::windows::CtrlC);
+pub(super) struct Signals {
+    ctrl_c: tokio::signal::windows::CtrlC,
+}
 
 #[cfg(windows)]
 impl Signals {
     pub(super) fn listen() -> io::Result<Self> {
-        tokio::signal::windows::ctrl_c().map(Self)
+        let ctrl_c = tokio::signal::windows::ctrl_c()?;
+        Ok(Self { ctrl_c })
     }
 
     pub(super) async fn next(&mut self) -> Signal {
-        let _ = self.0.recv().await;
+        let _ = self.ctrl_c.recv().await;
         Signal::Interrupt
     }
 }

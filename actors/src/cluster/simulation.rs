@@ -13,6 +13,7 @@ use crate::network::memory::MemoryNetwork;
 use crate::network::{Network, SystemNetwork};
 use crate::runtime::clock;
 
+/// The implementation of `Network` that a node uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NetworkKind {
     System,
@@ -47,24 +48,32 @@ impl NetworkKind {
     /// Returns whether the node is certainly in a simulation. A node on an in-memory network in real time may
     /// still serve real clients.
     fn is_simulation(self) -> bool {
-        !matches!(self, Self::System | Self::Custom) && self.is_clock_paused()
+        let is_in_memory = !matches!(self, Self::System | Self::Custom);
+        is_in_memory && self.is_clock_paused()
     }
 }
 
-/// The source of the generators that `internal::simulation_rng` returns.
-pub(crate) struct SimulationRng(Mutex<Xoshiro256PlusPlus>);
+/// Creates reproducible generators for values that are unpredictable outside a simulation, such as session keys.
+pub(crate) struct SimulationRng {
+    parent: Mutex<Xoshiro256PlusPlus>,
+}
 
 impl SimulationRng {
     /// Returns `None` outside a simulation. `node_rng` must come from the test's seed, and differ for each restart.
     pub(crate) fn new(network: NetworkKind, name: &str, node_rng: &Xoshiro256PlusPlus) -> Option<Self> {
-        network.is_simulation().then(|| {
-            // The clone leaves the node's own sequence unchanged. The name separates nodes with the same seed.
-            let seed = SipHasher13::new_with_keys(node_rng.clone().random(), 0).hash(name.as_bytes());
-            Self(Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)))
-        })
+        if !network.is_simulation() {
+            return None;
+        }
+
+        // The clone leaves the node's own sequence unchanged. The name separates nodes with the same seed.
+        let hash_key = node_rng.clone().random();
+        let seed = SipHasher13::new_with_keys(hash_key, 0).hash(name.as_bytes());
+        let parent = Xoshiro256PlusPlus::seed_from_u64(seed);
+        Some(Self { parent: Mutex::new(parent) })
     }
 
     pub(crate) fn next_generator(&self) -> Xoshiro256PlusPlus {
-        Xoshiro256PlusPlus::from_rng(&mut *lock(&self.0))
+        let mut parent = lock(&self.parent);
+        Xoshiro256PlusPlus::from_rng(&mut *parent)
     }
 }

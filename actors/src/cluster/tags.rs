@@ -23,7 +23,8 @@ impl Cluster {
         name: impl Into<String>,
         value: impl Into<String>,
     ) -> Result<(), UpdateError> {
-        self.node().change_tags(vec![(name.into(), Some(value.into()))], None).await
+        let change = (name.into(), Some(value.into()));
+        self.node().change_tags(vec![change], None).await
     }
 
     /// Atomically removes one tag of this node, if it exists. If an operator has drained the node, the tag `drain` stays.
@@ -31,7 +32,8 @@ impl Cluster {
     /// # Errors
     /// Returns an [`UpdateError`] if the node is overloaded, has left or has stopped.
     pub async fn remove_tag(&self, name: &str) -> Result<(), UpdateError> {
-        self.node().change_tags(vec![(name.to_owned(), None)], None).await
+        let removal = (name.to_owned(), None);
+        self.node().change_tags(vec![removal], None).await
     }
 
     /// Replaces all tags of this node. Tags are the usual way to publish facts about a node, such as its role

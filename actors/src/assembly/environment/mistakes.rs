@@ -1,4 +1,4 @@
-//! Recognizes likely mistakes in variables. Applications and the agent use the same rules.
+//! Recognizes likely mistakes in environment variables. Applications and the CLI's agent use the same rules.
 
 use std::ffi::OsStr;
 
@@ -12,16 +12,27 @@ const KNOWN_SUFFIXES: &str = "NAME BIND ADVERTISE JOIN LABEL KEY KEY_FILE KEYRIN
 /// Returns whether a variable has the prefix `MEMBERLIST_`, although an application does not read it.
 pub fn is_unknown_variable(name: &str, value: &OsStr) -> bool {
     let Some(suffix) = name.strip_prefix(PREFIX) else { return false };
-    !KNOWN_SUFFIXES.split(' ').any(|known| known == suffix) && !is_service_link(name, value)
+    let is_known = KNOWN_SUFFIXES.split(' ').any(|known| known == suffix);
+    !is_known && !is_service_link(name, value)
 }
 
-/// Kubernetes adds variables for each Service, whose name may also start with "memberlist".
+/// Returns whether Kubernetes has added the variable for a Service whose name starts with "memberlist".
 fn is_service_link(name: &str, value: &OsStr) -> bool {
-    let is_url = |scheme: &str| value.as_encoded_bytes().starts_with(scheme.as_bytes());
-    name.ends_with("_SERVICE_HOST")
-        || name.contains("_SERVICE_PORT")
-        || name.split("_PORT_").skip(1).any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
-        || (name.ends_with("_PORT") && ["tcp://", "udp://", "sctp://"].into_iter().any(is_url))
+    if name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT") {
+        return true;
+    }
+
+    // An example is `MEMBERLIST_PORT_7946_UDP_PROTO`.
+    let has_port_number =
+        name.split("_PORT_").skip(1).any(|rest| rest.starts_with(|first: char| first.is_ascii_digit()));
+    if has_port_number {
+        return true;
+    }
+
+    // An example is `MEMBERLIST_PORT=tcp://10.0.0.1:7946`.
+    let value = value.as_encoded_bytes();
+    let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme.as_bytes()));
+    name.ends_with("_PORT") && is_url
 }
 
 /// Returns the quote that encloses a value, or the whitespace at one of its ends.
@@ -29,7 +40,12 @@ fn is_service_link(name: &str, value: &OsStr) -> bool {
 /// Names, labels and paths are used literally. A stray character from an env file could therefore split the
 /// cluster, or create a file with the wrong name.
 pub fn stray_character(value: &str) -> Option<char> {
-    let (first, last) = (value.chars().next()?, value.chars().next_back()?);
-    let quote = (first == last && matches!(first, '"' | '\'')).then_some(first);
-    [last, first].into_iter().find(|c| c.is_whitespace()).or(quote)
+    let last = value.chars().next_back()?;
+    if last.is_whitespace() {
+        return Some(last);
+    }
+
+    let first = value.chars().next()?;
+    let is_quoted = first == last && matches!(first, '"' | '\'');
+    if first.is_whitespace() || is_quoted { Some(first) } else { None }
 }

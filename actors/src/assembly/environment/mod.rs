@@ -21,8 +21,7 @@ use zeroize::Zeroizing;
 
 use self::mistakes::{PREFIX, is_unknown_variable, stray_character};
 use self::written_keys::WrittenKeys;
-use crate::assembly::builder::ClusterBuilder;
-use crate::assembly::state_settings::MACHINE_LIMIT;
+use crate::assembly::builder::{ClusterBuilder, MACHINE_LIMIT};
 use crate::runtime::text_file::read_text_file;
 
 const NAME: &str = "MEMBERLIST_NAME";
@@ -45,6 +44,11 @@ const ACCEPT_UNREADABLE_STATES: &str = "MEMBERLIST_ACCEPT_UNREADABLE_STATES";
 /// unique among the replicas.
 const HOSTNAME: &str = "HOSTNAME";
 
+/// The variables for which an empty value differs from an unset variable. An empty key must not turn encryption off,
+/// and empty seeds must not found a second cluster.
+const SIGNIFICANT_IF_EMPTY: [&str; 3] = [KEY, KEY_FILE, JOIN];
+
+/// Maximum number of characters of a path that an error shows.
 const MAX_SHOWN_PATH_CHARS: usize = 300;
 
 impl ClusterBuilder {
@@ -104,9 +108,9 @@ impl ClusterBuilder {
 /// # Errors
 /// Fails if a variable is missing or invalid.
 pub fn builder_from_variables(
-    all: impl IntoIterator<Item = (OsString, OsString)>,
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<ClusterBuilder, EnvError> {
-    Variables::new(all).into_builder()
+    Variables::new(environment).into_builder()
 }
 
 /// The error returned by [`ClusterBuilder::from_env`]. The message has one line for each missing or invalid
@@ -125,8 +129,9 @@ impl EnvError {
 
 impl Display for EnvError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let lines = self.problems.iter().map(|(variable, problem)| format!("{variable}: {problem}"));
-        f.write_str(&lines.collect::<Vec<_>>().join("\n"))
+        let lines: Vec<_> =
+            self.problems.iter().map(|(variable, problem)| format!("{variable}: {problem}")).collect();
+        f.write_str(&lines.join("\n"))
     }
 }
 
@@ -135,14 +140,16 @@ memberlist_protocol::debug_as_display!(EnvError);
 impl std::error::Error for EnvError {}
 
 /// Adds the name of the relevant environment variable to a startup error.
-pub(super) fn name_variable(error: ConfigError) -> ConfigError {
+pub(super) fn mention_variable(error: ConfigError) -> ConfigError {
+    // The builder's error suggests methods, so it is replaced entirely.
+    if error.field == "key" {
+        let value = "not set, but the node is reachable from other hosts";
+        let limit =
+            "the same key on all nodes, from `openssl rand -hex 32`, or a file in MEMBERLIST_KEY_FILE";
+        return ConfigError::new(KEY, value, limit);
+    }
+
     let variable = match error.field {
-        "key" => {
-            let value = "not set, but the node is reachable from other hosts";
-            let limit =
-                "the same key on all nodes, from `openssl rand -hex 32`, or a file in MEMBERLIST_KEY_FILE";
-            return ConfigError::new(KEY, value, limit);
-        }
         "bind" => BIND,
         "advertise" => ADVERTISE,
         "seeds" => JOIN,
@@ -155,142 +162,194 @@ pub(super) fn name_variable(error: ConfigError) -> ConfigError {
 
 /// A parser for environment variables. It holds the variables that have not been read yet, and the errors
 /// found so far.
+///
+/// The methods that read a variable return `None` if it is unset or invalid. They record an invalid value in
+/// `problems`, so that all errors are reported together.
 struct Variables {
     unread: SortedMap<String, OsString>,
     problems: Vec<(&'static str, String)>,
 }
 
 impl Variables {
-    fn new(all: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
-        let all = all.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-        let own = all.filter(|(name, _)| name.starts_with(PREFIX) || name == HOSTNAME);
-        // Compose and Helm pass a variable without a value as an empty string. An empty key must not turn
-        // encryption off, and empty seeds must not found a second cluster.
-        let unread = own
-            .filter(|(name, value)| [KEY, KEY_FILE, JOIN].contains(&name.as_str()) || !value.is_empty())
-            .collect();
+    fn new(environment: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
+        let mut unread = SortedMap::default();
+        for (name, value) in environment {
+            let Ok(name) = name.into_string() else { continue };
+            let is_relevant = name.starts_with(PREFIX) || name == HOSTNAME;
+            // Compose and Helm pass a variable without a value as an empty string.
+            let counts_as_unset = value.is_empty() && !SIGNIFICANT_IF_EMPTY.contains(&name.as_str());
+            if is_relevant && !counts_as_unset {
+                unread.insert(name, value);
+            }
+        }
         Self { unread, problems: Vec::new() }
     }
 
     fn into_builder(mut self) -> Result<ClusterBuilder, EnvError> {
-        let mut builder = ClusterBuilder::new(self.name().unwrap_or_default());
+        let name = self.read_name().unwrap_or_default();
+        let mut builder = ClusterBuilder::new(name);
         builder.plan.is_from_env = true;
-        if let Some(preset) = self.parse(PRESET, str::parse::<Preset>) {
-            builder = builder.config(preset.into());
-        }
-        if let Some(dead_retention) = self.parse(DEAD_RETENTION, parse_dead_retention) {
-            Arc::make_mut(&mut builder.plan.config).dead_retention = dead_retention;
-        }
-        if let Some(on) = self.parse(TCP_ONLY, parse::switch) {
-            builder = builder.tcp_only(on);
-        }
-        if let Some(on) = self.parse(BOOTSTRAP, parse::switch) {
-            builder = builder.bootstrap(on);
-        }
-        builder = self.address(BIND, builder, ClusterBuilder::bind_addr);
-        builder = self.address(ADVERTISE, builder, ClusterBuilder::advertise_addr);
-        builder.plan.expects_seeds = self.unread.contains_key(JOIN);
-        if let Some(seeds) = self.parse(JOIN, Seed::list).filter(|seeds| !seeds.is_empty()) {
-            builder = builder.seeds(seeds);
-        }
-        if let Some(label) = self.parse(LABEL, |label| check_ends(label).map(|()| label.to_owned())) {
-            builder = builder.label(label);
-        }
-        if let Some(written) = self.key() {
-            written.warn_if_phrase();
-            builder = builder.keyring(written.keyring());
-        }
-        if let Some(path) = self.path(KEYRING_FILE) {
-            builder = builder.keyring_file(path);
-        }
-        if let Some(path) = self.path(REJOIN_FILE) {
-            builder = builder.rejoin_file(path);
-        }
-        if let Some(name) = self.parse(MACHINE, parse_machine) {
-            builder = builder.machine(name);
-        }
-        if self.parse(ACCEPT_UNREADABLE_STATES, parse::switch) == Some(true) {
-            builder = builder.accept_unreadable_states();
-        }
+
+        builder = self.apply_protocol_settings(builder);
+        builder = self.apply_addresses(builder);
+        builder = self.apply_credentials(builder);
+        builder = self.apply_state_settings(builder);
+
         for variable in self.unknown() {
             tracing::warn!(variable, "unknown environment variable is ignored; see ClusterBuilder::from_env");
         }
         if self.problems.is_empty() { Ok(builder) } else { Err(EnvError { problems: self.problems }) }
     }
 
-    fn name(&mut self) -> Option<String> {
-        let checked = |name: &str| {
-            check_ends(name)?;
-            check_name(name).map(|()| name.to_owned()).map_err(|error| error.to_string())
-        };
-        if let Some(variable) = [NAME, HOSTNAME].into_iter().find(|name| self.unread.contains_key(*name)) {
-            return self.parse(variable, checked);
+    fn apply_protocol_settings(&mut self, mut builder: ClusterBuilder) -> ClusterBuilder {
+        if let Some(preset) = self.read(PRESET, str::parse::<Preset>) {
+            builder = builder.config(preset.into());
         }
-        // Shells set `HOSTNAME`, but do not export it.
-        checked(&gethostname::gethostname().to_string_lossy())
-            .ok()
-            .or_else(|| self.reject(NAME, "not set; give each replica a name that is unique in the cluster"))
-    }
-
-    fn address(
-        &mut self,
-        variable: &'static str,
-        builder: ClusterBuilder,
-        set: fn(ClusterBuilder, BindAddr) -> ClusterBuilder,
-    ) -> ClusterBuilder {
-        let Some(address) = self.parse(variable, str::parse) else { return builder };
-        let mut builder = set(builder, address);
-        // The builder has resolved the host name, but would report a failure only from `start`.
-        if let Some(error) = builder.plan.bad_argument.take() {
-            self.reject::<()>(variable, error);
+        if let Some(dead_retention) = self.read(DEAD_RETENTION, parse_dead_retention) {
+            Arc::make_mut(&mut builder.plan.config).dead_retention = dead_retention;
+        }
+        if let Some(is_enabled) = self.read(TCP_ONLY, parse::switch) {
+            builder = builder.tcp_only(is_enabled);
+        }
+        if let Some(is_enabled) = self.read(BOOTSTRAP, parse::switch) {
+            builder = builder.bootstrap(is_enabled);
         }
         builder
     }
 
-    fn key(&mut self) -> Option<WrittenKeys> {
+    fn apply_addresses(&mut self, mut builder: ClusterBuilder) -> ClusterBuilder {
+        if let Some(address) = self.read(BIND, str::parse::<BindAddr>) {
+            builder = builder.bind_addr(address);
+            self.take_argument_error(BIND, &mut builder);
+        }
+        if let Some(address) = self.read(ADVERTISE, str::parse::<BindAddr>) {
+            builder = builder.advertise_addr(address);
+            self.take_argument_error(ADVERTISE, &mut builder);
+        }
+
+        builder.plan.expects_seeds = self.unread.contains_key(JOIN);
+        if let Some(seeds) = self.read(JOIN, Seed::list)
+            && !seeds.is_empty()
+        {
+            builder = builder.seeds(seeds);
+        }
+        builder
+    }
+
+    /// Records that the builder could not resolve the host name in `variable`. The builder would report that failure
+    /// only from `start`.
+    fn take_argument_error(&mut self, variable: &'static str, builder: &mut ClusterBuilder) {
+        if let Some(error) = builder.plan.argument_error.take() {
+            self.reject(variable, error);
+        }
+    }
+
+    fn apply_credentials(&mut self, mut builder: ClusterBuilder) -> ClusterBuilder {
+        if let Some(label) = self.read(LABEL, parse_label) {
+            builder = builder.label(label);
+        }
+        if let Some(keys) = self.read_keys() {
+            keys.warn_if_phrase();
+            builder = builder.keyring(keys.keyring());
+        }
+        if let Some(path) = self.read_path(KEYRING_FILE) {
+            builder = builder.keyring_file(path);
+        }
+        builder
+    }
+
+    fn apply_state_settings(&mut self, mut builder: ClusterBuilder) -> ClusterBuilder {
+        if let Some(path) = self.read_path(REJOIN_FILE) {
+            builder = builder.rejoin_file(path);
+        }
+        if let Some(name) = self.read(MACHINE, parse_machine) {
+            builder = builder.machine(name);
+        }
+        if let Some(true) = self.read(ACCEPT_UNREADABLE_STATES, parse::switch) {
+            builder = builder.accept_unreadable_states();
+        }
+        builder
+    }
+
+    /// Returns the node's name, which defaults to the name of the host.
+    fn read_name(&mut self) -> Option<String> {
+        for variable in [NAME, HOSTNAME] {
+            if self.unread.contains_key(variable) {
+                return self.read(variable, parse_name);
+            }
+        }
+
+        // Shells set `HOSTNAME`, but do not export it.
+        let host_name = gethostname::gethostname();
+        let name = parse_name(&host_name.to_string_lossy()).ok();
+        if name.is_none() {
+            self.reject(NAME, "not set; give each replica a name that is unique in the cluster");
+        }
+        name
+    }
+
+    /// Returns the encryption keys. A key file overrides the keys in the variable.
+    fn read_keys(&mut self) -> Option<WrittenKeys> {
         if !self.unread.contains_key(KEY_FILE) {
-            return self.parse(KEY, str::parse);
+            return self.read(KEY, str::parse);
         }
         self.unread.remove(KEY);
-        let path = self.path(KEY_FILE)?;
-        read_key(&path).map(Some).unwrap_or_else(|error| {
-            let path = path.to_string_lossy();
-            self.reject(KEY_FILE, format_args!("{}: {error}", Shown(&path, MAX_SHOWN_PATH_CHARS)))
-        })
+
+        let path = self.read_path(KEY_FILE)?;
+        match read_key_file(&path) {
+            Ok(keys) => Some(keys),
+            Err(error) => {
+                let path = path.to_string_lossy();
+                let shown_path = Shown(&path, MAX_SHOWN_PATH_CHARS);
+                self.reject(KEY_FILE, format_args!("{shown_path}: {error}"));
+                None
+            }
+        }
     }
 
-    fn path(&mut self, variable: &'static str) -> Option<PathBuf> {
+    fn read_path(&mut self, variable: &'static str) -> Option<PathBuf> {
         let path = self.unread.remove(variable)?;
-        match check_path(&path.to_string_lossy()) {
-            Ok(()) => Some(path.into()),
-            Err(problem) => self.reject(variable, problem),
+        if let Err(problem) = check_path(&path.to_string_lossy()) {
+            self.reject(variable, problem);
+            return None;
         }
+        Some(path.into())
     }
 
-    fn text(&mut self, variable: &'static str) -> Option<Zeroizing<String>> {
-        match self.unread.remove(variable)?.into_string() {
-            Ok(text) => Some(Zeroizing::new(text)),
-            Err(_) => self.reject(variable, "not valid UTF-8"),
-        }
-    }
-
-    fn parse<T, E: Display>(
+    fn read<T, E: Display>(
         &mut self,
         variable: &'static str,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
-        parse(&self.text(variable)?).map(Some).unwrap_or_else(|error| self.reject(variable, error))
+        let value = self.unread.remove(variable)?;
+        let Ok(text) = value.into_string() else {
+            self.reject(variable, "not valid UTF-8");
+            return None;
+        };
+
+        // The text may be a key, so its memory is erased afterwards.
+        let text = Zeroizing::new(text);
+        match parse(&text) {
+            Ok(parsed) => Some(parsed),
+            Err(error) => {
+                self.reject(variable, error);
+                None
+            }
+        }
     }
 
-    fn reject<T>(&mut self, variable: &'static str, problem: impl Display) -> Option<T> {
+    fn reject(&mut self, variable: &'static str, problem: impl Display) {
         // Redact the message, because an encryption key may have been pasted into any variable by mistake.
-        self.problems.push((variable, without_secrets(&problem.to_string())));
-        None
+        let message = without_secrets(&problem.to_string());
+        self.problems.push((variable, message));
     }
 
     /// Returns the names of unrecognized `MEMBERLIST_` variables, which are probably configuration mistakes.
     fn unknown(&self) -> impl Iterator<Item = &str> {
-        self.unread.iter().filter(|(name, value)| is_unknown_variable(name, value)).map(|(name, _)| &**name)
+        self.unread
+            .iter()
+            .filter(|(name, value)| is_unknown_variable(name, value))
+            .map(|(name, _)| name.as_str())
     }
 }
 
@@ -299,10 +358,21 @@ impl Variables {
 /// # Errors
 /// Fails if the text is not a duration within the setting's range.
 pub fn parse_dead_retention(text: &str) -> Result<Duration, String> {
-    let dead_retention = text.parse::<Span>().map_err(|error| error.to_string())?.0;
+    let Span(dead_retention) = text.parse::<Span>().map_err(|error| error.to_string())?;
     let config = Config { dead_retention, ..Config::lan() };
     config.validate().map_err(|error| error.to_string())?;
     Ok(dead_retention)
+}
+
+fn parse_name(name: &str) -> Result<String, String> {
+    check_ends(name)?;
+    check_name(name).map_err(|error| error.to_string())?;
+    Ok(name.to_owned())
+}
+
+fn parse_label(label: &str) -> Result<String, &'static str> {
+    check_ends(label)?;
+    Ok(label.to_owned())
 }
 
 fn parse_machine(name: &str) -> Result<String, String> {
@@ -311,6 +381,7 @@ fn parse_machine(name: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
+/// Rejects a value that is enclosed in quotes, or that begins or ends with whitespace.
 fn check_ends(value: &str) -> Result<(), &'static str> {
     match stray_character(value) {
         None => Ok(()),
@@ -321,17 +392,20 @@ fn check_ends(value: &str) -> Result<(), &'static str> {
 
 fn check_path(path: &str) -> Result<(), &'static str> {
     if path.is_empty() {
-        Err("empty; set the path of a file, or unset it")
-    // Many paths are also valid base64, so never treat a value that contains a slash as a key.
-    } else if !path.contains('/') && path.parse::<Key>().is_ok() {
-        Err("is a key; set the path of a file, and put the key into MEMBERLIST_KEY")
-    } else {
-        check_ends(path)
+        return Err("empty; set the path of a file, or unset it");
     }
+
+    // Many paths are also valid base64, so never treat a value that contains a slash as a key.
+    let is_key = !path.contains('/') && path.parse::<Key>().is_ok();
+    if is_key {
+        return Err("is a key; set the path of a file, and put the key into MEMBERLIST_KEY");
+    }
+    check_ends(path)
 }
 
-fn read_key(path: &Path) -> io::Result<WrittenKeys> {
-    read_text_file(path)?.parse().map_err(io::Error::other)
+fn read_key_file(path: &Path) -> io::Result<WrittenKeys> {
+    let text = read_text_file(path)?;
+    text.parse().map_err(io::Error::other)
 }
 
 #[cfg(test)]

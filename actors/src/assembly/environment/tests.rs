@@ -1,13 +1,15 @@
+//! Tests of the settings and errors that environment variables produce.
+
 use super::*;
 
 const SECRET: &str = "8f1c5be2a97d4e0b6c3f2a1d9e8b7c60";
 
-fn variables(all: &[(&str, &str)]) -> Variables {
-    Variables::new(all.iter().map(|(name, value)| (name.into(), value.into())))
+fn variables(environment: &[(&str, &str)]) -> Variables {
+    Variables::new(environment.iter().map(|(name, value)| (name.into(), value.into())))
 }
 
-fn builder(all: &[(&str, &str)]) -> Result<ClusterBuilder, EnvError> {
-    variables(all).into_builder()
+fn builder(environment: &[(&str, &str)]) -> Result<ClusterBuilder, EnvError> {
+    variables(environment).into_builder()
 }
 
 #[test]
@@ -29,7 +31,7 @@ fn each_variable_reaches_its_setting() {
     assert_eq!((&*plan.name, &*plan.labels.own), ("web-1", "shop"));
     assert_eq!(plan.bind.to_string(), "0.0.0.0:7001");
     assert_eq!(plan.advertise.unwrap().ip().to_string(), "10.0.0.1");
-    assert_eq!(plan.sources[0].fixed(), ["10.0.0.2:7001", "web.example"]);
+    assert_eq!(plan.seed_sources[0].fixed(), ["10.0.0.2:7001", "web.example"]);
     assert_eq!(plan.keyring.unwrap().list(), [SECRET.parse::<Key>().unwrap()]);
     assert!(plan.keyring_file.is_some() && plan.store.is_some() && plan.bootstraps);
     assert_eq!(*plan.config, Config::wan());
@@ -77,17 +79,25 @@ fn invalid_state_variables_are_refused() {
 #[test]
 fn name_defaults_to_the_hostname_variable_and_then_to_the_name_of_the_host() {
     let plan = builder(&[(HOSTNAME, "pod-1"), (JOIN, "")]).unwrap().plan;
-    assert_eq!((&*plan.name, plan.sources.len()), ("pod-1", 0));
+    assert_eq!((&*plan.name, plan.seed_sources.len()), ("pod-1", 0));
     assert_eq!(*builder(&[]).unwrap().plan.name, *gethostname::gethostname());
 }
 
 #[test]
 fn empty_variables_are_unset() {
     let names = [NAME, BIND, ADVERTISE, KEYRING_FILE, REJOIN_FILE, PRESET, TCP_ONLY, BOOTSTRAP];
-    let plan = builder(&[&names.map(|name| (name, ""))[..], &[(HOSTNAME, "pod-1")]].concat()).unwrap().plan;
+    let mut environment = names.map(|name| (name, "")).to_vec();
+    environment.push((HOSTNAME, "pod-1"));
+
+    let plan = builder(&environment).unwrap().plan;
     assert_eq!((&*plan.name, &*plan.bind.to_string()), ("pod-1", "127.0.0.1:7946"));
     assert!(plan.advertise.is_none() && plan.keyring_file.is_none() && plan.store.is_none());
-    assert!(builder(&[(NAME, "a"), (KEY_FILE, "")]).unwrap_err().to_string().contains("empty"));
+}
+
+#[test]
+fn empty_key_file_variable_is_refused() {
+    let error = builder(&[(NAME, "a"), (KEY_FILE, "")]).unwrap_err();
+    assert!(error.to_string().contains("empty"));
 }
 
 #[test]
@@ -116,15 +126,19 @@ fn literal_values_with_stray_characters_are_refused() {
             assert!(message.starts_with(variable) && message.contains(cause), "{message}");
         }
     }
-    let plan = builder(&[(NAME, "web 1"), (LABEL, ""), (REJOIN_FILE, "/var/lib/memberlist/memberslist1")])
-        .unwrap()
-        .plan;
+}
+
+#[test]
+fn inner_spaces_and_paths_that_resemble_keys_are_accepted() {
+    let environment = [(NAME, "web 1"), (LABEL, ""), (REJOIN_FILE, "/var/lib/memberlist/memberslist1")];
+    let plan = builder(&environment).unwrap().plan;
     assert_eq!((&*plan.name, &*plan.labels.own), ("web 1", ""));
 }
 
 #[test]
 fn key_in_a_wrong_place_is_not_shown() {
-    let (truncated, url) = (&SECRET[1..], format!("http://{SECRET}"));
+    let truncated = &SECRET[1..];
+    let url = format!("http://{SECRET}");
     for wrong in [
         (KEY, truncated),
         (KEY_FILE, SECRET),

@@ -1,4 +1,5 @@
-//! Reads the keys in a variable or a key file. Applications and the agent use the same rules.
+//! Parses the encryption keys in an environment variable or a key file. Applications and the CLI's agent use the same
+//! rules.
 
 use std::str::FromStr;
 
@@ -6,10 +7,16 @@ use memberlist_protocol::keyring::{Key, KeyError, Keys};
 
 use crate::security::Keyring;
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// The share of lowercase letters from which a key looks like words. In random base64, the share is about 40 %.
+const MIN_LOWERCASE_PERCENT_OF_PHRASE: usize = 70;
+
 /// One key, or keys separated by commas, of which the first encrypts.
 #[derive(Debug)]
 pub struct WrittenKeys {
     keys: Keys,
+    /// Whether a key looks like words that a person has typed, rather than random bytes.
     has_phrase: bool,
 }
 
@@ -34,18 +41,26 @@ impl WrittenKeys {
         }
     }
 
-    fn of_one(text: &str) -> Result<Self, KeyError> {
-        Ok(Self { keys: Keys::new(text.parse()?), has_phrase: is_phrase(text) })
+    fn parse_single(text: &str) -> Result<Self, KeyError> {
+        let key = text.parse()?;
+        Ok(Self { keys: Keys::new(key), has_phrase: is_phrase(text) })
     }
 
-    fn of_list(texts: &[&str]) -> Result<Self, String> {
+    /// Parses one key from each text. `texts` must not be empty.
+    fn parse_list(texts: &[&str]) -> Result<Self, String> {
         let explain = |index: usize, error| format!("key {} of {}: {error}", index + 1, texts.len());
-        let mut all = Self::of_one(texts[0]).map_err(|error| explain(0, error))?;
+        let mut parsed = Self::parse_single(texts[0]).map_err(|error| explain(0, error))?;
         for (index, text) in texts.iter().enumerate().skip(1) {
-            text.parse().and_then(|key| all.keys.install(key)).map_err(|error| explain(index, error))?;
-            all.has_phrase |= is_phrase(text);
+            parsed.add(text).map_err(|error| explain(index, error))?;
         }
-        Ok(all)
+        Ok(parsed)
+    }
+
+    fn add(&mut self, text: &str) -> Result<(), KeyError> {
+        let key = text.parse()?;
+        self.keys.install(key)?;
+        self.has_phrase |= is_phrase(text);
+        Ok(())
     }
 }
 
@@ -53,25 +68,32 @@ impl FromStr for WrittenKeys {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_padding = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '\u{feff}');
-        let texts: Vec<_> = text
+        let parts: Vec<_> = text
             .split(',')
             .map(|part| part.trim_matches(is_padding))
             .filter(|part| !part.is_empty())
             .collect();
-        if text.contains(',') && !texts.is_empty() {
-            Self::of_list(&texts)
+        if text.contains(',') && !parts.is_empty() {
+            Self::parse_list(&parts)
         } else {
-            Self::of_one(text).map_err(|error| error.to_string())
+            Self::parse_single(text).map_err(|error| error.to_string())
         }
     }
 }
 
-/// Two in five characters of random base64 are lowercase letters. Words have none, or many more.
+fn is_padding(character: char) -> bool {
+    character.is_whitespace() || matches!(character, '"' | '\'' | BYTE_ORDER_MARK)
+}
+
+/// Returns whether a key looks like words. Words have either no lowercase letters, or many more than random base64.
 fn is_phrase(text: &str) -> bool {
-    let characters = text.chars().filter(|&c| c.is_ascii_alphanumeric() || c == '+' || c == '/').count();
-    let lowercase = text.chars().filter(char::is_ascii_lowercase).count();
-    let has_words = lowercase == 0 || lowercase * 10 >= characters * 7;
+    let is_base64 = |character: &char| character.is_ascii_alphanumeric() || matches!(character, '+' | '/');
+    let base64_count = text.chars().filter(is_base64).count();
+    let lowercase_count = text.chars().filter(char::is_ascii_lowercase).count();
+    let is_mostly_lowercase = lowercase_count * 100 >= base64_count * MIN_LOWERCASE_PERCENT_OF_PHRASE;
+    let has_words = lowercase_count == 0 || is_mostly_lowercase;
+
+    // Base64 padding and hexadecimal digits indicate a generated key.
     has_words && !text.contains('=') && Key::from_hex(text).is_err()
 }
 
@@ -99,7 +121,8 @@ mod tests {
 
     #[test]
     fn first_key_of_a_list_encrypts() {
-        let (old, new) = ("1a".repeat(32), "2b".repeat(32));
+        let old = "1a".repeat(32);
+        let new = "2b".repeat(32);
         let read = |text: String| text.parse::<WrittenKeys>().map(|keys| keys.keyring().list());
         let both = vec![new.parse::<Key>().unwrap(), old.parse().unwrap()];
         for separator in [",", ", ", ",\r\n", "\",\""] {

@@ -7,17 +7,15 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use memberlist_protocol::internal::{SortedMap, SortedSet, btree_map, lock, sort_by_key};
+use memberlist_protocol::internal::{SortedMap, SortedSet, lock, sort_by_key};
 use memberlist_protocol::membership::{Member, MemberState, NodeId};
 use tokio::time::{Instant, sleep};
 
-use super::{RETRY_INTERVAL, Rollout, others, send};
+use super::{RETRY_INTERVAL, Rollout, other_members, send_command};
 use crate::context::actor_messages::{Answer, MemberCommand};
-use crate::joining::JoiningNode;
-use crate::joining::absent;
+use crate::joining::{JoiningNode, absent};
 use crate::messaging::answers::{PendingAnswer, poll_first};
-use crate::runtime::Core;
-use crate::runtime::logs;
+use crate::runtime::{Core, logs};
 
 /// Maximum number of peers to query for their lists of dead members. The oldest peers are chosen, because
 /// they have seen the most deaths.
@@ -25,6 +23,9 @@ const MAX_QUERIED_PEERS: usize = 64;
 
 /// The longest time for which an unresponsive peer delays the start of a change, or a forced leave.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A peer's list of the dead members that this node does not know, or the reason why the query failed.
+type DeadMembers = Answer<Vec<Arc<Member>>>;
 
 /// The search for dead members during one cluster-wide change.
 pub(super) struct Search<'a> {
@@ -39,8 +40,12 @@ pub(super) struct Search<'a> {
 
 impl<'a> Search<'a> {
     pub(super) fn new(node: &'a Arc<JoiningNode>) -> Self {
-        let (done, unresponsive, reported) = Default::default();
-        Self { node, done, unresponsive, reported }
+        Self {
+            node,
+            done: SortedSet::default(),
+            unresponsive: SortedMap::default(),
+            reported: SortedMap::default(),
+        }
     }
 
     /// Waits until no responsive peer reports an unknown dead member. Fails at `deadline`, with the report of
@@ -49,29 +54,42 @@ impl<'a> Search<'a> {
         loop {
             // Leave most of the time to the first step, which finds out why a peer does not respond.
             let now = Instant::now();
-            self.ask(now + QUICK_TIMEOUT.min(deadline.saturating_duration_since(now) / 4)).await;
-            let failed = self.unknown();
-            if failed.is_empty() {
+            let remaining = deadline.saturating_duration_since(now);
+            let query_timeout = QUICK_TIMEOUT.min(remaining / 4);
+            self.query_peers(now + query_timeout).await;
+
+            let dead = self.unknown_dead_members();
+            if dead.is_empty() {
                 return Ok(());
             }
-            if !wait_for_retry(deadline).await {
-                let members = 1 + others(&self.node.core).len() + failed.len();
-                return Err(Rollout { step: Rollout::NOT_STARTED, members, acknowledged: 0, failed });
+
+            let may_retry = wait_for_retry(deadline).await;
+            if !may_retry {
+                let members = self.known_member_count() + dead.len();
+                return Err(Rollout { step: Rollout::NOT_STARTED, members, acknowledged: 0, failed: dead });
             }
         }
     }
 
     /// Waits until every queried peer has responded, and none reports an unknown dead member. Fails at
     /// `deadline`, with a report for the step `step`.
-    pub(super) async fn complete(&mut self, step: &'static str, deadline: Instant) -> Result<(), Rollout> {
+    pub(super) async fn after_first_step(
+        &mut self,
+        step: &'static str,
+        deadline: Instant,
+    ) -> Result<(), Rollout> {
         loop {
-            self.ask(deadline).await;
-            let mut failed = self.unknown();
-            if failed.is_empty() && self.unresponsive.is_empty() {
+            self.query_peers(deadline).await;
+
+            let dead = self.unknown_dead_members();
+            if dead.is_empty() && self.unresponsive.is_empty() {
                 return Ok(());
             }
-            if !wait_for_retry(deadline).await {
-                let members = 1 + others(&self.node.core).len() + failed.len();
+
+            let may_retry = wait_for_retry(deadline).await;
+            if !may_retry {
+                let members = self.known_member_count() + dead.len();
+                let mut failed = dead;
                 failed.extend(std::mem::take(&mut self.unresponsive));
                 let acknowledged = members.saturating_sub(failed.len());
                 return Err(Rollout { step, members, acknowledged, failed });
@@ -79,44 +97,70 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Asks the peers that are not done. If a peer has responded before, that response stays valid, because
-    /// the last attempt before a deadline may be too short even for a healthy peer.
-    async fn ask(&mut self, deadline: Instant) {
+    /// Returns the number of members in this node's table that have not left, including this node.
+    fn known_member_count(&self) -> usize {
+        1 + other_members(&self.node.core).len()
+    }
+
+    /// Queries the peers that are not done, and stores the reported members in the node.
+    async fn query_peers(&mut self, deadline: Instant) {
         let node = self.node;
         let mut peers = oldest_peers(&node.core);
         peers.retain(|peer| !self.done.contains(&peer.id));
         self.reported.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
         self.unresponsive.clear();
-        let mut pending: Vec<PendingAnswer<'_, Answer<Vec<Arc<Member>>>>> = peers
-            .into_iter()
-            .map(|peer| (peer.id.clone(), Box::pin(send(node, peer, MemberCommand::Dead, deadline)) as _))
-            .collect();
+
+        let mut pending: Vec<PendingAnswer<'_, DeadMembers>> = Vec::with_capacity(peers.len());
+        for peer in peers {
+            let peer_id = peer.id.clone();
+            let response = send_command(node, peer, MemberCommand::Dead, deadline);
+            pending.push((peer_id, Box::pin(response)));
+        }
         while !pending.is_empty() {
-            match poll_fn(|cx| poll_first(&mut pending, cx)).await {
-                (id, Ok(dead)) if dead.is_empty() => {
-                    self.reported.remove(&id);
-                    self.done.insert(id);
-                }
-                (id, Ok(dead)) => drop(self.reported.insert(id, dead)),
-                (id, Err(_)) if self.reported.contains_key(&id) => {}
-                (id, Err(why)) => {
-                    self.unresponsive.insert(id, format!("cannot fetch its list of dead members: {why}"));
-                }
+            let (peer_id, response) = poll_fn(|cx| poll_first(&mut pending, cx)).await;
+            self.handle_response(peer_id, response);
+        }
+
+        let reported_members = self.reported.values().flatten().cloned().collect();
+        *lock(&node.unmet) = reported_members;
+    }
+
+    fn handle_response(&mut self, peer_id: NodeId, response: DeadMembers) {
+        match response {
+            Ok(dead) if dead.is_empty() => {
+                self.reported.remove(&peer_id);
+                self.done.insert(peer_id);
+            }
+            Ok(dead) => {
+                self.reported.insert(peer_id, dead);
+            }
+            // An earlier response stays valid, because the last attempt before a deadline may be too short even for a
+            // healthy peer.
+            Err(_) if self.reported.contains_key(&peer_id) => {}
+            Err(error) => {
+                self.unresponsive.insert(peer_id, format!("cannot fetch its list of dead members: {error}"));
             }
         }
-        *lock(&node.unmet) = self.reported.values().flatten().cloned().collect();
     }
 
     /// Returns the dead members that are not in this node's table, each with the source of that knowledge.
-    fn unknown(&self) -> BTreeMap<NodeId, String> {
+    fn unknown_dead_members(&self) -> BTreeMap<NodeId, String> {
         let view = self.node.core.view.borrow().clone();
-        let missing = absent::missing(self.node, &view).into_iter().filter(|m| m.state == MemberState::Dead);
-        let missing = missing.map(|member| (member.id.clone(), "not seen since this node restarted".into()));
-        let reported = self.reported.iter().flat_map(|(peer, dead)| {
-            let why = format!("reported dead by {}; this node has never seen the member", logs::node(peer));
-            dead.iter().map(move |member| (member.id.clone(), why.clone()))
-        });
-        btree_map(missing.chain(reported))
+        let mut reasons = BTreeMap::new();
+        for member in absent::missing(self.node, &view) {
+            if member.state == MemberState::Dead {
+                reasons.insert(member.id.clone(), "not seen since this node restarted".into());
+            }
+        }
+
+        for (peer, dead) in self.reported.iter() {
+            let reason =
+                format!("reported dead by {}; this node has never seen the member", logs::node(peer));
+            for member in dead {
+                reasons.insert(member.id.clone(), reason.clone());
+            }
+        }
+        reasons
     }
 }
 
@@ -132,16 +176,17 @@ async fn wait_for_retry(deadline: Instant) -> bool {
 
 /// Queries peers once for dead members that this node has never seen. Afterwards, an operator can call
 /// `force_leave` on such a member.
-pub(crate) async fn ask_once(node: Arc<JoiningNode>) {
-    Search::new(&node).ask(Instant::now() + QUICK_TIMEOUT).await;
+pub(crate) async fn query_peers_once(node: Arc<JoiningNode>) {
+    let deadline = Instant::now() + QUICK_TIMEOUT;
+    Search::new(&node).query_peers(deadline).await;
 }
 
 /// Returns the longest-running peers, oldest first. Peers with an unknown start time sort first. The start
 /// time is unknown if the peer runs an older release, or if the peer's member record has no space for it.
 fn oldest_peers(core: &Core) -> Vec<Arc<Member>> {
-    let mut oldest_peers = others(core);
-    oldest_peers.retain(|member| member.state.is_present());
-    sort_by_key(&mut oldest_peers, |member| (member.started(), member.id.clone()));
-    oldest_peers.truncate(MAX_QUERIED_PEERS);
-    oldest_peers
+    let mut peers = other_members(core);
+    peers.retain(|member| member.state.is_present());
+    sort_by_key(&mut peers, |member| (member.started(), member.id.clone()));
+    peers.truncate(MAX_QUERIED_PEERS);
+    peers
 }

@@ -63,13 +63,13 @@ pub struct Rollout {
 impl Rollout {
     const NOT_STARTED: &str = "nothing";
 
-    /// Returns the report for a cluster-wide change that this node could not start. `why` is the reason.
-    pub(crate) fn impossible(local: NodeId, why: &str) -> Self {
+    /// Returns the report for a cluster-wide change that this node could not start.
+    pub(crate) fn impossible(local_id: NodeId, reason: &str) -> Self {
         Self {
             step: Self::NOT_STARTED,
             members: 1,
             acknowledged: 0,
-            failed: btree_map([(local, why.to_owned())]),
+            failed: btree_map([(local_id, reason.to_owned())]),
         }
     }
 }
@@ -77,7 +77,10 @@ impl Rollout {
 impl std::fmt::Display for Rollout {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "the step {:?} was applied on {} of {} nodes", self.step, self.acknowledged, self.members)?;
-        self.failed.iter().try_for_each(|(id, why)| write!(f, "; failed on {id}: {why}"))
+        for (id, reason) in &self.failed {
+            write!(f, "; failed on {id}: {reason}")?;
+        }
+        Ok(())
     }
 }
 
@@ -85,24 +88,32 @@ impl std::error::Error for Rollout {}
 
 memberlist_protocol::debug_as_display!(Rollout);
 
-pub(crate) fn to_key(key: Key) -> Vec<RotationCommand> {
+/// Returns the steps that install `key`, encrypt with it, and remove all other keys.
+pub(crate) fn steps_to_key(key: Key) -> Vec<RotationCommand> {
     let id = key.id();
     vec![RotationCommand::Install(key), RotationCommand::Use(id), RotationCommand::Keep(id)]
 }
 
-pub(crate) fn to_label(label: &str) -> Vec<RotationCommand> {
-    [RotationCommand::Hear, RotationCommand::Say, RotationCommand::HearOnly]
-        .map(|command| command(label.to_owned()))
-        .into()
+/// Returns the steps that accept `label` (`Hear`), send it (`Say`), and reject all other labels (`HearOnly`).
+pub(crate) fn steps_to_label(label: &str) -> Vec<RotationCommand> {
+    vec![
+        RotationCommand::Hear(label.to_owned()),
+        RotationCommand::Say(label.to_owned()),
+        RotationCommand::HearOnly(label.to_owned()),
+    ]
 }
 
-/// Returns the commands that enable encryption across the cluster, in order. The commands succeed only if
-/// every node already has this node's primary key.
-pub(crate) fn to_encryption(keyring: &Keyring) -> Vec<RotationCommand> {
-    let steps = [EncryptionMode::Outgoing, EncryptionMode::Required].map(RotationCommand::Seal);
-    // This first step detects a node without the key before anything changes.
-    let key = keyring.list().first().map(|key| RotationCommand::Use(key.id()));
-    key.into_iter().chain(steps).collect()
+/// Returns the steps that enable encryption across the cluster. They succeed only if every node already has this
+/// node's primary key.
+pub(crate) fn steps_to_encryption(keyring: &Keyring) -> Vec<RotationCommand> {
+    let mut steps = Vec::new();
+    if let Some(primary_key) = keyring.list().first() {
+        // This first step detects a node without the key before anything changes.
+        steps.push(RotationCommand::Use(primary_key.id()));
+    }
+    steps.push(RotationCommand::Seal(EncryptionMode::Outgoing));
+    steps.push(RotationCommand::Seal(EncryptionMode::Required));
+    steps
 }
 
 /// Applies the rotation commands in `steps` to the whole cluster, one after another. Fails if the timeout
@@ -113,16 +124,17 @@ pub(crate) async fn rotate(
     within: Duration,
 ) -> Result<Rollout, Rollout> {
     let deadline = Instant::from_std(after(within));
+    let mut dead_search = dead::Search::new(&node);
+    dead_search.before_first_step(deadline).await?;
+
     let mut report = Rollout::default();
-    let mut search = dead::Search::new(&node);
-    search.before_first_step(deadline).await?;
-    for (i, command) in steps.iter().enumerate() {
+    for (index, command) in steps.iter().enumerate() {
         report = Step::new(&node, command, deadline).run().await;
         if report.acknowledged < report.members {
             return Err(report);
         }
-        if i == 0 {
-            search.complete(report.step, deadline).await?;
+        if index == 0 {
+            dead_search.after_first_step(report.step, deadline).await?;
         }
     }
     Ok(report)
@@ -134,15 +146,16 @@ struct Step<'a> {
     node: &'a Arc<JoiningNode>,
     command: &'a RotationCommand,
     deadline: Instant,
+    /// Until the step ends, `acknowledged` counts only the other members.
     report: Rollout,
     /// The members that have applied the command.
     applied: SortedSet<NodeId>,
-    /// Whether this rotation step is in its verification pass, which queries every member's status again.
+    /// Whether the step is in its verification pass, which queries every member's status again.
     /// This pass is needed because a member may have restarted since it applied the step's command.
-    verifying: bool,
-    /// Whether this rotation step has already waited for gossip about recently joined nodes to arrive. The
-    /// step waits only once.
-    settled: bool,
+    is_verifying: bool,
+    /// Whether the step has already waited for gossip about recently joined nodes. The step waits only once.
+    has_waited_for_gossip: bool,
+    /// The requests that await a response, at most one for each member.
     pending: Vec<PendingAnswer<'a, Answer<RotationStatus>>>,
     /// For each member that has not applied the command, the earliest time at which to retry.
     retry_at: SortedMap<NodeId, Instant>,
@@ -150,124 +163,173 @@ struct Step<'a> {
 
 impl<'a> Step<'a> {
     fn new(node: &'a Arc<JoiningNode>, command: &'a RotationCommand, deadline: Instant) -> Self {
-        let report = Rollout { step: command.name(), ..Rollout::default() };
-        let (applied, retry_at, pending) = Default::default();
-        Self { node, command, deadline, report, applied, verifying: false, settled: false, pending, retry_at }
+        Self {
+            node,
+            command,
+            deadline,
+            report: Rollout { step: command.name(), ..Rollout::default() },
+            applied: SortedSet::default(),
+            is_verifying: false,
+            has_waited_for_gossip: false,
+            pending: Vec::new(),
+            retry_at: SortedMap::default(),
+        }
     }
 
-    /// Returns whether the command removes a key or a label. This node applies such a command only after all
-    /// other members have applied it.
-    fn removes(&self) -> bool {
+    /// Returns whether the command removes a key or a label. This node applies such a command after all
+    /// other members, and any other command before them.
+    fn is_removal(&self) -> bool {
         matches!(self.command, RotationCommand::Keep(_) | RotationCommand::HearOnly(_))
     }
 
     async fn run(mut self) -> Rollout {
-        let (node, local) = (self.node, self.node.core.view.borrow().local().id.clone());
-        if !self.removes()
-            && let Err(why) = node.shared.credentials.apply(self.command).await
-        {
-            self.report.failed.insert(local, why);
-            self.report.members = 1 + others(&node.core).len();
-            return self.report;
+        let node = self.node;
+        let local_id = node.core.view.borrow().local().id.clone();
+        if !self.is_removal() {
+            let local_result = node.shared.credentials.apply(self.command).await;
+            if let Err(reason) = local_result {
+                self.report.failed.insert(local_id, reason);
+                self.report.members = 1 + other_members(&node.core).len();
+                return self.report;
+            }
         }
-        let mut changes = node.core.view.follow();
+        self.run_on_peers(local_id).await
+    }
+
+    async fn run_on_peers(mut self, local_id: NodeId) -> Rollout {
+        let core = &self.node.core;
+        let mut view = core.view.follow();
         loop {
-            drop(changes.see());
-            let members = others(&node.core);
-            let missing: Vec<_> =
+            // Mark the view as seen, so that `changed` below waits for a later change.
+            drop(view.see());
+            let members = other_members(core);
+            let remaining: Vec<_> =
                 members.iter().filter(|member| !self.applied.contains(&member.id)).collect();
             self.report.members = members.len() + 1;
-            self.report.acknowledged = members.len() - missing.len();
-            if missing.is_empty() && !self.verifying {
-                self.verifying = true;
-                self.applied.clear();
-                self.retry_at.clear();
-                self.pending.clear();
+            self.report.acknowledged = members.len() - remaining.len();
+
+            if remaining.is_empty() {
+                if !self.is_verifying {
+                    self.begin_verification();
+                } else if self.is_removal() && !self.has_waited_for_gossip {
+                    self.wait_for_gossip().await;
+                } else {
+                    return self.finish(local_id).await;
+                }
                 continue;
             }
-            if missing.is_empty() && self.removes() && !std::mem::replace(&mut self.settled, true) {
-                // A node may have just joined through a peer, using the key or label that is being removed.
-                // Wait for gossip about that node to arrive.
-                sleep_until(self.deadline.min(Instant::now() + RETRY_INTERVAL)).await;
-                continue;
-            }
-            if missing.is_empty() {
-                return self.finish(local).await;
-            }
+
             let now = Instant::now();
             if now >= self.deadline {
-                return self.time_out(&missing, local);
+                return self.time_out(&remaining, local_id);
             }
-            self.ask(&missing, now);
+
+            self.send_requests(&remaining, now);
+            let next_retry = self.deadline.min(now + RETRY_INTERVAL);
             tokio::select! {
                 biased;
-                (id, answer) = poll_fn(|cx| poll_first(&mut self.pending, cx)) => self.handle(&members, id, answer),
+                (id, response) = poll_fn(|cx| poll_first(&mut self.pending, cx)) => {
+                    self.handle_response(&members, id, response);
+                }
                 // A member has joined or left.
-                _ = changes.changed() => {}
-                () = sleep_until(self.deadline.min(now + RETRY_INTERVAL)) => {}
+                _ = view.changed() => {}
+                () = sleep_until(next_retry) => {}
             }
         }
     }
 
-    /// Sends this step's command to each member in `missing` whose retry delay has expired. During the
-    /// verification pass, sends a status request instead.
-    fn ask(&mut self, missing: &[&Arc<Member>], now: Instant) {
-        for member in missing {
-            let waits = self.retry_at.get(&member.id).is_some_and(|then| *then > now);
-            if self.pending.len() < MAX_CONCURRENT_COMMANDS
-                && !waits
-                && self.pending.iter().all(|(id, _)| *id != member.id)
-            {
-                let command = if self.verifying { RotationCommand::Tell } else { self.command.clone() };
-                let answer = Box::pin(ask(self.node.clone(), Arc::clone(member), command, self.deadline));
-                self.pending.push((member.id.clone(), answer));
+    fn begin_verification(&mut self) {
+        self.is_verifying = true;
+        self.applied.clear();
+        self.retry_at.clear();
+        self.pending.clear();
+    }
+
+    /// Waits for gossip about a node that may have just joined through a peer, using the key or label that is being
+    /// removed.
+    async fn wait_for_gossip(&mut self) {
+        self.has_waited_for_gossip = true;
+        let end = self.deadline.min(Instant::now() + RETRY_INTERVAL);
+        sleep_until(end).await;
+    }
+
+    /// Sends this step's command to each member in `remaining` whose retry delay has expired. During the
+    /// verification pass, sends the status request `Tell` instead.
+    fn send_requests(&mut self, remaining: &[&Arc<Member>], now: Instant) {
+        for member in remaining {
+            let is_at_limit = self.pending.len() >= MAX_CONCURRENT_COMMANDS;
+            let is_backing_off = self.retry_at.get(&member.id).is_some_and(|retry_at| *retry_at > now);
+            if is_at_limit || is_backing_off || self.is_pending(&member.id) {
+                continue;
             }
+
+            let command = if self.is_verifying { RotationCommand::Tell } else { self.command.clone() };
+            let response = apply_on_member(self.node.clone(), Arc::clone(member), command, self.deadline);
+            self.pending.push((member.id.clone(), Box::pin(response)));
         }
     }
 
-    fn handle(&mut self, members: &[Arc<Member>], id: NodeId, answer: Answer<RotationStatus>) {
-        let why = match answer {
+    fn is_pending(&self, id: &NodeId) -> bool {
+        self.pending.iter().any(|(pending_id, _)| pending_id == id)
+    }
+
+    fn handle_response(&mut self, members: &[Arc<Member>], id: NodeId, response: Answer<RotationStatus>) {
+        match response {
             Ok(status) if status.follows(self.command) => {
                 self.report.failed.remove(&id);
                 self.applied.insert(id);
-                return;
             }
-            Ok(status) => status.refused.unwrap_or_else(|| "the step was not applied".into()),
-            Err(why) => {
-                let dead = members.iter().any(|m| m.id == id && m.state == MemberState::Dead);
-                if dead { format!("member is dead: {why}") } else { why }
+            Ok(status) => {
+                let reason = status.refused.unwrap_or_else(|| "the step was not applied".into());
+                self.record_failure(id, reason);
             }
-        };
-        // If the member failed only the status check, resend the command without a delay.
-        if !std::mem::take(&mut self.verifying) {
-            self.retry_at.insert(id.clone(), Instant::now() + RETRY_INTERVAL);
+            Err(error) => {
+                let is_dead =
+                    members.iter().any(|member| member.id == id && member.state == MemberState::Dead);
+                let reason = if is_dead { format!("member is dead: {error}") } else { error };
+                self.record_failure(id, reason);
+            }
         }
-        self.report.failed.insert(id, why);
     }
 
-    /// Completes a rotation step after all other members have applied its command, and returns the step's
-    /// report.
-    async fn finish(mut self, local: NodeId) -> Rollout {
-        self.report.failed.clear();
-        match if self.removes() { self.node.shared.credentials.apply(self.command).await } else { Ok(()) } {
-            Ok(()) => self.report.acknowledged += 1,
-            Err(why) => drop(self.report.failed.insert(local, why)),
+    fn record_failure(&mut self, id: NodeId, reason: String) {
+        if self.is_verifying {
+            // The member has failed only the status check, so resend the command without a delay.
+            self.is_verifying = false;
+        } else {
+            self.retry_at.insert(id.clone(), Instant::now() + RETRY_INTERVAL);
         }
+        self.report.failed.insert(id, reason);
+    }
+
+    /// Completes the step after all other members have applied its command, and returns the report.
+    async fn finish(mut self, local_id: NodeId) -> Rollout {
+        self.report.failed.clear();
+        if self.is_removal() {
+            let local_result = self.node.shared.credentials.apply(self.command).await;
+            if let Err(reason) = local_result {
+                self.report.failed.insert(local_id, reason);
+                return self.report;
+            }
+        }
+
+        self.report.acknowledged += 1;
         self.report
     }
 
-    /// Returns the report of a step that timed out.
-    fn time_out(mut self, missing: &[&Arc<Member>], local: NodeId) -> Rollout {
-        self.report.failed.retain(|id, _| missing.iter().any(|member| member.id == *id));
-        for member in missing {
-            let asked = self.pending.iter().any(|(id, _)| *id == member.id);
-            let why = if asked { "timed out" } else { "timed out before the command was sent" };
-            let why =
-                if member.state == MemberState::Dead { format!("member is dead: {why}") } else { why.into() };
-            self.report.failed.entry(member.id.clone()).or_insert(why);
+    /// Returns the report of a step that timed out. A member that has failed before keeps that reason.
+    fn time_out(mut self, remaining: &[&Arc<Member>], local_id: NodeId) -> Rollout {
+        self.report.failed.retain(|id, _| remaining.iter().any(|member| member.id == *id));
+        for member in remaining {
+            let was_sent = self.is_pending(&member.id);
+            let error = if was_sent { "timed out" } else { "timed out before the command was sent" };
+            let is_dead = member.state == MemberState::Dead;
+            let reason = if is_dead { format!("member is dead: {error}") } else { error.into() };
+            self.report.failed.entry(member.id.clone()).or_insert(reason);
         }
-        if self.removes() {
-            self.report.failed.insert(local, "waiting for the other nodes".into());
+
+        if self.is_removal() {
+            self.report.failed.insert(local_id, "waiting for the other nodes".into());
         } else {
             self.report.acknowledged += 1;
         }
@@ -276,65 +338,66 @@ impl<'a> Step<'a> {
 }
 
 /// Returns all other members that have not left.
-fn others(core: &Core) -> Vec<Arc<Member>> {
+fn other_members(core: &Core) -> Vec<Arc<Member>> {
     let view = core.view.borrow();
-    let local = &view.local().id;
-    view.all().filter(|m| m.id != *local && m.state != MemberState::Left).cloned().collect()
+    let local_id = &view.local().id;
+    view.all().filter(|member| member.id != *local_id && member.state != MemberState::Left).cloned().collect()
 }
 
 /// Asks a member to apply a rotation command.
 ///
 /// A new encryption key is sent only to members that lack it. A manually installed key is never sent. A
 /// member that lacks such a key may be an intruder who knows only the old key.
-async fn ask(
+async fn apply_on_member(
     node: Arc<JoiningNode>,
     member: Arc<Member>,
     command: RotationCommand,
     deadline: Instant,
 ) -> Answer<RotationStatus> {
     if let RotationCommand::Install(key) = &command {
-        let status = send_command(&node, member.clone(), RotationCommand::Tell, deadline).await?;
-        if status.follows(&command) {
+        let status = send_rotation_command(&node, member.clone(), RotationCommand::Tell, deadline).await?;
+        let has_key = status.follows(&command);
+        if has_key {
             return Ok(status);
         }
+
         let id = key.id();
         if !node.shared.credentials.may_be_sent(id) {
-            let why = "which was installed manually and is never sent; install it on that node";
-            return Err(format!("the node lacks key {id}, {why}"));
+            return Err(format!(
+                "the node lacks key {id}, which was installed manually and is never sent; install it on that node"
+            ));
         }
     }
-    send_command(&node, member, command, deadline).await
+    send_rotation_command(&node, member, command, deadline).await
 }
 
-async fn send_command(
+async fn send_rotation_command(
     node: &JoiningNode,
     member: Arc<Member>,
     command: RotationCommand,
     deadline: Instant,
 ) -> Answer<RotationStatus> {
-    send(node, member, |reply| MemberCommand::Rotation(command, reply), deadline).await
+    send_command(node, member, |reply| MemberCommand::Rotation(command, reply), deadline).await
 }
 
-async fn send<T>(
+/// Sends a command to a member through the `Transport` actor, and waits for the response.
+async fn send_command<T>(
     node: &JoiningNode,
     member: Arc<Member>,
-    request: impl FnOnce(Reply<Answer<T>>) -> MemberCommand,
+    build_command: impl FnOnce(Reply<Answer<T>>) -> MemberCommand,
     deadline: Instant,
 ) -> Answer<T> {
-    let (reply, answer) = oneshot::channel();
-    if node
-        .shared
-        .mailboxes
-        .transport
-        .command(ToTransport::Command { member, command: request(reply) })
-        .is_err()
-    {
+    let (reply, response) = oneshot::channel();
+    let message = ToTransport::Command { member, command: build_command(reply) };
+    let is_queued = node.shared.mailboxes.transport.command(message).is_ok();
+    if !is_queued {
         node.core.counters.drop(DropReason::InboxControl);
         return Err("this node is overloaded or stopping".into());
     }
-    match timeout_at(deadline, answer).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(_)) => Err("this node is overloaded or stopping".into()),
-        Err(_) => Err("timed out".into()),
+
+    match timeout_at(deadline, response).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(_reply_dropped)) => Err("this node is overloaded or stopping".into()),
+        Err(_elapsed) => Err("timed out".into()),
     }
 }
