@@ -109,8 +109,9 @@ impl WriteBuffer {
         let mut small_start = self.small_written;
 
         for (index, payload) in self.large.iter().enumerate() {
-            if count + 2 >= MAX_WRITE_SLICES {
-                break;
+            if count + 2 > MAX_WRITE_SLICES {
+                // The rest of `small` must wait too, because this payload comes before its end.
+                return count;
             }
             if small_start < payload.offset {
                 slices[count] = IoSlice::new(&self.small[small_start..payload.offset]);
@@ -122,7 +123,7 @@ impl WriteBuffer {
             count += 1;
         }
 
-        if small_start < self.small.len() && count + 1 < MAX_WRITE_SLICES {
+        if small_start < self.small.len() && count < MAX_WRITE_SLICES {
             slices[count] = IoSlice::new(&self.small[small_start..]);
             count += 1;
         }
@@ -349,5 +350,51 @@ impl ReadBuffer {
         self.start += frame_size.min(received_len);
         self.discard_len = frame_size.saturating_sub(received_len);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Empties the buffer into a connection that accepts at most `max_write` bytes at a time.
+    fn drain(mut buffer: WriteBuffer, max_write: usize) -> Vec<u8> {
+        let mut output = Vec::new();
+        while !buffer.is_empty() {
+            let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
+            let count = buffer.gather_slices(&mut slices);
+
+            let start = output.len();
+            for slice in &slices[..count] {
+                output.extend_from_slice(slice);
+            }
+            let written = max_write.min(output.len() - start);
+            output.truncate(start + written);
+            buffer.advance(written);
+        }
+        output
+    }
+
+    #[test]
+    fn write_buffer_keeps_the_order_when_its_payloads_exceed_the_slices_of_one_write() {
+        for payloads in [1, 31, 32, 33, 70] {
+            for max_write in [usize::MAX, 100_000] {
+                let mut buffer = WriteBuffer::default();
+                let mut expected = Vec::new();
+                for number in 0..payloads {
+                    let payload = vec![number; MAX_COPIED_PAYLOAD + 1];
+                    expected.extend_from_slice(b"header");
+                    expected.extend_from_slice(&payload);
+                    buffer.push(&payload.into(), |out| out.extend_from_slice(b"header"));
+                }
+                buffer.frames().extend_from_slice(b"ack");
+                expected.extend_from_slice(b"ack");
+
+                assert!(
+                    drain(buffer, max_write) == expected,
+                    "{payloads} payloads, writes of {max_write} bytes"
+                );
+            }
+        }
     }
 }
