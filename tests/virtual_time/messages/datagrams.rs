@@ -1,12 +1,18 @@
 //! Typed messages in datagrams: batching, loss with slow handlers, and isolation from the membership
 //! protocol.
 
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use actix::Message;
 use actix_memberlist::network::memory::{Link, Tap};
 use actix_memberlist::{Cluster, Config, FromPeer, Key, PeerMessage, SendError, UserBytes};
 use bytes::Bytes;
+use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::recorder::{Records, record, record_slowly};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
@@ -299,5 +305,41 @@ fn flood_of_user_datagrams_leaves_pings_answered() {
             let metrics = node.metrics();
             assert_eq!((metrics.messages_received["suspect"], metrics.messages_received["nack"]), (0, 0));
         }
+    });
+}
+
+/// A socket whose send buffer is full for a single call.
+#[derive(Clone, Default)]
+struct BrieflyFull {
+    is_full: Arc<AtomicBool>,
+}
+
+impl Alteration for BrieflyFull {
+    fn before_send(&self, _: SocketAddr) -> io::Result<bool> {
+        if self.is_full.swap(false, Relaxed) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(true) }
+    }
+}
+
+#[test]
+fn no_datagram_is_lost_when_the_socket_is_full_for_a_moment() {
+    paused(async {
+        let mut world = World::new(1, quiet());
+        let socket = BrieflyFull::default();
+        world.add(world.builder(0).network(Altered(world.network.clone(), socket.clone()))).await;
+        world.start(1).await;
+        world.meet().await;
+        in_order(&world);
+        let listening = listen(&world.nodes[1], Duration::ZERO);
+        sleep(ms(10)).await;
+
+        // Each datagram is longer than the previous one, so each needs its own system call.
+        socket.is_full.store(true, Relaxed);
+        for number in 0..4 {
+            let text = vec![7; 700 + 50 * number as usize].into();
+            world.peer(0, 1).cast(&Note { number, text }).expect("the queue has capacity");
+        }
+        sleep(secs(1)).await;
+
+        assert_eq!(listening.numbers(), [0, 1, 2, 3]);
     });
 }

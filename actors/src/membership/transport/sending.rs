@@ -112,8 +112,9 @@ impl Transport {
             self.encode_packets(&mut packets, body_buffer, packet_buffer, batch);
         });
 
-        let is_flushed = self.flush_batch(batch);
-        if !is_flushed {
+        // Packets remain only if the socket would block.
+        let is_complete = packets.is_empty() && self.flush_batch(batch);
+        if !is_complete {
             let unsent = batch.packets.drain(..).chain(packets);
             self.put_back(unsent);
         }
