@@ -108,3 +108,17 @@ fn last_replica_is_not_cut_off_after_its_seeds_have_left_or_after_its_restart() 
         );
     });
 }
+
+#[test]
+fn joining_node_counts_an_alive_message_for_each_member() {
+    paused(async {
+        let mut world = World::cluster(1, Config::lan(), 10).await;
+        world.start(1).await;
+        let joiner = &world.nodes[10];
+        let before = joiner.metrics().alive_messages;
+
+        joiner.join(&[&seed(0)]).await.unwrap();
+
+        assert_eq!(joiner.metrics().alive_messages - before, 10);
+    });
+}

@@ -180,7 +180,7 @@ impl NodeState {
         let mut budget = RECORDS_PER_TURN;
         let mut fast_merges = 0;
         while budget > 0 {
-            let Some(mut merge) = self.state.borrow_mut().merge_queue.pop_front() else { return };
+            let Some(mut merge) = self.state.borrow_mut().merge_queue.pop_front() else { break };
             fast_merges += self.merge_records(&mut merge, &mut budget, now);
 
             if merge.peer_state.is_empty() {
