@@ -61,6 +61,17 @@ fn upload_waits_for_a_quiet_source_but_not_for_a_lost_host() {
 }
 
 #[test]
+fn running_upload_counts_as_an_open_stream() {
+    with_echo(async |world, _| {
+        let open_streams = async { [0, 1].map(|node| world.nodes[node].metrics().streams_open) };
+        let (result, open_streams) =
+            tokio::join!(upload(world, 1, Duration::ZERO, secs(5)), after(secs(3), open_streams));
+        assert_eq!(result, Ok(BODY_BYTES));
+        assert_eq!(open_streams, [1, 1]);
+    });
+}
+
+#[test]
 fn uploads_above_the_limit_are_refused_and_leave_room_for_a_new_link() {
     with_echo(async |world, log| {
         let peer = world.peer(1, 0);

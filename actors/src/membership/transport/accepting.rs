@@ -41,8 +41,13 @@ impl TransportState {
         }
 
         self.limits.crowded.set(!self.has_room());
-        node.core.counters.streams_open.store(self.limits.all() as u64, Relaxed);
+        self.update_stream_metrics(node);
         Ok(())
+    }
+
+    pub(super) fn update_stream_metrics(&self, node: &TransportNode) {
+        let open_streams = self.limits.all() + self.limits.uploads();
+        node.core.counters.streams_open.store(open_streams as u64, Relaxed);
     }
 
     /// Takes new connections from the listener until it has no more, or a limit is reached.

@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task;
 
 use actix::{Actor, Context, StreamHandler};
@@ -319,12 +318,6 @@ impl Transport {
         state.accept_backoff.clear_expired();
     }
 
-    fn update_stream_metrics(&self) {
-        let limits = &self.state.borrow().limits;
-        let open_streams = limits.all() + limits.uploads();
-        self.node.core.counters.streams_open.store(open_streams as u64, Relaxed);
-    }
-
     fn set_timer(&self) {
         let state = self.state.borrow();
         let retries = [state.read_backoff.until, state.accept_backoff.until, state.backlog.next_retry()];
@@ -400,7 +393,7 @@ impl Child for Transport {
             self.node.peer_links.start(link);
         }
         self.dial_packet_streams();
-        self.update_stream_metrics();
+        self.state.borrow().update_stream_metrics(&self.node);
         self.set_timer();
 
         let inbox = self.node.shared.mailboxes.transport.clone();
@@ -429,7 +422,7 @@ impl StreamHandler<Wakeup> for Transport {
         self.deliver_backlog();
 
         self.dial_packet_streams();
-        self.update_stream_metrics();
+        self.state.borrow().update_stream_metrics(&self.node);
         self.set_timer();
     }
 }
