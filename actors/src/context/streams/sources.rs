@@ -95,7 +95,10 @@ impl StreamSources {
     pub(crate) fn next(&mut self) -> Option<Accepted> {
         while let Some(ip) = self.ready.pop_front() {
             let Some(source) = self.by_address.get_mut(&ip) else { continue };
-            if let Some(stream) = source.waiting.pop_front() {
+            // While the overall limit delayed this turn, new streams may have taken the address's free places.
+            if source.served < self.max_per_source
+                && let Some(stream) = source.waiting.pop_front()
+            {
                 source.served += 1;
                 self.total_waiting -= 1;
                 return Some(stream);
@@ -182,6 +185,23 @@ mod tests {
         assert!(!sources.is_crowded(at(9)) && sources.next().is_none());
         assert!(!sources.leave(at(2)));
         assert_eq!((sources.by_address.len(), sources.total_waiting, sources.ready.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn delayed_turn_does_not_exceed_the_limit_of_its_address() {
+        let mut sources = StreamSources::new(2, 100, 1);
+        let from = "10.0.0.1:1";
+        let addr = from.parse().unwrap();
+        assert_eq!([from; 3].map(|from| enter(&mut sources, from)), ["now", "now", "later"]);
+
+        // Two streams end, but only one waits, so a turn is left over.
+        assert!(sources.leave(addr) && sources.leave(addr));
+        assert!(sources.next().is_some());
+        assert_eq!([from; 2].map(|from| enter(&mut sources, from)), ["now", "later"]);
+
+        assert!(sources.next().is_none(), "two streams are being served");
+        assert!(sources.leave(addr));
+        assert!(sources.next().is_some());
     }
 
     #[test]
