@@ -410,10 +410,9 @@ impl SupervisorTask {
             Report::Ended(id) => self.children.retain(|slot| slot.id != id),
             Report::Panicked { id, panic } => return self.on_child_panic(id, panic),
             Report::Vanished(id) => {
-                let had_stopped = find_slot(&mut self.children, id).is_some_and(|slot| !slot.is_running);
-                if !had_stopped {
-                    return self.give_up(id, "its arbiter has stopped".into());
-                }
+                // The child sends no further report, so `stop_all` must not wait for it.
+                self.children.retain(|slot| slot.id != id);
+                return self.give_up(id, "its arbiter has stopped".into());
             }
         }
         ControlFlow::Continue(())

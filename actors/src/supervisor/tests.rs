@@ -330,3 +330,26 @@ fn supervisor_reports_that_its_arbiter_is_gone() {
         arbiter.join().unwrap();
     });
 }
+
+#[test]
+fn supervisor_stops_its_other_children_when_the_arbiter_of_one_is_gone() {
+    paused(async {
+        let bench = Bench::new(RestartPolicy::default());
+        let _local = bench.worker("local");
+
+        let supervisor = bench.supervisor.clone();
+        let short_lived_system = move || {
+            System::new().block_on(async {
+                let factory = || Worker { name: "remote", shared: SharedState::default() };
+                let remote = supervisor.supervise("remote", 0, factory);
+                remote.send(Job::Note(1)).await.unwrap();
+                remote
+            })
+        };
+        let _remote = std::thread::spawn(short_lived_system).join().unwrap();
+
+        let ended = tokio::time::timeout(Duration::from_secs(60), bench.supervisor.ended()).await;
+        assert_eq!(ended, Ok(Ended::GaveUp { actor: "remote" }));
+        assert_eq!(*bench.shared.stopped.borrow(), ["local"]);
+    });
+}
