@@ -53,8 +53,8 @@ const MAX_FUTILE_EXCHANGES: u32 = 10;
 /// instance. During this period, the node joins the sender of such a ping.
 const FORMER_PEER_PERIOD: Duration = Duration::from_secs(10);
 
-/// The maximum number of joins that can be triggered by pings meant for this node's previous instance. The
-/// limit is low because the source address of a ping can be forged.
+/// The number of pings for this node's previous instance that are examined, each of which can trigger a join.
+/// The limit is low because the source address of a ping can be forged.
 const MAX_FORMER_PEERS: usize = 3;
 
 /// Watches whether the seeds of one source are still members.
