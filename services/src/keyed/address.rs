@@ -112,20 +112,23 @@ impl From<&Keyed> for ReadinessCheck {
         let route = keyed.route.clone();
         let description = format!("the keyed actors {:?}", &*keyed.route.name);
         let Some(host) = keyed.host.clone() else {
+            // Every slot has an owner as soon as any host is known, so slot 0 stands for all of them.
             return Self::new(description, move || route.owner(0).is_some());
         };
 
-        // The check owns the hold, so a replica that has become ready keeps its work.
+        // While a startup hold returns true, the replica leaves its work to its peers. The check owns the hold,
+        // so a replica that has become ready keeps its work.
         let sampling_host = host.clone();
-        let is_held: Arc<StartupHold> = Arc::new(move || sampling_host.stats().cannot_read_states);
-        add_hold(&route.inner, &is_held);
+        let cannot_read_states: Arc<StartupHold> = Arc::new(move || sampling_host.stats().cannot_read_states);
+        add_hold(&route.inner, &cannot_read_states);
 
-        needing_work(Self::new(description, move || {
+        let check = Self::new(description, move || {
             let stats = host.stats();
             // The statistics may date from before the replica became eligible.
             let awaits_share = stats.is_standing_by && is_eligible(&route.inner);
-            stats.is_ready && !awaits_share && !is_held()
-        }))
+            stats.is_ready && !awaits_share && !cannot_read_states()
+        });
+        needing_work(check)
     }
 }
 
@@ -157,7 +160,8 @@ impl KeyedActor {
     ) -> impl Future<Output = Result<M::Result, KeyedError>> + Send + use<M> {
         let Self { route, key } = self.clone();
         let body = encode_message(msg).map(Payload);
-        let began = Instant::now();
+        let called_at = Instant::now();
+
         async move {
             if key.len() > MAX_KEY {
                 return Err(KeyedError::Never(NotHandled::LongKey(key.len())));
@@ -167,11 +171,13 @@ impl KeyedActor {
             }
             let body = body.map_err(|error| KeyedError::Never(NotHandled::Link(AskError::Send(error))))?;
 
-            let nested = NestedRequest::begin();
-            let ticket = if nested.is_some() { IS_NESTED } else { 0 };
+            // If the caller is itself a keyed actor, this guard marks it as waiting until the response arrives.
+            let nested_request = NestedRequest::begin();
+            let ticket = if nested_request.is_some() { IS_NESTED } else { 0 };
             let slot = slot_of(&key);
             let mut request = Deliver::<M> { key, ticket, body, of: None };
-            let result = route.ask(slot, began, within.min(MAX_DURATION), &mut request).await?;
+
+            let result = route.ask(slot, called_at, within.min(MAX_DURATION), &mut request).await?;
             decode_result::<M>(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }
     }

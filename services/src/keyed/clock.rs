@@ -1,4 +1,7 @@
-//! The clock for leases, which keeps running while the machine is suspended.
+//! The lease clock, which keeps running while the machine is suspended.
+//!
+//! A lease expires for the peers even while its holder is suspended, but the monotonic clock of Linux stops
+//! during that time. The lease clock is the monotonic clock plus the total time spent suspended.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +21,7 @@ pub(crate) struct Reading {
     pub(crate) lease: Instant,
 }
 
-/// Reads this clock together with the monotonic clock.
+/// Reads the lease clock together with the monotonic clock.
 pub(crate) fn read() -> Reading {
     let monotonic = internal::now();
     Reading { monotonic, lease: monotonic + suspended() }
@@ -44,26 +47,33 @@ fn suspended() -> Duration {
 
     use nix::time::ClockId;
 
-    // The two clocks are not read atomically, so a sample can be too low. Keep the highest sample.
-    static MILLISECONDS: AtomicU64 = AtomicU64::new(0);
+    /// The minimum time between two samples on one thread.
+    const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
+    /// The highest sample so far. A sample can be too low, because the two clocks are not read atomically.
+    static SUSPENDED_MILLIS: AtomicU64 = AtomicU64::new(0);
     thread_local! {
-        /// The boot time of this thread's last sample.
-        static SAMPLED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+        /// The time since boot at which this thread took its last sample.
+        static LAST_SAMPLED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     }
-    let read = |clock: ClockId| clock.now().map_or(Duration::ZERO, Duration::from);
-    let boot = read(ClockId::CLOCK_BOOTTIME);
-    let known = MILLISECONDS.load(Relaxed);
+
+    let read_clock = |clock: ClockId| clock.now().map_or(Duration::ZERO, Duration::from);
+    let since_boot = read_clock(ClockId::CLOCK_BOOTTIME);
+    let known_millis = SUSPENDED_MILLIS.load(Relaxed);
     // A suspension advances the boot time, so none has happened since a sample that is this recent.
-    if boot < SAMPLED.get() + Duration::from_millis(1) {
-        return Duration::from_millis(known);
+    if since_boot < LAST_SAMPLED.get() + SAMPLE_INTERVAL {
+        return Duration::from_millis(known_millis);
     }
-    SAMPLED.set(boot);
-    let now = boot.saturating_sub(read(ClockId::CLOCK_MONOTONIC)).as_millis() as u64;
+
+    LAST_SAMPLED.set(since_boot);
+    let awake = read_clock(ClockId::CLOCK_MONOTONIC);
+    let sampled_millis = since_boot.saturating_sub(awake).as_millis() as u64;
     // A difference of 1 ms is a rounding error, and would make runs in virtual time nondeterministic.
-    if now <= known + 1 {
-        return Duration::from_millis(known);
+    if sampled_millis <= known_millis + 1 {
+        return Duration::from_millis(known_millis);
     }
-    Duration::from_millis(now.max(MILLISECONDS.fetch_max(now, Relaxed)))
+
+    let previous_millis = SUSPENDED_MILLIS.fetch_max(sampled_millis, Relaxed);
+    Duration::from_millis(sampled_millis.max(previous_millis))
 }
 
 #[cfg(not(target_os = "linux"))]

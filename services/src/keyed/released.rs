@@ -1,4 +1,6 @@
-//! The messages between hosts of keyed actors, for the comparison with each release.
+//! Lists the messages and constants that hosts of keyed actors share, for the compatibility tests.
+//!
+//! The tests compare this catalog with the catalog of each earlier release, to detect changes of the wire format.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

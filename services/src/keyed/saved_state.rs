@@ -13,7 +13,10 @@ pub(crate) const MAX_SLOT_STATES: usize = 4 << 20;
 /// The minimum time between two scans of one slot for idle states.
 pub(crate) const MIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The type of an encoded state.
+/// An upper bound on the bytes that the encoding of a handoff response adds to each state.
+const ENCODING_OVERHEAD: usize = 16;
+
+/// The type of an encoded state: its `KIND` and its schema.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Format {
     pub(crate) kind: Arc<str>,
@@ -35,12 +38,13 @@ pub(crate) struct HandedState {
 }
 
 impl HandedState {
+    /// Returns the time since the key's last request, or zero if that request is unknown.
     pub(crate) fn idle_time(&self, now: Instant) -> Duration {
-        self.last_request.map_or(Duration::ZERO, |at| now.saturating_duration_since(at))
+        self.last_request.map_or(Duration::ZERO, |last_request| now.saturating_duration_since(last_request))
     }
 
     /// Returns an upper bound on the number of bytes that this actor state occupies in a handoff response.
     pub(crate) fn size(&self, key: &str) -> usize {
-        key.len() + self.kind.len() + self.bytes.len() + 16
+        key.len() + self.kind.len() + self.bytes.len() + ENCODING_OVERHEAD
     }
 }

@@ -1,4 +1,8 @@
-//! The state types that a host can restore: the type of `keep_state` or `hand_over`, and older types with their migrations.
+//! The types of actor state that a host can restore.
+//!
+//! The current type is the one that the application has given to `keep_state` or `hand_over`. Each call of
+//! `migrate_from` adds an older type, with a migration that converts it to a newer type. An encoded state is
+//! matched with its type by the `KIND` and the description (schema) that were saved with it.
 
 use std::any::{Any, TypeId, type_name};
 
@@ -25,11 +29,14 @@ pub(crate) struct KeyOnly;
 #[peer_message(kind = "services.state/1")]
 pub(crate) struct KeptState;
 
-type ListFields = fn(&[u8]) -> Vec<String>;
+/// Lists the fields of a JSON text that a state type ignores when it is decoded.
+type ListIgnoredFields = fn(&[u8]) -> Vec<String>;
 type AnyState = Box<dyn Any>;
 
-pub(crate) struct ReadState {
+/// A state of the current type, ready to be restored.
+pub(crate) struct DecodedState {
     pub(crate) value: AnyState,
+    /// Whether the state was saved with an older type.
     pub(crate) is_migrated: bool,
 }
 
@@ -37,68 +44,85 @@ struct StateType {
     id: TypeId,
     kind: &'static str,
     name: &'static str,
-    described: MessageType,
+    schema: MessageType,
     decode: fn(&[u8]) -> Result<AnyState, String>,
 }
 
 impl StateType {
     fn of<S: PeerMessage>() -> Self {
         let decode = |bytes: &[u8]| from_bytes::<S>(bytes).map(|state| Box::new(state) as AnyState);
-        let described = MessageType::of::<S>();
-        Self { id: TypeId::of::<S>(), kind: S::KIND, name: described.name(), described, decode }
+        let schema = MessageType::of::<S>();
+        Self { id: TypeId::of::<S>(), kind: S::KIND, name: schema.name(), schema, decode }
+    }
+
+    /// Decodes a state, unless its description shows that this type would misread it.
+    fn check_and_decode(&self, state: &HandedState) -> Result<AnyState, String> {
+        self.schema.check_written_as(&state.description)?;
+        (self.decode)(&state.bytes)
     }
 }
 
 struct Migration {
     from: StateType,
     to: TypeId,
+    /// Returns `None` if the state does not have the type `from`.
     convert: Box<dyn Fn(AnyState) -> Option<AnyState>>,
 }
 
 #[derive(Default)]
 pub(crate) struct StateTypes {
+    /// `None` if the actors have no state to hand off.
     current: Option<StateType>,
     migrations: Vec<Migration>,
-    ignored_fields: Option<ListFields>,
+    /// Set only with `keep_state`.
+    list_ignored_fields: Option<ListIgnoredFields>,
 }
 
 impl StateTypes {
-    pub(crate) fn set_current<S: PeerMessage>(&mut self) {
+    /// Makes the state type of `hand_over` the current type.
+    pub(crate) fn set_handed_type<S: PeerMessage>(&mut self) {
         self.current = Some(StateType::of::<S>());
     }
 
-    pub(crate) fn set_kept<S: DeserializeOwned + 'static>(&mut self) {
+    /// Makes the state type of `keep_state`, which is saved as JSON, the current type.
+    pub(crate) fn set_kept_type<S: DeserializeOwned + 'static>(&mut self) {
         let decode = |bytes: &[u8]| decode_value(bytes).map(|Json::<S>(state)| Box::new(state) as AnyState);
-        self.ignored_fields = Some(unknown_fields::<S>);
-        let id = TypeId::of::<S>();
-        let name = type_name::<S>();
-        self.current = Some(StateType { id, name, decode, ..StateType::of::<Json<KeptState>>() });
+        let any_json = StateType::of::<Json<KeptState>>();
+        self.current = Some(StateType { id: TypeId::of::<S>(), name: type_name::<S>(), decode, ..any_json });
+        self.list_ignored_fields = Some(unknown_fields::<S>);
     }
 
     /// Gives the state of `keep_state` its `KIND`, and returns the format in which it is written.
-    pub(crate) fn kept_format(&mut self, kind: &'static str) -> Format {
-        self.current.iter_mut().for_each(|current| current.kind = kind);
-        let description = Bytes::copy_from_slice(MessageType::of::<Json<KeptState>>().description());
-        Format { kind: kind.into(), description }
+    pub(crate) fn set_kept_kind(&mut self, kind: &'static str) -> Format {
+        if let Some(current) = &mut self.current {
+            current.kind = kind;
+        }
+
+        let schema = MessageType::of::<Json<KeptState>>();
+        Format { kind: kind.into(), description: Bytes::copy_from_slice(schema.description()) }
     }
 
     pub(crate) fn add_migration<Old: PeerMessage, New: 'static>(
         &mut self,
         convert: impl Fn(Old) -> New + 'static,
     ) {
-        let convert =
-            Box::new(move |old: AnyState| Some(Box::new(convert(*old.downcast().ok()?)) as AnyState));
+        let convert = Box::new(move |state: AnyState| {
+            let old = state.downcast::<Old>().ok()?;
+            let new: AnyState = Box::new(convert(*old));
+            Some(new)
+        });
         self.migrations.push(Migration { from: StateType::of::<Old>(), to: TypeId::of::<New>(), convert });
     }
 
     /// Returns the fields that a kept state has in its `stored` text, but no longer in the text of the `restored` actor.
     pub(crate) fn dropped_fields(&self, stored: &[u8], restored: &[u8]) -> Vec<String> {
-        let Some(ignored_fields) = self.ignored_fields else { return Vec::new() };
-        let mut fields = ignored_fields(stored);
+        let Some(list_ignored_fields) = self.list_ignored_fields else { return Vec::new() };
+
+        let mut fields = list_ignored_fields(stored);
         if !fields.is_empty() {
             // A type can write fields that it never reads.
-            let written = ignored_fields(restored);
-            fields.retain(|field| !written.contains(field));
+            let write_only_fields = list_ignored_fields(restored);
+            fields.retain(|field| !write_only_fields.contains(field));
         }
         fields
     }
@@ -111,55 +135,85 @@ impl StateTypes {
         self.current.as_ref().is_some_and(|current| current.id == id)
     }
 
+    /// Returns the next migration for a state of the type `id`. The current type needs none.
+    fn migration_from(&self, id: TypeId) -> Option<&Migration> {
+        if self.is_current(id) {
+            return None;
+        }
+        self.migrations.iter().find(|migration| migration.from.id == id)
+    }
+
     /// Returns the chain of migrations that starts at the type `id`. A cyclic chain is truncated.
-    fn chain(&self, id: TypeId) -> impl Iterator<Item = &Migration> {
-        let next = |id| self.migrations.iter().find(|step| step.from.id == id && !self.is_current(id));
-        std::iter::successors(next(id), move |step| next(step.to)).take(self.migrations.len())
+    fn migration_chain(&self, id: TypeId) -> impl Iterator<Item = &Migration> {
+        let first = self.migration_from(id);
+        let chain = std::iter::successors(first, |previous| self.migration_from(previous.to));
+        chain.take(self.migrations.len())
     }
 
     /// Checks that each older state type can be converted to the current state type.
     pub(crate) fn validate(&self) -> Result<(), ServicesError> {
-        let leads_to_current = |from: &StateType| self.chain(from.id).any(|step| self.is_current(step.to));
-        let broken = self.migrations.iter().map(|step| &step.from).find(|from| !leads_to_current(from));
-        broken.map_or(Ok(()), |from| Err(ServicesError::Migration { from: from.name }))
+        for Migration { from, .. } in &self.migrations {
+            let reaches_current =
+                self.migration_chain(from.id).any(|migration| self.is_current(migration.to));
+            if !reaches_current {
+                return Err(ServicesError::Migration { from: from.name });
+            }
+        }
+        Ok(())
     }
 
     /// Checks that a handed-off actor state can be decoded. If not, the error describes the type mismatch.
     pub(crate) fn check(&self, state: &HandedState) -> Result<(), String> {
-        if *state.kind == *KeyOnly::KIND { Ok(()) } else { self.decode(state).map(drop) }
+        if !is_placeholder(state) {
+            self.decode(state)?;
+        }
+        Ok(())
     }
 
     /// Decodes a handed-off actor state, and converts it to the current state type. Returns `None` for a
     /// placeholder.
-    pub(crate) fn read(&self, state: &HandedState) -> Result<Option<ReadState>, String> {
-        if *state.kind == *KeyOnly::KIND {
+    pub(crate) fn read(&self, state: &HandedState) -> Result<Option<DecodedState>, String> {
+        if is_placeholder(state) {
             return Ok(None);
         }
-        let (id, value) = self.decode(state)?;
-        let value = self.chain(id).try_fold(value, |value, step| (step.convert)(value));
-        Ok(value.map(|value| ReadState { value, is_migrated: !self.is_current(id) }))
+
+        let (saved_type, mut value) = self.decode(state)?;
+        for migration in self.migration_chain(saved_type) {
+            let Some(converted) = (migration.convert)(value) else { return Ok(None) };
+            value = converted;
+        }
+        Ok(Some(DecodedState { value, is_migrated: !self.is_current(saved_type) }))
     }
 
+    /// Decodes a state as the first type that can read it, and returns that type with the value.
     fn decode(&self, state: &HandedState) -> Result<(TypeId, AnyState), String> {
-        // Several types may share a KIND. Unless the description identifies one, the writer is probably an
-        // older release.
-        let all = self.migrations.iter().map(|step| &step.from).chain(&self.current);
-        let of_kind = all.filter(|known| known.kind == &*state.kind);
-        let is_identical = |known: &&StateType| known.described.description() == state.description;
-        let mut error = None;
-        for known in of_kind.clone().filter(is_identical).chain(of_kind.filter(|known| !is_identical(known)))
-        {
-            match known
-                .described
-                .check_written_as(&state.description)
-                .and_then(|()| (known.decode)(&state.bytes))
-            {
-                Ok(value) => return Ok((known.id, value)),
-                Err(why) => error = Some(format!("it does not match {}: {why}", known.name)),
+        let mut last_mismatch = None;
+        for candidate in self.candidates_for(state) {
+            match candidate.check_and_decode(state) {
+                Ok(value) => return Ok((candidate.id, value)),
+                Err(why) => last_mismatch = Some(format!("it does not match {}: {why}", candidate.name)),
             }
         }
-        Err(error.unwrap_or_else(|| {
+
+        Err(last_mismatch.unwrap_or_else(|| {
             format!("no `keep_state`, `hand_over` or `migrate_from` accepts the KIND {:?}", state.kind)
         }))
     }
+
+    /// Returns the types that have the `KIND` of a state, the most likely first.
+    ///
+    /// A type with an identical description is the most likely. Otherwise the writer is probably an older
+    /// release, so the older types come before the current type.
+    fn candidates_for(&self, state: &HandedState) -> impl Iterator<Item = &StateType> {
+        let older_types = self.migrations.iter().map(|migration| &migration.from);
+        let same_kind = older_types.chain(&self.current).filter(|known| known.kind == &*state.kind);
+
+        let identical = same_kind.clone().filter(|known| known.schema.description() == state.description);
+        let different = same_kind.filter(|known| known.schema.description() != state.description);
+        identical.chain(different)
+    }
+}
+
+fn is_placeholder(state: &HandedState) -> bool {
+    *state.kind == *KeyOnly::KIND
 }

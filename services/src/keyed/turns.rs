@@ -1,8 +1,9 @@
 //! Yields to the runtime between handlers that block the thread.
 //!
 //! tokio polls dozens of ready tasks before it checks timers and sockets. If each of those tasks blocks, a
-//! host can neither renew its lease nor leave. All hosts on a thread share this state, because any actor on
-//! the thread blocks every host.
+//! host of keyed actors can neither renew its lease nor leave. This module therefore measures the actors'
+//! polls, and pauses the actors when necessary. All hosts on a thread share the measurements, because any
+//! actor on the thread blocks every host.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -22,42 +23,55 @@ const MIN_PAUSE: Duration = Duration::from_millis(1);
 const SLOW_POLL: Duration = Duration::from_micros(50);
 const SLOW_POLL_FACTOR: u32 = 8;
 
+#[derive(Clone, Copy)]
+struct Period {
+    start: Instant,
+    end: Instant,
+}
+
 thread_local! {
-    /// The start and the end of the period after the latest slow poll.
-    static AFTER_SLOW_POLL: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
+    /// The period after the latest slow poll, during which hosts do not poll actors themselves.
+    static AFTER_SLOW_POLL: Cell<Option<Period>> = const { Cell::new(None) };
+    /// How long actors have blocked this thread since the last pause.
     static BLOCKED_FOR: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    /// The start time and the latest possible end time of the current pause, during which no actor on this
-    /// thread is polled.
-    static CURRENT_PAUSE: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
+    /// The current pause, during which no actor on this thread is polled. The pause may end early.
+    static CURRENT_PAUSE: Cell<Option<Period>> = const { Cell::new(None) };
+    /// The number of lease store calls that are in flight on this thread.
     static LEASE_STORE_CALLS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Records the duration of an actor's poll, which started at `began`. Pauses all actors on this thread if
-/// they have blocked the thread for too long.
-pub(crate) fn record_poll(began: Instant) {
+/// Records the duration of an actor's poll, which has just ended. Pauses all actors on this thread if they have
+/// blocked the thread for too long.
+pub(crate) fn record_poll(poll_start: Instant) {
     let now = now();
-    if now < began + SLOW_POLL {
+    if now < poll_start + SLOW_POLL {
         return;
     }
 
-    let took = now - began;
-    AFTER_SLOW_POLL.set(Some((now, now + took * SLOW_POLL_FACTOR)));
-    if took >= MIN_PAUSE {
-        let blocked_for = BLOCKED_FOR.take() + took;
-        if blocked_for < TIME_SLICE {
-            BLOCKED_FOR.set(blocked_for)
-        } else {
-            CURRENT_PAUSE.set(Some((now, now + blocked_for)))
-        }
+    let duration = now - poll_start;
+    AFTER_SLOW_POLL.set(Some(Period { start: now, end: now + duration * SLOW_POLL_FACTOR }));
+    if duration < MIN_PAUSE {
+        return;
+    }
+
+    let blocked_for = BLOCKED_FOR.take() + duration;
+    if blocked_for < TIME_SLICE {
+        BLOCKED_FOR.set(blocked_for);
+    } else {
+        CURRENT_PAUSE.set(Some(Period { start: now, end: now + blocked_for }));
     }
 }
 
 /// Returns whether the handlers on this thread have recently been so quick that a host may run them in its
 /// own task.
 pub(crate) fn are_handlers_quick(now: Instant) -> bool {
-    let period = AFTER_SLOW_POLL.get().filter(|(start, end)| (*start..*end).contains(&now));
-    AFTER_SLOW_POLL.set(period);
-    period.is_none()
+    let Some(period) = AFTER_SLOW_POLL.get() else { return true };
+    if (period.start..period.end).contains(&now) {
+        return false;
+    }
+
+    AFTER_SLOW_POLL.set(None);
+    true
 }
 
 /// Returns how long an actor must wait before calling this function again, or `None` if it may run now.
@@ -65,16 +79,20 @@ pub(crate) fn are_handlers_quick(now: Instant) -> bool {
 /// Actors are paused after they have blocked the thread for too long. The pause continues while a lease store
 /// call is in flight, because such a call needs several iterations of the runtime. The pause is never longer
 /// than the blocking that caused it, so an unavailable lease store costs at most half of the thread's time.
-pub(crate) fn pause(now: Instant) -> Option<Duration> {
-    let (began, latest_end) = CURRENT_PAUSE.get()?;
-    // A pause that starts in the future belongs to an earlier test runtime on this thread.
-    let paused_for = now.checked_duration_since(began);
-    let paused_for = paused_for
-        .filter(|paused_for| *paused_for < MIN_PAUSE || LEASE_STORE_CALLS.get() > 0 && now < latest_end);
-    if paused_for.is_none() {
+pub(crate) fn required_pause(now: Instant) -> Option<Duration> {
+    let pause = CURRENT_PAUSE.get()?;
+    let Some(paused_for) = now.checked_duration_since(pause.start) else {
+        // A pause that starts in the future belongs to an earlier test runtime on this thread.
         CURRENT_PAUSE.set(None);
+        return None;
+    };
+
+    let awaits_lease_store = LEASE_STORE_CALLS.get() > 0 && now < pause.end;
+    if paused_for >= MIN_PAUSE && !awaits_lease_store {
+        CURRENT_PAUSE.set(None);
+        return None;
     }
-    paused_for.map(|paused_for| (paused_for / 2).max(MIN_PAUSE))
+    Some((paused_for / 2).max(MIN_PAUSE))
 }
 
 /// A guard that marks a lease store call as in flight.

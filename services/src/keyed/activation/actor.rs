@@ -1,4 +1,9 @@
-//! The typed part of an activation, which starts the actor, restores its state, runs it and records its end.
+//! The part of an activation (one run of a keyed actor) that depends on the actor's type. It creates the actor,
+//! restores its state, polls it and records its end.
+//!
+//! Once the actor is in its actix context, only the futures of that context can access it. One of those futures,
+//! the [`Pump`], passes requests to the actor and saves it. This module controls the pump through the flags in
+//! [`Requests`].
 
 use std::any::Any;
 use std::error::Error;
@@ -6,8 +11,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context as Task, Poll};
-use std::time::Duration;
+use std::task::{self, Poll};
 
 use actix::prelude::*;
 use actix_memberlist::internal::lock;
@@ -16,8 +20,8 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::{Sleep, sleep};
 
 use super::Activation;
-use super::context::OwnStop;
-use super::panics::{Running, catch};
+use super::context::SelfStop;
+use super::panics::GuardedActor;
 use super::pump::{Handlers, Pump};
 use super::requests::{FinalSave, Requests};
 use super::runner::NewBody;
@@ -27,6 +31,7 @@ use crate::keyed::fencing::token::FencingToken;
 use crate::keyed::key::ActorKey;
 use crate::keyed::reporting::notices::Notice;
 use crate::keyed::saved_state::HandedState;
+use crate::keyed::state_types::DecodedState;
 
 /// Creates the actor for a key.
 pub(crate) type Start<A> =
@@ -44,183 +49,253 @@ pub(crate) struct ActorHooks<A: Actor<Context = Context<A>>> {
 }
 
 impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
+    /// Returns a function that creates the future of each new actor.
     pub(crate) fn into_new_body(self) -> NewBody {
         let hooks = Rc::new(self);
-        Box::new(move |activation| Box::pin(hooks.clone().body(activation)))
+        Box::new(move |activation| Box::pin(hooks.clone().run_actor(activation)))
     }
 
     /// Starts the actor, and runs it until it has stopped and all its requests have ended.
-    async fn body(self: Rc<Self>, activation: Arc<Activation>) -> Result<(), String> {
-        // The boxes keep what only the start needs out of the task of an idle actor.
-        let mut life = Box::pin(self.start_actor(activation)).await?;
-        poll_fn(move |cx| life.poll(cx)).await
+    async fn run_actor(self: Rc<Self>, activation: Arc<Activation>) -> Result<(), String> {
+        // The box frees the memory of the start, which would otherwise stay in the task of an idle actor.
+        let mut actor = Box::pin(self.start_actor(activation)).await?;
+        poll_fn(move |cx| actor.poll(cx)).await
     }
 
-    async fn start_actor(&self, activation: Arc<Activation>) -> Result<Box<Life<A>>, String> {
-        let state = lock(&activation.state).clone();
-        let saved = state.as_ref().map(|state| self.handlers.state_types.read(state)).transpose();
-        let saved = saved.inspect_err(|why| activation.host.notices.add(Notice::UnreadableState, why));
-        let saved = saved.map_err(|why| format!("this release cannot read the key's state: {why}"))?;
-        let started = (self.start)(activation.key.clone(), activation.token);
-        let mut actor = started.await.map_err(|error| error.to_string())?;
+    async fn start_actor(&self, activation: Arc<Activation>) -> Result<Box<StartedActor<A>>, String> {
+        // The activation keeps the state until the actor exists, so that a failed start does not lose it.
+        let previous_state = lock(&activation.state).clone();
+        let decoded_state = match &previous_state {
+            Some(state) => self.decode_state(state, &activation)?,
+            None => None,
+        };
+
+        let starting = (self.start)(activation.key.clone(), activation.token);
+        let mut actor = starting.await.map_err(|error| error.to_string())?;
         *lock(&activation.state) = None;
 
         let mut baseline = None;
-        if let Some((restore, saved)) = self.restore.as_ref().zip(saved.flatten()) {
-            restore(&mut actor, saved.value);
-            // A migration is a change, so that a later release can drop it.
-            if let Saving::Always(keeping) = &self.handlers.saving
-                && !saved.is_migrated
+        if let Some(restore) = &self.restore
+            && let Some(DecodedState { value, is_migrated }) = decoded_state
+        {
+            restore(&mut actor, value);
+            // Without a baseline, a migrated state counts as changed and is saved. A later release can then drop
+            // the migration.
+            if let Saving::Always(saver) = &self.handlers.saving
+                && !is_migrated
                 && !activation.starts_untouched.load()
             {
-                baseline = keeping.baseline(&actor, state.as_deref(), &self.handlers.state_types);
+                baseline = saver.baseline(&actor, previous_state.as_deref(), &self.handlers.state_types);
             }
         }
 
-        activation.set_has_state(matches!(self.handlers.saving, Saving::AtMove(_)));
-        activation.is_started.store(true);
-        // A move is no activity, or daily deploys would keep abandoned keys forever.
-        let inherited =
-            state.as_ref().and_then(|state| state.last_request).filter(|_| activation.is_resumed.load());
-        activation.last_active.store(inherited.unwrap_or_else(clock::now));
+        self.record_creation(&activation, previous_state.as_deref());
+        let handed_state = if activation.has_state() { previous_state } else { None };
+        let requests = Requests::new(activation, &self.handlers.saving, baseline);
+        Ok(Box::new(StartedActor::new(actor, self.handlers.clone(), requests, handed_state)))
+    }
 
-        let handed_state = state.filter(|_| activation.has_state());
-        let requests = Rc::new(Requests::new(activation, &self.handlers.saving, baseline));
-        let handlers = self.handlers.clone();
-        let mut ctx = Context::new();
-        ctx.spawn(Pump { handlers: handlers.clone(), requests: requests.clone() });
-        requests.own_futures.exclude_one();
-        Ok(Box::new(Life {
-            actor: Running::new(ctx, actor),
-            handlers,
-            requests,
-            handed_state,
-            next_save: None,
-        }))
+    /// Decodes the state of the key's previous actor, and lets the host report a state that cannot be read.
+    fn decode_state(
+        &self,
+        state: &HandedState,
+        activation: &Activation,
+    ) -> Result<Option<DecodedState>, String> {
+        match self.handlers.state_types.read(state) {
+            Ok(decoded) => Ok(decoded),
+            Err(why) => {
+                activation.host.notices.add(Notice::UnreadableState, &why);
+                Err(format!("this release cannot read the key's state: {why}"))
+            }
+        }
+    }
+
+    fn record_creation(&self, activation: &Activation, previous_state: Option<&HandedState>) {
+        let hands_over = matches!(self.handlers.saving, Saving::AtMove(_));
+        activation.set_has_state(hands_over);
+        activation.is_created.store(true);
+
+        // A move does not count as activity, or daily deploys would keep abandoned keys forever.
+        let last_active = match previous_state.and_then(|state| state.last_request) {
+            Some(last_request) if activation.is_resumed.load() => last_request,
+            _ => clock::now(),
+        };
+        activation.last_active.store(last_active);
     }
 }
 
-/// An actor that has started.
-struct Life<A: Actor<Context = Context<A>>> {
-    actor: Running<A>,
+/// An actor that has started, together with its requests. The requests may outlive the actor.
+struct StartedActor<A: Actor<Context = Context<A>>> {
+    actor: GuardedActor<A>,
     handlers: Rc<Handlers<A>>,
     requests: Rc<Requests>,
     /// The state of `hand_over`, which goes back to the host if the start fails.
     handed_state: Option<Box<HandedState>>,
     /// The timer of `back_up_every`, which runs if the actor has been polled since it was last saved.
-    next_save: Option<Pin<Box<Sleep>>>,
+    save_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<A: Actor<Context = Context<A>>> Life<A> {
-    fn poll(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
+impl<A: Actor<Context = Context<A>>> StartedActor<A> {
+    fn new(
+        actor: A,
+        handlers: Rc<Handlers<A>>,
+        requests: Requests,
+        handed_state: Option<Box<HandedState>>,
+    ) -> Self {
+        let requests = Rc::new(requests);
+        let mut ctx = Context::new();
+        ctx.spawn(Pump { handlers: handlers.clone(), requests: requests.clone() });
+        requests.own_futures.exclude_one();
+
+        Self { actor: GuardedActor::new(ctx, actor), handlers, requests, handed_state, save_timer: None }
+    }
+
+    /// Polls the actor and the tasks of its handlers. Completes when the actor and all its requests have ended.
+    fn poll(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<(), String>> {
         if self.requests.activation.may_be_outdated.load() {
-            self.cut_short();
+            self.interrupt_outdated_actor();
         }
 
-        let has_panicked = self.requests.poll_tasks(cx);
-        if self.actor.0.is_some() {
-            let polled = if has_panicked {
+        let has_task_panicked = self.requests.poll_tasks(cx);
+        if self.actor.is_alive() {
+            let polled = if has_task_panicked {
                 Poll::Ready(Err("panicked in the `ResponseFuture` of a handler".into()))
             } else {
                 self.poll_actor(cx)
             };
-            self.handed_state.take_if(|_| self.requests.activation.has_run.load());
-            if let Poll::Ready(ended) = polled {
-                let _ = catch(|| self.actor = Running(None));
-                self.requests.collect_results(cx);
-                self.record_end(ended);
+            if self.handed_state.is_some() && self.requests.activation.has_completed_start.load() {
+                self.handed_state = None;
+            }
+            if let Poll::Ready(result) = polled {
+                self.end_actor(result, cx);
             }
         }
 
-        let activation = &self.requests.activation;
-        if self.actor.0.is_some() {
-            // A deletion does not wait for `stopping`, which may never agree.
-            if activation.own_stop.load() == OwnStop::Delete {
-                self.requests.record_stop();
-                self.requests.respond_after_end(true);
-            }
-            return Poll::Pending;
+        if !self.actor.is_alive() {
+            return self.finish_requests();
         }
-        self.requests.respond_after_end(lock(&activation.panic).is_none());
-        if activation.unanswered.load() > 0 {
-            return Poll::Pending;
+        // A deletion does not wait for `stopping`, which may never agree.
+        if self.requests.activation.self_stop.load() == SelfStop::Delete {
+            self.requests.record_stop();
+            self.requests.commit_stop_and_respond();
         }
-        Poll::Ready(lock(&activation.panic).take().map_or(Ok(()), Err))
+        Poll::Pending
     }
 
     /// Makes the next poll stop an actor that may be outdated, before any of its timers and handlers can continue.
+    /// An actor is outdated if another host has run an actor for the same key in the meantime.
     #[cold]
-    fn cut_short(&mut self) {
+    fn interrupt_outdated_actor(&mut self) {
         let Requests { activation, final_save, .. } = &*self.requests;
-        // No other host can have this state, and interrupted handlers would leave it half-updated.
+        // No other host can have the state of `hand_over`, and interrupted handlers would leave it half-updated.
         let hands_over = matches!(self.handlers.saving, Saving::AtMove(_)) && !activation.has_lost_state();
         if !activation.is_stopping() || hands_over {
             return;
         }
+
         self.requests.interrupt();
 
         // If a periodic save is pending, the pump saves and stops the actor. actix polls the pump first, unless a
         // handler has suspended the context.
-        if let Some(actor) = &mut self.actor.0
-            && self.next_save.is_none()
-            && final_save.get() == FinalSave::None
+        if let Some(ctx) = self.actor.context()
+            && self.save_timer.is_none()
+            && final_save.get() == FinalSave::NotSaved
         {
             final_save.set(FinalSave::BeforeStop);
-            actor.ctx().stop();
+            ctx.stop();
         }
     }
 
-    fn poll_actor(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
+    fn poll_actor(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<(), String>> {
         let mut polled = self.poll_own_futures(cx);
         if polled.is_pending() {
             polled = self.actor.poll(cx);
         }
-        if let (Poll::Pending, Saving::Always(keeping)) = (&polled, &self.handlers.saving) {
-            // Only the pump has access to the actor, and timers may have run after it. So it is polled again.
-            if self.requests.holds_responses()
-                || keeping.interval.is_some_and(|interval| self.is_save_due(interval, cx))
-            {
-                self.requests.wants_save.set(true);
-                polled = self.actor.poll(cx);
-            }
+
+        // Only the pump can save the actor, and timers may have run after the pump. So a save takes another poll.
+        if polled.is_pending() && self.poll_save_due(cx).is_ready() {
+            self.requests.wants_save.set(true);
+            polled = self.actor.poll(cx);
         }
-        if polled.is_pending() && self.requests.final_save.get() == FinalSave::AfterOwnStop {
-            self.requests.final_save.set(FinalSave::None);
+
+        // The actor is still running after its `ctx.stop()`, so it may change again.
+        if polled.is_pending() && self.requests.final_save.get() == FinalSave::AfterSelfStop {
+            self.requests.final_save.set(FinalSave::NotSaved);
         }
-        self.requests.failure.take().map_or(polled, |why| Poll::Ready(Err(why.into())))
+
+        match self.requests.save_error.take() {
+            Some(why) => Poll::Ready(Err(why.into())),
+            None => polled,
+        }
     }
 
     /// Lets timers and streams run before any request begins. If they stop the actor, its successor gets the requests.
-    fn poll_own_futures(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
-        let Requests { activation, own_futures, is_paused, .. } = &*self.requests;
+    fn poll_own_futures(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<(), String>> {
+        let Requests { activation, own_futures, is_pump_paused, .. } = &*self.requests;
         if !own_futures.has_any() || activation.queue.is_empty() || activation.may_be_outdated.load() {
             return Poll::Pending;
         }
 
-        is_paused.set(true);
+        is_pump_paused.set(true);
         let polled = self.actor.poll(cx);
-        is_paused.set(false);
+        is_pump_paused.set(false);
         polled
     }
 
-    fn is_save_due(&mut self, interval: Duration, cx: &mut Task<'_>) -> bool {
-        let timer = self.next_save.get_or_insert_with(|| Box::pin(sleep(interval)));
-        let is_due = timer.poll_unpin(cx).is_ready();
-        self.next_save.take_if(|_| is_due).is_some()
+    /// Is ready if `keep_state` must save the actor now: after every poll, or at the interval of `back_up_every`.
+    #[inline]
+    fn poll_save_due(&mut self, cx: &mut task::Context<'_>) -> Poll<()> {
+        let Saving::Always(saver) = &self.handlers.saving else { return Poll::Pending };
+        if self.requests.holds_responses() {
+            return Poll::Ready(());
+        }
+        let Some(interval) = saver.interval else { return Poll::Pending };
+
+        let timer = self.save_timer.get_or_insert_with(|| Box::pin(sleep(interval)));
+        let polled = timer.poll_unpin(cx);
+        if polled.is_ready() {
+            self.save_timer = None;
+        }
+        polled
     }
 
-    fn record_end(&mut self, ended: Result<(), String>) {
+    /// Drops an actor that has stopped or failed, and records what becomes of its state.
+    fn end_actor(&mut self, result: Result<(), String>, cx: &mut task::Context<'_>) {
+        let _ = self.actor.drop_actor();
+        self.requests.collect_results(cx);
+
         let activation = &self.requests.activation;
-        if ended.is_ok() && activation.host.copies.is_some() {
+        if result.is_ok() && activation.host.keeps_state() {
             self.requests.record_stop();
-        } else if ended.is_ok() && !activation.has_lost_state() {
-            if self.requests.final_save.get() == FinalSave::None {
+        } else if result.is_ok() && !activation.has_lost_state() {
+            if self.requests.final_save.get() == FinalSave::NotSaved {
                 *lock(&activation.state) = self.handed_state.take();
             }
             // An actor that stops itself discards its state on purpose, so the state is not reported as lost.
-            activation.set_has_state(lock(&activation.state).is_some());
+            let has_saved_state = lock(&activation.state).is_some();
+            activation.set_has_state(has_saved_state);
         }
-        *lock(&activation.panic) = ended.err();
-        activation.limit_end();
+
+        *lock(&activation.panic) = result.err();
+        activation.set_stop_deadline();
+    }
+
+    /// Completes the requests of an actor that is gone. Is ready when no handler is running any more.
+    fn finish_requests(&self) -> Poll<Result<(), String>> {
+        let activation = &self.requests.activation;
+        let has_failed = lock(&activation.panic).is_some();
+        if has_failed {
+            self.requests.discard_held_responses();
+        } else {
+            self.requests.commit_stop_and_respond();
+        }
+
+        if activation.has_unanswered_requests() {
+            return Poll::Pending;
+        }
+        match lock(&activation.panic).take() {
+            Some(panic) => Poll::Ready(Err(panic)),
+            None => Poll::Ready(Ok(())),
+        }
     }
 }

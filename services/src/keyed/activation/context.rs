@@ -10,10 +10,12 @@ use super::nested::current_activation;
 /// How an actor has asked to be stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum OwnStop {
+pub(super) enum SelfStop {
     /// By `ctx.stop()`, or not at all.
     Plain,
+    /// By `save_and_stop`.
     Save,
+    /// By `delete_and_stop`.
     Delete,
 }
 
@@ -61,25 +63,30 @@ pub trait KeyedContext {
 
 impl<A: Actor<Context = Self>> KeyedContext for Context<A> {
     fn save_and_stop(&mut self) {
-        let Some(activation) = own_activation() else {
+        let Some(activation) = calling_activation() else {
             return self.stop();
         };
-        // An earlier deletion stands.
-        let _ = activation.own_stop.compare_exchange(OwnStop::Plain, OwnStop::Save);
-        activation.limit_end();
+        // An earlier `delete_and_stop` takes precedence.
+        let _ = activation.self_stop.compare_exchange(SelfStop::Plain, SelfStop::Save);
+        activation.set_stop_deadline();
     }
 
     fn delete_and_stop(&mut self) {
-        if let Some(activation) = own_activation() {
-            activation.own_stop.store(OwnStop::Delete);
-            activation.limit_end();
+        if let Some(activation) = calling_activation() {
+            activation.self_stop.store(SelfStop::Delete);
+            activation.set_stop_deadline();
         }
         self.stop();
     }
 }
 
-/// Returns `None` if the calling actor has no kept state.
-fn own_activation() -> Option<Arc<Activation>> {
-    current_activation()
-        .filter(|activation| activation.host.copies.is_some() && !activation.is_in_tasks.load())
+/// Returns the activation of the calling actor, or `None` if that actor has no kept state.
+fn calling_activation() -> Option<Arc<Activation>> {
+    let activation = current_activation()?;
+    // While the tasks of a keyed actor's handlers run, the caller is another actor that those tasks have started.
+    let is_other_actor = activation.is_polling_tasks.load();
+    if is_other_actor || !activation.host.keeps_state() {
+        return None;
+    }
+    Some(activation)
 }

@@ -7,14 +7,16 @@ use std::any::{Any, TypeId, type_name};
 
 use actix::{Message, MessageResult};
 
-/// Takes the result out of a handler's response. Leaves the response in place if actix must handle it.
+/// Takes the result out of a handler's response, if the response is the result itself or a `MessageResult`. Leaves
+/// any other response in place, because actix must handle it.
 #[inline]
 pub(super) fn take_result<M: Message + 'static, R: 'static>(response: &mut Option<R>) -> Option<M::Result> {
     let response: &mut dyn Any = response;
     if is_plain::<R>() {
         response.downcast_mut::<Option<M::Result>>()?.take()
     } else {
-        response.downcast_mut::<Option<MessageResult<M>>>()?.take().map(|MessageResult(result)| result)
+        let MessageResult(result) = response.downcast_mut::<Option<MessageResult<M>>>()?.take()?;
+        Some(result)
     }
 }
 

@@ -1,4 +1,7 @@
-//! The keys on a host, with their actors and request queues.
+//! The keys on a host, with their request queues and their activations (running actors).
+//!
+//! Keys are grouped by slot (shard). While requests are queued, a periodic scan, the sweep, rejects those that
+//! are about to time out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,9 +28,8 @@ const MAX_REQUESTS_PER_KEY: usize = 4096;
 /// limit for the whole host.
 const MAX_BYTES_PER_KEY: usize = 16 << 20;
 
-/// The minimum and maximum interval between scans that reject expired requests. Scans run only while requests
-/// are queued.
-const SWEEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct KeyState {
@@ -35,15 +37,19 @@ pub(crate) struct KeyState {
     pub(crate) activation: Option<Arc<Activation>>,
     /// The task of the activation, if it runs on the host's thread.
     pub(crate) task: Option<LocalTask>,
+    /// Whether the key is listed in [`Keys::backlog`].
     is_in_backlog: bool,
 }
 
 impl KeyState {
     /// Returns whether the key has capacity for another request.
     pub(crate) fn has_capacity(&self) -> bool {
-        let begun =
-            self.activation.as_ref().map(|actor| (actor.unanswered.load(), actor.unanswered_bytes.load()));
-        let (requests, bytes) = begun.unwrap_or_default();
+        let mut requests = 0;
+        let mut bytes = 0;
+        if let Some(activation) = &self.activation {
+            requests = activation.unanswered_requests.load();
+            bytes = activation.unanswered_bytes.load();
+        }
         self.queue.len() + requests < MAX_REQUESTS_PER_KEY && self.queue.bytes() + bytes < MAX_BYTES_PER_KEY
     }
 
@@ -59,11 +65,20 @@ impl KeyState {
         }
 
         self.queue.push(envelope);
-        match (&self.task, &self.activation) {
-            (Some(task), _) if turns::are_handlers_quick(now.monotonic) => task.poll_now(now),
-            (_, Some(activation)) => activation.wake(),
-            (_, None) => {}
+
+        if let Some(task) = &self.task
+            && turns::are_handlers_quick(now.monotonic)
+        {
+            task.poll_now(now);
+        } else if let Some(activation) = &self.activation {
+            activation.wake();
         }
+    }
+
+    /// Returns the reason why the requests of a key in an open slot are still queued.
+    fn waiting_reason(&self) -> Refusal {
+        let has_actor = self.activation.as_ref().is_some_and(|activation| activation.is_created.load());
+        if has_actor { Refusal::Busy } else { Refusal::Starting }
     }
 }
 
@@ -72,12 +87,13 @@ pub(crate) struct Keys {
     by_slot: Vec<BTreeMap<Arc<str>, KeyState>>,
     len: usize,
     pub(crate) shared: Arc<HostShared>,
-    /// The keys that may have queued requests. The scan for expired requests visits only these keys.
+    /// The keys that may have queued requests. The sweep visits only these keys.
     backlog: Vec<(Slot, Arc<str>)>,
-    /// The time of the next scan for expired requests.
-    sweep_at: Option<Instant>,
+    /// The time of the next sweep, on the lease clock.
+    next_sweep: Option<Instant>,
     pub(crate) load: Arc<Load>,
-    /// The outlet of the last request, if that request was answered immediately.
+    /// The outlet (response channel) of the last request, if that request was answered immediately. The next
+    /// request reuses it.
     pub(crate) spare_outlet: Option<Arc<Outlet>>,
 }
 
@@ -89,7 +105,7 @@ impl Keys {
             len: 0,
             shared: Arc::new(shared),
             backlog: Vec::new(),
-            sweep_at: None,
+            next_sweep: None,
             load: Arc::default(),
             spare_outlet: None,
         }
@@ -99,12 +115,19 @@ impl Keys {
         self.len
     }
 
-    /// Returns the table's own copy of `key`, so that the key's text is stored only once.
-    pub(crate) fn intern(&self, slot: Slot, key: &str) -> Arc<str> {
-        self.of_slot(slot).get_key_value(key).map_or_else(|| key.into(), |(key, _)| key.clone())
+    pub(crate) fn of_slot(&self, slot: Slot) -> &BTreeMap<Arc<str>, KeyState> {
+        &self.by_slot[usize::from(slot)]
     }
 
-    pub(crate) fn get(&mut self, slot: Slot, key: &str) -> Option<&mut KeyState> {
+    /// Returns the table's own copy of `key`, so that the key's text is stored only once.
+    pub(crate) fn intern(&self, slot: Slot, key: &str) -> Arc<str> {
+        match self.of_slot(slot).get_key_value(key) {
+            Some((stored_key, _)) => stored_key.clone(),
+            None => key.into(),
+        }
+    }
+
+    pub(crate) fn get_mut(&mut self, slot: Slot, key: &str) -> Option<&mut KeyState> {
         self.by_slot[usize::from(slot)].get_mut(key)
     }
 
@@ -117,101 +140,116 @@ impl Keys {
 
     /// Removes a key from this host's table if the key has no actor and no queued requests.
     pub(crate) fn remove_if_unused(&mut self, slot: Slot, key: &str) {
-        if self.get(slot, key).is_some_and(|entry| entry.activation.is_none() && entry.queue.is_empty()) {
+        let Some(entry) = self.get_mut(slot, key) else { return };
+        if entry.activation.is_none() && entry.queue.is_empty() {
             self.by_slot[usize::from(slot)].remove(key);
             self.len -= 1;
         }
     }
 
-    pub(crate) fn with_state(&self) -> usize {
-        self.shared.with_state.load()
+    pub(crate) fn actors_with_state(&self) -> usize {
+        self.shared.actors_with_state.load()
     }
 
     pub(crate) fn activation(&self, slot: Slot, key: &str) -> Option<&Arc<Activation>> {
-        self.by_slot[usize::from(slot)].get(key)?.activation.as_ref()
+        self.of_slot(slot).get(key)?.activation.as_ref()
     }
 
     pub(crate) fn activations_in(&self, slot: Slot) -> impl Iterator<Item = &Arc<Activation>> {
-        self.by_slot[usize::from(slot)].values().flat_map(|entry| &entry.activation)
+        self.of_slot(slot).values().filter_map(|entry| entry.activation.as_ref())
     }
 
     pub(crate) fn activations(&self) -> impl Iterator<Item = &Arc<Activation>> {
-        self.by_slot.iter().flat_map(BTreeMap::values).flat_map(|entry| &entry.activation)
+        self.entries().filter_map(|entry| entry.activation.as_ref())
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &KeyState> {
+        self.by_slot.iter().flat_map(BTreeMap::values)
     }
 
     /// Stops all actors on this host and rejects all queued requests.
     pub(crate) fn stop_all(&self, reason: StopReason) {
-        for entry in self.by_slot.iter().flat_map(BTreeMap::values) {
+        for entry in self.entries() {
             entry.queue.refuse_all(&Refusal::Elsewhere(None));
-            entry.activation.iter().for_each(|activation| activation.stop(reason));
+            if let Some(activation) = &entry.activation {
+                activation.stop(reason);
+            }
         }
+    }
+
+    /// Stops the actor of a key, if it has one. Returns `false` instead if the key has requests.
+    pub(crate) fn unload_if_quiet(&self, slot: Slot, key: &str) -> bool {
+        let Some(activation) = self.activation(slot, key) else { return true };
+        let is_quiet = activation.queue.is_empty() && !activation.has_unanswered_requests();
+        if is_quiet {
+            activation.stop(StopReason::Unloaded);
+        }
+        is_quiet
     }
 
     /// Drops all actors that still have state to hand off. Their states are reported as lost immediately,
     /// without waiting for the actors to end.
     pub(crate) fn abandon_states(&self, loss: Loss, reporter: &mut Reporter) {
-        let loss = if self.shared.copies.is_some() { Loss::Unsaved } else { loss };
-        reporter.count_lost(loss, self.with_state(), String::new);
+        // With `keep_state`, only the changes since the last save are lost.
+        let loss = if self.shared.keeps_state() { Loss::Unsaved } else { loss };
+        reporter.count_lost(loss, self.actors_with_state(), String::new);
+
         for activation in self.activations().filter(|activation| activation.has_state()) {
             activation.set_has_state(false);
             activation.stop(StopReason::Lost);
         }
     }
 
-    pub(crate) fn of_slot(&self, slot: Slot) -> &BTreeMap<Arc<str>, KeyState> {
-        &self.by_slot[usize::from(slot)]
-    }
-
-    /// Plans a scan for a queued request that `expires`, and returns the time of the next scan.
-    pub(crate) fn watch(&mut self, slot: Slot, key: &Arc<str>, expires: Instant) -> Instant {
-        if !std::mem::replace(&mut self.get_or_add(slot, key).is_in_backlog, true) {
+    /// Schedules a sweep for a queued request that `expires` on the monotonic clock. Returns the time of the next
+    /// sweep on the lease clock.
+    pub(crate) fn schedule_sweep(&mut self, slot: Slot, key: &Arc<str>, expires: Instant) -> Instant {
+        let entry = self.get_or_add(slot, key);
+        if !entry.is_in_backlog {
+            entry.is_in_backlog = true;
             self.backlog.push((slot, key.clone()));
         }
 
-        let left = expires.saturating_duration_since(internal::now());
-        let at = clock::now() + left.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1);
-        *self.sweep_at.insert(self.sweep_at.map_or(at, |planned| planned.min(at)))
+        let delay = sweep_delay(expires, internal::now());
+        let due = clock::now() + delay;
+        let next_sweep = self.next_sweep.map_or(due, |scheduled| scheduled.min(due));
+        self.next_sweep = Some(next_sweep);
+        next_sweep
     }
 
-    /// Rejects the queued requests that are about to time out, and returns the time of the next scan. `why_closed`
-    /// returns the reason if a whole slot handles no requests.
+    /// If a sweep is due, rejects the queued requests that are about to time out. Returns the time of the next
+    /// sweep. `why_closed` returns the reason if a whole slot handles no requests.
     pub(crate) fn sweep(
         &mut self,
         why_closed: impl Fn(Slot) -> Option<Refusal>,
         now: Instant,
     ) -> Option<Instant> {
-        if self.sweep_at.take_if(|at| *at <= now).is_none() {
-            return self.sweep_at;
+        let is_due = self.next_sweep.is_some_and(|due| due <= now);
+        if !is_due {
+            return self.next_sweep;
         }
 
-        let time = internal::now();
-        let mut next: Option<Instant> = None;
+        let monotonic_now = internal::now();
+        let mut earliest_expiry: Option<Instant> = None;
         for (slot, key) in std::mem::take(&mut self.backlog) {
-            let Some(entry) = self.get(slot, &key).filter(|entry| entry.is_in_backlog) else { continue };
-            let is_started = entry.activation.as_ref().is_some_and(|actor| actor.is_started.load());
-            let why = why_closed(slot).unwrap_or(if is_started { Refusal::Busy } else { Refusal::Starting });
-            let first = entry.queue.refuse_expired(time, &why);
-            entry.is_in_backlog = first.is_some();
-            match first {
-                Some(first) => {
-                    next = Some(next.map_or(first, |next| next.min(first)));
-                    self.backlog.push((slot, key));
-                }
-                None => self.remove_if_unused(slot, &key),
+            let Some(entry) = self.get_mut(slot, &key).filter(|entry| entry.is_in_backlog) else { continue };
+            let refusal = why_closed(slot).unwrap_or_else(|| entry.waiting_reason());
+            let next_expiry = entry.queue.refuse_expired(monotonic_now, &refusal);
+
+            entry.is_in_backlog = next_expiry.is_some();
+            if let Some(expiry) = next_expiry {
+                earliest_expiry = Some(earliest_expiry.map_or(expiry, |earliest| earliest.min(expiry)));
+                self.backlog.push((slot, key));
+            } else {
+                self.remove_if_unused(slot, &key);
             }
         }
 
-        self.sweep_at = next.map(|next| now + (next - time).clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1));
-        self.sweep_at
+        self.next_sweep = earliest_expiry.map(|expiry| now + sweep_delay(expiry, monotonic_now));
+        self.next_sweep
     }
+}
 
-    /// Stops the actor of a key, if it has one. Returns `false` instead if the key has requests.
-    pub(crate) fn unload_if_quiet(&self, slot: Slot, key: &str) -> bool {
-        let Some(actor) = self.activation(slot, key) else { return true };
-        let is_quiet = actor.queue.is_empty() && actor.unanswered.load() == 0;
-        if is_quiet {
-            actor.stop(StopReason::Unloaded);
-        }
-        is_quiet
-    }
+/// Returns the time until the sweep for a request that `expires`.
+fn sweep_delay(expires: Instant, monotonic_now: Instant) -> Duration {
+    expires.saturating_duration_since(monotonic_now).clamp(MIN_SWEEP_INTERVAL, MAX_SWEEP_INTERVAL)
 }

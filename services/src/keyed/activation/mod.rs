@@ -4,25 +4,29 @@
 //! The task owns the actor's context, and polls it only while the host is permitted to run actors. An actor
 //! therefore never runs after its lease has expired, even after a process pause. An actor that does not stop
 //! in time is dropped.
+//!
+//! A request has *begun* once it was passed to the actor's handler. Until then it waits in the key's queue, and
+//! can still go to another actor. All times are on the [lease clock](clock), except for the deadlines of requests.
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::{self, lock};
 use crossbeam_utils::atomic::AtomicCell;
 use futures_util::future::LocalBoxFuture;
 use tokio::task::unconstrained;
-use tokio::time::sleep;
+use tokio::time::{Sleep, sleep};
 
-use self::context::OwnStop;
-use self::nested::CURRENT;
+use self::context::SelfStop;
+use self::nested::CURRENT_ACTIVATION;
 use self::panics::catch;
 use self::shared::HostShared;
 use self::stop_deadline::StopDeadline;
 use self::unloading::Unloading;
+use super::clock::{self, Reading};
 use super::fencing::permit::Permit;
 use super::fencing::token::FencingToken;
 use super::handoff::busy_keys::late_state::LateState;
@@ -30,12 +34,11 @@ use super::key::{ActorKey, StateOrigin, StopReason};
 use super::reporting::loss::Loss;
 use super::routing::queue::Queue;
 use super::saved_state::HandedState;
-use super::{clock, turns};
+use super::turns;
 use crate::placement::hashing::Slot;
 
 pub(super) mod actor;
 pub(super) mod context;
-mod doubt;
 mod immediate;
 pub(super) mod keys;
 mod late_requests;
@@ -67,7 +70,7 @@ const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 /// The number of extra polls that an actor gets after its stop deadline. They cover the case where the thread
 /// was too busy to poll the actor in time. Three polls are needed: one to run the handlers, one to collect
 /// their results, and one to save the state.
-const FINAL_POLLS: u8 = 3;
+const MAX_OVERDUE_POLLS: u8 = 3;
 
 const STOPPED_WITH_STATE: &str =
     "the actor stopped before its first message; its state stays unless it calls `delete_and_stop`";
@@ -80,85 +83,102 @@ pub(crate) type Body = LocalBoxFuture<'static, Result<(), String>>;
 pub(crate) enum Ending {
     Stopped,
     /// The actor was dropped because it did not stop in time.
-    Late,
+    StopTimedOut,
     /// The actor failed to start, or stopped before it handled its first request. Contains the reason.
-    Failed(String),
+    FailedStart(String),
     Panicked(String),
     /// The actor was dropped because its state could not be saved.
-    Unsaved(String),
+    FailedSave(String),
 }
 
 /// The state shared between a host and the task of one actor, which may run on another thread.
 pub(crate) struct Activation {
     pub(crate) key: ActorKey,
-    pub(crate) slot: Slot,
+    slot: Slot,
     pub(crate) token: Option<FencingToken>,
     pub(crate) queue: Arc<Queue>,
-    pub(crate) permit: Arc<Permit>,
+    permit: Arc<Permit>,
+    host: Arc<HostShared>,
+    /// Wakes the actor's task.
+    waker: Mutex<Waker>,
+
+    // The start.
+    /// Whether the actor was started because its key moved to this host, rather than by an incoming request.
+    pub(crate) is_resumed: AtomicCell<bool>,
+    /// Whether the start function has returned the actor.
+    pub(crate) is_created: AtomicCell<bool>,
+    /// Whether the start is complete. An actor that stops itself before that has failed to start.
+    has_completed_start: AtomicCell<bool>,
+    has_begun_request: AtomicCell<bool>,
+
+    // The ownership of the key.
+    /// Whether the key's slot (shard) is open on this host, or was open until the key began to move.
+    pub(crate) is_slot_open: AtomicCell<bool>,
+    /// Whether another actor may have run for the key since this one has started.
+    may_be_outdated: AtomicCell<bool>,
+
+    // The actor's state.
     /// The actor's state while it is being handed off. Before the actor starts, this is the state received
     /// from the key's previous actor. After the actor stops, this is the state that it saved.
     pub(crate) state: Mutex<Option<Box<HandedState>>>,
-    /// Set if the slot was released while this actor was still busy.
-    pub(crate) late: OnceLock<Arc<LateState>>,
+    /// Where the actor's saves go if the slot was released while this actor was still busy.
+    pub(crate) late_state: OnceLock<Arc<LateState>>,
     /// Whether this activation has actor state, either in the `state` field or inside the running actor. If
-    /// so, dropping that state is reported as a loss. With a store, only the unsaved changes of `back_up_every` count.
+    /// so, dropping that state is reported as a loss. With `keep_state`, only the unsaved changes of
+    /// `back_up_every` count.
     has_state: AtomicCell<bool>,
-    pub(crate) host: Arc<HostShared>,
-    /// The reason why the actor's state cannot be handed off. Set only if the reason is known before the
-    /// actor ends.
+    /// The reason why the actor's state cannot be handed off, with details for the log. Set only if the reason
+    /// is known before the actor ends.
     loss: Mutex<Option<(Loss, String)>>,
-    /// Whether the actor was started because its key moved to this host, rather than by an incoming request.
-    pub(crate) is_resumed: AtomicCell<bool>,
-    /// Whether the key's slot (shard) is open on this host, or was open until the key began to move.
-    pub(crate) is_open: AtomicCell<bool>,
-    /// Whether another actor may have run for the key since this one has started.
-    may_be_outdated: AtomicCell<bool>,
-    /// Whether the actor has been created. `has_begun` records whether the actor has also started handling a
-    /// request.
-    pub(crate) is_started: AtomicCell<bool>,
-    pub(crate) has_begun: AtomicCell<bool>,
-    /// Whether the start is complete. An actor that stops itself before that has failed to start.
-    has_run: AtomicCell<bool>,
-    own_stop: AtomicCell<OwnStop>,
-    /// Whether the handlers' tasks are being polled. They may include other actors.
-    is_in_tasks: AtomicCell<bool>,
     /// Whether the state is new or has never changed, and the actor has not finished `started`.
     pub(crate) starts_untouched: AtomicCell<bool>,
-    /// Whether the actor has passed its idle timeout, and is to stop unless it has work of its own.
-    is_idle: AtomicCell<bool>,
-    /// The number of requests that the actor has started handling but has not answered yet.
-    pub(crate) unanswered: AtomicCell<usize>,
-    /// The number of unanswered requests that were begun after the actor was asked to stop.
-    pub(crate) unanswered_late: AtomicCell<u32>,
-    /// The latest deadline of those requests.
-    late_deadline: AtomicCell<Option<Instant>>,
+    has_failed_to_save: AtomicCell<bool>,
+
+    // The requests in progress.
+    /// The number of requests that the actor has begun but has not answered yet.
+    unanswered_requests: AtomicCell<usize>,
+    /// The total size of the unanswered requests, in bytes.
+    unanswered_bytes: AtomicCell<usize>,
+    /// The latest deadline among the unanswered requests.
+    latest_deadline: AtomicCell<Option<Instant>>,
+    /// The number of unanswered requests that are late: they began after the actor was asked to stop.
+    late_requests: AtomicCell<u32>,
+    /// The latest deadline among the late requests.
+    late_requests_deadline: AtomicCell<Option<Instant>>,
+    /// The number of requests to other keyed actors for which this actor is waiting.
     nested_requests: AtomicCell<u32>,
-    /// Whether the actor has been polled since it was asked to stop.
-    pub(crate) has_seen_stop: AtomicCell<bool>,
-    pub(crate) has_failed_to_save: AtomicCell<bool>,
-    pub(crate) unloading: AtomicCell<Unloading>,
-    /// The total size of the actor's unanswered requests, in bytes. Only requests that the actor has started
-    /// handling are counted. `latest_deadline` holds the latest deadline among those requests.
-    pub(crate) unanswered_bytes: AtomicCell<usize>,
-    pub(crate) latest_deadline: AtomicCell<Option<Instant>>,
-    /// The time at which the current poll of the actor began, by the [lease clock](clock).
-    pub(crate) poll_began: AtomicCell<Instant>,
+
+    // The actor's activity.
+    /// The time at which the current poll of the actor began.
+    poll_start: AtomicCell<Instant>,
+    /// Whether the handlers' tasks are being polled. They may include other actors.
+    is_polling_tasks: AtomicCell<bool>,
     /// The time of the actor's last activity. Creating the actor, starting a request and answering a request
     /// all count as activity.
-    pub(crate) last_active: AtomicCell<Instant>,
-    /// The actor's panic message, kept while its other requests are still being answered.
-    pub(crate) panic: Mutex<Option<String>>,
+    last_active: AtomicCell<Instant>,
+    /// Whether the actor has passed its idle timeout, and is to stop unless it has work of its own.
+    is_idle: AtomicCell<bool>,
+    pub(crate) unloading: AtomicCell<Unloading>,
+
+    // The stop.
+    self_stop: AtomicCell<SelfStop>,
+    /// Set as soon as the actor is stopping.
+    stop_deadline: StopDeadline,
+    /// Whether the actor has been polled since it was asked to stop.
+    pub(crate) has_seen_stop: AtomicCell<bool>,
+    /// The number of polls since the stop deadline.
+    overdue_polls: AtomicCell<u8>,
     /// The expiry time of the host's lease, recorded when the actor was asked to stop. If the actor is still
     /// running at that time, it is dropped.
     lease_end: AtomicCell<Option<Instant>>,
-    late_polls: AtomicCell<u8>,
-    stop_by: StopDeadline,
-    waker: Mutex<Waker>,
+    /// The actor's panic message, kept while its other requests are still being answered.
+    panic: Mutex<Option<String>>,
 }
 
 impl Activation {
     pub(crate) fn new(
-        (slot, key): (Slot, ActorKey),
+        slot: Slot,
+        key: ActorKey,
         token: Option<FencingToken>,
         queue: Arc<Queue>,
         permit: Arc<Permit>,
@@ -170,37 +190,43 @@ impl Activation {
             token,
             queue,
             permit,
-            state: Mutex::default(),
-            has_state: AtomicCell::new(false),
             host,
-            late: OnceLock::new(),
-            unanswered_late: AtomicCell::new(0),
-            late_deadline: AtomicCell::new(None),
-            nested_requests: AtomicCell::new(0),
-            has_seen_stop: AtomicCell::new(false),
-            has_failed_to_save: AtomicCell::new(false),
-            unloading: AtomicCell::new(Unloading::Never),
-            loss: Mutex::default(),
+            waker: Mutex::new(Waker::noop().clone()),
+
             is_resumed: AtomicCell::new(false),
-            is_open: AtomicCell::new(true),
+            is_created: AtomicCell::new(false),
+            has_completed_start: AtomicCell::new(false),
+            has_begun_request: AtomicCell::new(false),
+
+            is_slot_open: AtomicCell::new(true),
             may_be_outdated: AtomicCell::new(false),
-            is_started: AtomicCell::new(false),
-            has_begun: AtomicCell::new(false),
-            has_run: AtomicCell::new(false),
-            own_stop: AtomicCell::new(OwnStop::Plain),
-            is_idle: AtomicCell::new(false),
-            is_in_tasks: AtomicCell::new(false),
+
+            state: Mutex::default(),
+            late_state: OnceLock::new(),
+            has_state: AtomicCell::new(false),
+            loss: Mutex::default(),
             starts_untouched: AtomicCell::new(false),
-            unanswered: AtomicCell::new(0),
-            last_active: AtomicCell::new(clock::now()),
+            has_failed_to_save: AtomicCell::new(false),
+
+            unanswered_requests: AtomicCell::new(0),
             unanswered_bytes: AtomicCell::new(0),
             latest_deadline: AtomicCell::new(None),
-            poll_began: AtomicCell::new(clock::now()),
-            panic: Mutex::default(),
+            late_requests: AtomicCell::new(0),
+            late_requests_deadline: AtomicCell::new(None),
+            nested_requests: AtomicCell::new(0),
+
+            last_active: AtomicCell::new(clock::now()),
+            poll_start: AtomicCell::new(clock::now()),
+            is_polling_tasks: AtomicCell::new(false),
+            is_idle: AtomicCell::new(false),
+            unloading: AtomicCell::new(Unloading::Never),
+
+            self_stop: AtomicCell::new(SelfStop::Plain),
+            stop_deadline: StopDeadline::default(),
+            has_seen_stop: AtomicCell::new(false),
+            overdue_polls: AtomicCell::new(0),
             lease_end: AtomicCell::new(None),
-            late_polls: AtomicCell::new(0),
-            stop_by: StopDeadline::default(),
-            waker: Mutex::new(Waker::noop().clone()),
+            panic: Mutex::default(),
         }
     }
 
@@ -208,195 +234,351 @@ impl Activation {
         lock(&self.waker).wake_by_ref();
     }
 
+    pub(crate) fn may_begin_request(&self, now: Instant) -> bool {
+        self.is_slot_open.load() && self.stop_deadline.load().is_none() && self.permit.may_begin_request(now)
+    }
+
+    #[inline]
+    pub(crate) fn has_unanswered_requests(&self) -> bool {
+        self.unanswered_requests.load() > 0
+    }
+}
+
+/// Stopping the actor.
+impl Activation {
     /// Requests that the actor stop.
     pub(crate) fn stop(&self, reason: StopReason) {
         self.key.set_stop_reason(reason);
+
         match reason {
             // The state of an idle actor is dropped by design, and does not count as lost.
-            StopReason::Idle if self.host.copies.is_none() => self.set_has_state(false),
+            StopReason::Idle if !self.host.keeps_state() => self.set_has_state(false),
             StopReason::Idle | StopReason::Moved | StopReason::Unloaded | StopReason::Deleted => {}
             StopReason::Replaced => self.invalidate_state(Loss::Conflict, String::new()),
-            StopReason::Lost if self.permit.presence.is_revoked() => {
-                self.invalidate_state(Loss::HostStopped, String::new())
+            StopReason::Lost => {
+                let has_lost_lease = !self.permit.presence.is_revoked() && self.token.is_some();
+                let loss = if has_lost_lease { Loss::LostLease } else { Loss::HostStopped };
+                self.invalidate_state(loss, String::new());
+                self.lease_end.store(Some(clock::now()));
             }
-            StopReason::Lost if self.token.is_some() => self.invalidate_state(Loss::LostLease, String::new()),
-            StopReason::Lost => self.invalidate_state(Loss::HostStopped, String::new()),
         }
-        if reason == StopReason::Lost {
-            self.lease_end.store(Some(clock::now()));
-        }
-        self.limit_end();
+
+        self.set_stop_deadline();
     }
 
-    /// Sets the deadline by which a stopping actor must finish. Requests in progress may continue until that
-    /// deadline.
-    pub(crate) fn limit_end(&self) {
-        let limit = self.host.limits.stop_within.unwrap_or_else(|| {
-            let awaited = self.latest_deadline.load().map(|at| at.saturating_duration_since(internal::now()));
-            awaited.unwrap_or_default().clamp(STOP_TIMEOUT, MAX_DRAIN_TIME)
-        });
-        let limit = self.permit.stop_deadline().into_iter().fold(clock::now() + limit, Instant::min);
+    /// Sets the deadline by which a stopping actor must finish, unless it already has an earlier one. Requests
+    /// in progress may continue until that deadline.
+    pub(crate) fn set_stop_deadline(&self) {
+        let timeout = self.stop_timeout();
+        let mut deadline = clock::now() + timeout;
+        if let Some(host_deadline) = self.permit.stop_deadline() {
+            deadline = deadline.min(host_deadline);
+        }
+
         // The lease end comes first, because the actor's thread reads it once the actor is stopping.
         let _ = self.lease_end.compare_exchange(None, self.permit.lease_end());
-        self.stop_by.limit_to(limit);
+        self.stop_deadline.limit_to(deadline);
         self.wake();
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.stop_by.load().is_some()
-    }
-
-    /// Marks the actor's state as lost, so that it is not handed off. If this is called several times, the
-    /// first reason is kept.
-    pub(crate) fn invalidate_state(&self, loss: Loss, details: String) {
-        lock(&self.loss).get_or_insert((loss, details));
-    }
-
-    pub(crate) fn has_state(&self) -> bool {
-        self.has_state.load()
-    }
-
-    pub(crate) fn set_has_state(&self, has_state: bool) {
-        // Count first, so that a concurrent call on another thread cannot take the count below zero.
-        self.host.with_state.fetch_add(usize::from(has_state));
-        self.host.with_state.fetch_sub(usize::from(self.has_state.swap(has_state)));
-    }
-
-    pub(crate) fn has_lost_state(&self) -> bool {
-        lock(&self.loss).is_some()
-    }
-
-    /// Takes the saved state from an activation that has ended. If the state was lost, returns the reason as
-    /// an error.
-    pub(crate) fn take_state(&self, ending: &Ending) -> Result<Option<HandedState>, (Loss, String)> {
-        let had_state = self.has_state();
-        self.set_has_state(false);
-        match (lock(&self.loss).take(), lock(&self.state).take(), ending) {
-            _ if !had_state => Ok(None),
-            _ if self.host.copies.is_some() => Err((Loss::Unsaved, String::new())),
-            (Some(loss), ..) => Err(loss),
-            (None, Some(state), _) => Ok(Some(*state)),
-            (None, None, Ending::Panicked(why) | Ending::Failed(why) | Ending::Unsaved(why)) => {
-                Err((Loss::Panic, why.clone()))
-            }
-            (None, None, Ending::Late | Ending::Stopped) => Err((Loss::SlowActor, String::new())),
+    /// Returns how long the actor may take to stop. By default, that depends on how long its callers will wait.
+    fn stop_timeout(&self) -> Duration {
+        if let Some(configured) = self.host.limits.stop_within {
+            return configured;
         }
+
+        let Some(latest_deadline) = self.latest_deadline.load() else { return STOP_TIMEOUT };
+        let longest_wait = latest_deadline.saturating_duration_since(internal::now());
+        longest_wait.clamp(STOP_TIMEOUT, MAX_DRAIN_TIME)
     }
 
-    /// Returns whether the actor may start handling a new request now.
-    pub(crate) fn may_begin(&self, now: Instant) -> bool {
-        self.is_open.load() && self.stop_by.load().is_none() && self.permit.may_begin_request(now)
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop_deadline.load().is_some()
     }
 
     pub(crate) fn is_moving(&self) -> bool {
         self.key.stop_reason() == Some(StopReason::Moved)
     }
 
-    /// Checks the host's lease and the actor's timeouts, and returns the time of the next check. If the actor
-    /// must not be polled any more, returns an error that describes how the actor ended.
-    fn check(&self, now: Instant) -> Result<Instant, Ending> {
-        if !self.permit.may_run(now) {
-            self.stop(StopReason::Lost);
-            return Err(Ending::Stopped);
+    /// Returns whether the actor's slot was released to its new owner while the actor was still busy.
+    pub(crate) fn is_straggler(&self) -> bool {
+        self.late_state.get().is_some()
+    }
+}
+
+/// Tracking the actor's state, so that its loss can be reported.
+impl Activation {
+    fn has_state(&self) -> bool {
+        self.has_state.load()
+    }
+
+    /// Sets `has_state`, and updates the host's count of such actors.
+    pub(crate) fn set_has_state(&self, has_state: bool) {
+        // Count first, so that a concurrent call on another thread cannot take the count below zero.
+        if has_state {
+            self.host.actors_with_state.fetch_add(1);
         }
-        let idle_at = self.last_active.load() + self.host.limits.idle;
-        let has_work = || self.unanswered.load() > 0 || !self.queue.is_empty();
-        match self.stop_by.load() {
-            Some(_) if !self.is_started.load() || self.key.stop_reason() == Some(StopReason::Lost) => {
-                Err(Ending::Stopped)
-            }
-            Some(_)
-                if self.lease_end.load().is_some_and(|end| end <= now)
-                    || self.late_polls.load() == FINAL_POLLS =>
-            {
-                Err(lock(&self.panic).take().map_or(Ending::Late, Ending::Panicked))
-            }
-            Some(by) => Ok(by),
-            None if !self.is_started.load() => Some(self.last_active.load() + START_TIMEOUT)
-                .filter(|limit| now < *limit)
-                .ok_or_else(|| Ending::Failed(format!("the start timed out after {START_TIMEOUT:?}"))),
-            None if now < idle_at => Ok(self.check_unloading(now, idle_at)),
-            None if has_work() => Ok(now + self.host.limits.idle),
-            None => Ok(self.check_idle(now)),
+        let had_state = self.has_state.swap(has_state);
+        if had_state {
+            self.host.actors_with_state.fetch_sub(1);
         }
     }
 
-    /// Runs the actor until it ends or is no longer allowed to run.
-    pub(crate) async fn run(self: Arc<Self>, mut body: Body) -> Ending {
-        let mut timer = pin!(sleep(START_TIMEOUT));
-        let mut armed = None;
-        let mut waker = Waker::noop().clone();
-        let mut this = Some(self.clone());
-        let ending = poll_fn(|cx| {
-            let is_new_waker = !waker.will_wake(cx.waker());
-            if is_new_waker {
-                waker = cx.waker().clone();
-                lock(&self.waker).clone_from(&waker);
+    /// Marks the actor's state as lost, so that it is not handed off. If this is called several times, the
+    /// first reason is kept.
+    fn invalidate_state(&self, loss: Loss, details: String) {
+        lock(&self.loss).get_or_insert((loss, details));
+    }
+
+    fn has_lost_state(&self) -> bool {
+        lock(&self.loss).is_some()
+    }
+
+    /// Takes the saved state from an activation that has ended. If the state was lost, returns the reason and
+    /// its details as an error.
+    pub(crate) fn take_state(&self, ending: &Ending) -> Result<Option<HandedState>, (Loss, String)> {
+        let had_state = self.has_state();
+        self.set_has_state(false);
+        let known_loss = lock(&self.loss).take();
+        let saved_state = lock(&self.state).take();
+
+        if !had_state {
+            return Ok(None);
+        }
+        if self.host.keeps_state() {
+            return Err((Loss::Unsaved, String::new()));
+        }
+        if let Some(loss) = known_loss {
+            return Err(loss);
+        }
+        if let Some(state) = saved_state {
+            return Ok(Some(*state));
+        }
+
+        match ending {
+            Ending::Panicked(why) | Ending::FailedStart(why) | Ending::FailedSave(why) => {
+                Err((Loss::Panic, why.clone()))
             }
-            let clock::Reading { monotonic: began, lease: now } = runner::poll_time();
-            let next = match self.check(now) {
-                Ok(next) => next,
+            Ending::StopTimedOut | Ending::Stopped => Err((Loss::SlowActor, String::new())),
+        }
+    }
+}
+
+/// Keeping the actor from running while another host may have taken over its key.
+///
+/// After a process pause or a partition, the key's next actor may have cancelled this actor's timers. This actor is
+/// therefore not polled until its slot is open again. If it must stop instead, it stops without running its futures.
+impl Activation {
+    /// Returns whether the actor must not be polled now. The host wakes the actor when that changes.
+    fn awaits_ownership(&self, now: Instant) -> bool {
+        let is_permitted = self.permit.may_begin_request(now);
+        let Some(stop_deadline) = self.stop_deadline.load() else {
+            return !is_permitted || !self.is_slot_open.load();
+        };
+        if is_permitted {
+            return false;
+        }
+
+        // The peers may have failed, and not this host. So the requests in progress get the time that is left.
+        if self.has_unanswered_requests() && now < stop_deadline {
+            return true;
+        }
+
+        // The next poll then stops the actor without running its futures.
+        self.may_be_outdated.store(true);
+        false
+    }
+
+    /// Records that the host has regained contact with its peers, and is about to confirm its slots.
+    pub(crate) fn record_regained_contact(&self, may_have_failed_over: bool) {
+        if !self.is_stopping() {
+            self.is_slot_open.store(false);
+        }
+        if may_have_failed_over {
+            self.may_be_outdated.store(true);
+        }
+    }
+
+    /// Lets the actor continue, because its slot is open and it has the key's latest state.
+    pub(crate) fn confirm_ownership(&self) {
+        self.may_be_outdated.store(false);
+        self.is_slot_open.store(true);
+        self.wake();
+    }
+}
+
+/// The actor's task.
+impl Activation {
+    /// Runs the actor until it ends or is no longer allowed to run.
+    async fn run(self: Arc<Self>, mut body: Body) -> Ending {
+        let mut check_timer = pin!(sleep(START_TIMEOUT));
+        let mut scheduled_check = None;
+        let mut known_waker = Waker::noop().clone();
+        let mut spare_handle = Some(self.clone());
+
+        let ending = poll_fn(|cx| {
+            let is_new_waker = !known_waker.will_wake(cx.waker());
+            if is_new_waker {
+                known_waker = cx.waker().clone();
+                lock(&self.waker).clone_from(&known_waker);
+            }
+
+            let now = runner::poll_time();
+            let mut next_check = match self.check_deadlines(now.lease) {
+                Ok(next_check) => next_check,
                 Err(ending) => return Poll::Ready(ending),
             };
-            let pause = turns::pause(began);
-            let next = pause.map_or(next, |pause| now + pause);
-            // Most requests only postpone the next check, so the timer rarely needs a reset.
-            if is_new_waker || timer.is_elapsed() || armed.is_none_or(|armed| next < armed) {
-                timer.as_mut().reset((began + next.saturating_duration_since(now)).into());
-                armed = Some(next);
-                // With an exhausted budget, tokio would not register the waker.
-                if pin!(unconstrained(timer.as_mut())).poll(cx).is_ready() {
-                    cx.waker().wake_by_ref();
-                }
+            let pause = turns::required_pause(now.monotonic);
+            if let Some(pause) = pause {
+                next_check = now.lease + pause;
             }
-            if pause.is_some() || self.awaits_ownership(now) {
+
+            // Most requests only postpone the next check, so the timer rarely needs a reset.
+            let needs_reset = is_new_waker
+                || check_timer.is_elapsed()
+                || scheduled_check.is_none_or(|scheduled| next_check < scheduled);
+            if needs_reset {
+                let delay = next_check.saturating_duration_since(now.lease);
+                restart_timer(check_timer.as_mut(), now.monotonic + delay, cx);
+                scheduled_check = Some(next_check);
+            }
+
+            if pause.is_some() || self.awaits_ownership(now.lease) {
                 return Poll::Pending;
             }
-            if self.stop_by.load().is_some_and(|by| by <= now) {
-                self.late_polls.fetch_add(1);
-                cx.waker().wake_by_ref();
-            }
-            self.poll_began.store(now);
-            let was_started = self.is_started.load();
-            let outer = CURRENT.replace(this.take());
-            let was_stopping = self.is_stopping();
-            let polled = catch(|| body.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(panic)));
-            this = CURRENT.replace(outer);
-            self.has_seen_stop.store(was_stopping);
-            turns::record_poll(began);
-            if was_started != self.is_started.load() {
-                cx.waker().wake_by_ref();
-            }
-            polled.map(|result| self.ending(result))
+            self.poll_body(&mut body, &mut spare_handle, now, cx)
         })
         .await;
+
         let _ = catch(|| drop(body));
-        if matches!(ending, Ending::Failed(_)) && self.stop_by.load().is_none() {
+        if matches!(ending, Ending::FailedStart(_)) && !self.is_stopping() {
             sleep(FAILED_START_BACKOFF).await;
         }
         ending
     }
 
-    fn keeps_state_after_failed_start(&self) -> bool {
-        self.host.copies.is_some()
-            && self.key.state_origin() == StateOrigin::Restored
-            && self.own_stop.load() != OwnStop::Delete
+    /// Checks the host's lease and the actor's timeouts, and returns the time of the next check. If the actor
+    /// must not be polled any more, returns an error that describes how the actor ended.
+    fn check_deadlines(&self, now: Instant) -> Result<Instant, Ending> {
+        if !self.permit.may_run(now) {
+            self.stop(StopReason::Lost);
+            return Err(Ending::Stopped);
+        }
+
+        if let Some(stop_deadline) = self.stop_deadline.load() {
+            self.check_stopping(now)?;
+            return Ok(stop_deadline);
+        }
+
+        if !self.is_created.load() {
+            let start_deadline = self.last_active.load() + START_TIMEOUT;
+            if start_deadline <= now {
+                return Err(Ending::FailedStart(format!("the start timed out after {START_TIMEOUT:?}")));
+            }
+            return Ok(start_deadline);
+        }
+
+        let idle_at = self.last_active.load() + self.host.limits.idle;
+        if now < idle_at {
+            Ok(self.check_unloading(now, idle_at))
+        } else if self.has_unanswered_requests() || !self.queue.is_empty() {
+            Ok(now + self.host.limits.idle)
+        } else {
+            Ok(self.check_idle(now))
+        }
     }
 
-    fn ending(&self, result: Result<(), String>) -> Ending {
-        let was_expected =
-            self.key.stop_reason().is_some() || self.is_resumed.load() && self.is_started.load();
-        let is_unsaved = self.has_failed_to_save.load();
-        match result {
-            Ok(()) if self.has_begun.load() || self.has_run.load() || self.key.stop_reason().is_some() => {
-                Ending::Stopped
-            }
-            Ok(()) if self.keeps_state_after_failed_start() => Ending::Failed(STOPPED_WITH_STATE.into()),
-            Ok(()) => Ending::Failed("the actor stopped before its first message".into()),
-            Err(_) if is_unsaved && self.key.stop_reason() == Some(StopReason::Replaced) => Ending::Stopped,
-            Err(why) if is_unsaved && (self.has_begun.load() || was_expected) => Ending::Unsaved(why),
-            Err(panic) if self.has_begun.load() || was_expected => Ending::Panicked(panic),
-            Err(why) => Ending::Failed(why),
+    /// Returns an error if a stopping actor must be dropped now.
+    fn check_stopping(&self, now: Instant) -> Result<(), Ending> {
+        if !self.is_created.load() || self.key.stop_reason() == Some(StopReason::Lost) {
+            return Err(Ending::Stopped);
         }
+
+        let has_lease_ended = self.lease_end.load().is_some_and(|end| end <= now);
+        if has_lease_ended || self.overdue_polls.load() == MAX_OVERDUE_POLLS {
+            let panic = lock(&self.panic).take();
+            return Err(panic.map_or(Ending::StopTimedOut, Ending::Panicked));
+        }
+        Ok(())
+    }
+
+    /// Polls the actor once. `spare_handle` is a clone of this activation's `Arc`. It is lent to
+    /// `CURRENT_ACTIVATION` during the poll, which saves a clone for each poll.
+    #[inline]
+    fn poll_body(
+        &self,
+        body: &mut Body,
+        spare_handle: &mut Option<Arc<Self>>,
+        now: Reading,
+        cx: &mut Context<'_>,
+    ) -> Poll<Ending> {
+        let is_overdue = self.stop_deadline.load().is_some_and(|deadline| deadline <= now.lease);
+        if is_overdue {
+            self.overdue_polls.fetch_add(1);
+            cx.waker().wake_by_ref();
+        }
+
+        self.poll_start.store(now.lease);
+        let was_created = self.is_created.load();
+        let was_stopping = self.is_stopping();
+
+        let outer_activation = CURRENT_ACTIVATION.replace(spare_handle.take());
+        let polled = catch(|| body.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(panic)));
+        *spare_handle = CURRENT_ACTIVATION.replace(outer_activation);
+
+        self.has_seen_stop.store(was_stopping);
+        turns::record_poll(now.monotonic);
+        // Other timeouts apply once the actor exists, so the next check must be scheduled again.
+        if was_created != self.is_created.load() {
+            cx.waker().wake_by_ref();
+        }
+
+        match polled {
+            Poll::Pending => Poll::Pending,
+            Poll::Ready(Ok(())) => Poll::Ready(self.ending_after_stop()),
+            Poll::Ready(Err(why)) => Poll::Ready(self.ending_after_error(why)),
+        }
+    }
+
+    fn ending_after_stop(&self) -> Ending {
+        let was_asked_to_stop = self.key.stop_reason().is_some();
+        if self.has_begun_request.load() || self.has_completed_start.load() || was_asked_to_stop {
+            return Ending::Stopped;
+        }
+
+        let is_state_kept = self.host.keeps_state()
+            && self.key.state_origin() == StateOrigin::Restored
+            && self.self_stop.load() != SelfStop::Delete;
+        let why =
+            if is_state_kept { STOPPED_WITH_STATE } else { "the actor stopped before its first message" };
+        Ending::FailedStart(why.into())
+    }
+
+    fn ending_after_error(&self, why: String) -> Ending {
+        let stop_reason = self.key.stop_reason();
+        let has_resumed = self.is_resumed.load() && self.is_created.load();
+        let is_past_start = self.has_begun_request.load() || has_resumed || stop_reason.is_some();
+
+        if !is_past_start {
+            Ending::FailedStart(why)
+        } else if !self.has_failed_to_save.load() {
+            Ending::Panicked(why)
+        } else if stop_reason == Some(StopReason::Replaced) {
+            // The state is outdated anyway, because another host has taken over the key.
+            Ending::Stopped
+        } else {
+            Ending::FailedSave(why)
+        }
+    }
+}
+
+/// Resets `timer`, so that it wakes the current task at `deadline` on the monotonic clock.
+fn restart_timer(mut timer: Pin<&mut Sleep>, deadline: Instant, cx: &mut Context<'_>) {
+    timer.as_mut().reset(deadline.into());
+
+    // With an exhausted budget, tokio would not register the waker.
+    let has_elapsed = pin!(unconstrained(timer)).poll(cx).is_ready();
+    if has_elapsed {
+        cx.waker().wake_by_ref();
     }
 }

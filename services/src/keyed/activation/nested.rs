@@ -1,4 +1,7 @@
-//! Tracks the requests that keyed actors send to each other, so that a move does not make them deadlock.
+//! Tracks nested requests, which keyed actors send to each other.
+//!
+//! An actor whose key is moving must still [begin](super::late_requests) such requests while it waits for one itself.
+//! Otherwise two actors could wait for each other.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -6,30 +9,32 @@ use std::sync::Arc;
 use super::Activation;
 
 thread_local! {
-    /// The activation that this thread is polling.
-    pub(super) static CURRENT: Cell<Option<Arc<Activation>>> = const { Cell::new(None) };
+    /// The activation (running keyed actor) that this thread is polling.
+    pub(super) static CURRENT_ACTIVATION: Cell<Option<Arc<Activation>>> = const { Cell::new(None) };
 }
 
 pub(super) fn current_activation() -> Option<Arc<Activation>> {
-    let current = CURRENT.take()?;
-    CURRENT.set(Some(current.clone()));
+    let current = CURRENT_ACTIVATION.take()?;
+    CURRENT_ACTIVATION.set(Some(current.clone()));
     Some(current)
 }
 
 /// A guard that marks an actor as waiting for the response of another keyed actor.
-pub(crate) struct NestedRequest(Arc<Activation>);
+pub(crate) struct NestedRequest {
+    sender: Arc<Activation>,
+}
 
 impl NestedRequest {
     /// Returns `None` if the caller is not a keyed actor.
     pub(crate) fn begin() -> Option<Self> {
-        let current = current_activation()?;
-        current.nested_requests.fetch_add(1);
-        Some(Self(current))
+        let sender = current_activation()?;
+        sender.nested_requests.fetch_add(1);
+        Some(Self { sender })
     }
 }
 
 impl Drop for NestedRequest {
     fn drop(&mut self) {
-        self.0.nested_requests.fetch_sub(1);
+        self.sender.nested_requests.fetch_sub(1);
     }
 }

@@ -1,7 +1,7 @@
 //! Catches the panics of an actor's handlers, futures and `Drop` implementation.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::task::{Context as Task, Poll};
+use std::task::{self, Poll};
 
 use actix::dev::ContextFut;
 use actix::prelude::*;
@@ -13,30 +13,52 @@ pub(crate) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(call)).map_err(panic_error)
 }
 
-/// An actor together with its context. If this value is dropped before the actor has stopped, none of the
-/// actor's code runs except its `Drop` implementation.
-pub(crate) struct Running<A: Actor<Context = Context<A>>>(pub(super) Option<ContextFut<A, Context<A>>>);
+/// An actor together with its context, whose panics are caught. If this value is dropped before the actor has
+/// stopped, none of the actor's code runs except its `Drop` implementation.
+pub(crate) struct GuardedActor<A: Actor<Context = Context<A>>> {
+    /// `None` once the actor has been dropped.
+    future: Option<ContextFut<A, Context<A>>>,
+}
 
-impl<A: Actor<Context = Context<A>>> Running<A> {
+impl<A: Actor<Context = Context<A>>> GuardedActor<A> {
     pub(crate) fn new(ctx: Context<A>, actor: A) -> Self {
-        Self(Some(ctx.into_future(actor)))
+        Self { future: Some(ctx.into_future(actor)) }
+    }
+
+    pub(super) fn is_alive(&self) -> bool {
+        self.future.is_some()
+    }
+
+    pub(super) fn context(&mut self) -> Option<&mut Context<A>> {
+        self.future.as_mut().map(ContextFut::ctx)
     }
 
     /// Polls the actor, and drops it when it ends. If the actor panics, returns the panic message as the
     /// error.
-    pub(crate) fn poll(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
-        let Some(actor) = &mut self.0 else { return Poll::Ready(Ok(())) };
-        let ended = match catch(|| actor.poll_unpin(cx)) {
+    pub(crate) fn poll(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<(), String>> {
+        let Some(future) = &mut self.future else { return Poll::Ready(Ok(())) };
+        let run_result = match catch(|| future.poll_unpin(cx)) {
             Ok(Poll::Pending) => return Poll::Pending,
-            ended => ended.map(drop),
+            Ok(Poll::Ready(())) => Ok(()),
+            Err(panic) => Err(panic),
         };
-        Poll::Ready(ended.and(catch(|| *self = Self(None))))
+
+        let drop_result = self.drop_actor();
+        Poll::Ready(run_result.and(drop_result))
+    }
+
+    /// Drops the actor. If its `Drop` implementation panics, returns the panic message as the error.
+    pub(super) fn drop_actor(&mut self) -> Result<(), String> {
+        // The whole value is replaced, so that the `Drop` implementation below runs.
+        catch(|| *self = Self { future: None })
     }
 }
 
-impl<A: Actor<Context = Context<A>>> Drop for Running<A> {
+impl<A: Actor<Context = Context<A>>> Drop for GuardedActor<A> {
     fn drop(&mut self) {
         // Without this, actix would poll the actor once more.
-        self.0.iter_mut().for_each(|actor| actor.ctx().terminate());
+        if let Some(ctx) = self.context() {
+            ctx.terminate();
+        }
     }
 }

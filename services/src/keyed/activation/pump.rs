@@ -1,13 +1,18 @@
-//! Delivers requests to a running actor, and sends their outcomes.
+//! The pump: the future in a keyed actor's context that passes requests to the actor, saves it and stops it.
 //!
-//! Requests bypass the actor's mailbox and wait in the key's queue until the actor can begin them. The host
-//! therefore always knows which requests have not begun, and those requests can go to the next actor.
+//! Requests bypass the actor's mailbox and wait in the key's queue until the actor can begin them, that is,
+//! until their handlers can be called. The host therefore always knows which requests have not begun, and those
+//! requests can go to the next actor.
+//!
+//! Saving needs access to the actor, which actix gives only to the futures of its context. actix stops polling
+//! those futures when the actor calls `ctx.stop()`. If the state must survive such a stop, the pump therefore
+//! saves at the last moments at which it still can.
 
 use std::any::Any;
 use std::cell::Cell;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context as Task, Poll};
+use std::task::{self, Poll};
 use std::time::Instant;
 
 use actix::dev::MessageResponse;
@@ -20,7 +25,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::LocalSet;
 use tracing::Span;
 
-use super::context::OwnStop;
+use super::context::SelfStop;
 use super::immediate::take_result;
 use super::requests::{Begun, FinalSave, Requests};
 use super::saving::Saving;
@@ -31,16 +36,15 @@ use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::notices::Notice;
 use crate::keyed::routing::messages::{Outcome, Refusal, encode_result};
 use crate::keyed::routing::queue::Envelope;
-use crate::keyed::saved_state::HandedState;
 use crate::keyed::state_types::StateTypes;
 use crate::keyed::turns::TIME_SLICE;
 
 /// The maximum number of requests that are passed to an actor before it yields to other tasks.
 const MAX_REQUESTS_PER_POLL: usize = 64;
 
-/// Passes a message of one type to an actor.
+/// Passes an encoded message of one type to an actor. See [`begin`].
 pub(crate) type Begin<A> =
-    fn(&Pump<A>, &mut A, &mut Context<A>, &mut Task<'_>, &[u8], Option<Box<Span>>) -> Begun;
+    fn(&Pump<A>, &mut A, &mut Context<A>, &mut task::Context<'_>, &[u8], Option<Box<Span>>) -> Begun;
 
 /// The handlers and settings that the pumps of one thread share.
 pub(crate) struct Handlers<A: Actor<Context = Context<A>>> {
@@ -57,13 +61,289 @@ impl<A: Actor<Context = Context<A>>> Handlers<A> {
     }
 }
 
+/// The future that runs in an actor's context and feeds it requests from the key's queue.
+pub(crate) struct Pump<A: Actor<Context = Context<A>>> {
+    pub(super) handlers: Rc<Handlers<A>>,
+    pub(super) requests: Rc<Requests>,
+}
+
+impl<A: Actor<Context = Context<A>>> Clone for Pump<A> {
+    fn clone(&self) -> Self {
+        Self { handlers: self.handlers.clone(), requests: self.requests.clone() }
+    }
+}
+
+impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
+    type Output = ();
+
+    fn poll(
+        self: Pin<&mut Self>,
+        actor: &mut A,
+        ctx: &mut Context<A>,
+        cx: &mut task::Context<'_>,
+    ) -> Poll<()> {
+        let activation = &self.requests.activation;
+        if activation.has_failed_to_save.load() || self.requests.is_pump_paused.get() {
+            return Poll::Pending;
+        }
+        self.record_running(actor);
+
+        let wants_save = self.requests.wants_save.take();
+        if wants_save {
+            self.save(actor, cx);
+            if activation.has_failed_to_save.load() {
+                return Poll::Pending;
+            }
+        }
+
+        self.stop_if_quiet(ctx);
+        let must_stop =
+            activation.key.stop_reason().is_some() || activation.self_stop.load() == SelfStop::Save;
+        if must_stop && !activation.has_unanswered_requests() {
+            self.save_before_stop(actor, cx);
+            ctx.stop();
+            return Poll::Ready(());
+        }
+
+        let has_taken_requests = self.begin_queued(actor, ctx, cx);
+        if has_taken_requests && self.state_outlives_actor() {
+            self.save_if_stop_is_possible(actor, ctx, cx);
+        }
+        Poll::Pending
+    }
+}
+
+/// Following the actor's start, and stopping a quiet actor.
+impl<A: Actor<Context = Context<A>>> Pump<A> {
+    /// Records what a poll of the pump proves: `started` has finished, and any `ctx.stop()` was cancelled by `stopping`.
+    fn record_running(&self, actor: &A) {
+        let Requests { activation, baseline, final_save, .. } = &*self.requests;
+        if activation.starts_untouched.load()
+            && let Saving::Always(saver) = &self.handlers.saving
+        {
+            activation.starts_untouched.store(false);
+            baseline.replace(saver.baseline(actor, None, &self.handlers.state_types));
+        }
+        if activation.is_resumed.load() {
+            activation.has_completed_start.store(true);
+        }
+
+        final_save.set(FinalSave::NotSaved);
+    }
+
+    /// Stops an actor that is idle or is due to be unloaded, provided that only a request could make it run again.
+    fn stop_if_quiet(&self, ctx: &mut Context<A>) {
+        let Requests { activation, own_futures, .. } = &*self.requests;
+        let reason = if activation.is_idle.load() {
+            StopReason::Idle
+        } else if activation.unloading.load() == Unloading::Due {
+            StopReason::Unloaded
+        } else {
+            return;
+        };
+
+        activation.is_idle.store(false);
+        if !activation.queue.is_empty() || activation.is_stopping() {
+            return;
+        }
+        if reason == StopReason::Unloaded && self.requests.is_busy() {
+            activation.unloading.store(Unloading::Postponed);
+            return;
+        }
+
+        // An actor with timers, streams or an address can run without requests, so it is never unloaded.
+        activation.unloading.store(Unloading::Never);
+        own_futures.detect_new(ctx);
+        if !own_futures.has_any() && !ctx.connected() {
+            activation.stop(reason);
+        }
+    }
+}
+
+/// Beginning requests.
+impl<A: Actor<Context = Context<A>>> Pump<A> {
+    /// Begins as many queued requests as possible. Returns whether any request was taken from the queue.
+    fn begin_queued(&self, actor: &mut A, ctx: &mut Context<A>, cx: &mut task::Context<'_>) -> bool {
+        for taken_before in 0..MAX_REQUESTS_PER_POLL {
+            let has_taken_request = self.begin_next(actor, ctx, cx);
+            if !has_taken_request {
+                return taken_before > 0;
+            }
+        }
+
+        cx.waker().wake_by_ref();
+        true
+    }
+
+    /// Takes one request from the queue, and begins or refuses it. Returns `false` if no request can begin now.
+    fn begin_next(&self, actor: &mut A, ctx: &mut Context<A>, cx: &mut task::Context<'_>) -> bool {
+        let Requests { activation, has_suspended_context, .. } = &*self.requests;
+        // No waker is needed: the context polls this future when it stops waiting, and the host wakes the task for
+        // other changes.
+        if ctx.waiting() {
+            has_suspended_context.set(true);
+            return false;
+        }
+        if activation.queue.is_empty() {
+            return false;
+        }
+
+        // The clock is read again, because the actor's timers and earlier handlers may have blocked the thread.
+        let now = clock::read();
+        let is_closed = !activation.may_begin_request(now.lease);
+        if is_closed && !activation.may_begin_late_requests(now.lease) {
+            return false;
+        }
+        let must_yield = now.lease >= activation.poll_start.load() + TIME_SLICE;
+        if must_yield {
+            cx.waker().wake_by_ref();
+            return false;
+        }
+
+        // The next handler may suspend the context again, and the earlier responses must not wait for it.
+        if has_suspended_context.get() && self.requests.holds_responses() {
+            self.save(actor, cx);
+            if activation.has_failed_to_save.load() {
+                return false;
+            }
+        }
+
+        let next = if is_closed { self.take_late_request(now, cx) } else { activation.queue.pop() };
+        let Some(envelope) = next else { return false };
+        if envelope.expires <= now.monotonic || envelope.is_deletion() {
+            envelope.caller.refuse(Refusal::Busy);
+        } else {
+            self.call_handler(envelope, now.lease, actor, ctx, cx);
+        }
+        true
+    }
+
+    /// Takes a request that the actor still begins although it is [moving](super::late_requests).
+    #[cold]
+    fn take_late_request(&self, now: clock::Reading, cx: &mut task::Context<'_>) -> Option<Envelope> {
+        // The requests for which the actor has waited may have ended during this poll.
+        self.requests.collect_results(cx);
+
+        let activation = &self.requests.activation;
+        activation.queue.take_first(|envelope| {
+            !envelope.is_deletion()
+                && activation.begins_late_request(envelope.deadline, envelope.is_nested, now)
+        })
+    }
+
+    fn call_handler(
+        &self,
+        envelope: Envelope,
+        now: Instant,
+        actor: &mut A,
+        ctx: &mut Context<A>,
+        cx: &mut task::Context<'_>,
+    ) {
+        let Envelope { handler, body, deadline, mut caller, span, .. } = envelope;
+        let activation = &self.requests.activation;
+        caller.has_begun = true;
+        activation.has_begun_request.store(true);
+        activation.has_completed_start.store(true);
+        activation.last_active.store(now);
+
+        let begin = self.handlers.by_index[handler];
+        match begin(self, actor, ctx, cx, &body, span) {
+            Begun::Answered(outcome) => self.requests.respond(caller, outcome),
+            Begun::Pending(outcome) => {
+                self.requests.track_unanswered(caller, outcome, body.len(), deadline);
+                cx.waker().wake_by_ref();
+            }
+        }
+    }
+}
+
+/// Saving the actor.
+impl<A: Actor<Context = Context<A>>> Pump<A> {
+    /// Returns whether the state stays when the actor calls `ctx.stop()`.
+    fn state_outlives_actor(&self) -> bool {
+        self.requests.activation.host.limits.keep_for.is_some()
+    }
+
+    /// Saves the actor for `keep_state`, which releases the responses that have waited for the save.
+    fn save(&self, actor: &A, cx: &mut task::Context<'_>) {
+        let Saving::Always(saver) = &self.handlers.saving else { return };
+        let Requests { activation, held_responses, baseline, save_error, .. } = &*self.requests;
+        // The responses must wait for the deletion.
+        if activation.self_stop.load() == SelfStop::Delete {
+            return;
+        }
+
+        self.requests.collect_results(cx);
+
+        let mut baseline = baseline.borrow_mut();
+        let mut responses = held_responses.borrow_mut();
+        let result = saver.save(actor, activation, &self.handlers.state_types, &mut baseline, &mut responses);
+        if let Err(why) = result {
+            activation.has_failed_to_save.store(true);
+            save_error.set(Some(why.into()));
+        }
+    }
+
+    /// Saves the actor for the last time, before the pump stops it.
+    fn save_before_stop(&self, actor: &mut A, cx: &mut task::Context<'_>) {
+        let activation = &self.requests.activation;
+        match &self.handlers.saving {
+            Saving::AtMove(save) if activation.is_moving() => match save(actor) {
+                Ok(mut state) => {
+                    state.last_request = Some(activation.last_active.load());
+                    *lock(&activation.state) = Some(Box::new(state));
+                }
+                Err(why) => activation.invalidate_state(Loss::Unencodable, why),
+            },
+            Saving::Always(_) => self.save(actor, cx),
+            Saving::AtMove(_) | Saving::Never => {}
+        }
+
+        self.requests.final_save.set(FinalSave::BeforeStop);
+    }
+
+    /// Saves the changes of the handlers now, if a stop could prevent the usual save at the end of this poll.
+    fn save_if_stop_is_possible(&self, actor: &A, ctx: &mut Context<A>, cx: &mut task::Context<'_>) {
+        // `waiting` is also true after `ctx.stop()`.
+        if ctx.waiting() {
+            self.save_if_stopped(actor, ctx, cx);
+            return;
+        }
+
+        // A future that a handler has just spawned runs before the usual save, and may stop the actor.
+        let has_new_future = self.requests.own_futures.detect_new(ctx);
+        if has_new_future && !self.requests.held_responses.borrow().is_empty() {
+            self.save(actor, cx);
+        }
+    }
+
+    /// Saves an actor that has called `ctx.stop()`.
+    fn save_if_stopped(&self, actor: &A, ctx: &Context<A>, cx: &mut task::Context<'_>) {
+        if !ctx.state().stopping() || self.requests.activation.has_failed_to_save.load() {
+            return;
+        }
+
+        // A `ResponseFuture` that can complete immediately is included in this save.
+        let has_panicked = self.requests.poll_tasks(cx);
+        if has_panicked {
+            return;
+        }
+
+        self.save(actor, cx);
+        // With an opaque response, this save may not be final, because `stopping` may let that response continue.
+        if !self.requests.has_opaque_response.get() {
+            self.requests.final_save.set(FinalSave::AfterSelfStop);
+        }
+    }
+}
+
 /// Decodes a message of type `M`, and passes it to the actor's handler. This is the [`Begin`] function for
 /// `M`.
 pub(crate) fn begin<A, M>(
     pump: &Pump<A>,
     actor: &mut A,
     ctx: &mut Context<A>,
-    cx: &mut Task<'_>,
+    cx: &mut task::Context<'_>,
     body: &[u8],
     span: Option<Box<Span>>,
 ) -> Begun
@@ -75,14 +355,18 @@ where
         return refuse_undecodable::<M>(&pump.requests, body);
     };
 
-    let in_span = span.as_deref().map(Span::enter);
+    let span_guard = span.as_deref().map(Span::enter);
     let mut response = Some(actor.handle(msg, ctx));
-    drop(in_span);
+    drop(span_guard);
 
-    let result = take_result::<M, _>(&mut response);
-    let Some(response) = response else { return Begun::Answered(to_outcome::<M>(result, span)) };
+    // A plain value is taken out of `response`. Any other response stays there, and actix must run it.
+    let plain_result = take_result::<M, _>(&mut response);
+    let Some(response) = response else {
+        return Begun::Answered(to_outcome::<M>(plain_result, span));
+    };
+
     let run = |tasks: &LocalSet| run_response::<A, M>(pump, response, ctx, tasks, span);
-    pump.requests.call(&pump.handlers.spare_tasks, run, cx)
+    pump.requests.with_task_set(&pump.handlers.spare_tasks, run, cx)
 }
 
 /// Lets actix run a handler's response, which may be a future.
@@ -93,43 +377,46 @@ fn run_response<A: Actor<Context = Context<A>> + Handler<M>, M: PeerMessage>(
     tasks: &LocalSet,
     span: Option<Box<Span>>,
 ) -> Begun {
-    let (sender, mut result) = oneshot::channel();
-    let in_span = span.as_deref().map(Span::enter);
+    let (sender, mut receiver) = oneshot::channel();
+    let span_guard = span.as_deref().map(Span::enter);
     if let Some(span) = &span {
         instrument_response::<A, M>(&mut response, span);
     }
-    let untyped: &mut dyn Any = &mut response;
-    let runs_in_context =
-        untyped.is::<ResponseActFuture<A, M::Result>>() || untyped.is::<ActorResponse<A, M::Result>>();
-    let is_opaque =
-        untyped.is::<ActorResponse<A, M::Result>>() || untyped.is::<AtomicResponse<A, M::Result>>();
-    if let Some(response) = untyped.downcast_mut::<ResponseActFuture<A, M::Result>>()
-        && pump.outlives_actor()
+
+    let any_response: &mut dyn Any = &mut response;
+    let is_actor_response = any_response.is::<ActorResponse<A, M::Result>>();
+    let spawns_in_context = is_actor_response || any_response.is::<ResponseActFuture<A, M::Result>>();
+    // An opaque response hides its future, so that the future cannot be wrapped in `SaveAtStop`.
+    let is_opaque = is_actor_response || any_response.is::<AtomicResponse<A, M::Result>>();
+    if let Some(future) = any_response.downcast_mut::<ResponseActFuture<A, M::Result>>()
+        && pump.state_outlives_actor()
     {
-        let future = std::mem::replace(response, Box::pin(fut::wrap_future(std::future::pending())));
-        *response = Box::pin(SaveAtStop { future, pump: pump.clone() });
+        SaveAtStop::wrap(future, pump);
     }
 
     // actix spawns a `ResponseFuture` as a task. Outside this `LocalSet`, the task would outlive the actor
     // and its lease.
-    let entered = tasks.enter();
+    let tasks_guard = tasks.enter();
     response.handle(ctx, Some(sender));
-    drop((entered, in_span));
+    drop(tasks_guard);
+    drop(span_guard);
 
-    match result.try_recv() {
+    match receiver.try_recv() {
         Err(TryRecvError::Empty) => {
-            if runs_in_context {
+            if spawns_in_context {
                 pump.requests.own_futures.exclude_one();
             }
             if is_opaque {
                 pump.requests.has_opaque_response.set(true);
             }
-            Begun::Pending(Box::pin(result.map(|result| to_outcome::<M>(result.ok(), span))))
+            let outcome = receiver.map(|result| to_outcome::<M>(result.ok(), span));
+            Begun::Pending(Box::pin(outcome))
         }
         result => Begun::Answered(to_outcome::<M>(result.ok(), span)),
     }
 }
 
+/// Encodes a handler's result. `None` means that the handler has ended without a result.
 fn to_outcome<M: PeerMessage>(result: Option<M::Result>, span: Option<Box<Span>>) -> Outcome {
     // The span stays open until the result exists, whatever type of response the handler has.
     drop(span);
@@ -149,257 +436,33 @@ fn refuse_undecodable<M: PeerMessage>(requests: &Requests, body: &[u8]) -> Begun
     Begun::Answered(Outcome::Refused(Refusal::Undecodable))
 }
 
-/// A handler's response that saves the actor if it stops the actor, because actix then polls no other future.
+/// Wraps a handler's response, and saves the actor if that response calls `ctx.stop()`. The pump cannot do that,
+/// because actix polls no other future after the stop.
 struct SaveAtStop<A: Actor<Context = Context<A>>, T> {
     future: ResponseActFuture<A, T>,
     pump: Pump<A>,
 }
 
+impl<A: Actor<Context = Context<A>>, T: 'static> SaveAtStop<A, T> {
+    /// Wraps `response` in place.
+    fn wrap(response: &mut ResponseActFuture<A, T>, pump: &Pump<A>) {
+        let placeholder = Box::pin(fut::wrap_future(std::future::pending()));
+        let future = std::mem::replace(response, placeholder);
+        *response = Box::pin(Self { future, pump: pump.clone() });
+    }
+}
+
 impl<A: Actor<Context = Context<A>>, T> ActorFuture<A> for SaveAtStop<A, T> {
     type Output = T;
 
-    fn poll(mut self: Pin<&mut Self>, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) -> Poll<T> {
+    fn poll(
+        mut self: Pin<&mut Self>,
+        actor: &mut A,
+        ctx: &mut Context<A>,
+        cx: &mut task::Context<'_>,
+    ) -> Poll<T> {
         let polled = self.future.as_mut().poll(actor, ctx, cx);
         self.pump.save_if_stopped(actor, ctx, cx);
         polled
-    }
-}
-
-/// The future that runs in an actor's context and feeds it requests from the key's queue.
-pub(crate) struct Pump<A: Actor<Context = Context<A>>> {
-    pub(crate) handlers: Rc<Handlers<A>>,
-    pub(super) requests: Rc<Requests>,
-}
-
-impl<A: Actor<Context = Context<A>>> Clone for Pump<A> {
-    fn clone(&self) -> Self {
-        Self { handlers: self.handlers.clone(), requests: self.requests.clone() }
-    }
-}
-
-impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) -> Poll<()> {
-        let activation = &self.requests.activation;
-        if activation.has_failed_to_save.load() || self.requests.is_paused.get() {
-            return Poll::Pending;
-        }
-        self.record_running(actor);
-        if self.requests.wants_save.take() {
-            self.save(actor, cx);
-            if activation.has_failed_to_save.load() {
-                return Poll::Pending;
-            }
-        }
-
-        self.stop_if_quiet(ctx);
-        let must_stop = activation.key.stop_reason().is_some() || activation.own_stop.load() == OwnStop::Save;
-        if must_stop && activation.unanswered.load() == 0 {
-            self.save_finally(actor, cx);
-            ctx.stop();
-            return Poll::Ready(());
-        }
-
-        if self.begin_queued(actor, ctx, cx) && self.outlives_actor() {
-            self.save_before_possible_stop(actor, ctx, cx);
-        }
-        Poll::Pending
-    }
-}
-
-impl<A: Actor<Context = Context<A>>> Pump<A> {
-    /// Returns whether the state stays when the actor calls `ctx.stop()`.
-    fn outlives_actor(&self) -> bool {
-        self.requests.activation.host.limits.keep_for.is_some()
-    }
-
-    /// Records what a poll of the pump proves: `started` has finished, and any `ctx.stop()` was cancelled by `stopping`.
-    fn record_running(&self, actor: &A) {
-        let Requests { activation, baseline, final_save, .. } = &*self.requests;
-        if activation.starts_untouched.load()
-            && let Saving::Always(keeping) = &self.handlers.saving
-        {
-            activation.starts_untouched.store(false);
-            baseline.replace(keeping.baseline(actor, None, &self.handlers.state_types));
-        }
-        if activation.is_resumed.load() {
-            activation.has_run.store(true);
-        }
-
-        final_save.set(FinalSave::None);
-    }
-
-    /// Saves the changes of the handlers now, if a stop could prevent the save at the end of this poll.
-    fn save_before_possible_stop(&self, actor: &A, ctx: &mut Context<A>, cx: &mut Task<'_>) {
-        if ctx.waiting() {
-            return self.save_if_stopped(actor, ctx, cx);
-        }
-        if self.requests.own_futures.check(ctx) && !self.requests.unsaved.borrow().is_empty() {
-            self.save(actor, cx);
-        }
-    }
-
-    fn save_if_stopped(&self, actor: &A, ctx: &Context<A>, cx: &mut Task<'_>) {
-        if !ctx.state().stopping() || self.requests.activation.has_failed_to_save.load() {
-            return;
-        }
-        // A `ResponseFuture` that need not wait can still be part of this save.
-        let has_panicked = self.requests.poll_tasks(cx);
-        if has_panicked {
-            return;
-        }
-
-        self.save(actor, cx);
-        // `stopping` may let such a response run after this save.
-        if !self.requests.has_opaque_response.get() {
-            self.requests.final_save.set(FinalSave::AfterOwnStop);
-        }
-    }
-
-    fn save(&self, actor: &A, cx: &mut Task<'_>) {
-        let Saving::Always(keeping) = &self.handlers.saving else { return };
-        let Requests { activation, unsaved, baseline, failure, .. } = &*self.requests;
-        // The responses must wait for the deletion.
-        if activation.own_stop.load() == OwnStop::Delete {
-            return;
-        }
-
-        self.requests.collect_results(cx);
-        if let Err(why) = keeping.save(
-            actor,
-            activation,
-            &self.handlers.state_types,
-            &mut baseline.borrow_mut(),
-            &mut unsaved.borrow_mut(),
-        ) {
-            activation.has_failed_to_save.store(true);
-            failure.set(Some(why.into()));
-        }
-    }
-
-    fn save_finally(&self, actor: &mut A, cx: &mut Task<'_>) {
-        let activation = &self.requests.activation;
-        match &self.handlers.saving {
-            Saving::AtMove(save) if activation.is_moving() => match save(actor) {
-                Ok(state) => {
-                    let last_request = Some(activation.last_active.load());
-                    *lock(&activation.state) = Some(Box::new(HandedState { last_request, ..state }));
-                }
-                Err(why) => activation.invalidate_state(Loss::Unencodable, why),
-            },
-            Saving::Always(_) => self.save(actor, cx),
-            Saving::AtMove(_) | Saving::Never => {}
-        }
-        self.requests.final_save.set(FinalSave::BeforeStop);
-    }
-
-    /// Stops an idle actor, or a quiet one on a crowded host, if nothing but a request can ever make it run.
-    fn stop_if_quiet(&self, ctx: &mut Context<A>) {
-        let Requests { activation, own_futures, .. } = &*self.requests;
-        let is_idle = activation.is_idle.load();
-        if !is_idle && activation.unloading.load() != Unloading::Due {
-            return;
-        }
-        activation.is_idle.store(false);
-        if !activation.queue.is_empty() || activation.is_stopping() {
-            return;
-        }
-
-        if !is_idle && self.requests.is_busy() {
-            return activation.unloading.store(Unloading::Postponed);
-        }
-
-        activation.unloading.store(Unloading::Never);
-        own_futures.check(ctx);
-        if !own_futures.has_any() && !ctx.connected() {
-            activation.stop(if is_idle { StopReason::Idle } else { StopReason::Unloaded });
-        }
-    }
-
-    /// Returns whether any request was taken from the queue.
-    fn begin_queued(&self, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) -> bool {
-        let taken = (0..MAX_REQUESTS_PER_POLL).take_while(|_| self.begin_next(actor, ctx, cx)).count();
-        if taken == MAX_REQUESTS_PER_POLL {
-            cx.waker().wake_by_ref();
-        }
-        taken > 0
-    }
-
-    /// Returns `false` if no request can begin now.
-    fn begin_next(&self, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) -> bool {
-        let Requests { activation, has_waited, .. } = &*self.requests;
-        // No waker is needed: the context polls this future when it stops waiting, and the host wakes the task for
-        // other changes.
-        if ctx.waiting() {
-            has_waited.set(true);
-            return false;
-        }
-        if activation.queue.is_empty() {
-            return false;
-        }
-
-        // The actor's timers and earlier handlers may have blocked since the poll began.
-        let now = clock::read();
-        let is_late = !activation.may_begin(now.lease);
-        if is_late && !(activation.is_moving() && activation.permit.may_begin_request(now.lease)) {
-            return false;
-        }
-        if now.lease >= activation.poll_began.load() + TIME_SLICE {
-            cx.waker().wake_by_ref();
-            return false;
-        }
-
-        // The next handler may suspend the context again, and the earlier responses must not wait for it.
-        if has_waited.get() && self.requests.holds_responses() {
-            self.save(actor, cx);
-            if activation.has_failed_to_save.load() {
-                return false;
-            }
-        }
-
-        let next = if is_late { self.take_late(now, cx) } else { activation.queue.pop() };
-        let Some(envelope) = next else { return false };
-        if envelope.expires <= now.monotonic || envelope.is_deletion() {
-            envelope.caller.refuse(Refusal::Busy);
-        } else {
-            self.begin(envelope, now.lease, actor, ctx, cx);
-        }
-        true
-    }
-
-    #[cold]
-    fn take_late(&self, now: clock::Reading, cx: &mut Task<'_>) -> Option<Envelope> {
-        // The requests for which the actor has waited may have ended during this poll.
-        self.requests.collect_results(cx);
-
-        let activation = &self.requests.activation;
-        activation.queue.take_first(|envelope| {
-            !envelope.is_deletion() && activation.begins_late(envelope.deadline, envelope.is_nested, now)
-        })
-    }
-
-    fn begin(
-        &self,
-        envelope: Envelope,
-        now: Instant,
-        actor: &mut A,
-        ctx: &mut Context<A>,
-        cx: &mut Task<'_>,
-    ) {
-        let Envelope { handler, body, deadline, mut caller, span, .. } = envelope;
-        let activation = &self.requests.activation;
-        caller.has_begun = true;
-        activation.has_begun.store(true);
-        activation.has_run.store(true);
-        activation.last_active.store(now);
-
-        match self.handlers.by_index[handler](self, actor, ctx, cx, &body, span) {
-            Begun::Answered(outcome) => self.requests.respond(caller, outcome),
-            Begun::Pending(outcome) => {
-                self.requests.add(caller, outcome, body.len(), deadline);
-                cx.waker().wake_by_ref();
-            }
-        }
     }
 }

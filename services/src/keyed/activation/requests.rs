@@ -1,8 +1,12 @@
-//! The requests that an actor has begun, from the call of their handlers until their outcomes are sent.
+//! The requests that a keyed actor has begun, from the call of their handlers until their outcomes are sent.
+//!
+//! With `keep_state`, a response must not reveal a change that could still be lost. Such a response is therefore
+//! held until the actor has been saved. The saves are made by the [pump](super::pump), the future that also passes
+//! the requests to the actor.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
-use std::task::{Context as Task, Poll, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
@@ -12,7 +16,7 @@ use tokio::task::{LocalSet, unconstrained};
 use tokio::time::timeout_at;
 
 use super::Activation;
-use super::context::OwnStop;
+use super::context::SelfStop;
 use super::own_futures::OwnFutures;
 use super::saving::{Baseline, Saving, commit, send_responses};
 use crate::keyed::backups::store::Responses;
@@ -40,48 +44,54 @@ struct Finished {
     /// `None` if the caller has timed out.
     caller: Option<Caller>,
     outcome: Outcome,
+    /// The size of the request.
     bytes: usize,
-    was_late: bool,
+    /// Whether the request began after the actor was asked to stop.
+    is_late: bool,
 }
 
 /// The handlers that have not answered yet, and the tasks that they have spawned.
-struct Unanswered {
+struct RunningHandlers {
     outcomes: FuturesUnordered<LocalBoxFuture<'static, Finished>>,
     tasks: LocalSet,
-    has_tasks: bool,
+    may_have_tasks: bool,
 }
 
 /// Whether an actor was saved when it began to stop.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FinalSave {
-    None,
-    /// The actor had called `ctx.stop()`. It may still decide to continue.
-    AfterOwnStop,
+    NotSaved,
     /// The pump has saved the actor, and has then stopped it.
     BeforeStop,
-    /// The actor was saved after its own stop, and is gone. Its `ResponseFuture`s may still change what it has shared.
-    Passed,
+    /// The actor was saved after it had called `ctx.stop()`. It may still decide to continue.
+    AfterSelfStop,
+    /// Follows `AfterSelfStop` once the actor is gone. Its `ResponseFuture`s may still change data that it has
+    /// shared, and such changes are not saved.
+    ActorGone,
 }
 
 /// The requests that an actor has begun, and what the pump knows about its saves.
 pub(super) struct Requests {
     pub(super) activation: Arc<Activation>,
-    unanswered: RefCell<Option<Box<Unanswered>>>,
+    /// `None` until a handler does not finish immediately.
+    running_handlers: RefCell<Option<Box<RunningHandlers>>>,
     /// The outcomes that wait for the actor's state to be saved.
-    pub(super) unsaved: RefCell<Responses>,
+    pub(super) held_responses: RefCell<Responses>,
     pub(super) baseline: RefCell<Option<Box<Baseline>>>,
     /// Whether a pending response may change and stop the actor without a save.
     pub(super) has_opaque_response: Cell<bool>,
-    is_periodic: bool,
-    /// Whether the actor has ever suspended its context.
-    pub(super) has_waited: Cell<bool>,
+    /// Whether the actor uses `back_up_every`.
+    saves_periodically: bool,
+    /// Whether the actor has ever suspended its context, for example with `ctx.wait`.
+    pub(super) has_suspended_context: Cell<bool>,
     pub(super) own_futures: OwnFutures,
     /// Whether the pump leaves the current poll to the actor's own futures.
-    pub(super) is_paused: Cell<bool>,
+    pub(super) is_pump_paused: Cell<bool>,
+    /// Whether the pump must save the actor in its next poll.
     pub(super) wants_save: Cell<bool>,
     pub(super) final_save: Cell<FinalSave>,
     /// The reason why the state could not be saved.
-    pub(super) failure: Cell<Option<Box<str>>>,
+    pub(super) save_error: Cell<Option<Box<str>>>,
 }
 
 impl Requests {
@@ -90,105 +100,130 @@ impl Requests {
         saving: &Saving<A>,
         baseline: Option<Box<Baseline>>,
     ) -> Self {
-        let is_periodic = matches!(saving, Saving::Always(keeping) if keeping.interval.is_some());
+        let saves_periodically = matches!(saving, Saving::Always(saver) if saver.interval.is_some());
         Self {
-            has_opaque_response: Cell::new(false),
             activation,
-            unanswered: RefCell::default(),
-            unsaved: RefCell::default(),
+            running_handlers: RefCell::default(),
+            held_responses: RefCell::default(),
             baseline: RefCell::new(baseline),
-            is_periodic,
-            has_waited: Cell::new(false),
+            has_opaque_response: Cell::new(false),
+            saves_periodically,
+            has_suspended_context: Cell::new(false),
             own_futures: OwnFutures::default(),
-            is_paused: Cell::new(false),
+            is_pump_paused: Cell::new(false),
             // A new key must not be without a state for a whole interval.
-            wants_save: Cell::new(is_periodic),
-            final_save: Cell::new(FinalSave::None),
-            failure: Cell::new(None),
+            wants_save: Cell::new(saves_periodically),
+            final_save: Cell::new(FinalSave::NotSaved),
+            save_error: Cell::new(None),
         }
     }
 
-    /// Returns whether responses wait for the next save. A stopping actor may be dropped before a periodic save.
+    /// Returns whether responses wait for the next save. With `back_up_every`, they wait only while the actor is
+    /// stopping, because it may then be dropped before its next periodic save.
     pub(super) fn holds_responses(&self) -> bool {
-        self.activation.host.copies.is_some() && (!self.is_periodic || self.activation.is_stopping())
+        self.activation.host.keeps_state() && (!self.saves_periodically || self.activation.is_stopping())
     }
 
     /// Returns whether a handler, or a task that a handler has spawned, may still be running.
     pub(super) fn is_busy(&self) -> bool {
-        let unanswered = self.unanswered.borrow();
-        unanswered.as_ref().is_some_and(|unanswered| unanswered.has_tasks || !unanswered.outcomes.is_empty())
+        let running = self.running_handlers.borrow();
+        running.as_ref().is_some_and(|running| running.may_have_tasks || !running.outcomes.is_empty())
     }
 
-    /// Runs a handler's response with a set for its tasks. The actor keeps the set if the handler has not finished.
-    pub(super) fn call(
+    /// Calls `run_response` with a set for the tasks that it spawns.
+    ///
+    /// An actor without a set of its own borrows `spare_tasks`, and keeps that set if anything is still running.
+    pub(super) fn with_task_set(
         &self,
         spare_tasks: &Cell<Option<LocalSet>>,
-        handler: impl FnOnce(&LocalSet) -> Begun,
-        cx: &mut Task<'_>,
+        run_response: impl FnOnce(&LocalSet) -> Begun,
+        cx: &mut Context<'_>,
     ) -> Begun {
-        let unanswered = &mut *self.unanswered.borrow_mut();
-        if let Some(unanswered) = unanswered {
-            unanswered.has_tasks = true;
-            return handler(&unanswered.tasks);
+        let mut running_handlers = self.running_handlers.borrow_mut();
+        if let Some(running) = &mut *running_handlers {
+            running.may_have_tasks = true;
+            return run_response(&running.tasks);
         }
+
         let mut tasks = spare_tasks.take().unwrap_or_default();
-        let begun = handler(&tasks);
-        let mut is_empty =
-            || unconstrained(&mut tasks).poll_unpin(&mut Task::from_waker(Waker::noop())).is_ready();
-        if matches!(begun, Begun::Answered(_)) && is_empty() {
+        let begun = run_response(&tasks);
+
+        let has_finished = matches!(begun, Begun::Answered(_)) && poll_once(&mut tasks).is_ready();
+        if has_finished {
             spare_tasks.set(Some(tasks));
         } else {
-            *unanswered =
-                Some(Box::new(Unanswered { outcomes: FuturesUnordered::new(), tasks, has_tasks: true }));
+            let running = RunningHandlers { outcomes: FuturesUnordered::new(), tasks, may_have_tasks: true };
+            *running_handlers = Some(Box::new(running));
             cx.waker().wake_by_ref();
         }
         begun
     }
 
     /// Tracks a request of `bytes` bytes whose handler has not answered yet.
-    pub(super) fn add(
+    pub(super) fn track_unanswered(
         &self,
         caller: Caller,
         mut outcome: LocalBoxFuture<'static, Outcome>,
         bytes: usize,
         deadline: Instant,
     ) {
-        let activation = &self.activation;
-        let was_late = activation.is_stopping();
-        activation.unanswered.fetch_add(1);
-        activation.unanswered_bytes.fetch_add(bytes);
-        activation.latest_deadline.store(activation.latest_deadline.load().max(Some(deadline)));
-        if was_late {
-            activation.unanswered_late.fetch_add(1);
-            activation.late_deadline.store(activation.late_deadline.load().max(Some(deadline)));
-        }
+        let is_late = self.activation.is_stopping();
+        self.count_unanswered(bytes, deadline, is_late);
 
         let finished = async move {
-            match timeout_at((deadline + DEADLINE_MARGIN).into(), &mut outcome).await {
-                Ok(outcome) => Finished { caller: Some(caller), outcome, bytes, was_late },
-                // Cancelling the handler could leave the state half-updated. The handler continues, and still
-                // counts against its key's limits.
-                Err(_) => {
-                    caller.abandon();
-                    Finished { caller: None, outcome: outcome.await, bytes, was_late }
-                }
+            if let Ok(outcome) = timeout_at((deadline + DEADLINE_MARGIN).into(), &mut outcome).await {
+                return Finished { caller: Some(caller), outcome, bytes, is_late };
             }
+
+            // The caller has timed out, but cancelling the handler could leave the state half-updated. The handler
+            // continues, and still counts against its key's limits.
+            caller.abandon();
+            Finished { caller: None, outcome: outcome.await, bytes, is_late }
         };
-        if let Some(unanswered) = &*self.unanswered.borrow() {
-            unanswered.outcomes.push(Box::pin(finished));
+        if let Some(running) = &*self.running_handlers.borrow() {
+            running.outcomes.push(Box::pin(finished));
         }
     }
 
-    /// Polls the handlers' tasks, and collects the results that are ready. Returns whether a task has panicked.
-    pub(crate) fn poll_tasks(&self, cx: &mut Task<'_>) -> bool {
-        self.collect_results(cx);
-        if let Some(unanswered) = &mut *self.unanswered.borrow_mut() {
-            self.activation.is_in_tasks.store(true);
-            unanswered.has_tasks = unanswered.tasks.poll_unpin(cx).is_pending();
-            self.activation.is_in_tasks.store(false);
+    #[inline]
+    fn count_unanswered(&self, bytes: usize, deadline: Instant, is_late: bool) {
+        let activation = &self.activation;
+        activation.unanswered_requests.fetch_add(1);
+        activation.unanswered_bytes.fetch_add(bytes);
+        let latest_deadline = activation.latest_deadline.load().max(Some(deadline));
+        activation.latest_deadline.store(latest_deadline);
+
+        if is_late {
+            activation.late_requests.fetch_add(1);
+            let late_deadline = activation.late_requests_deadline.load().max(Some(deadline));
+            activation.late_requests_deadline.store(late_deadline);
         }
+    }
+
+    #[inline]
+    fn count_finished(&self, finished: &Finished) {
+        let activation = &self.activation;
+        activation.unanswered_requests.fetch_sub(1);
+        if finished.is_late {
+            let was_last = activation.late_requests.fetch_sub(1) == 1;
+            if was_last {
+                activation.late_requests_deadline.store(None);
+            }
+        }
+        activation.unanswered_bytes.fetch_sub(finished.bytes);
+        activation.last_active.store(clock::now());
+    }
+
+    /// Polls the handlers' tasks, and collects the results that are ready. Returns whether a task has panicked.
+    pub(super) fn poll_tasks(&self, cx: &mut Context<'_>) -> bool {
         // tokio catches a task's panic. The only sign of the panic is a result channel that closes while the
-        // tasks run.
+        // tasks run, so the results are collected both before and after.
+        self.collect_results(cx);
+        if let Some(running) = &mut *self.running_handlers.borrow_mut() {
+            self.activation.is_polling_tasks.store(true);
+            running.may_have_tasks = running.tasks.poll_unpin(cx).is_pending();
+            self.activation.is_polling_tasks.store(false);
+        }
         let has_panicked = self.collect_results(cx);
 
         if !self.is_busy() {
@@ -197,79 +232,69 @@ impl Requests {
         has_panicked
     }
 
-    /// Drops the handlers' tasks and the unsaved results. Their callers learn that the outcomes are unknown.
-    pub(super) fn interrupt(&self) {
-        drop(self.unanswered.take());
-        drop(self.unsaved.take());
-
-        self.activation.unanswered.store(0);
-        self.activation.unanswered_late.store(0);
-        self.activation.unanswered_bytes.store(0);
-    }
-
-    /// Returns whether a handler has ended without a result.
-    pub(super) fn collect_results(&self, cx: &mut Task<'_>) -> bool {
-        let activation = &self.activation;
-        let mut is_interrupted = false;
-        let mut unanswered = self.unanswered.borrow_mut();
-        let Some(unanswered) = unanswered.as_mut().filter(|_| activation.unanswered.load() > 0) else {
+    /// Responds to the requests whose handlers have ended. Returns whether any of them has ended without a result.
+    pub(super) fn collect_results(&self, cx: &mut Context<'_>) -> bool {
+        let mut running_handlers = self.running_handlers.borrow_mut();
+        let Some(running) = running_handlers.as_mut() else { return false };
+        if !self.activation.has_unanswered_requests() {
             return false;
-        };
-        // tokio's budget must not delay a result, which would then seem to be later than the actor's last save.
-        while let Poll::Ready(Some(finished)) = unconstrained(unanswered.outcomes.next()).poll_unpin(cx) {
-            activation.unanswered.fetch_sub(1);
-            if finished.was_late && activation.unanswered_late.fetch_sub(1) == 1 {
-                activation.late_deadline.store(None);
-            }
-            activation.unanswered_bytes.fetch_sub(finished.bytes);
-            activation.last_active.store(clock::now());
-            is_interrupted |= matches!(finished.outcome, Outcome::Interrupted);
-            finished
-                .caller
-                .into_iter()
-                .zip([finished.outcome])
-                .for_each(|(caller, outcome)| self.respond(caller, outcome));
         }
-        if activation.unanswered.load() == 0 {
-            activation.latest_deadline.store(None);
+
+        let mut is_any_interrupted = false;
+        // tokio's budget must not delay a result, which would then seem to be later than the actor's last save.
+        while let Poll::Ready(Some(finished)) = unconstrained(running.outcomes.next()).poll_unpin(cx) {
+            self.count_finished(&finished);
+            is_any_interrupted |= matches!(finished.outcome, Outcome::Interrupted);
+            if let Some(caller) = finished.caller {
+                self.respond(caller, finished.outcome);
+            }
+        }
+
+        if !self.activation.has_unanswered_requests() {
+            self.activation.latest_deadline.store(None);
             self.has_opaque_response.set(false);
         }
-        is_interrupted
+        is_any_interrupted
     }
 
+    /// Sends the outcome of a request, or holds it until the next save.
     pub(super) fn respond(&self, caller: Caller, outcome: Outcome) {
         if matches!(outcome, Outcome::Refused(_)) {
-            return caller.send(outcome);
+            caller.send(outcome);
+            return;
         }
-        if self.final_save.get() == FinalSave::Passed && matches!(outcome, Outcome::Done(_)) {
+        // The result may show a change that was made after the actor's last save.
+        if self.final_save.get() == FinalSave::ActorGone && matches!(outcome, Outcome::Done(_)) {
             self.activation.host.notices.add(Notice::UnsavedStop, UNSAVED_STOP);
-            return caller.send(Outcome::Unsendable(UNSAVED_STOP.to_owned()));
+            caller.send(Outcome::Unsendable(UNSAVED_STOP.to_owned()));
+            return;
         }
         if self.holds_responses() {
-            return self.unsaved.borrow_mut().push((caller, outcome));
+            self.held_responses.borrow_mut().push((caller, outcome));
+            return;
         }
 
-        if self.is_periodic && !self.activation.has_state() {
+        // Until the next periodic save, dropping the actor would lose what this response reveals.
+        if self.saves_periodically && !self.activation.has_state() {
             self.activation.set_has_state(true);
         }
         caller.send(outcome);
     }
 
-    /// Returns what the orderly end of the actor means for its kept state, or `None` if its last run was not saved.
-    fn final_change(&self) -> Option<Change<'static>> {
-        let activation = &self.activation;
-        let has_expired =
-            || activation.key.stop_reason() == Some(StopReason::Idle) && activation.expiry() <= clock::now();
-        match (activation.own_stop.load(), self.final_save.get()) {
-            (OwnStop::Delete, _) => Some(Change::Deleted),
-            (_, FinalSave::BeforeStop) if has_expired() => Some(Change::Expired),
-            (_, FinalSave::BeforeStop | FinalSave::AfterOwnStop | FinalSave::Passed) => Some(Change::None),
-            _ if !activation.has_run.load() => Some(Change::None),
-            (OwnStop::Plain, FinalSave::None) if activation.host.limits.keep_for.is_none() => {
-                Some(Change::Deleted)
-            }
-            (_, FinalSave::None) => None,
-        }
+    /// Drops the handlers' tasks and the held responses. Their callers learn that the outcomes are unknown.
+    pub(super) fn interrupt(&self) {
+        drop(self.running_handlers.take());
+        drop(self.held_responses.take());
+
+        self.activation.unanswered_requests.store(0);
+        self.activation.late_requests.store(0);
+        self.activation.unanswered_bytes.store(0);
+    }
+
+    /// Drops the responses of an actor that has failed. Its changes are not saved, so its callers learn that their
+    /// outcomes are unknown.
+    pub(super) fn discard_held_responses(&self) {
+        self.held_responses.borrow_mut().clear();
     }
 
     /// Records the orderly end of an actor with a kept state.
@@ -278,24 +303,56 @@ impl Requests {
             Some(_) => self.activation.set_has_state(false),
             None => self.activation.host.notices.add(Notice::UnsavedStop, UNSAVED_STOP),
         }
-        if self.final_save.get() == FinalSave::AfterOwnStop
-            && self.activation.own_stop.load() != OwnStop::Delete
+
+        if self.final_save.get() == FinalSave::AfterSelfStop
+            && self.activation.self_stop.load() != SelfStop::Delete
         {
-            self.final_save.set(FinalSave::Passed);
+            self.final_save.set(FinalSave::ActorGone);
         }
     }
 
-    /// Completes the requests of an actor that has ended. The changes of an actor that has not stopped in an
-    /// orderly way are not saved, so its callers learn that their outcomes are unknown.
-    pub(super) fn respond_after_end(&self, is_orderly: bool) {
-        let unsaved = &mut *self.unsaved.borrow_mut();
-        if is_orderly && self.activation.host.copies.is_some() {
-            let committed = match self.final_change() {
-                Some(change) => commit(&self.activation, change, unsaved).map_err(|why| why.to_string()),
-                None => Err(UNSAVED_STOP.to_owned()),
-            };
-            send_responses(&committed, unsaved);
+    /// Applies the orderly end of an actor to its kept state, and releases the held responses.
+    pub(super) fn commit_stop_and_respond(&self) {
+        if !self.activation.host.keeps_state() {
+            return;
         }
-        unsaved.clear();
+
+        let mut responses = self.held_responses.borrow_mut();
+        let committed = match self.final_change() {
+            Some(change) => commit(&self.activation, change, &mut responses).map_err(|why| why.to_string()),
+            None => Err(UNSAVED_STOP.to_owned()),
+        };
+        send_responses(&committed, &mut responses);
     }
+
+    /// Returns what the orderly end of the actor means for its kept state, or `None` if its last run was not saved.
+    fn final_change(&self) -> Option<Change<'static>> {
+        let activation = &self.activation;
+        let self_stop = activation.self_stop.load();
+        if self_stop == SelfStop::Delete {
+            return Some(Change::Deleted);
+        }
+
+        // Without `keep_for`, a plain `ctx.stop()` deletes the state, unless the actor is still starting.
+        let stop_deletes_state = self_stop == SelfStop::Plain && activation.host.limits.keep_for.is_none();
+        match self.final_save.get() {
+            FinalSave::BeforeStop if self.has_state_expired() => Some(Change::Expired),
+            FinalSave::BeforeStop | FinalSave::AfterSelfStop | FinalSave::ActorGone => Some(Change::None),
+            FinalSave::NotSaved if !activation.has_completed_start.load() => Some(Change::None),
+            FinalSave::NotSaved if stop_deletes_state => Some(Change::Deleted),
+            FinalSave::NotSaved => None,
+        }
+    }
+
+    fn has_state_expired(&self) -> bool {
+        let activation = &self.activation;
+        activation.key.stop_reason() == Some(StopReason::Idle) && activation.state_expiry() <= clock::now()
+    }
+}
+
+/// Runs a set of tasks once, without registering a waker. Is ready if the set is empty afterwards.
+#[inline]
+fn poll_once(tasks: &mut LocalSet) -> Poll<()> {
+    let mut cx = Context::from_waker(Waker::noop());
+    unconstrained(tasks).poll_unpin(&mut cx)
 }

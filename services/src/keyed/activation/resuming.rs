@@ -1,4 +1,6 @@
-//! The moved keys whose actors start without a request, at a limited rate.
+//! The queue of keys that have moved to this host, and whose actors `resume_after_move` starts without a request.
+//!
+//! The host starts these actors in batches, which limits the rate.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -10,14 +12,16 @@ use crate::placement::hashing::Slot;
 /// The maximum number of moved actors that a host starts concurrently. Starting an actor often reads from a
 /// database, which could be overloaded if all moved actors started together.
 const MAX_CONCURRENT_STARTS: usize = 64;
+
 pub(crate) const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(crate) struct Resuming {
     pending: VecDeque<(Slot, Arc<str>)>,
+    /// The actors whose start functions may still be running.
     starting: Vec<Weak<Activation>>,
-    is_scheduled: bool,
+    is_batch_scheduled: bool,
     /// When to retry starting the moved actors that failed to start.
     next_retry: Option<Instant>,
 }
@@ -27,14 +31,18 @@ impl Resuming {
         self.pending.extend(keys.into_iter().map(|key| (slot, key.clone())));
     }
 
-    /// Returns whether the caller must schedule a batch.
-    pub(crate) fn schedule(&mut self) -> bool {
-        !self.pending.is_empty() && !std::mem::replace(&mut self.is_scheduled, true)
+    pub(crate) fn needs_batch(&self) -> bool {
+        !self.pending.is_empty() && !self.is_batch_scheduled
     }
 
+    pub(crate) fn record_scheduled_batch(&mut self) {
+        self.is_batch_scheduled = true;
+    }
+
+    /// Begins a batch, and forgets the actors that are no longer starting.
     pub(crate) fn begin_batch(&mut self) {
-        self.is_scheduled = false;
-        self.starting.retain(|actor| actor.upgrade().is_some_and(|actor| !actor.is_started.load()));
+        self.is_batch_scheduled = false;
+        self.starting.retain(|actor| actor.upgrade().is_some_and(|actor| !actor.is_created.load()));
     }
 
     /// Returns the next key, unless too many actors are starting.
@@ -51,10 +59,11 @@ impl Resuming {
     }
 
     pub(crate) fn is_retry_due(&self, now: Instant) -> bool {
-        self.pending.is_empty() && self.next_retry.is_some_and(|at| at <= now)
+        self.pending.is_empty() && self.next_retry.is_some_and(|due| due <= now)
     }
 
+    /// Records that a retry has queued its keys. The retries end when one finds no keys.
     pub(crate) fn record_retry(&mut self, now: Instant) {
-        self.next_retry = (!self.pending.is_empty()).then(|| now + RETRY_INTERVAL);
+        self.next_retry = if self.pending.is_empty() { None } else { Some(now + RETRY_INTERVAL) };
     }
 }

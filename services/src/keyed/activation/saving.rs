@@ -1,4 +1,8 @@
 //! Saves the state of a running actor for `keep_state`, and holds its responses back until the state is safe.
+//!
+//! A save encodes the actor as a JSON text, and commits that text to the node's store of kept states. The store
+//! keeps the responses that must wait for a backup. A state is called *untouched* if it has never changed since
+//! the key's first start.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -7,18 +11,19 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Activation;
-use crate::keyed::backups::store::Responses;
 use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::backups::store::writes::{Change, State};
+use crate::keyed::backups::store::{Copies, Responses};
+use crate::keyed::handoff::busy_keys::late_state::LateState;
 use crate::keyed::reporting::notices::Notice;
 use crate::keyed::routing::messages::Outcome;
 use crate::keyed::saved_state::{Format, HandedState};
 use crate::keyed::state_types::StateTypes;
 
-/// One in this many states is decoded again. That detects a type that cannot read its own output.
+/// One in this many saves is checked by decoding it again. That detects a type that cannot read its own output.
 const CHECK_INTERVAL: u32 = 1024;
 
-/// The number of states that are all decoded again, so that a first test shows such a type.
+/// The number of first saves that are all checked, so that even a short test reveals such a type.
 const FIRST_CHECKS: u32 = 16;
 
 /// Encodes an actor's state, and passes the bytes to a callback.
@@ -30,12 +35,15 @@ pub(crate) type Save<A> = Box<dyn Fn(&mut A) -> Result<HandedState, String>>;
 /// When an actor's state is saved.
 pub(crate) enum Saving<A> {
     Never,
+    /// With `hand_over`.
     AtMove(Save<A>),
-    Always(Keeping<A>),
+    /// With `keep_state`.
+    Always(Saver<A>),
 }
 
-/// The text of an actor just after its start or restore. It is kept only while it differs from the stored text, and
-/// until the actor changes.
+/// The text of an actor just after its start or restore. A save with the same text does not count as a change.
+///
+/// A baseline is kept only while it differs from the stored text, and until the actor changes.
 pub(super) struct Baseline {
     text: Box<[u8]>,
     is_untouched: bool,
@@ -43,20 +51,22 @@ pub(super) struct Baseline {
     dropped_fields: Vec<String>,
 }
 
-pub(crate) struct Keeping<A> {
+/// Saves the actors of one thread.
+pub(crate) struct Saver<A> {
     encode: Encode<A>,
     format: Arc<Format>,
     /// If set, the state is saved at this interval, and responses do not wait for it.
     pub(crate) interval: Option<Duration>,
-    saves: Cell<u32>,
+    save_count: Cell<u32>,
 }
 
-impl<A> Keeping<A> {
+impl<A> Saver<A> {
     pub(crate) fn new(encode: Encode<A>, format: Format, interval: Option<Duration>) -> Self {
-        Self { encode, format: Arc::new(format), interval, saves: Cell::new(0) }
+        Self { encode, format: Arc::new(format), interval, save_count: Cell::new(0) }
     }
 
-    /// Returns the baseline of an actor that was restored from `stored`, or whose state is untouched.
+    /// Returns the baseline of an actor that was restored from `stored`. If `stored` is `None`, the actor's state
+    /// is untouched.
     pub(super) fn baseline(
         &self,
         actor: &A,
@@ -66,28 +76,15 @@ impl<A> Keeping<A> {
         let mut baseline = None;
         // If the actor still cannot be encoded when it is saved, that save reports the error.
         let _ = (self.encode)(actor, &mut |text| {
-            if stored.is_none_or(|stored| stored.bytes != text) {
-                let dropped_fields =
-                    stored.map(|stored| types.dropped_fields(&stored.bytes, text)).unwrap_or_default();
-                baseline = Some(Box::new(Baseline {
-                    text: text.into(),
-                    is_untouched: stored.is_none(),
-                    dropped_fields,
-                }));
-            }
+            let dropped_fields = match stored {
+                Some(stored) if stored.bytes == text => return,
+                Some(stored) => types.dropped_fields(&stored.bytes, text),
+                None => Vec::new(),
+            };
+            let is_untouched = stored.is_none();
+            baseline = Some(Box::new(Baseline { text: text.into(), is_untouched, dropped_fields }));
         });
         baseline
-    }
-
-    fn check_stability(&self, actor: &A, text: &[u8], activation: &Activation) {
-        let _ = (self.encode)(actor, &mut |again| {
-            if again != text {
-                activation.host.notices.add(
-                    Notice::UnstableText,
-                    "build only sorted maps and sets in `save`, and read no clock",
-                );
-            }
-        });
     }
 
     /// Saves the actor's state, and sends the `responses` as soon as it is safe. After an error, the actor has
@@ -100,45 +97,77 @@ impl<A> Keeping<A> {
         baseline: &mut Option<Box<Baseline>>,
         responses: &mut Responses,
     ) -> Result<(), String> {
-        let count = self.saves.replace(self.saves.get().wrapping_add(1));
-        let mut committed = Ok(());
+        let earlier_saves = self.save_count.get();
+        self.save_count.set(earlier_saves.wrapping_add(1));
+        let is_check_due = earlier_saves < FIRST_CHECKS || earlier_saves.is_multiple_of(CHECK_INTERVAL);
+
+        // The text exists only during the callback, so the callback commits it.
         let mut is_initial = false;
-        let encoded = (self.encode)(actor, &mut |bytes| {
-            is_initial = baseline.as_ref().is_some_and(|baseline| *baseline.text == *bytes);
-            let last_request = activation.has_begun.load().then(|| activation.last_active.load());
-            let state = State { format: &self.format, bytes, is_initial, last_request };
-            if count < FIRST_CHECKS || count.is_multiple_of(CHECK_INTERVAL) {
-                committed = types.check(&to_state(state));
-                self.check_stability(actor, bytes, activation);
+        let mut committed = Ok(());
+        let encoded = (self.encode)(actor, &mut |text| {
+            is_initial = baseline.as_ref().is_some_and(|baseline| *baseline.text == *text);
+            let last_request = activation.has_begun_request.load().then(|| activation.last_active.load());
+            let state = State { format: &self.format, bytes: text, is_initial, last_request };
+
+            if is_check_due {
+                committed = types.check(&to_handed_state(state));
+                self.report_unstable_text(actor, text, activation);
             }
             if committed.is_ok() {
                 committed = commit(activation, Change::Ran(state), responses).map_err(|why| why.to_string());
             }
         });
+
         let saved = encoded.and(committed);
         send_responses(&saved, responses);
         saved?;
 
+        // The actor has no unsaved changes that it could lose.
         if activation.has_state() {
             activation.set_has_state(false);
         }
-
-        // The store now has the text of an untouched state.
-        let ended = baseline
-            .take_if(|baseline| !is_initial || baseline.is_untouched && activation.late.get().is_none());
-        if let Some(baseline) = ended.filter(|baseline| !baseline.dropped_fields.is_empty()) {
-            activation.host.notices.add(Notice::ErasedFields, &baseline.dropped_fields.join(", "));
-        }
+        drop_obsolete_baseline(baseline, is_initial, activation);
         Ok(())
+    }
+
+    /// Encodes the actor a second time, and lets the host warn if the result differs from `text`.
+    fn report_unstable_text(&self, actor: &A, text: &[u8], activation: &Activation) {
+        let _ = (self.encode)(actor, &mut |second_text| {
+            if second_text != text {
+                let advice = "build only sorted maps and sets in `save`, and read no clock";
+                activation.host.notices.add(Notice::UnstableText, advice);
+            }
+        });
     }
 }
 
-fn to_state(State { format, bytes, last_request, .. }: State<'_>) -> HandedState {
-    let kind = format.kind.clone();
-    let description = format.description.clone();
-    HandedState { kind, bytes: Bytes::copy_from_slice(bytes), description, last_request }
+/// Drops the baseline after a save, if the store now has the actor's text. `is_initial` is whether that text
+/// equals the baseline.
+#[inline]
+fn drop_obsolete_baseline(baseline: &mut Option<Box<Baseline>>, is_initial: bool, activation: &Activation) {
+    let Some(current) = baseline else { return };
+    // An unchanged text reaches the store only if the state is untouched, and its slot has not been released.
+    let is_stored = !is_initial || (current.is_untouched && !activation.is_straggler());
+    if !is_stored {
+        return;
+    }
+
+    if !current.dropped_fields.is_empty() {
+        activation.host.notices.add(Notice::ErasedFields, &current.dropped_fields.join(", "));
+    }
+    *baseline = None;
 }
 
+fn to_handed_state(state: State<'_>) -> HandedState {
+    HandedState {
+        kind: state.format.kind.clone(),
+        bytes: Bytes::copy_from_slice(state.bytes),
+        description: state.format.description.clone(),
+        last_request: state.last_request,
+    }
+}
+
+/// Applies a change to the key's kept state. Takes those of the `responses` that must wait for a backup.
 pub(super) fn commit(
     activation: &Activation,
     change: Change<'_>,
@@ -147,38 +176,52 @@ pub(super) fn commit(
     let Some(copies) = &activation.host.copies else { return Ok(()) };
     // The lock orders this change with the release of the slot.
     let mut store = copies.lock();
-    if let Some(late) = activation.late.get() {
-        let mut late = late.lock();
-        let state = match change {
-            Change::Ran(State { is_initial: true, last_request, .. }) => {
-                late.original.clone().map(|state| HandedState { last_request, ..state })
-            }
-            Change::Ran(state) => Some(to_state(state)),
-            Change::Deleted | Change::Expired => None,
-            Change::None => {
-                late.hold(responses);
-                return Ok(());
-            }
-        };
-        late.commit(state, responses);
-        copies.has_work.notify_one();
+
+    if let Some(late_state) = activation.late_state.get() {
+        commit_after_release(late_state, change, responses, copies);
         return Ok(());
     }
-    let changed = store.changed.len();
-    let now = activation.poll_began.load();
+
+    let changed_slots_before = store.changed.len();
+    let now = activation.poll_start.load();
     store.commit((activation.slot, activation.key.text()), change, responses, now)?;
-    if store.changed.len() > changed {
+    if store.changed.len() > changed_slots_before {
         copies.has_work.notify_one();
     }
     Ok(())
 }
 
-/// Sends the responses that need not wait.
+/// Records the change of an actor whose slot has already been released. The slot's new owner collects the change
+/// from `late_state`.
+fn commit_after_release(
+    late_state: &LateState,
+    change: Change<'_>,
+    responses: &mut Responses,
+    copies: &Copies,
+) {
+    let mut changes = late_state.lock();
+    let new_state = match change {
+        Change::Ran(State { is_initial: true, last_request, .. }) => {
+            changes.original.clone().map(|original| HandedState { last_request, ..original })
+        }
+        Change::Ran(state) => Some(to_handed_state(state)),
+        Change::Deleted | Change::Expired => None,
+        Change::None => {
+            changes.hold(responses);
+            return;
+        }
+    };
+
+    changes.commit(new_state, responses);
+    copies.has_work.notify_one();
+}
+
+/// Sends the responses that need not wait for a backup. After a failed save, sends the error instead.
 pub(super) fn send_responses(saved: &Result<(), String>, responses: &mut Responses) {
     for (caller, outcome) in responses.drain(..) {
-        caller.send(match saved {
-            Ok(()) => outcome,
-            Err(why) => Outcome::Unsendable(format!("the actor's state cannot be saved: {why}")),
-        });
+        match saved {
+            Ok(()) => caller.send(outcome),
+            Err(why) => caller.send(Outcome::Unsendable(format!("the actor's state cannot be saved: {why}"))),
+        }
     }
 }

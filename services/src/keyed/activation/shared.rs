@@ -8,13 +8,13 @@ use crossbeam_utils::atomic::AtomicCell;
 use crate::keyed::backups::store::Copies;
 use crate::keyed::reporting::notices::Notices;
 
-/// The limits, counters and store that all activations of a host share.
+/// The limits, counters and store that all actors of a host share.
 pub(crate) struct HostShared {
     pub(crate) limits: Limits,
-    /// The number of activations. `with_state` counts those whose state would be lost if they were dropped.
-    pub(crate) running: AtomicCell<usize>,
-    pub(crate) with_state: AtomicCell<usize>,
-    /// The store, if the actors use `keep_state`.
+    pub(crate) running_actors: AtomicCell<usize>,
+    /// The number of running actors whose state would be lost if they were dropped.
+    pub(crate) actors_with_state: AtomicCell<usize>,
+    /// The node's store of kept states, if the actors use `keep_state`.
     pub(crate) copies: Option<Arc<Copies>>,
     pub(crate) notices: Notices,
 }
@@ -40,15 +40,21 @@ impl HostShared {
     pub(crate) fn new(limits: Limits, copies: Option<Arc<Copies>>) -> Self {
         Self {
             limits,
-            running: AtomicCell::new(0),
-            with_state: AtomicCell::new(0),
+            running_actors: AtomicCell::new(0),
+            actors_with_state: AtomicCell::new(0),
             copies,
             notices: Notices::default(),
         }
     }
 
-    /// Returns the longest lifetime among the live hosts. The caller must not hold the store's lock.
-    pub(super) fn lifetime(&self) -> Duration {
+    /// Returns whether the actors use `keep_state`.
+    #[inline]
+    pub(crate) fn keeps_state(&self) -> bool {
+        self.copies.is_some()
+    }
+
+    /// Returns the longest lifetime of a state among the live hosts. The caller must not hold the store's lock.
+    pub(super) fn state_lifetime(&self) -> Duration {
         self.copies.as_ref().map_or(self.limits.idle, |copies| copies.lock().lifetime())
     }
 }

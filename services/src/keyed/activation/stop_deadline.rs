@@ -9,18 +9,22 @@ use crossbeam_utils::atomic::AtomicCell;
 pub(super) struct StopDeadline {
     is_set: AtomicCell<bool>,
     /// An `Instant` is too large for an atomic, so this cell uses a global lock.
-    at: AtomicCell<Option<Instant>>,
+    deadline: AtomicCell<Option<Instant>>,
 }
 
 impl StopDeadline {
     #[inline]
     pub(super) fn load(&self) -> Option<Instant> {
-        if self.is_set.load() { self.at.load() } else { None }
+        if self.is_set.load() { self.deadline.load() } else { None }
     }
 
     /// Sets the deadline, unless it is already earlier.
     pub(super) fn limit_to(&self, limit: Instant) {
-        let _ = self.at.fetch_update(|at| Some(Some(at.map_or(limit, |at| at.min(limit)))));
+        // The update cannot fail, because the closure always returns a new value.
+        let _ = self.deadline.fetch_update(|current| {
+            let earliest = current.map_or(limit, |current| current.min(limit));
+            Some(Some(earliest))
+        });
         self.is_set.store(true);
     }
 }

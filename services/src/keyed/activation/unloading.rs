@@ -1,4 +1,8 @@
-//! Decides when a quiet actor is stopped.
+//! Decides when a keyed actor without requests is stopped.
+//!
+//! An actor is stopped after its idle timeout. A host with many actors also *unloads* actors earlier, if their states
+//! are kept: it stops them to save memory, and the next request restores them. This module only marks an actor for
+//! unloading. The [pump](super::pump) then stops the actor, unless the actor has work of its own.
 
 use std::time::{Duration, Instant};
 
@@ -19,6 +23,7 @@ pub(crate) enum Unloading {
     /// Allowed once the handlers and their tasks have ended.
     Postponed,
     Allowed,
+    /// The pump is to unload the actor in its next poll.
     Due,
 }
 
@@ -28,13 +33,20 @@ impl Activation {
         if matches!(self.unloading.load(), Unloading::Never | Unloading::Postponed) {
             return idle_at;
         }
+
+        let is_host_crowded = self.host.running_actors.load() > MAX_LOADED;
+        if !is_host_crowded {
+            self.unloading.store(Unloading::Allowed);
+            return idle_at;
+        }
+
         let quiet_at = self.last_active.load() + QUIET_TIME;
-        let is_crowded = self.host.running.load() > MAX_LOADED;
-        self.unloading.store(if is_crowded && quiet_at <= now { Unloading::Due } else { Unloading::Allowed });
-        if is_crowded {
-            idle_at.min(if now < quiet_at { quiet_at } else { now + QUIET_TIME })
+        if now < quiet_at {
+            self.unloading.store(Unloading::Allowed);
+            idle_at.min(quiet_at)
         } else {
-            idle_at
+            self.unloading.store(Unloading::Due);
+            idle_at.min(now + QUIET_TIME)
         }
     }
 
@@ -46,20 +58,22 @@ impl Activation {
         }
     }
 
-    /// Stops an actor that has passed its idle timeout, or lets the pump decide if the state lives longer. Returns when
-    /// to check again.
+    /// Stops an actor that has passed its idle timeout. If `keep_for` gives its state a longer lifetime, leaves the
+    /// decision to the pump. Returns when to check again.
     pub(super) fn check_idle(&self, now: Instant) -> Instant {
-        let expiry = self.expiry();
+        let expiry = self.state_expiry();
         if self.host.limits.keep_for.is_some() && now < expiry {
             self.is_idle.store(true);
-            // The lifetime gets shorter when the host with the longest one leaves.
-            return expiry.min(now + self.host.limits.idle.max(QUIET_TIME));
+            // The state may expire earlier, because its lifetime gets shorter when the host with the longest one leaves.
+            let check_interval = self.host.limits.idle.max(QUIET_TIME);
+            return expiry.min(now + check_interval);
         }
+
         self.stop(StopReason::Idle);
-        self.stop_by.load().unwrap_or(now)
+        self.stop_deadline.load().unwrap_or(now)
     }
 
-    pub(super) fn expiry(&self) -> Instant {
-        self.last_active.load() + self.host.lifetime()
+    pub(super) fn state_expiry(&self) -> Instant {
+        self.last_active.load() + self.host.state_lifetime()
     }
 }

@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use actix::{Arbiter, System};
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Activation;
@@ -25,9 +26,9 @@ enum Command {
 pub(crate) struct Workers {
     name: Arc<str>,
     setup: Setup,
-    all: RefCell<Vec<Worker>>,
+    workers: RefCell<Vec<Worker>>,
     /// The index of the worker that gets the next actor.
-    next: Cell<usize>,
+    next_index: Cell<usize>,
 }
 
 /// A worker's thread, which stops when this value is dropped.
@@ -40,26 +41,26 @@ struct Worker {
 
 impl Workers {
     pub(crate) fn new(name: Arc<str>, threads: usize, setup: Setup) -> Self {
-        let all = (0..threads).map(|_| Worker::spawn(setup.clone())).collect();
-        Self { name, setup, all: RefCell::new(all), next: Cell::new(0) }
+        let workers = (0..threads).map(|_| Worker::spawn(setup.clone())).collect();
+        Self { name, setup, workers: RefCell::new(workers), next_index: Cell::new(0) }
     }
 
     /// Starts an actor on the next worker in turn.
     pub(crate) fn start(&self, activation: Arc<Activation>, report: EndReport) {
-        let mut all = self.all.borrow_mut();
-        let index = self.next.replace((self.next.get() + 1) % all.len());
-        self.send(&mut all[index], Command::Start(activation, report));
+        let mut workers = self.workers.borrow_mut();
+        let index = self.next_index.get();
+        self.next_index.set((index + 1) % workers.len());
+        self.send(&mut workers[index], Command::Start(activation, report));
     }
 
     /// Returns whether all workers have answered their latest ping. If so, pings them again.
-    pub(crate) fn check(&self) -> bool {
-        let mut all = self.all.borrow_mut();
-        let is_waiting =
-            |ping: &mut oneshot::Receiver<()>| ping.try_recv() == Err(oneshot::error::TryRecvError::Empty);
-        if all.iter_mut().any(|worker| worker.ping.as_mut().is_some_and(is_waiting)) {
+    pub(crate) fn check_pings(&self) -> bool {
+        let mut workers = self.workers.borrow_mut();
+        if workers.iter_mut().any(Worker::has_unanswered_ping) {
             return false;
         }
-        for worker in all.iter_mut() {
+
+        for worker in workers.iter_mut() {
             let (sender, ping) = oneshot::channel();
             self.send(worker, Command::Ping(sender));
             worker.ping = Some(ping);
@@ -80,15 +81,22 @@ impl Workers {
 
 impl Worker {
     fn spawn(setup: Setup) -> Self {
-        let (commands, received) = mpsc::unbounded_channel();
-        let application = System::try_current();
+        let (commands, command_receiver) = mpsc::unbounded_channel();
+        let application_system = System::try_current();
+
         independent_arbiter().spawn_fn(move || {
             // Actors still reach the application's system services, and can still stop its system.
-            application.into_iter().for_each(System::set_current);
+            if let Some(system) = application_system {
+                System::set_current(system);
+            }
             #[expect(clippy::disallowed_methods, reason = "the host replaces a worker that has stopped")]
-            actix::spawn(work(setup, received));
+            actix::spawn(run_worker(setup, command_receiver));
         });
         Self { commands, ping: None }
+    }
+
+    fn has_unanswered_ping(&mut self) -> bool {
+        self.ping.as_mut().is_some_and(|ping| ping.try_recv() == Err(TryRecvError::Empty))
     }
 }
 
@@ -105,14 +113,20 @@ fn independent_arbiter() -> Arbiter {
     creator.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-async fn work(setup: Setup, mut commands: mpsc::UnboundedReceiver<Command>) {
+/// Executes the host's commands, and stops the thread when the host has dropped the worker.
+async fn run_worker(setup: Setup, mut commands: mpsc::UnboundedReceiver<Command>) {
     let new_body = catch(|| setup());
+
     while let Some(command) = commands.recv().await {
         match command {
             Command::Start(activation, report) => {
                 let body = match &new_body {
                     Ok(new_body) => new_body(activation.clone()),
-                    Err(panic) => Box::pin(std::future::ready(Err(format!("the builder function {panic}")))),
+                    // If the setup has panicked, every actor on this thread fails to start.
+                    Err(panic) => {
+                        let error = format!("the builder function {panic}");
+                        Box::pin(std::future::ready(Err(error)))
+                    }
                 };
                 #[expect(
                     clippy::disallowed_methods,
@@ -123,5 +137,6 @@ async fn work(setup: Setup, mut commands: mpsc::UnboundedReceiver<Command>) {
             Command::Ping(sender) => drop(sender),
         }
     }
+
     Arbiter::current().stop();
 }

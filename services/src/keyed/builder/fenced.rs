@@ -18,8 +18,9 @@ use crate::placement::versions::MAX_LEASE;
 use crate::registry::inner::Inner;
 use crate::services::Services;
 
-/// The default lease duration. `MIN_LEASE` is the shortest lease that can be configured.
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);
+
+/// The shortest lease that can be configured.
 const MIN_LEASE: Duration = Duration::from_millis(500);
 
 /// A handle for fenced placement. Create it with [`Services::fenced`].
@@ -120,7 +121,10 @@ impl Fenced {
         let start = Rc::new(start);
         let start: Start<A> = Box::new(move |key, token| {
             let start = start.clone();
-            Box::pin(async move { start(key, token.ok_or("no fencing token was issued")?).await })
+            Box::pin(async move {
+                let token = token.ok_or("no fencing token was issued")?;
+                start(key, token).await
+            })
         });
         KeyedBuilder::new(&self.inner, name, Some(self.fencing.clone()), start)
     }

@@ -1,6 +1,9 @@
 //! Singletons with fenced placement. A singleton is hosted like a group of keyed actors that has only one
 //! key. The singleton's future may run only while that key is active on this node. A fenced scheduled job
 //! runs inside such a singleton.
+//!
+//! Each period during which this node owns the singleton is called a turn. The host announces a turn through a
+//! channel, and the application's own task then runs the singleton's future.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -16,7 +19,7 @@ use tokio::task::LocalSet;
 
 use super::fenced::Fenced;
 use crate::keyed::activation::Activation;
-use crate::keyed::activation::runner::Runner;
+use crate::keyed::activation::runner::{NewBody, Runner};
 use crate::keyed::activation::shared::Limits;
 use crate::keyed::clock::{self, MAX_DURATION};
 use crate::keyed::fencing::token::FencingToken;
@@ -27,13 +30,17 @@ use crate::registry::error::ServicesError;
 use crate::registry::state::State;
 use crate::singleton::job::JobRuns;
 
+/// How long a singleton may take to stop. A short timeout is enough, because the singleton's future is dropped
+/// the next time that `take_turn` is polled, and does not run until then.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A period during which this node owns the singleton.
 struct JobTurn {
     activation: Arc<Activation>,
     /// A channel that closes when this node must stop running the singleton.
-    is_over: oneshot::Receiver<()>,
+    stop_signal: oneshot::Receiver<()>,
     /// Dropping this sender tells the host that the singleton's future has been dropped.
-    _has_ended: oneshot::Sender<()>,
+    _running_guard: oneshot::Sender<()>,
 }
 
 /// Keeps this node registered as a candidate to run a singleton. Dropping this value stops the singleton's
@@ -46,26 +53,26 @@ pub(crate) struct FencedCandidate {
 impl FencedCandidate {
     /// Registers this node as a candidate to run the singleton `name`.
     pub(crate) fn start(fenced: &Fenced, name: &str, on_leave: OnLeave) -> Result<Self, ServicesError> {
-        let (sender, turns) = mpsc::unbounded_channel();
+        let (turn_sender, turns) = mpsc::unbounded_channel();
+        let new_body: NewBody =
+            Box::new(move |activation| Box::pin(offer_turn(activation, turn_sender.clone())));
+
         let settings = HostSettings {
             name: name.into(),
             hosting: Hosting::Job,
             fencing: Some(fenced.fencing.clone()),
-            // A short timeout is enough, because the singleton's future is dropped the next time that
-            // `take_turn` is polled, and does not run until then.
-            limits: Limits { idle: MAX_DURATION, keep_for: None, stop_within: Some(Duration::from_secs(1)) },
-            served: Vec::new(),
+            limits: Limits { idle: MAX_DURATION, keep_for: None, stop_within: Some(STOP_TIMEOUT) },
+            request_types: Vec::new(),
             state_types: Rc::default(),
             resumes_after_move: false,
             max_keys: 1,
             max_state_bytes: None,
             has_periodic_backups: false,
             on_leave,
-            runner: Runner::Local(Box::new(move |activation| {
-                Box::pin(offer_turn(activation, sender.clone()))
-            })),
+            runner: Runner::Local(new_body),
         };
-        Ok(Self { host: start_host(&fenced.inner, settings)?, turns })
+        let host = start_host(&fenced.inner, settings)?;
+        Ok(Self { host, turns })
     }
 
     /// Returns the other nodes that run the singleton `name`, or offer to run it.
@@ -88,12 +95,15 @@ impl FencedCandidate {
         let mut turn = self.turns.recv().await.ok_or(Stopped)?;
         let activation = &turn.activation;
         let Some(token) = activation.token else { return Ok(None) };
-        let mut run = pin!(async { job(token).await });
+
+        // The block delays the call of `job` until the ownership has been checked.
+        let mut running_job = pin!(async { job(token).await });
         let outcome = poll_fn(|cx| {
-            if pin!(&mut turn.is_over).poll(cx).is_ready() || !activation.may_begin(clock::now()) {
+            let must_stop = pin!(&mut turn.stop_signal).poll(cx).is_ready();
+            if must_stop || !activation.may_begin_request(clock::now()) {
                 return Poll::Ready(None);
             }
-            run.as_mut().poll(cx).map(Some)
+            running_job.as_mut().poll(cx).map(Some)
         });
         Ok(outcome.await)
     }
@@ -156,7 +166,9 @@ impl Fenced {
         if System::is_registered() {
             return self.compete(name, job).await.map(|(result, _)| result);
         }
-        // The host ends with this set, so it must give up its lease first.
+
+        // Without an actix system, the host runs in a `LocalSet`. The host ends with that set, so it must give up
+        // its lease first.
         let run = async {
             let (result, candidate) = self.compete(name, job).await?;
             candidate.resign().await;
@@ -165,7 +177,8 @@ impl Fenced {
         LocalSet::new().run_until(run).await
     }
 
-    /// Runs `job` whenever this node owns the singleton, until `job` completes.
+    /// Runs `job` whenever this node owns the singleton, until `job` completes. Returns the job's result, and
+    /// the candidate that still owns the singleton.
     async fn compete<T>(
         &self,
         name: &str,
@@ -173,16 +186,21 @@ impl Fenced {
     ) -> Result<(T, FencedCandidate), ServicesError> {
         let mut runs = JobRuns::new(&self.inner, name)?;
         let mut candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
+
         loop {
-            // Without the box, the layers around the future would multiply its size and overflow the stack.
-            let turn = async |token| runs.run(async { Box::pin(job(token)).await }).await;
-            match candidate.take_turn(turn).await? {
+            let run_job = async |token| {
+                // Without the box, the layers around the future would multiply its size and overflow the stack.
+                runs.run(async { Box::pin(job(token)).await }).await
+            };
+            match candidate.take_turn(run_job).await? {
                 Some(Ok(result)) => return Ok((result, candidate)),
+                // The job has panicked. Another node can take over during the backoff.
                 Some(Err(backoff)) => {
                     drop(candidate);
                     tokio::time::sleep(backoff).await;
                     candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
                 }
+                // This node has lost the singleton, and waits for its next turn.
                 None => {}
             }
         }
@@ -195,14 +213,19 @@ async fn offer_turn(
     activation: Arc<Activation>,
     turns: mpsc::UnboundedSender<JobTurn>,
 ) -> Result<(), String> {
-    let (end, is_over) = oneshot::channel();
-    let (_has_ended, has_ended) = oneshot::channel();
-    activation.is_started.store(true);
+    let (stop_sender, stop_signal) = oneshot::channel();
+    let (running_guard, job_dropped) = oneshot::channel();
+    activation.is_created.store(true);
+
     // If the `FencedCandidate` has been dropped, it has already asked the host to stop.
-    let _ = turns.send(JobTurn { activation: activation.clone(), is_over, _has_ended });
+    let _ =
+        turns.send(JobTurn { activation: activation.clone(), stop_signal, _running_guard: running_guard });
     drop(turns);
+
+    // No waker is needed, because the host wakes this task when it stops the activation.
     poll_fn(|_| if activation.key.stop_reason().is_some() { Poll::Ready(()) } else { Poll::Pending }).await;
-    drop(end);
-    let _ = has_ended.await;
+
+    drop(stop_sender);
+    let _ = job_dropped.await;
     Ok(())
 }

@@ -156,26 +156,28 @@ impl Services {
         threads: usize,
         build: impl Fn(&Self) -> KeyedBuilder<A> + Send + Sync + 'static,
     ) -> Result<Keyed, ServicesError> {
+        // Another thread would not share a paused clock.
+        let has_paused_clock = self.inner.node.upgrade().is_some_and(|node| is_clock_paused(&node));
+        if has_paused_clock {
+            return build(self).start();
+        }
+
         let services = self.clone();
-        let is_paused = self.inner.node.upgrade().is_some_and(|node| is_clock_paused(&node));
-        let start = move || {
+        let threads = threads.clamp(1, MAX_THREADS);
+        let (keyed, _host) = on_arbiter(move || {
             let builder = build(&services);
-            if is_paused {
-                return builder.start_host(|_, new_body| Runner::Local(new_body));
-            }
+
             // Requests refer to these handlers by index, so all threads must use the same list.
             let handlers = builder.handlers.clone();
-            let setup = move || {
-                KeyedBuilder { handlers: handlers.clone(), ..build(&services) }.into_hooks().into_new_body()
-            };
-            let threads = threads.clamp(1, MAX_THREADS);
-            builder
-                .start_host(|name, _| Runner::Threads(Workers::new(name.clone(), threads, Arc::new(setup))))
-        };
+            let set_up_thread = Arc::new(move || {
+                let mut thread_builder = build(&services);
+                thread_builder.handlers.clone_from(&handlers);
+                thread_builder.into_hooks().into_new_body()
+            });
 
-        // Another thread would not share a paused clock.
-        let started = if is_paused { start() } else { on_arbiter(start) };
-        started.map(|(keyed, _)| keyed)
+            builder.start_host(|name, _| Runner::Threads(Workers::new(name.clone(), threads, set_up_thread)))
+        })?;
+        Ok(keyed)
     }
 }
 
@@ -189,10 +191,12 @@ pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     idle: Option<Duration>,
     keep_for: Option<Duration>,
     stop_within: Option<Duration>,
-    served: Vec<RequestType>,
+    request_types: Vec<RequestType>,
     start: Start<A>,
+    /// The handler for each of the `request_types`, in the same order.
     handlers: Vec<Begin<A>>,
-    state: Option<(StateHook<A>, Restore<A>)>,
+    /// The callbacks that save and restore an actor's state, if the actors have one.
+    state_hooks: Option<(SaveHook<A>, Restore<A>)>,
     state_types: StateTypes,
     state_kind: &'static str,
     backup_interval: Option<Duration>,
@@ -203,7 +207,7 @@ pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
 }
 
 /// The callback that reads an actor's state.
-enum StateHook<A> {
+enum SaveHook<A> {
     HandOver(Save<A>),
     Keep(Encode<A>),
 }
@@ -223,10 +227,10 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             idle: None,
             keep_for: None,
             stop_within: None,
-            served: Vec::new(),
+            request_types: Vec::new(),
             start,
             handlers: Vec::new(),
-            state: None,
+            state_hooks: None,
             state_kind: KeptState::KIND,
             backup_interval: None,
             max_keys: DEFAULT_MAX_KEYS,
@@ -243,7 +247,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     where
         A: Handler<M>,
     {
-        self.served.push(RequestType::of::<M>());
+        self.request_types.push(RequestType::of::<M>());
         self.handlers.push(begin::<A, M>);
         self
     }
@@ -352,42 +356,20 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// A leaving replica skips a successor whose thread has been blocked for a second.
     pub fn start(self) -> Result<Keyed, ServicesError> {
-        self.start_host(|_, new_body| Runner::Local(new_body)).map(|(keyed, _)| keyed)
+        let (keyed, _host) = self.start_host(|_, new_body| Runner::Local(new_body))?;
+        Ok(keyed)
     }
 
-    /// Starts the host. `runner` receives the name and the function that runs an actor on this thread.
+    /// Starts the host. `new_runner` receives the name and the function that runs an actor on this thread.
     fn start_host(
         self,
-        runner: impl FnOnce(&Arc<str>, NewBody) -> Runner,
+        new_runner: impl FnOnce(&Arc<str>, NewBody) -> Runner,
     ) -> Result<(Keyed, HostHandle), ServicesError> {
-        self.state_types.validate()?;
-        let keeps_state = matches!(self.state, Some((StateHook::Keep(_), _)));
-        let limits = self.limits(keeps_state)?;
-        let mut served = self.served.clone();
-        if keeps_state {
-            served.push(RequestType::of::<DeleteState>());
-        }
-
-        let Self { resumes_after_move, max_keys, max_state_bytes, backup_interval, .. } = self;
-        let has_readiness_check = self.has_readiness_check;
         let inner = self.inner.clone();
         let name = self.name.clone();
-        let fencing = self.fencing.clone();
-        let hooks = self.into_hooks();
-        let settings = HostSettings {
-            name: name.clone(),
-            hosting: if fencing.is_some() { Hosting::Fenced } else { Hosting::ByView },
-            fencing,
-            limits,
-            served,
-            state_types: hooks.handlers.state_types.clone(),
-            resumes_after_move,
-            max_keys,
-            max_state_bytes: keeps_state.then_some(max_state_bytes),
-            has_periodic_backups: backup_interval.is_some(),
-            on_leave: OnLeave::HandOver,
-            runner: runner(&name, hooks.into_new_body()),
-        };
+        let has_readiness_check = self.has_readiness_check;
+
+        let settings = self.into_settings(new_runner)?;
         let host = start_host(&inner, settings)?;
         let keyed = Keyed::new(&inner, name, Some(host.clone()));
 
@@ -396,6 +378,43 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             node.add_readiness_check(&keyed);
         }
         Ok((keyed, host))
+    }
+
+    /// Validates the options, and turns them into the settings of a host.
+    fn into_settings(
+        self,
+        new_runner: impl FnOnce(&Arc<str>, NewBody) -> Runner,
+    ) -> Result<HostSettings, ServicesError> {
+        self.state_types.validate()?;
+        let keeps_state = matches!(self.state_hooks, Some((SaveHook::Keep(_), _)));
+        let limits = self.limits(keeps_state)?;
+
+        let mut request_types = self.request_types.clone();
+        if keeps_state {
+            request_types.push(RequestType::of::<DeleteState>());
+        }
+
+        let Self { resumes_after_move, max_keys, max_state_bytes, backup_interval, .. } = self;
+        let name = self.name.clone();
+        let fencing = self.fencing.clone();
+        let hooks = self.into_hooks();
+        let state_types = hooks.handlers.state_types.clone();
+        let runner = new_runner(&name, hooks.into_new_body());
+
+        Ok(HostSettings {
+            name,
+            hosting: if fencing.is_some() { Hosting::Fenced } else { Hosting::ByView },
+            fencing,
+            limits,
+            request_types,
+            state_types,
+            resumes_after_move,
+            max_keys,
+            max_state_bytes: keeps_state.then_some(max_state_bytes),
+            has_periodic_backups: backup_interval.is_some(),
+            on_leave: OnLeave::HandOver,
+            runner,
+        })
     }
 
     fn limits(&self, keeps_state: bool) -> Result<Limits, ServicesError> {
@@ -410,7 +429,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             );
         }
 
-        let idle = self.idle.unwrap_or(DEFAULT_IDLE).min(self.keep_for.unwrap_or(MAX_DURATION));
+        // An actor must not outlive its state.
+        let max_idle = self.keep_for.unwrap_or(MAX_DURATION);
+        let idle = self.idle.unwrap_or(DEFAULT_IDLE).min(max_idle);
         Ok(Limits { idle, keep_for: self.keep_for, stop_within: self.stop_within })
     }
 }

@@ -11,15 +11,16 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{KeyedBuilder, StateHook};
+use super::{KeyedBuilder, SaveHook};
 use crate::keyed::activation::actor::{ActorHooks, Restore};
 use crate::keyed::activation::pump::Handlers;
-use crate::keyed::activation::saving::{Encode, Keeping, Save, Saving};
+use crate::keyed::activation::saving::{Encode, Save, Saver, Saving};
 use crate::keyed::clock::MAX_DURATION;
 use crate::keyed::saved_state::HandedState;
 use crate::keyed::state_types::KeyOnly;
 
-fn restoring<A, S: 'static>(restore: impl Fn(&mut A, S) + 'static) -> Restore<A> {
+/// Wraps the application's `restore` function, so that the host can call it without knowing the state type.
+fn erase_state_type<A, S: 'static>(restore: impl Fn(&mut A, S) + 'static) -> Restore<A> {
     Box::new(move |actor, state| {
         if let Ok(state) = state.downcast() {
             restore(actor, *state);
@@ -111,7 +112,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     where
         A: Serialize + DeserializeOwned,
     {
-        self.keep(Box::new(|actor, then| encode_value(&Json(actor), then)), |actor, saved: A| *actor = saved)
+        let encode: Encode<A> = Box::new(|actor, on_encoded| encode_value(&Json(actor), on_encoded));
+        self.keep(encode, |actor, saved: A| *actor = saved)
     }
 
     /// Works like [`keep_state`](Self::keep_state), for an actor that is more than its state.
@@ -130,7 +132,11 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         save: impl Fn(&A) -> S + 'static,
         restore: impl Fn(&mut A, S) + 'static,
     ) -> Self {
-        self.keep(Box::new(move |actor, then| encode_value(&Json(save(actor)), then)), restore)
+        let encode: Encode<A> = Box::new(move |actor, on_encoded| {
+            let state = Json(save(actor));
+            encode_value(&state, on_encoded)
+        });
+        self.keep(encode, restore)
     }
 
     fn keep<S: DeserializeOwned + 'static>(
@@ -138,8 +144,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         encode: Encode<A>,
         restore: impl Fn(&mut A, S) + 'static,
     ) -> Self {
-        self.state_types.set_kept::<S>();
-        self.state = Some((StateHook::Keep(encode), restoring(restore)));
+        self.state_types.set_kept_type::<S>();
+        self.state_hooks = Some((SaveHook::Keep(encode), erase_state_type(restore)));
         self
     }
 
@@ -233,7 +239,6 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ) -> Self {
         let kind: Arc<str> = S::KIND.into();
         let description = Bytes::copy_from_slice(MessageType::of::<S>().description());
-        self.state_types.set_current::<S>();
         let save: Save<A> = Box::new(move |actor| {
             let bytes = to_bytes(&save(actor)).map_err(|error| error.to_string())?;
             Ok(HandedState {
@@ -243,7 +248,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
                 last_request: None,
             })
         });
-        self.state = Some((StateHook::HandOver(save), restoring(restore)));
+
+        self.state_types.set_handed_type::<S>();
+        self.state_hooks = Some((SaveHook::HandOver(save), erase_state_type(restore)));
         self
     }
 
@@ -312,23 +319,25 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
+    /// Returns the application's callbacks, with which one thread runs its actors.
     pub(super) fn into_hooks(mut self) -> ActorHooks<A> {
-        if self.resumes_after_move && self.state.is_none() {
+        // The new host learns which keys to restart from their states, so actors without a state get a placeholder.
+        if self.resumes_after_move && self.state_hooks.is_none() {
             self = self.hand_over(|_| KeyOnly, |_, KeyOnly| {});
         }
-        let Self { start, handlers, state, mut state_types, state_kind, backup_interval, .. } = self;
-        let (hook, restore) = state.unzip();
-        let saving = match hook {
+
+        let Self { start, handlers, state_hooks, mut state_types, state_kind, backup_interval, .. } = self;
+        let (save_hook, restore) = state_hooks.unzip();
+        let saving = match save_hook {
             None => Saving::Never,
-            Some(StateHook::HandOver(save)) => Saving::AtMove(save),
-            Some(StateHook::Keep(encode)) => {
-                Saving::Always(Keeping::new(encode, state_types.kept_format(state_kind), backup_interval))
+            Some(SaveHook::HandOver(save)) => Saving::AtMove(save),
+            Some(SaveHook::Keep(encode)) => {
+                let format = state_types.set_kept_kind(state_kind);
+                Saving::Always(Saver::new(encode, format, backup_interval))
             }
         };
-        ActorHooks {
-            start,
-            restore,
-            handlers: Rc::new(Handlers::new(handlers, saving, Rc::new(state_types))),
-        }
+
+        let handlers = Handlers::new(handlers, saving, Rc::new(state_types));
+        ActorHooks { start, restore, handlers: Rc::new(handlers) }
     }
 }

@@ -1,11 +1,14 @@
-//! Starts the actor of a key, and handles its end.
+//! Starts the actor of a key, and handles its end. One run of an actor is called an activation.
+//!
+//! A new actor gets its state from one of two places. With `keep_state`, the state is in the node's store
+//! ([`Copies`]). With `hand_over`, it waits in the key's slot (shard).
 
 use std::sync::Arc;
 
 use actix::prelude::*;
 use actix_memberlist::internal::lock;
 
-use super::{Host, Source};
+use super::{Host, PlacementSource};
 use crate::keyed::activation::runner::EndReport;
 use crate::keyed::activation::unloading::Unloading;
 use crate::keyed::activation::{Activation, Ending};
@@ -24,7 +27,18 @@ use crate::placement::offers::Hosting;
 
 /// The maximum length, in characters, of the error message that a caller receives when an actor fails to
 /// start.
-const MAX_REASON: usize = 1000;
+const MAX_REASON_CHARS: usize = 1000;
+
+/// Why an actor is started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartCause {
+    Request,
+    /// The key has moved to this host, and the actors use `resume_after_move`.
+    Move,
+}
+
+/// The state of a starting actor, if it has one, and where that state comes from.
+type InitialState = (Option<HandedState>, StateOrigin);
 
 /// Notifies the host that the task of one of its actors has finished.
 #[derive(Message)]
@@ -35,13 +49,16 @@ struct ActivationEnded {
     ending: Ending,
 }
 
+/// Starting actors.
 impl Host {
-    /// Starts the actor for a key that has queued requests. Does nothing if the key already has an actor, or
-    /// if its slot is not open.
+    /// Starts the actor for a key that has queued requests, or for a singleton. Does nothing if the key already
+    /// has an actor, or if its slot is not open.
     pub(super) fn start_if_wanted(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
-        let is_job = self.settings.hosting == Hosting::Job;
-        if self.keys.get(slot, key).is_some_and(|entry| is_job || !entry.queue.is_empty()) {
-            self.start_actor(slot, key, false, ctx);
+        let is_singleton = self.settings.hosting == Hosting::Job;
+        let is_wanted =
+            self.keys.get_mut(slot, key).is_some_and(|entry| is_singleton || !entry.queue.is_empty());
+        if is_wanted {
+            self.start_actor(slot, key, StartCause::Request, ctx);
         }
         self.keys.remove_if_unused(slot, key);
     }
@@ -53,126 +70,223 @@ impl Host {
         key: &Arc<str>,
         ctx: &mut Context<Self>,
     ) -> Option<Arc<Activation>> {
-        if self.keys.get(slot, key).is_some_and(|entry| !entry.has_capacity()) {
+        if self.keys.get_mut(slot, key).is_some_and(|entry| !entry.has_capacity()) {
             return None;
         }
+
         self.keys.get_or_add(slot, key);
-        let activation = self.start_actor(slot, key, true, ctx);
+        let activation = self.start_actor(slot, key, StartCause::Move, ctx);
         self.keys.remove_if_unused(slot, key);
         activation
     }
 
-    /// Takes the saved state for an actor that is about to start. Fails if the key is new, and the host is full.
-    fn take_state(
+    /// Returns `None` if no actor was started.
+    fn start_actor(
         &mut self,
         slot: Slot,
         key: &Arc<str>,
-        is_resumed: bool,
-    ) -> Result<(Option<HandedState>, StateOrigin), Rejection> {
-        if let Some(copies) = &self.keys.shared.copies {
-            self.drop_if_untouched_and_unreadable(copies, slot, key);
-            let store = &mut copies.lock();
-            if !store.contains(slot, key) {
-                let is_busy =
-                    |slot, key: &Arc<str>| self.busy_keys.host_of(slot, key, &self.slots.me).is_some();
-                let reserved = store.reserve(slot, key, |slot, key| {
-                    !is_busy(slot, key) && self.keys.unload_if_quiet(slot, key)
-                });
-                reserved.inspect_err(|_| copies.wake_host(store))?;
+        cause: StartCause,
+        ctx: &mut Context<Self>,
+    ) -> Option<Arc<Activation>> {
+        let may_start =
+            self.slots.phase(slot) == Phase::Open && !self.is_suspended() && self.permit.may_begin();
+        let entry = self.keys.get_mut(slot, key)?;
+        if !may_start || entry.activation.is_some() {
+            return None;
+        }
+        let queue = entry.queue.clone();
+
+        // The key's previous actor is still running, although the slot has moved.
+        if let Some(host) = self.busy_keys.host_of(slot, key, &self.slots.me) {
+            queue.refuse_all(&Refusal::Elsewhere(Some(host.clone())));
+            return None;
+        }
+
+        if let Some(copies) = self.copies() {
+            let had_deletions = delete_if_requested(copies, slot, key, &queue);
+            if had_deletions && queue.is_empty() {
+                return None;
             }
-            let state = store.attach(slot, key, !is_resumed, clock::now());
-            copies.wake_host(store);
-            self.slots.at(slot).started(key);
-            return Ok(state);
         }
-        let running = self.keys.shared.running.load();
-        let max = self.settings.max_keys;
-        // The published number is an upper bound that saves the exact count.
-        let may_be_full = running + self.reporter.borrow().stats.states >= max;
-        if may_be_full
-            && !self.slots.at(slot).states().contains_key(key)
-            && running + self.slots.held_states() >= max
-        {
-            return Err(Rejection::TooManyKeys(max));
+
+        let mut token = None;
+        if let PlacementSource::Lease(by_lease) = &mut self.source {
+            token = by_lease.next_token();
+            // All fencing tokens for this lease store version are used up. More become available with the next
+            // version.
+            if token.is_none() {
+                queue.refuse_all(&Refusal::Busy);
+                return None;
+            }
         }
+
+        let (state, origin) = match self.take_initial_state(slot, key, cause) {
+            Ok(initial_state) => initial_state,
+            Err(rejection) => {
+                self.refuse_new_key(&queue, &rejection);
+                return None;
+            }
+        };
+
+        let actor_key = ActorKey::new(key.clone(), origin);
+        let permit = self.permit.clone();
+        let shared = self.keys.shared.clone();
+        let activation = Arc::new(Activation::new(slot, actor_key, token, queue, permit, shared));
+        activation.is_resumed.store(cause == StartCause::Move);
+        self.set_initial_state(&activation, slot, state);
+        self.spawn_actor(&activation, slot, ctx);
+        Some(activation)
+    }
+
+    /// Takes the saved state for an actor that is about to start. Fails if the key is new, and the host is full.
+    fn take_initial_state(
+        &mut self,
+        slot: Slot,
+        key: &Arc<str>,
+        cause: StartCause,
+    ) -> Result<InitialState, Rejection> {
+        let Some(copies) = self.copies() else { return self.take_handed_state(slot, key) };
+
+        self.evict_if_untouched_and_unreadable(copies, slot, key);
+        let initial_state = self.attach_kept_state(copies, slot, key, cause)?;
+        // The slot only counts the actor, because the state comes from the store.
+        self.slots.at(slot).started(key);
+        Ok(initial_state)
+    }
+
+    fn take_handed_state(&mut self, slot: Slot, key: &Arc<str>) -> Result<InitialState, Rejection> {
+        let running_actors = self.keys.shared.running_actors.load();
+        let max_keys = self.settings.max_keys;
+        // The published number of states is an upper bound, and is cheaper than the exact count.
+        let may_be_full = running_actors + self.reporter.borrow().stats.states >= max_keys;
+        if may_be_full {
+            let is_new_key = !self.slots.at(slot).states().contains_key(key);
+            if is_new_key && running_actors + self.slots.held_states() >= max_keys {
+                return Err(Rejection::TooManyKeys(max_keys));
+            }
+        }
+
         let state = self.slots.at(slot).started(key);
         let origin = if state.is_some() { StateOrigin::Restored } else { StateOrigin::New };
         Ok((state, origin))
     }
 
-    /// Keeps a mere read on a release with another state type from blocking its key.
-    fn drop_if_untouched_and_unreadable(&self, copies: &Copies, slot: Slot, key: &Arc<str>) {
-        let state = copies.lock().untouched_state(slot, key);
-        if state.is_some_and(|state| self.settings.state_types.check(&state).is_err()) {
+    /// Drops a kept state that has never changed, if this release cannot read it. A release with another state type
+    /// may have saved it for a mere read, which must not block the key.
+    fn evict_if_untouched_and_unreadable(&self, copies: &Copies, slot: Slot, key: &Arc<str>) {
+        let Some(state) = copies.lock().untouched_state(slot, key) else { return };
+        if self.settings.state_types.check(&state).is_err() {
             copies.lock().remove_untouched(slot, key);
         }
     }
 
-    fn start_actor(
-        &mut self,
+    /// Gets the key's state from the store. For a new key, first reserves capacity, which may evict other states.
+    fn attach_kept_state(
+        &self,
+        copies: &Copies,
         slot: Slot,
         key: &Arc<str>,
-        is_resumed: bool,
-        ctx: &mut Context<Self>,
-    ) -> Option<Arc<Activation>> {
-        let may_start =
-            self.slots.phase(slot) == Phase::Open && !self.is_suspended() && self.permit.may_begin();
-        let queue =
-            self.keys.get(slot, key).filter(|entry| may_start && entry.activation.is_none())?.queue.clone();
-        if let Some(host) = self.busy_keys.host_of(slot, key, &self.slots.me) {
-            queue.refuse_all(&Refusal::Elsewhere(Some(host.clone())));
-            return None;
-        }
-        if self.copies().is_some_and(|copies| delete_if_requested(copies, slot, key, &queue))
-            && queue.is_empty()
-        {
-            return None;
+        cause: StartCause,
+    ) -> Result<InitialState, Rejection> {
+        let mut store = copies.lock();
+        if !store.contains(slot, key) {
+            let reserved = store.reserve(slot, key, |slot, key| self.unload_for_eviction(slot, key));
+            if let Err(rejection) = reserved {
+                copies.wake_host(&store);
+                return Err(rejection);
+            }
         }
 
-        let token = match &mut self.source {
-            Source::View(_) => None,
-            Source::Lease(by_lease) => {
-                let Some(token) = by_lease.next_token() else {
-                    // All fencing tokens for this lease store version are used up. More become available with
-                    // the next version.
-                    queue.refuse_all(&Refusal::Busy);
-                    return None;
-                };
-                Some(token)
+        let has_request = cause == StartCause::Request;
+        let initial_state = store.attach(slot, key, has_request, clock::now());
+        copies.wake_host(&store);
+        Ok(initial_state)
+    }
+
+    /// Stops the actor of a state that is to be evicted. Returns `false` instead if the key is in use.
+    fn unload_for_eviction(&self, slot: Slot, key: &str) -> bool {
+        let is_busy = self.busy_keys.host_of(slot, key, &self.slots.me).is_some();
+        !is_busy && self.keys.unload_if_quiet(slot, key)
+    }
+
+    fn refuse_new_key(&self, queue: &Queue, rejection: &Rejection) {
+        // The states that could be evicted are only in use for the moment, so the callers should retry.
+        if matches!(rejection, Rejection::Crowded) {
+            queue.refuse_all(&Refusal::Busy);
+            return;
+        }
+
+        queue.refuse_all(&Refusal::Start(rejection.to_string()));
+        self.reporter.borrow_mut().stats.refused_keys += 1;
+        self.warn("a new key was refused", rejection);
+    }
+
+    fn set_initial_state(&self, activation: &Activation, slot: Slot, state: Option<HandedState>) {
+        if let Some(copies) = self.copies() {
+            let has_changed = copies.lock().has_changed(slot, &activation.key);
+            activation.starts_untouched.store(!has_changed);
+            if !self.settings.resumes_after_move {
+                activation.unloading.store(Unloading::Allowed);
+            }
+        } else {
+            activation.set_has_state(state.is_some());
+        }
+
+        *lock(&activation.state) = state.map(Box::new);
+    }
+
+    /// Starts the actor's task, which sends [`ActivationEnded`] when it finishes.
+    fn spawn_actor(&mut self, activation: &Arc<Activation>, slot: Slot, ctx: &mut Context<Self>) {
+        self.keys.shared.running_actors.fetch_add(1);
+        self.reporter.borrow_mut().stats.started += 1;
+
+        let host = ctx.address();
+        let key = activation.key.text().clone();
+        let report = EndReport::new(move |ending| host.do_send(ActivationEnded { slot, key, ending }));
+        let task = self.settings.runner.start(activation.clone(), report);
+
+        let entry = self.keys.get_or_add(slot, activation.key.text());
+        entry.activation = Some(activation.clone());
+        entry.task = task;
+    }
+}
+
+/// Handling the end of an actor.
+impl Host {
+    /// Keeps the state of an actor that has ended for the key's next actor, or counts the state as lost.
+    fn keep_final_state(&mut self, slot: Slot, key: &Arc<str>, activation: &Activation, ending: &Ending) {
+        let state = match activation.take_state(ending) {
+            Ok(state) => state,
+            Err((loss, details)) => {
+                self.reporter.borrow_mut().count_lost(loss, 1, || details);
+                None
             }
         };
-        let (state, origin) =
-            self.take_state(slot, key, is_resumed).inspect_err(|why| self.refuse_key(&queue, why)).ok()?;
-        let actor_key = ActorKey::new(key.clone(), origin);
-        let shared = self.keys.shared.clone();
-        let activation =
-            Arc::new(Activation::new((slot, actor_key), token, queue, self.permit.clone(), shared));
-        activation.set_has_state(state.is_some() && self.copies().is_none());
-        *lock(&activation.state) = state.map(Box::new);
-        activation.is_resumed.store(is_resumed);
-        activation
-            .starts_untouched
-            .store(self.copies().is_some_and(|copies| !copies.lock().has_changed(slot, key)));
-        if self.copies().is_some() && !self.settings.resumes_after_move {
-            activation.unloading.store(Unloading::Allowed);
+
+        if activation.is_straggler() {
+            self.record_straggler_end(slot, key, state);
+        } else if let Some(copies) = self.copies() {
+            // `resume_after_move` restarts the actor of a dormant state, but not that of a resting state.
+            let is_self_stop_or_idle = matches!(activation.key.stop_reason(), None | Some(StopReason::Idle));
+            let has_finished = matches!(ending, Ending::Stopped) && is_self_stop_or_idle;
+            let activity = if has_finished { Activity::Resting } else { Activity::Dormant };
+            let has_state = copies.detach(slot, key, activity);
+            if has_state && !has_finished {
+                self.resume_later();
+            }
+        } else if let Some(state) = state {
+            self.slots.at(slot).keep_state(key.clone(), state);
+            self.slots.at(slot).reset_age(clock::now());
+            self.resume_later();
         }
-        self.keys.shared.running.fetch_add(1);
-        self.reporter.borrow_mut().stats.started += 1;
-        let host = ctx.address();
-        let ended = key.clone();
-        let report = EndReport::new(move |ending| host.do_send(ActivationEnded { slot, key: ended, ending }));
-        let task = self.settings.runner.start(activation.clone(), report);
-        let entry = self.keys.get_or_add(slot, key);
-        (entry.activation, entry.task) = (Some(activation.clone()), task);
-        Some(activation)
     }
 
     /// Counts and logs the end of an actor. A failed start is also reported to the waiting callers.
     fn report_ending(&self, activation: &Activation, ending: Ending) {
         match ending {
             Ending::Stopped => {}
-            Ending::Failed(why) => {
-                let refusal = Refusal::Start(why.chars().take(MAX_REASON).collect());
+            Ending::FailedStart(why) => {
+                let refusal = Refusal::Start(why.chars().take(MAX_REASON_CHARS).collect());
                 for envelope in activation.queue.take_if(|envelope| !envelope.is_deletion()) {
                     envelope.caller.refuse(refusal.clone());
                 }
@@ -183,27 +297,32 @@ impl Host {
                 self.reporter.borrow_mut().stats.panics += 1;
                 self.warn("a keyed actor panicked; its next message starts a new actor", &why);
             }
-            Ending::Unsaved(why) => {
+            Ending::FailedSave(why) => {
                 self.reporter.borrow_mut().stats.failed_saves += 1;
                 self.warn("a keyed actor cannot be saved; it continues from its last saved state", &why);
             }
-            Ending::Late => {
+            Ending::StopTimedOut => {
                 self.reporter.borrow_mut().stats.stopped_late += 1;
                 self.warn("a keyed actor was dropped", &"it did not stop in time");
             }
         }
-        let reason = activation.key.stop_reason();
-        self.reporter.borrow_mut().stats.moved += u64::from(reason == Some(StopReason::Moved));
-        self.reporter.borrow_mut().stats.replaced += u64::from(reason == Some(StopReason::Replaced));
+
+        match activation.key.stop_reason() {
+            Some(StopReason::Moved) => self.reporter.borrow_mut().stats.moved += 1,
+            Some(StopReason::Replaced) => self.reporter.borrow_mut().stats.replaced += 1,
+            _ => {}
+        }
     }
 
-    fn refuse_key(&self, queue: &Queue, why: &Rejection) {
-        if matches!(why, Rejection::Crowded) {
-            return queue.refuse_all(&Refusal::Busy);
+    /// Removes an actor from its slot's count. If the slot was waiting only for that actor, notifies the hosts that
+    /// have asked for slots.
+    fn record_end_in_slot(&mut self, slot: Slot) {
+        let is_drained = self.slots.at(slot).ended();
+        if is_drained {
+            self.slots.at(slot).reset_age(clock::now());
+            self.handoffs.has_more();
+            self.advance_soon();
         }
-        queue.refuse_all(&Refusal::Start(why.to_string()));
-        self.reporter.borrow_mut().stats.refused_keys += 1;
-        self.warn("a new key was refused", why);
     }
 }
 
@@ -211,38 +330,22 @@ impl Handler<ActivationEnded> for Host {
     type Result = ();
 
     fn handle(&mut self, ActivationEnded { slot, key, ending }: ActivationEnded, ctx: &mut Context<Self>) {
-        let Some(entry) = self.keys.get(slot, &key) else { return };
+        let Some(entry) = self.keys.get_mut(slot, &key) else { return };
         let Some(activation) = entry.activation.take() else { return };
         entry.task = None;
-        self.keys.shared.running.fetch_sub(1);
-        let state = activation.take_state(&ending).unwrap_or_else(|(loss, details)| {
-            self.reporter.borrow_mut().count_lost(loss, 1, || details);
-            None
-        });
-        let is_straggler = activation.late.get().is_some();
-        if is_straggler {
-            self.straggler_ended(&(slot, key.clone()), state);
-        } else if let Some(copies) = self.copies() {
-            let has_finished = matches!(ending, Ending::Stopped)
-                && matches!(activation.key.stop_reason(), None | Some(StopReason::Idle));
-            let activity = if has_finished { Activity::Resting } else { Activity::Dormant };
-            if copies.detach(slot, &key, activity) && !has_finished {
-                self.resume_later();
-            }
-        } else if let Some(state) = state {
-            self.slots.at(slot).keep_state(key.clone(), state);
-            self.slots.at(slot).reset_age(clock::now());
-            self.resume_later();
-        }
+        self.keys.shared.running_actors.fetch_sub(1);
+
+        self.keep_final_state(slot, &key, &activation, &ending);
         if self.slots.phase(slot) == Phase::Elsewhere {
-            activation.queue.refuse_all(&Refusal::Elsewhere(self.slots.owner(slot).cloned()));
+            let new_owner = self.slots.owner(slot).cloned();
+            activation.queue.refuse_all(&Refusal::Elsewhere(new_owner));
         }
         self.report_ending(&activation, ending);
-        if !is_straggler && self.slots.at(slot).ended() {
-            self.slots.at(slot).reset_age(clock::now());
-            self.handoffs.has_more();
-            self.advance_soon();
+        if !activation.is_straggler() {
+            self.record_end_in_slot(slot);
         }
+
+        // The requests that are still queued need a new actor.
         self.start_if_wanted(slot, &key, ctx);
     }
 }

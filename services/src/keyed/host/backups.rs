@@ -1,4 +1,7 @@
-//! Connects the backups with the slots and the placement.
+//! The host's periodic work for `keep_state`: it sends backups, expires states, and samples the states of its peers.
+//!
+//! The node's store ([`Copies`]) holds the states of the host's own slots (shards of keys), and backups for other
+//! hosts. A response normally waits until a second store has confirmed the changes before it.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,7 +9,7 @@ use std::time::Instant;
 use actix::prelude::*;
 use actix_memberlist::Cluster;
 
-use super::{Host, Source};
+use super::{Host, PlacementSource};
 use crate::keyed::backups::Backups;
 use crate::keyed::backups::confirmations::Confirmation;
 use crate::keyed::backups::sampling::Sample;
@@ -16,8 +19,13 @@ use crate::keyed::handoff::slot::Phase;
 use crate::placement::hashing::HostId;
 
 impl Host {
+    /// Returns the node's store, or `None` if the actors do not use `keep_state`.
     pub(super) fn copies(&self) -> Option<&Arc<Copies>> {
         self.keys.shared.copies.as_ref()
+    }
+
+    pub(super) fn keeps_state(&self) -> bool {
+        self.backups.is_some()
     }
 
     /// Sends backups whenever the store reports work.
@@ -25,9 +33,10 @@ impl Host {
         let Some(copies) = self.copies().cloned() else { return };
         let has_work = async move {
             copies.has_work.notified().await;
-            // The requests that have already arrived then share the batch.
+            // Yielding lets the requests that have already arrived share one batch of backups.
             tokio::task::yield_now().await;
         };
+
         ctx.spawn(has_work.into_actor(self).map(|(), host, ctx| {
             host.send_backups(ctx);
             host.announce_late_states();
@@ -35,60 +44,9 @@ impl Host {
         }));
     }
 
-    /// Returns whether the hosts that are gone cannot be serving this host's slots on the other side of a
-    /// partition, as far as this host can tell.
-    fn may_be_alone(&self, now: Instant) -> bool {
-        match &self.source {
-            // During a pause, this host's peers may have left and handed its slots to hosts that it does not know.
-            Source::View(_) => {
-                let has_returned = self
-                    .backups
-                    .as_ref()
-                    .is_some_and(|backups| backups.replication.was_recently_out_of_contact(now));
-                let may_miss_hosts = !self.permit.may_begin() || has_returned && !self.knows_all_hosts();
-                !may_miss_hosts && !self.partitions.is_newly_outnumbered(now)
-            }
-            Source::Lease(by_lease) => {
-                let is_known = |host: &HostId| self.hosts.all.binary_search(host).is_ok();
-                let placement = &by_lease.lease.placement;
-                by_lease.lease.end.is_some() && placement.listed().all(|offer| is_known(&offer.host))
-            }
-        }
-    }
-
-    pub(super) fn is_held_back(&self) -> bool {
-        self.backups.as_ref().is_some_and(|backups| backups.sampling.holds_back())
-    }
-
-    pub(super) fn sample_states(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
-        let Some(backups) = self.backups.as_mut().filter(|_| !self.reporter.borrow().was_ready) else {
-            return;
-        };
-        if let Some(sample) =
-            backups.sampling.advance(node, &self.hosts, &self.slots.me, &self.settings.state_types, now)
-        {
-            ctx.spawn(sample.into_actor(self).map(|sample, host, _| host.handle_sample(&sample)));
-        }
-    }
-
-    fn handle_sample(&mut self, sample: &Sample) {
-        let Some((backups, node)) = self.backups.as_mut().zip(self.inner.node.upgrade()) else { return };
-        let has_failed = backups.sampling.receive(
-            sample,
-            &node,
-            &self.keys.shared.notices,
-            &mut self.reporter.borrow_mut(),
-        );
-        if has_failed && !self.hosts.competitors(&self.slots.me.node()).is_empty() {
-            // The host may have made its offer while it knew of no other.
-            self.set_offer(None);
-        }
-        self.advance_soon();
-    }
-
     /// Performs the periodic work on backups.
-    pub(super) fn protect(&mut self, now: Instant, ctx: &mut Context<Self>) {
-        let may_be_alone = self.backups.is_some() && self.may_be_alone(now);
+    pub(super) fn maintain_backups(&mut self, now: Instant, ctx: &mut Context<Self>) {
+        let may_be_alone = self.keeps_state() && self.may_serve_without_backup(now);
         let Some(backups) = &mut self.backups else { return };
         backups.set_closing(self.leaving.is_some(), &self.inner, &self.settings.name);
 
@@ -102,16 +60,41 @@ impl Host {
         let may_expire = |slot| self.slots.phase(slot) == Phase::Open && !self.busy_keys.has_any_in(slot);
         server.copies.expire(may_expire, now);
 
-        let is_detached =
-            matches!(&self.source, Source::View(by_view) if by_view.is_detached || by_view.is_presumed_alone);
+        let has_not_joined = match &self.source {
+            PlacementSource::View(by_view) => by_view.is_detached || by_view.is_presumed_alone,
+            PlacementSource::Lease(_) => false,
+        };
         let mut store = server.copies.lock();
-        store.is_in_minority = is_detached || self.partitions.is_outnumbered();
+        store.is_in_minority = has_not_joined || self.partitions.is_outnumbered();
         replication.tick(&store, self.slots.revision(), now);
         Copies::unlock(store);
 
         self.send_backups(ctx);
     }
 
+    /// Returns whether responses may leave without a backup if no other store exists. They must not while the
+    /// missing hosts may be serving this host's slots on the other side of a partition.
+    fn may_serve_without_backup(&self, now: Instant) -> bool {
+        match &self.source {
+            PlacementSource::View(_) => {
+                let was_out_of_contact = self
+                    .backups
+                    .as_ref()
+                    .is_some_and(|backups| backups.replication.was_recently_out_of_contact(now));
+                // During a pause, this host's peers may have left and handed its slots to hosts that it does not know.
+                let may_miss_hosts =
+                    !self.permit.may_begin() || (was_out_of_contact && !self.knows_all_hosts());
+                !may_miss_hosts && !self.partitions.is_newly_outnumbered(now)
+            }
+            PlacementSource::Lease(by_lease) => {
+                let has_lease = by_lease.lease.end.is_some();
+                let is_in_registry = |host: &HostId| self.hosts.all.binary_search(host).is_ok();
+                has_lease && by_lease.lease.placement.listed().all(|offer| is_in_registry(&offer.host))
+            }
+        }
+    }
+
+    /// Sends the pending backups, and the responses that need not wait any longer.
     fn send_backups(&mut self, ctx: &mut Context<Self>) {
         let Some(Backups { server, replication, .. }) = &mut self.backups else { return };
         let Some(node) = self.inner.node.upgrade() else { return };
@@ -120,30 +103,66 @@ impl Host {
 
         let mut store = server.copies.lock();
         replication.fill_batches(&mut store, is_open, now);
-        let mut deposed = std::mem::take(&mut store.deposed);
-        deposed.retain(|slot| is_open(*slot) && !store.owns(*slot));
-        let released = std::mem::take(&mut store.released);
+        let mut slots_claimed_by_peers = std::mem::take(&mut store.deposed);
+        slots_claimed_by_peers.retain(|slot| is_open(*slot) && !store.owns(*slot));
+        let safe_responses = std::mem::take(&mut store.released);
         drop(store);
 
         for batch in replication.send_batches(&node, now) {
-            ctx.spawn(
-                fut::wrap_future(batch).map(|confirmation, host: &mut Self, _| host.confirm(&confirmation)),
-            );
+            let batch = fut::wrap_future(batch);
+            ctx.spawn(batch.map(|confirmation, host: &mut Self, _| host.handle_confirmation(&confirmation)));
         }
-        released.into_iter().for_each(|(caller, outcome)| caller.send(outcome));
+        for (caller, outcome) in safe_responses {
+            caller.send(outcome);
+        }
 
-        if !deposed.is_empty() {
-            deposed.into_iter().for_each(|slot| self.slots.reopen(slot));
-            self.take_steps(ctx);
+        // Such slots are paused until this host has recovered their states again.
+        if !slots_claimed_by_peers.is_empty() {
+            for slot in slots_claimed_by_peers {
+                self.slots.reopen(slot);
+            }
+            self.apply_slot_actions(ctx);
             self.advance_soon();
         }
     }
 
-    fn confirm(&mut self, confirmation: &Confirmation) {
+    fn handle_confirmation(&mut self, confirmation: &Confirmation) {
         let Some(Backups { server, replication, .. }) = &mut self.backups else { return };
         replication.confirm(&server.copies, confirmation, &mut self.reporter.borrow_mut());
+
         if self.leaving.is_some() || self.busy_keys.awaited.awaits_backup() {
             self.advance_soon();
         }
+    }
+
+    /// Until the host is first ready, fetches samples of its peers' states to check that this release can read them.
+    pub(super) fn sample_states(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        let Some(Backups { sampling, .. }) = &mut self.backups else { return };
+        if self.reporter.borrow().was_ready {
+            return;
+        }
+
+        let request = sampling.advance(node, &self.hosts, &self.slots.me, &self.settings.state_types, now);
+        if let Some(request) = request {
+            ctx.spawn(request.into_actor(self).map(|sample, host, _| host.handle_sample(&sample)));
+        }
+    }
+
+    fn handle_sample(&mut self, sample: &Sample) {
+        let Some(Backups { sampling, .. }) = &mut self.backups else { return };
+        let Some(node) = self.inner.node.upgrade() else { return };
+        let notices = &self.keys.shared.notices;
+        let has_failed = sampling.receive(sample, &node, notices, &mut self.reporter.borrow_mut());
+
+        // The host may have made its offer to own slots while it knew of no other host.
+        if has_failed && !self.hosts.competitors(&self.slots.me.node()).is_empty() {
+            self.withdraw_offer();
+        }
+        self.advance_soon();
+    }
+
+    /// Returns whether the sample of the peers' states is still pending, or was mostly unreadable.
+    pub(super) fn may_be_unable_to_read_states(&self) -> bool {
+        self.backups.as_ref().is_some_and(|backups| backups.sampling.holds_back())
     }
 }

@@ -1,4 +1,9 @@
-//! Connects fenced placement with the host's offer, permit and slots.
+//! The host's periodic work with fenced placement, in which the lease store lists the hosts that own slots (shards
+//! of keys).
+//!
+//! Each successful read of the lease store renews the host's lease, which permits the host to run actors. A host with
+//! a lease publishes an *offer* to own slots in the registry. It also *proposes* changes, by writing a new placement
+//! to the lease store.
 
 use std::time::Instant;
 
@@ -6,7 +11,7 @@ use actix::prelude::*;
 use actix_memberlist::Cluster;
 use actix_memberlist::internal::{Decision, is_barred_from_work, is_probed, join_decision};
 
-use super::{Host, Source};
+use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::fencing::by_lease::{FinishedCall, LeaseChange, peer_view};
 use crate::keyed::fencing::lease::Lease;
@@ -24,126 +29,160 @@ impl Host {
     /// - Ends the lease if it has expired.
     /// - Opens the slots that no other host can still own.
     /// - Reads or writes the lease store when that is due.
-    pub(super) fn follow_lease_store(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+    pub(super) fn update_fenced_placement(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         self.expire_lease(now, ctx);
-        let Source::Lease(by_lease) = &mut self.source else { return };
-        let lease = by_lease.lease.length;
+        self.forget_finished_owners(now);
+        let has_joined = self.check_joined(node);
+        let PlacementSource::Lease(by_lease) = &mut self.source else { return };
+
+        // The lease store lists every host that may own a slot, so there is no unknown host to wait for.
+        let is_settled = true;
+        self.slots.open_ready(is_settled, now);
+
+        if let Some(read) = by_lease.read_if_due(now) {
+            Self::spawn_call(read, ctx);
+        }
         let has_lease = by_lease.lease.end.is_some();
-        let oldest = by_lease.lease.oldest(now);
+        let lease_duration = by_lease.lease.length;
+        let next_turn = by_lease.next_turn(now);
+        self.advance_at(next_turn);
+
+        if has_lease && has_joined {
+            self.offer_if_allowed(lease_duration);
+        } else {
+            self.withdraw_offer();
+        }
+        if has_lease {
+            self.propose_placement(node, now, ctx);
+        }
+    }
+
+    /// Stops waiting for the previous owners that have released their slots in the lease store, or whose leases
+    /// have expired.
+    fn forget_finished_owners(&mut self, now: Instant) {
+        let PlacementSource::Lease(by_lease) = &mut self.source else { return };
+        let oldest_leased_version = by_lease.lease.oldest(now);
+
         let placement = &by_lease.lease.placement;
         for slot in self.slots.unless_settled_mut() {
             slot.forget_released(|period| placement.is_released(period));
         }
         self.slots.forget_previous_owners(|owner| {
-            owner.period.until <= oldest && !self.handoffs.is_transferring(&owner.period.host, now)
+            let has_lease_expired = owner.period.until <= oldest_leased_version;
+            has_lease_expired && !self.handoffs.is_transferring(&owner.period.host, now)
         });
+    }
 
-        let has_joined = if self.settings.hosting == Hosting::Job || is_probed(node) {
-            self.leaving.is_some() || by_lease.join_gate.is_open(node, &self.settings.name)
-        } else if join_decision(node) == Decision::Refused {
-            // A running node may have the same name. This host would then treat that node's slots as abandoned.
+    /// Returns whether the node's join has progressed far enough for this host to make an offer. Warns if the
+    /// cluster has refused the node.
+    fn check_joined(&mut self, node: &Cluster) -> bool {
+        let PlacementSource::Lease(by_lease) = &mut self.source else { return false };
+
+        // A singleton waits for the join, and so do keyed actors if the node's readiness is being checked.
+        let waits_for_join = self.settings.hosting == Hosting::Job || is_probed(node);
+        if waits_for_join {
+            return self.leaving.is_some() || by_lease.join_gate.is_open(node, &self.settings.name);
+        }
+
+        // A running node may have the same name. This host would then treat that node's slots as abandoned.
+        if join_decision(node) == Decision::Refused {
             let message = "not hosting keyed actors while the cluster refuses this node or cannot reach it";
             self.reporter.borrow_mut().warn_unjoined(message, &node.join_state());
-            false
-        } else {
-            true
-        };
-        self.slots.open_ready(true, now);
-
-        if let Some(read) = by_lease.read_if_due(now) {
-            Self::call(read, ctx);
+            return false;
         }
-        let next = by_lease.next_turn(now);
-        self.advance_at(next);
-        self.set_offer((has_lease && has_joined).then_some(lease));
-        if has_lease {
-            self.propose(node, now, ctx);
-        }
+        true
     }
 
     /// Notifies the hosts that were still unknown when this host changed the host list. They may have read the
     /// previous list, and would then redirect requests to a host that is about to stop.
-    pub(super) fn notify_new_hosts(&mut self, before: &Hosts) {
-        if matches!(&self.source, Source::Lease(by_lease) if by_lease.is_list_author) {
-            let new_hosts = self.hosts.all.iter().filter(|host| before.all.binary_search(host).is_err());
+    pub(super) fn notify_new_hosts(&mut self, previous: &Hosts) {
+        if let PlacementSource::Lease(by_lease) = &self.source
+            && by_lease.is_list_author
+        {
+            let new_hosts = self.hosts.all.iter().filter(|host| previous.all.binary_search(host).is_err());
             self.handoffs.notify(new_hosts.cloned());
         }
     }
 
     fn expire_lease(&mut self, now: Instant, ctx: &mut Context<Self>) {
-        if let Source::Lease(by_lease) = &mut self.source
-            && by_lease.expire(now)
-        {
+        let PlacementSource::Lease(by_lease) = &mut self.source else { return };
+        let has_just_expired = by_lease.expire(now);
+        if has_just_expired {
             self.lose_lease(now, ctx);
         }
     }
 
     fn lose_lease(&mut self, now: Instant, ctx: &mut Context<Self>) {
-        let Source::Lease(by_lease) = &self.source else { return };
-        let problem = by_lease.problem.clone();
+        let PlacementSource::Lease(by_lease) = &self.source else { return };
         self.reporter.borrow_mut().stats.lost_leases += 1;
-        self.warn("lease lost; stopping fenced actors", &problem);
+        self.warn("lease lost; stopping fenced actors", &by_lease.problem);
+
         self.slots.lose_all(Loss::LostLease, now);
-        self.take_steps(ctx);
-        self.set_lease_end(None);
+        self.apply_slot_actions(ctx);
+        self.permit_actors_until(None);
     }
 
-    fn set_lease_end(&self, end: Option<Instant>) {
-        if let Basis::Lease { end: permit, .. } = &self.permit.basis {
-            permit.store(end);
+    /// Passes the end of the lease to the actors. `None` means that the host has no lease.
+    fn permit_actors_until(&self, lease_end: Option<Instant>) {
+        if let Basis::Lease { end, .. } = &self.permit.basis {
+            end.store(lease_end);
         }
     }
 
-    fn propose(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
-        let Source::Lease(by_lease) = &self.source else { return };
+    /// Writes a new placement to the lease store, if this host has a change to propose.
+    fn propose_placement(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        let PlacementSource::Lease(by_lease) = &self.source else { return };
         if !by_lease.may_propose() || self.awaits_successor(now) {
             return;
         }
+
         let is_listed = by_lease.lease.placement.lists(&self.slots.me);
         let is_barred = is_listed && is_barred_from_work(node);
-        let gives_way = is_listed && self.gives_way();
-        let resigns = gives_way || self.leaving.is_some();
-        let Some(unresponsive) =
-            (if resigns { self.unresponsive_hosts(node, now, ctx) } else { Some(Vec::new()) })
-        else {
-            return;
-        };
-        let Source::Lease(by_lease) = &mut self.source else { return };
+        let defers_to_peers = is_listed && self.defers_to_peers();
+
+        // A host that resigns must first know which of its successors respond.
+        let mut unresponsive = Vec::new();
+        if defers_to_peers || self.leaving.is_some() {
+            let Some(hosts) = self.unresponsive_hosts(node, now, ctx) else { return };
+            unresponsive = hosts;
+        }
+
+        let PlacementSource::Lease(by_lease) = &mut self.source else { return };
         let me = &self.slots.me;
         let offers = &self.hosts.offers;
         let lease = &mut by_lease.lease;
-        let has_successor = |next: &Placement| next.listed().next().is_some();
-        let proposal = match &self.leaving {
-            Some(leaving) => {
-                let mut resign =
-                    |skipped| lease.resignation(me, offers, skipped, leaving.is_drained(now), now);
+        let proposal = if let Some(leaving) = &self.leaving {
+            let is_drained = leaving.is_drained(now);
+            match lease.resignation(me, offers, &unresponsive, is_drained, now) {
+                Some(placement) if lists_any_host(&placement) => Some(placement),
                 // A slow successor is better than none.
-                resign(&unresponsive).filter(has_successor).or_else(|| resign(&[]))
+                _ => lease.resignation(me, offers, &[], is_drained, now),
             }
-            None if is_barred => Some(lease.withdrawal(me, now)),
+        } else if is_barred {
+            Some(lease.withdrawal(me, now))
+        } else if defers_to_peers {
             // Without a successor, this host keeps serving.
-            None if gives_way => {
-                lease.resignation(me, offers, &unresponsive, false, now).filter(has_successor)
-            }
-            None => {
-                let is_in_touch = node.is_in_touch() && *self.inner.complete.borrow();
-                let peer_view = peer_view(&node.view(), &lease.placement, &self.hosts, is_in_touch);
-                lease.proposal(me, &peer_view, now)
-            }
+            let is_drained = false;
+            lease.resignation(me, offers, &unresponsive, is_drained, now).filter(lists_any_host)
+        } else {
+            let is_in_touch = node.is_in_touch() && *self.inner.complete.borrow();
+            let peer_view = peer_view(&node.view(), &lease.placement, &self.hosts, is_in_touch);
+            lease.proposal(me, &peer_view, now)
         };
+
         if let Some(placement) = proposal {
-            Self::call(by_lease.propose(placement), ctx);
+            Self::spawn_call(by_lease.propose(placement), ctx);
         }
     }
 
-    /// Returns the hosts that should not get this host's slots, or `None` while the hosts are being asked.
+    /// Returns the hosts that should not get this host's slots, or `None` while the hosts are being pinged.
     fn unresponsive_hosts(
         &mut self,
         node: &Cluster,
         now: Instant,
         ctx: &mut Context<Self>,
     ) -> Option<Vec<HostId>> {
-        let Source::Lease(by_lease) = &mut self.source else { return None };
+        let PlacementSource::Lease(by_lease) = &mut self.source else { return None };
         let me = &self.slots.me;
         if !self.settings.state_types.has_state() || !by_lease.lease.placement.lists(me) {
             return Some(Vec::new());
@@ -153,13 +192,14 @@ impl Host {
         }
 
         let offers = by_lease.lease.placement.listed().chain(&self.hosts.offers);
-        let others = offers.map(|offer| offer.host.clone()).filter(|host| host != me).collect();
+        let other_hosts = offers.map(|offer| offer.host.clone()).filter(|host| host != me).collect();
         // All versions answer a request for no slots, on the thread of their actors.
         let ping = Release { from: me.clone(), number: 0, slots: Vec::new(), max_bytes: 0 };
         let deadline = self.leaving.as_ref().and_then(Leaving::ping_deadline);
-        let asked = by_lease.successors.ask(node, others, &ping, deadline, now)?;
-        ctx.spawn(asked.into_actor(self).map(|successors, host, ctx| {
-            if let Source::Lease(by_lease) = &mut host.source {
+        let pings = by_lease.successors.ask(node, other_hosts, &ping, deadline, now)?;
+
+        ctx.spawn(pings.into_actor(self).map(|successors, host, ctx| {
+            if let PlacementSource::Lease(by_lease) = &mut host.source {
                 by_lease.successors = successors;
             }
             host.advance(ctx);
@@ -167,7 +207,8 @@ impl Host {
         None
     }
 
-    fn call(call: impl Future<Output = FinishedCall> + 'static, ctx: &mut Context<Self>) {
+    /// Runs a read or a write of the lease store, and applies its result.
+    fn spawn_call(call: impl Future<Output = FinishedCall> + 'static, ctx: &mut Context<Self>) {
         ctx.spawn(fut::wrap_future(call).map(|call, host: &mut Self, ctx| {
             host.finish_call(call, ctx);
             host.advance(ctx);
@@ -177,31 +218,41 @@ impl Host {
     fn finish_call(&mut self, call: FinishedCall, ctx: &mut Context<Self>) {
         let now = clock::now();
         self.expire_lease(now, ctx);
-        let Source::Lease(by_lease) = &mut self.source else { return };
+
+        let PlacementSource::Lease(by_lease) = &mut self.source else { return };
         let is_proposal = call.is_proposal;
         let Some(change) = by_lease.finish_call(call, &mut self.reporter.borrow_mut(), now) else { return };
-        let LeaseChange::Renewed { has_other_hosts, is_newer } = change else {
-            return self.lose_lease(now, ctx);
+        let LeaseChange::Renewed { has_other_hosts: has_host_list_changed, is_newer } = change else {
+            self.lose_lease(now, ctx);
+            return;
         };
 
-        let Lease { number, ref placement, end, .. } = by_lease.lease;
-        if has_other_hosts {
+        let Lease { number: version, ref placement, end: lease_end, .. } = by_lease.lease;
+        if has_host_list_changed {
             by_lease.is_list_author = is_proposal;
-            self.slots.apply(number, placement, false, now);
+            // The placement names the previous owners, so even a new host need not ask all hosts.
+            let asks_all_hosts = false;
+            self.slots.apply(version, placement, asks_all_hosts, now);
         } else {
-            self.slots.renew(number, placement, now);
+            self.slots.renew(version, placement, now);
         }
-        // Stop the actors of moved slots first, so that the old lease limits their stop time.
-        self.take_steps(ctx);
-        self.set_lease_end(end);
 
-        if has_other_hosts {
+        // Stop the actors of moved slots first, so that the old lease limits their stop time.
+        self.apply_slot_actions(ctx);
+        self.permit_actors_until(lease_end);
+
+        if has_host_list_changed {
             self.handoffs.start_over();
             if is_proposal {
                 self.handoffs.notify(self.hosts.all.iter().cloned());
             }
         } else if is_newer {
+            // Release requests that named the newer version can now be met, so their senders should ask again.
             self.handoffs.has_more();
         }
     }
+}
+
+fn lists_any_host(placement: &Placement) -> bool {
+    placement.listed().next().is_some()
 }

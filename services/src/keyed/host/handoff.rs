@@ -1,5 +1,10 @@
-//! The new owner's side of a handoff: applies the responses to release requests.
+//! The new owner's side of a handoff.
+//!
+//! The new owner of a slot (a shard of keys) asks each previous owner to *release* the slot. The response carries
+//! the slot's actor states, and lists the keys whose actors are still busy. This module sends those requests and
+//! applies the responses.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
@@ -7,119 +12,173 @@ use actix::prelude::*;
 use actix_memberlist::Cluster;
 use actix_memberlist::internal::unlogged;
 
-use super::{Host, Source};
+use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::handoff::messages::{HandoffState, HostUpdate, Releases, StatesRefused};
 use crate::keyed::handoff::protocol::{Dialect, ReleaseResponse};
 use crate::keyed::handoff::slot::conflict::Winner;
 use crate::keyed::reporting::loss::Loss;
+use crate::keyed::reporting::reporter::Reporter;
+use crate::keyed::state_types::StateTypes;
 use crate::placement::hashing::{HostId, Slot, slot_of};
 use crate::placement::offers::peer_of;
 
 impl Host {
     /// Returns the latest lease store version that this host has read, or 0 in best-effort placement.
-    pub(super) fn number(&self) -> u64 {
-        if let Source::Lease(by_lease) = &self.source { by_lease.lease.number } else { 0 }
-    }
-
-    pub(super) fn learn_number(&mut self, number: u64) {
-        if let Source::Lease(by_lease) = &mut self.source {
-            by_lease.learn_number(number, clock::now());
+    pub(super) fn placement_version(&self) -> u64 {
+        match &self.source {
+            PlacementSource::Lease(by_lease) => by_lease.lease.number,
+            PlacementSource::View(_) => 0,
         }
     }
 
+    /// Records the lease store version that a peer has seen. A newer version makes this host read the lease store.
+    pub(super) fn learn_placement_version(&mut self, version: u64) {
+        if let PlacementSource::Lease(by_lease) = &mut self.source {
+            by_lease.learn_number(version, clock::now());
+        }
+    }
+
+    /// Sends the release requests that are due.
     pub(super) fn ask_previous_owners(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
-        let has_store = self.backups.is_some();
-        for request in self.handoffs.ask_previous_owners(node, &self.slots, self.number(), has_store, now) {
+        let version = self.placement_version();
+        let has_store = self.keeps_state();
+        let requests = self.handoffs.ask_previous_owners(node, &self.slots, version, has_store, now);
+
+        for request in requests {
             ctx.spawn(request.into_actor(self).map(|response, host, ctx| {
-                host.handle_response(response);
-                host.take_steps(ctx);
-                host.publish();
+                host.handle_release_response(response);
+                host.apply_slot_actions(ctx);
+                host.publish_stats();
                 host.advance_soon();
             }));
         }
     }
 
-    fn handle_response(&mut self, response: ReleaseResponse) {
+    fn handle_release_response(&mut self, response: ReleaseResponse) {
         let now = clock::now();
-        let waits =
+        let requested_slots =
             self.handoffs.finish_request(&response, &mut self.slots, &mut self.reporter.borrow_mut(), now);
-        let Ok((releases, busy)) = response.result else { return };
+        let Ok((releases, busy_keys)) = response.result else { return };
 
-        let received = self.receive_slots(&response.host, releases, &waits, response.dialect);
-        for (key, host) in busy.into_iter().filter(|(key, _)| received.contains(&slot_of(key))) {
-            self.busy_keys.awaited.wait_for((slot_of(&key), key), host, self.number());
+        self.mark_as_reachable(&response.host);
+        let received_slots = self.receive_slots(&response.host, releases, &requested_slots, response.dialect);
+
+        for (key, busy_host) in busy_keys {
+            let slot = slot_of(&key);
+            if received_slots.contains(&slot) {
+                self.busy_keys.awaited.wait_for((slot, key), busy_host, self.placement_version());
+            }
+        }
+    }
+
+    /// Makes the slots wait for a previous owner that has responded, however long its actors take to stop.
+    fn mark_as_reachable(&mut self, host: &HostId) {
+        for slot in self.slots.iter_mut() {
+            for owner in slot.previous_owners.iter_mut().filter(|owner| owner.period.host == *host) {
+                owner.is_precaution = false;
+            }
         }
     }
 
     /// Applies the releases, and returns the slots for which that was possible.
+    ///
+    /// `requested_slots` has each slot's `wait` counter at the time of the request, which reveals outdated responses.
     fn receive_slots(
         &mut self,
-        host: &HostId,
-        releases: Releases,
-        waits: &BTreeMap<Slot, u64>,
+        sender: &HostId,
+        Releases(releases): Releases,
+        requested_slots: &BTreeMap<Slot, u64>,
         dialect: Dialect,
     ) -> BTreeSet<Slot> {
-        // The previous owner is reachable, so wait for it however long its slots take to drain.
-        let owners = self.slots.iter_mut().flat_map(|slot| &mut slot.previous_owners);
-        owners.filter(|owner| owner.period.host == *host).for_each(|owner| owner.is_precaution = false);
-        let mut refused = 0;
-        let mut received = BTreeSet::new();
-        let winner =
-            self.settings.state_types.has_state().then(|| match self.partitions.winner(&host.node()) {
-                // The slots are paused only when the contact resumes.
-                Winner::Unpaused if !self.permit.may_begin() => Winner::Sender,
-                winner => winner,
-            });
-        for released in releases.0 {
+        let winner = self.conflict_winner(sender);
+        // A store keeps even the states that this release cannot read.
+        let keeps_unreadable_states = self.keeps_state();
+        let mut refused_states = 0;
+        let mut received_slots = BTreeSet::new();
+
+        for released in releases {
             let slot = released.slot;
             let generation = released.handoff.generation;
-            let drop_unreadable = |handoff: &mut HandoffState| {
-                let is_fresh = handoff.is_fresh;
-                handoff.states.retain(|_, state| {
-                    // A store keeps what this release cannot read.
-                    if self.backups.is_some() {
-                        return true;
-                    }
-                    let Err(why) = self.settings.state_types.check(state) else { return true };
-                    // Report the loss only if this handoff made this host responsible for the states. If the
-                    // states are only a copy, the responsible host reports the loss.
-                    refused += u32::from(is_fresh);
-                    let details = || format!("a state from {}: {why}", host.node());
-                    self.reporter.borrow_mut().count_lost(Loss::Incompatible, is_fresh.into(), details);
-                    false
-                });
+            let Some(&wait) = requested_slots.get(&slot) else { continue };
+
+            let filter_states = |handoff: &mut HandoffState| {
+                if !keeps_unreadable_states {
+                    refused_states +=
+                        drop_unreadable(handoff, sender, &self.settings.state_types, &self.reporter);
+                }
             };
-            let Some(wait) = waits.get(&slot) else { continue };
-            if self.slots.released(host, released, *wait, drop_unreadable, winner, clock::now()) {
-                self.handoffs.acknowledge(host, slot, generation);
-                received.insert(slot);
+            let is_applied = self.slots.released(sender, released, wait, filter_states, winner, clock::now());
+            if is_applied {
+                self.handoffs.acknowledge(sender, slot, generation);
+                received_slots.insert(slot);
             }
         }
-        if refused > 0
-            && dialect != Dialect::Untyped
-            && let Some(peer) = self.inner.node.upgrade().and_then(|node| peer_of(&node, host))
-        {
-            // The loss is counted here in any case. This only completes the sender's `LeaveReport`.
-            let _ = unlogged(peer).send(&StatesRefused { from: self.slots.me.clone(), count: refused });
+
+        // Version 0.1.2, whose requests are untyped, does not know the message.
+        if refused_states > 0 && dialect != Dialect::Untyped {
+            self.send_refused_count(sender, refused_states);
         }
-        received
+        received_slots
     }
+
+    /// Decides whose state is kept if both this host and `sender` have a key. Returns `None` if the actors have no state.
+    fn conflict_winner(&self, sender: &HostId) -> Option<Winner> {
+        if !self.settings.state_types.has_state() {
+            return None;
+        }
+
+        match self.partitions.winner(&sender.node()) {
+            // A host that is out of touch loses, like one that has paused its slots. It pauses them only when the
+            // contact resumes.
+            Winner::Unpaused if !self.permit.may_begin() => Some(Winner::Sender),
+            winner => Some(winner),
+        }
+    }
+
+    /// Tells the previous owner how many of its states this host could not read.
+    fn send_refused_count(&self, previous_owner: &HostId, count: u32) {
+        let Some(node) = self.inner.node.upgrade() else { return };
+        let Some(peer) = peer_of(&node, previous_owner) else { return };
+        // The loss is counted here in any case. This only completes the previous owner's `LeaveReport`.
+        let _ = unlogged(peer).send(&StatesRefused { from: self.slots.me.clone(), count });
+    }
+}
+
+/// Removes the states that this release cannot read from a handoff. Returns the number of those that count as lost.
+fn drop_unreadable(
+    handoff: &mut HandoffState,
+    sender: &HostId,
+    state_types: &StateTypes,
+    reporter: &RefCell<Reporter>,
+) -> u32 {
+    let mut lost_states = 0;
+    handoff.states.retain(|_, state| {
+        let Err(why) = state_types.check(state) else { return true };
+
+        // Report the loss only if this handoff made this host responsible for the states. If the states are only a
+        // copy, the responsible host reports the loss.
+        if handoff.is_fresh {
+            lost_states += 1;
+            let details = || format!("a state from {}: {why}", sender.node());
+            reporter.borrow_mut().count_lost(Loss::Incompatible, 1, details);
+        }
+        false
+    });
+    lost_states
 }
 
 impl Handler<HostUpdate> for Host {
     type Result = ();
 
-    fn handle(
-        &mut self,
-        HostUpdate { from, number, unclaimed, acknowledged }: HostUpdate,
-        _: &mut Context<Self>,
-    ) {
-        self.learn_number(number);
-        if matches!(self.source, Source::View(_)) {
+    fn handle(&mut self, update: HostUpdate, _: &mut Context<Self>) {
+        let HostUpdate { from, number: version, unclaimed, acknowledged } = update;
+        self.learn_placement_version(version);
+        if !self.is_fenced() {
             self.slots.ask_for(&from, &unclaimed, clock::now());
         }
         self.slots.acknowledged(&from, &acknowledged);
+
         self.handoffs.ask_again(&from);
         self.busy_keys.awaited.ask_again(&from);
         self.advance_soon();

@@ -1,24 +1,30 @@
-//! Connects the keys of a host with their requests, and with the changes in their slots.
+//! Queues the requests for a host's keys, and applies the changes in a slot (a shard of keys) to the actors and
+//! queued requests of that slot's keys.
 
 use std::cell::LazyCell;
+use std::sync::Arc;
 use std::time::Instant;
 
 use actix::prelude::*;
 
-use super::{Host, Source};
+use super::{Host, PlacementSource};
+use crate::keyed::activation::Activation;
 use crate::keyed::clock::Reading;
 use crate::keyed::handoff::busy_keys::DRAIN_TIME;
-use crate::keyed::handoff::slot::{Phase, SlotAction};
+use crate::keyed::handoff::slot::{Phase, SlotAction, SlotState};
 use crate::keyed::key::StopReason;
 use crate::keyed::routing::messages::Refusal;
 use crate::keyed::routing::queue::Envelope;
 use crate::placement::hashing::Slot;
 use crate::placement::offers::Hosting;
 
+/// A singleton is hosted as the only key of its host.
+const SINGLETON_KEY: &str = "";
+
 impl Host {
     /// Queues a request, or refuses it if its key is full. Returns whether the key's actor has already handled all
     /// its requests.
-    pub(super) fn queue(
+    pub(super) fn queue_request(
         &mut self,
         slot: Slot,
         key: &str,
@@ -26,7 +32,8 @@ impl Host {
         now: Reading,
         ctx: &mut Context<Self>,
     ) -> bool {
-        let entry = match self.keys.get(slot, key) {
+        // `get_or_add` needs an `Arc`, whose allocation a known key avoids.
+        let entry = match self.keys.get_mut(slot, key) {
             Some(entry) => entry,
             None => self.keys.get_or_add(slot, &key.into()),
         };
@@ -35,15 +42,16 @@ impl Host {
             return false;
         }
 
+        // A running actor usually takes the request from the queue during `push`.
         let expires = envelope.expires;
         entry.push(envelope, now);
         if entry.queue.is_empty() {
-            return entry.activation.as_ref().is_some_and(|actor| actor.unanswered.load() == 0);
+            return entry.activation.as_ref().is_some_and(|activation| !activation.has_unanswered_requests());
         }
 
         let has_actor = entry.activation.is_some();
         let key = self.keys.intern(slot, key);
-        let next_sweep = self.keys.watch(slot, &key, expires);
+        let next_sweep = self.keys.schedule_sweep(slot, &key, expires);
         self.advance_at(next_sweep);
         if !has_actor {
             self.start_if_wanted(slot, &key, ctx);
@@ -51,53 +59,48 @@ impl Host {
         false
     }
 
-    /// Applies the pending slot actions to the actors and queued requests in each
-    /// affected slot.
-    pub(super) fn take_steps(&mut self, ctx: &mut Context<Self>) {
+    /// Refuses the queued requests that are about to time out, and schedules the next such sweep.
+    pub(super) fn refuse_expired_requests(&mut self, now: Instant) {
+        let is_fenced = self.is_fenced();
+        let is_out_of_touch = LazyCell::new(|| !is_fenced && !self.permit.may_begin());
+        let why_closed = |slot| {
+            if *is_out_of_touch {
+                return Some(Refusal::OutOfTouch);
+            }
+            match self.slots.phase(slot) {
+                Phase::Open => None,
+                Phase::Waiting | Phase::Elsewhere => Some(Refusal::Moving),
+            }
+        };
+
+        if let Some(next_sweep) = self.keys.sweep(why_closed, now) {
+            self.advance_at(next_sweep);
+        }
+    }
+
+    /// Applies the pending slot actions to the actors and queued requests in each affected slot.
+    pub(super) fn apply_slot_actions(&mut self, ctx: &mut Context<Self>) {
         let mut has_stopped_actors = false;
-        for (slot, step) in self.slots.take_steps() {
-            if step == SlotAction::Open && self.settings.hosting == Hosting::Job {
-                self.keys.get_or_add(slot, &"".into());
+        for (slot, action) in self.slots.take_steps() {
+            if action == SlotAction::Open && self.settings.hosting == Hosting::Job {
+                self.keys.get_or_add(slot, &SINGLETON_KEY.into());
             }
-            let mut without_actor = Vec::new();
-            for (key, entry) in self.keys.of_slot(slot) {
-                if let Some(why) = self.refusal_after(step, slot) {
-                    entry.queue.refuse_all(&why);
-                }
-                let Some(activation) = &entry.activation else {
-                    without_actor.push(key.clone());
-                    continue;
-                };
-                match step {
-                    SlotAction::Stop(reason) => {
-                        activation.stop(reason);
-                        has_stopped_actors = true;
-                    }
-                    SlotAction::Open if activation.is_stopping() => {}
-                    SlotAction::Open if self.has_latest_state(slot, key) => activation.confirm_ownership(),
-                    SlotAction::Open => activation.stop(StopReason::Replaced),
-                    SlotAction::Pause => activation.is_open.store(false),
-                    SlotAction::ResolveConflict { sender_wins } => {
-                        if !sender_wins {
-                            self.slots.at(slot).drop_loser(key);
-                        }
-                        // An actor that keeps its state is restarted too. The other host may have changed the
-                        // data that the actor has loaded from storage.
-                        let has_lost = self.slots.at(slot).states().contains_key(key);
-                        activation.is_open.store(false);
-                        activation.stop(if has_lost { StopReason::Replaced } else { StopReason::Moved });
-                    }
-                }
+            if matches!(action, SlotAction::Stop(_)) && self.keys.activations_in(slot).next().is_some() {
+                has_stopped_actors = true;
             }
-            for key in without_actor {
+
+            let keys_without_actor = self.apply_to_keys(slot, action);
+            for key in keys_without_actor {
                 self.start_if_wanted(slot, &key, ctx);
             }
-            if step == SlotAction::Open {
+            if action == SlotAction::Open {
                 self.resume_slot(slot, ctx);
             }
         }
+
         if has_stopped_actors {
-            // By then, the slots can be released without the actors that are still busy.
+            // By then, the slots can be released without the actors that are still busy. Their new owners are told
+            // to ask again.
             ctx.run_later(DRAIN_TIME, |host, _| {
                 host.handoffs.has_more();
                 host.advance_soon();
@@ -105,13 +108,34 @@ impl Host {
         }
     }
 
-    fn has_latest_state(&self, slot: Slot, key: &str) -> bool {
-        self.copies().is_none_or(|copies| copies.lock().is_attached(slot, key))
+    /// Applies an action to each key of a slot. Returns the keys that have no actor.
+    fn apply_to_keys(&mut self, slot: Slot, action: SlotAction) -> Vec<Arc<str>> {
+        let mut keys_without_actor = Vec::new();
+        for (key, entry) in self.keys.of_slot(slot) {
+            if let Some(refusal) = self.refusal_after(action, slot) {
+                entry.queue.refuse_all(&refusal);
+            }
+            let Some(activation) = &entry.activation else {
+                keys_without_actor.push(key.clone());
+                continue;
+            };
+
+            match action {
+                SlotAction::Open => self.continue_actor(slot, key, activation),
+                SlotAction::Pause => activation.is_slot_open.store(false),
+                SlotAction::Stop(reason) => activation.stop(reason),
+                SlotAction::ResolveConflict { sender_wins } => {
+                    resolve_conflict(self.slots.at(slot), activation, sender_wins);
+                }
+            }
+        }
+        keys_without_actor
     }
 
-    fn refusal_after(&self, step: SlotAction, slot: Slot) -> Option<Refusal> {
-        match (step, &self.source) {
-            (SlotAction::Stop(StopReason::Lost), Source::Lease(by_lease)) => {
+    /// Returns the refusal for the queued requests of a slot, or `None` if they stay queued after `action`.
+    fn refusal_after(&self, action: SlotAction, slot: Slot) -> Option<Refusal> {
+        match (action, &self.source) {
+            (SlotAction::Stop(StopReason::Lost), PlacementSource::Lease(by_lease)) => {
                 Some(Refusal::NoLease(by_lease.problem.clone()))
             }
             (SlotAction::Stop(StopReason::Moved | StopReason::Lost), _) => {
@@ -121,16 +145,33 @@ impl Host {
         }
     }
 
-    pub(super) fn sweep(&mut self, now: Instant) {
-        let is_out_of_touch =
-            LazyCell::new(|| matches!(self.source, Source::View(_)) && !self.permit.may_begin());
-        let why_closed = |slot| match self.slots.phase(slot) {
-            _ if *is_out_of_touch => Some(Refusal::OutOfTouch),
-            Phase::Open => None,
-            Phase::Waiting | Phase::Elsewhere => Some(Refusal::Moving),
-        };
-        if let Some(next) = self.keys.sweep(why_closed, now) {
-            self.advance_at(next);
+    /// Lets a paused actor continue because its slot is open again. Stops the actor instead if its kept state was
+    /// replaced in the meantime.
+    fn continue_actor(&self, slot: Slot, key: &str, activation: &Activation) {
+        if activation.is_stopping() {
+            return;
+        }
+
+        let has_latest_state = self.copies().is_none_or(|copies| copies.lock().is_attached(slot, key));
+        if has_latest_state {
+            activation.confirm_ownership();
+        } else {
+            activation.stop(StopReason::Replaced);
         }
     }
+}
+
+/// Stops an actor because another host has used its slot too, and has handed off its own states for the slot.
+/// `sender_wins` is whether those states take precedence.
+fn resolve_conflict(slot: &mut SlotState, activation: &Activation, sender_wins: bool) {
+    let key = activation.key.text();
+    if !sender_wins {
+        slot.drop_loser(key);
+    }
+
+    // An actor that keeps its state is restarted too. The other host may have changed the data that the actor has
+    // loaded from storage.
+    let is_replaced = slot.states().contains_key(key);
+    activation.is_slot_open.store(false);
+    activation.stop(if is_replaced { StopReason::Replaced } else { StopReason::Moved });
 }

@@ -1,4 +1,8 @@
-//! Connects the busy keys of released slots with their actors, and with the states on the new owner.
+//! Moves the states of actors that are still busy when their slot (a shard of keys) is released to its new owner.
+//!
+//! Such an actor keeps running on the previous owner, where it is called a *straggler*. The new owner treats its key
+//! as *busy*, and starts no actor for it. The new owner sends [`Collect`] requests to fetch the straggler's changes,
+//! called *late states*, until the straggler has stopped.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,7 +10,7 @@ use std::time::Instant;
 use actix::prelude::*;
 use actix_memberlist::Cluster;
 
-use super::{Host, Source};
+use super::{Host, PlacementSource};
 use crate::keyed::activation::Activation;
 use crate::keyed::clock;
 use crate::keyed::handoff::busy_keys::awaited::CollectResponse;
@@ -19,68 +23,88 @@ use crate::keyed::saved_state::{HandedState, MAX_SLOT_STATES};
 use crate::placement::hashing::{HostId, Slot, slot_of};
 use crate::placement::offers::peer_of;
 
+/// The total size of states after which a response to [`Collect`] includes no further state, in bytes.
+const MAX_COLLECTED_BYTES: usize = MAX_SLOT_STATES / 4;
+
 /// Methods of the host on which the stragglers run.
 impl Host {
     /// Turns the remaining actors of a draining slot into stragglers, if they have had time to stop.
     pub(super) fn leave_busy_keys_behind(&mut self, slot: Slot, now: Instant) {
-        let is_busy = |actor: &Arc<Activation>| actor.has_seen_stop.load() && actor.is_moving();
-        if !self.slots.at(slot).has_drained_for(DRAIN_TIME, now)
-            || !self.keys.activations_in(slot).all(is_busy)
-        {
+        if !self.slots.at(slot).has_drained_for(DRAIN_TIME, now) {
             return;
         }
-        for activation in self.keys.activations_in(slot).filter(|actor| actor.late.get().is_none()) {
+        // An actor that has not been polled since its stop may be about to finish.
+        let is_busy =
+            |activation: &Arc<Activation>| activation.has_seen_stop.load() && activation.is_moving();
+        if !self.keys.activations_in(slot).all(is_busy) {
+            return;
+        }
+
+        for activation in self.keys.activations_in(slot).filter(|activation| !activation.is_straggler()) {
             // The store's lock orders this step with the actor's changes.
             let mut store = self.keys.shared.copies.as_ref().map(|copies| copies.lock());
-            let key = (slot, activation.key.text().clone());
-            activation.late.get_or_init(|| self.busy_keys.stragglers.add(key, store.as_deref_mut()));
+            let slot_key = (slot, activation.key.text().clone());
+            let stragglers = &mut self.busy_keys.stragglers;
+            activation.late_state.get_or_init(|| stragglers.add(slot_key, store.as_deref_mut()));
         }
         self.slots.at(slot).forget_actors();
     }
 
-    /// Records the end of a straggler, with the state that it has saved for `hand_over`.
-    pub(super) fn straggler_ended(&mut self, key: &SlotKey, state: Option<HandedState>) {
-        self.busy_keys.stragglers.end(key, state, clock::now());
-        self.handoffs.notify(self.slots.owner(key.0).cloned());
+    /// Records the end of a straggler, with the state that it has saved for `hand_over`, and notifies the hosts that
+    /// may be waiting for it.
+    pub(super) fn record_straggler_end(&mut self, slot: Slot, key: &Arc<str>, state: Option<HandedState>) {
+        self.busy_keys.stragglers.end(&(slot, key.clone()), state, clock::now());
+
+        self.handoffs.notify(self.slots.owner(slot).cloned());
         self.handoffs.has_more();
         self.advance_soon();
     }
 
     /// Asks the new owners to collect the changes of the stragglers.
     pub(super) fn announce_late_states(&mut self) {
-        let changed = self.busy_keys.stragglers.changed_slots();
-        let owners: Vec<_> = changed.filter_map(|slot| self.slots.owner(slot).cloned()).collect();
+        let changed_slots = self.busy_keys.stragglers.changed_slots();
+        let owners: Vec<_> = changed_slots.filter_map(|slot| self.slots.owner(slot).cloned()).collect();
         if !owners.is_empty() {
             self.handoffs.notify(owners);
             self.advance_soon();
         }
     }
 
-    /// Gives up on the stragglers that ended before `limit` and were not collected.
-    pub(super) fn abandon_stragglers(&mut self, limit: Instant, loss: Loss) {
-        let states = self.busy_keys.stragglers.abandon(limit);
-        let loss = match self.backups {
-            None => loss,
-            Some(_) if self.settings.has_periodic_backups => Loss::Unsaved,
-            // The new owner has every change that was acknowledged.
-            Some(_) => return,
-        };
-        self.reporter.borrow_mut().count_lost(loss, states, String::new);
+    /// Gives up on the stragglers that ended before `ended_before` and were not collected, and counts their states
+    /// as lost.
+    pub(super) fn abandon_stragglers(&mut self, ended_before: Instant, loss: Loss) {
+        let states = self.busy_keys.stragglers.abandon(ended_before);
+
+        // With plain `keep_state`, nothing is lost, because the new owner has every change that was acknowledged.
+        if !self.keeps_state() {
+            self.reporter.borrow_mut().count_lost(loss, states, String::new);
+        } else if self.settings.has_periodic_backups {
+            self.reporter.borrow_mut().count_lost(Loss::Unsaved, states, String::new);
+        }
     }
 
-    fn collect(&mut self, key: Arc<str>, receipt: Receipt, room: &mut usize, now: Instant) -> Collected {
-        let key = (slot_of(&key), key);
-        if !self.busy_keys.stragglers.contains(&key) {
+    /// Answers a [`Collect`] request for one key. The `receipt` says what the new owner has done with the key's
+    /// previous change.
+    fn collect_key(
+        &mut self,
+        key: Arc<str>,
+        receipt: Receipt,
+        bytes_left: &mut usize,
+        now: Instant,
+    ) -> Collected {
+        let slot_key = (slot_of(&key), key);
+        if !self.busy_keys.stragglers.contains(&slot_key) {
             return Collected::Gone;
         }
 
-        let collected = self.busy_keys.stragglers.collect(&key, receipt, room, now);
+        let collected = self.busy_keys.stragglers.collect(&slot_key, receipt, bytes_left, now);
+        let (slot, key) = slot_key;
         if matches!(collected, Collected::Gone) {
             self.handoffs.has_more();
         } else if receipt == Receipt::Rejected
-            && let Some(actor) = self.keys.activation(key.0, &key.1)
+            && let Some(activation) = self.keys.activation(slot, &key)
         {
-            actor.stop(StopReason::Lost);
+            activation.stop(StopReason::Lost);
         }
         collected
     }
@@ -90,60 +114,75 @@ impl Handler<Collect> for Host {
     type Result = MessageResult<Collect>;
 
     fn handle(&mut self, Collect(keys): Collect, _: &mut Context<Self>) -> Self::Result {
-        let mut room = MAX_SLOT_STATES / 4;
         let now = clock::now();
-        let collected = keys.into_iter().map(|(key, receipt)| self.collect(key, receipt, &mut room, now));
-        let collected = collected.collect();
+        let mut bytes_left = MAX_COLLECTED_BYTES;
+        let mut response = Vec::with_capacity(keys.len());
+        for (key, receipt) in keys {
+            let collected = self.collect_key(key, receipt, &mut bytes_left, now);
+            response.push(collected);
+        }
+
         self.advance_soon();
-        MessageResult(collected)
+        MessageResult(response)
     }
 }
 
 /// Methods of the host that waits for the busy keys.
 impl Host {
-    pub(super) fn follow_busy_keys(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+    /// Sends the [`Collect`] requests that are due. Also gives up on local stragglers that no host has collected.
+    pub(super) fn collect_late_states(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         if self.busy_keys.is_empty() {
             return;
         }
 
         self.abandon_stragglers(clock::before(now, STATE_RETENTION), Loss::NoSuccessor);
+        // If a slot has returned to this host, the host collects from its own stragglers.
         self.busy_keys.await_returned(&self.slots);
-        for (host, request) in self.busy_keys.awaited.requests(self.keys.shared.copies.as_deref()) {
-            self.forget_stopped_keys(node, &host, now, ctx);
-            if let Some(response) = self.busy_keys.awaited.send(node, host, request, now) {
-                ctx.spawn(
-                    response.into_actor(self).map(|response, host, ctx| host.handle_collected(response, ctx)),
-                );
-            }
+
+        let requests = self.busy_keys.awaited.requests(self.keys.shared.copies.as_deref());
+        for (previous_owner, request) in requests {
+            self.forget_stopped_keys(node, &previous_owner, now, ctx);
+            let Some(sending) = self.busy_keys.awaited.send(node, previous_owner, request, now) else {
+                continue;
+            };
+            ctx.spawn(
+                sending.into_actor(self).map(|response, host, ctx| host.handle_collected(response, ctx)),
+            );
         }
     }
 
-    /// Stops waiting for the keys whose actors `host` can no longer be running.
+    /// Stops waiting for the keys whose actors `host` can no longer be running, because its node is gone or its
+    /// lease has expired.
     fn forget_stopped_keys(&mut self, node: &Cluster, host: &HostId, now: Instant, ctx: &mut Context<Self>) {
-        let passed = match &mut self.source {
-            Source::View(_) if peer_of(node, host).is_none() => u64::MAX,
-            Source::Lease(_) if self.busy_keys.awaited.is_responding(host, now) => return,
-            Source::Lease(by_lease) => by_lease.lease.oldest(now),
-            Source::View(_) => return,
+        // A straggler has certainly stopped if it was left behind in this placement version or an earlier one.
+        let passed_version = match &mut self.source {
+            PlacementSource::View(_) if peer_of(node, host).is_some() => return,
+            PlacementSource::View(_) => u64::MAX,
+            PlacementSource::Lease(_) if self.busy_keys.awaited.is_responding(host, now) => return,
+            PlacementSource::Lease(by_lease) => by_lease.lease.oldest(now),
         };
-        for key in self.busy_keys.awaited.stopped_on(host, passed) {
-            self.stop_waiting_for(&key, ctx);
+
+        for slot_key in self.busy_keys.awaited.stopped_on(host, passed_version) {
+            self.stop_waiting_for(&slot_key, ctx);
         }
     }
 
-    fn stop_waiting_for(&mut self, key: &SlotKey, ctx: &mut Context<Self>) {
-        self.busy_keys.awaited.remove(key);
+    /// Treats a busy key as an ordinary key again, whose actor may start on this host.
+    fn stop_waiting_for(&mut self, slot_key: &SlotKey, ctx: &mut Context<Self>) {
+        self.busy_keys.awaited.remove(slot_key);
         self.handoffs.has_more();
-        self.start_if_wanted(key.0, &key.1, ctx);
-        self.resume_key(key.0, &key.1, ctx);
+
+        let (slot, key) = slot_key;
+        self.start_if_wanted(*slot, key, ctx);
+        self.resume_key(*slot, key, ctx);
     }
 
     fn handle_collected(&mut self, response: CollectResponse, ctx: &mut Context<Self>) {
-        for (key, collected) in self.busy_keys.awaited.receive(response, clock::now()) {
+        for (slot_key, collected) in self.busy_keys.awaited.receive(response, clock::now()) {
             match collected {
-                Collected::Gone => self.stop_waiting_for(&key, ctx),
-                Collected::Changed(change) if self.busy_keys.awaited.is_new(&key, &change) => {
-                    self.apply_late_change(key, change)
+                Collected::Gone => self.stop_waiting_for(&slot_key, ctx),
+                Collected::Changed(change) if self.busy_keys.awaited.is_new(&slot_key, &change) => {
+                    self.apply_late_change(slot_key, change);
                 }
                 Collected::Busy | Collected::Changed(_) => {}
             }
@@ -151,25 +190,37 @@ impl Host {
         self.advance_soon();
     }
 
-    fn apply_late_change(&mut self, key: SlotKey, change: LateChange) {
+    /// Stores a straggler's change: in the store with `keep_state`, and in the key's slot with `hand_over`.
+    fn apply_late_change(&mut self, slot_key: SlotKey, change: LateChange) {
         let now = clock::now();
         if let Some(copies) = &self.keys.shared.copies {
-            return self.busy_keys.awaited.write(&mut copies.lock(), &key, change, now);
-        }
-        if self.slots.phase(key.0) != Phase::Open && !self.slots.has_custody(key.0) {
+            self.busy_keys.awaited.write(&mut copies.lock(), &slot_key, change, now);
             return;
         }
 
-        self.busy_keys.awaited.set_receipt(&key, Receipt::Stored(change.number));
-        let Some(state) = change.into_state(now) else { return };
-        let (slot, key) = key;
-        let mut reporter = self.reporter.borrow_mut();
-        match self.settings.state_types.check(&state) {
-            _ if self.keys.activation(slot, &key).is_some() => {
-                reporter.count_lost(Loss::Conflict, 1, String::new)
-            }
-            Ok(()) => self.slots.at(slot).keep_state(key, state),
-            Err(why) => reporter.count_lost(Loss::Incompatible, 1, || why),
+        let (slot, _) = slot_key;
+        let is_responsible = self.slots.phase(slot) == Phase::Open || self.slots.has_custody(slot);
+        if !is_responsible {
+            return;
+        }
+
+        self.busy_keys.awaited.set_receipt(&slot_key, Receipt::Stored(change.number));
+        if let Some(state) = change.into_state(now) {
+            self.keep_late_state(slot_key, state);
+        }
+    }
+
+    /// Keeps a late state of `hand_over` for the key's next actor, or counts it as lost.
+    fn keep_late_state(&mut self, (slot, key): SlotKey, state: HandedState) {
+        let type_check = self.settings.state_types.check(&state);
+        let has_actor = self.keys.activation(slot, &key).is_some();
+
+        if has_actor {
+            self.reporter.borrow_mut().count_lost(Loss::Conflict, 1, String::new);
+        } else if let Err(why) = type_check {
+            self.reporter.borrow_mut().count_lost(Loss::Incompatible, 1, || why);
+        } else {
+            self.slots.at(slot).keep_state(key, state);
         }
     }
 }

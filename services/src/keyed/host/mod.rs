@@ -3,6 +3,14 @@
 //! After each event the host [advances](Host::advance): it updates the placement from the view or the
 //! lease store, requests and releases slots, and starts and stops actors. The host runs on the same thread as
 //! the application's actors, unless those have [threads of their own](super::activation::workers).
+//!
+//! The methods of [`Host`] are grouped by topic in the modules of this directory. They use these terms:
+//!
+//! - A *slot* is a shard of keys, and the *placement* assigns the slots to hosts.
+//! - An *offer* is the registry entry with which a host announces that it is ready to own slots.
+//! - The *permit* says whether the host may run actors now. It depends on the lease, or on contact with peers.
+//! - The *store* holds the node's kept states and backups if the actors use `keep_state`. It is unrelated to
+//!   the lease store.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -77,9 +85,10 @@ pub(crate) enum OnLeave {
 pub(crate) struct HostSettings {
     pub(crate) name: Arc<str>,
     pub(crate) hosting: Hosting,
+    /// `None` with best-effort placement.
     pub(crate) fencing: Option<Fencing>,
     pub(crate) limits: Limits,
-    pub(crate) served: Vec<RequestType>,
+    pub(crate) request_types: Vec<RequestType>,
     pub(crate) state_types: Rc<StateTypes>,
     pub(crate) resumes_after_move: bool,
     pub(crate) max_keys: usize,
@@ -98,99 +107,86 @@ impl HostSettings {
     /// - Another node hosts the name with the other placement mode.
     fn check(&self, inner: &Inner) -> Result<(), ServicesError> {
         check_name(&self.name).map_err(|why| ServicesError::text(&self.name, why))?;
+
         if let Some(other) = self.hosting.with_other_mode(&inner.read(), &self.name) {
             return Err(ServicesError::OtherPromise {
                 name: self.name.to_string(),
                 node: other.node.clone(),
             });
         }
-        if let Some(own) = self.hosting.own(&inner.read(), &self.name) {
-            return Err(ServicesError::Taken(own));
+        if let Some(local_host) = self.hosting.own(&inner.read(), &self.name) {
+            return Err(ServicesError::Taken(local_host));
         }
-        self.served.iter().try_for_each(|served| (served.check)(inner))
+
+        for request_type in &self.request_types {
+            (request_type.check)(inner)?;
+        }
+        Ok(())
     }
 }
 
 /// The source of a host's placement (the assignment of slots to hosts): either the node's own membership view
 /// or the shared lease store.
-enum Source {
+enum PlacementSource {
     View(ByView),
     Lease(Box<ByLease>),
 }
 
 pub(crate) struct Host {
+    /// The state that the node's services share, including the registry.
     inner: Arc<Inner>,
     settings: Rc<HostSettings>,
     reporter: Rc<RefCell<Reporter>>,
+    /// All hosts of this name in the cluster, as last read from the registry.
     hosts: Hosts,
     /// Signals that the registry has changed, so the cached list in `hosts` must be reloaded.
     hosts_changed: watch::Receiver<()>,
+    /// How eligible for work this replica is, compared with the other hosts.
     standing: Standing,
     partitions: Partitions,
-    source: Source,
+    source: PlacementSource,
     permit: Arc<Permit>,
     slots: Slots,
     keys: Keys,
     handoffs: Handoffs,
+    /// The keys whose actors are still running although their slots have moved.
     busy_keys: BusyKeys,
     /// `None` unless the actors use `keep_state`.
     backups: Option<Backups>,
     resuming: Resuming,
+    /// Set while the host is handing off all its slots.
     leaving: Option<Leaving>,
+    /// Decides how long a leaving host without a successor waits for one.
     last_host: LastHost,
     timer: Timer,
 }
 
+/// Creating a host.
 impl Host {
     /// Creates a host and adds it to the registry. The host starts running when its actix context is first
     /// polled.
-    fn new(
-        HostSetup { inner, settings, reporter, stop, store }: &HostSetup,
-    ) -> Result<(Context<Self>, Self), ServicesError> {
-        let HostSettings { name, hosting, fencing, served, on_leave, .. } = &**settings;
+    fn new(setup: &HostSetup) -> Result<(Context<Self>, Self), ServicesError> {
+        let HostSetup { inner, settings, reporter, stop, store } = setup;
         let mut ctx = Context::new();
-        let addr = ctx.address();
-        let mut handlers = Vec::new();
-        let entry =
-            Registration::enter(inner, hosting.record(name), Arc::new(|| true), None, |node, number| {
-                if *on_leave == OnLeave::HandOver {
-                    node.before_leave(addr.clone().recipient());
-                }
-                handlers = Self::serve(node, number, &addr, served)?;
-                Ok(None)
-            })?;
-        let me = HostId::new(&entry.entry.node, entry.number());
+        let (registration, handlers) = Self::register(inner, settings, &ctx.address())?;
+        let me = HostId::new(&registration.entry.node, registration.number());
         let now = clock::now();
-        ctx.spawn(fut::wrap_future(entry.ended()).map(|_, _, ctx: &mut Context<Self>| ctx.stop()));
-        let mut stop = stop.subscribe();
-        let stop_requested = async move { _ = stop.wait_for(|is_requested| *is_requested).await };
-        ctx.spawn(
-            fut::wrap_future(stop_requested).map(|(), host: &mut Self, ctx| host.leave(None, None, ctx)),
-        );
+        Self::watch_stop_signals(&registration, stop.subscribe(), &mut ctx);
 
-        let presence = Presence::new(Entries { _host: entry, _handlers: handlers, offer: None });
-        // A store keeps its states while the host is out of service.
-        let write_off = store.is_none().then(|| reporter.borrow().write_off());
-        let limit = hung_timeout(fencing.as_ref(), store.is_some());
-        let watchdog =
-            watchdog(Arc::downgrade(&presence), inner.clone(), name.clone(), *hosting, limit, write_off);
-        inner.node.upgrade().ok_or(Stopped)?.spawn(watchdog)?;
+        let presence = Presence::new(Entries { _host: registration, _handlers: handlers, offer: None });
+        Self::start_watchdog(setup, &presence)?;
 
-        let (source, mode, basis) = match fencing.clone() {
+        let (source, mode) = match &settings.fencing {
             Some(fencing) => {
-                let basis = Basis::Lease { end: AtomicCell::new(None), length: fencing.lease };
-                let source = Box::new(ByLease::new(fencing, *hosting, name, now));
-                (Source::Lease(source), PlacementMode::Fenced, basis)
+                let by_lease = ByLease::new(fencing.clone(), settings.hosting, &settings.name, now);
+                (PlacementSource::Lease(Box::new(by_lease)), PlacementMode::Fenced)
             }
-            None => {
-                let (was_out_of_touch, next_check) = Default::default();
-                let basis = Basis::View { services: inner.clone(), was_out_of_touch, next_check };
-                (Source::View(ByView::new(now)), PlacementMode::ByView, basis)
-            }
+            None => (PlacementSource::View(ByView::new(now)), PlacementMode::ByView),
         };
-        let rule = hosting.rule();
-        let hosts_changed = inner.write().host_changes(name);
-        let shared = HostShared::new(settings.limits, store.as_ref().map(|store| store.copies.clone()));
+        let rule = settings.hosting.rule();
+        let hosts_changed = inner.write().host_changes(&settings.name);
+        let copies = store.as_ref().map(|store| store.copies.clone());
+
         let host = Self {
             inner: inner.clone(),
             settings: settings.clone(),
@@ -200,14 +196,9 @@ impl Host {
             standing: Standing::Eligible,
             partitions: Partitions::default(),
             source,
-            permit: Arc::new(Permit {
-                basis,
-                presence,
-                leave_deadline: AtomicCell::new(None),
-                expected_leave_deadline: AtomicCell::new(None),
-            }),
+            permit: Self::new_permit(setup, presence),
             slots: Slots::new(me, mode, rule).with_recovery(store.is_some()),
-            keys: Keys::new(rule, shared),
+            keys: Keys::new(rule, HostShared::new(settings.limits, copies)),
             busy_keys: BusyKeys::default(),
             backups: store.clone().map(Backups::new),
             handoffs: Handoffs::default(),
@@ -219,130 +210,245 @@ impl Host {
         Ok((ctx, host))
     }
 
-    fn serve(
-        node: &Cluster,
-        number: u64,
-        host: &Addr<Self>,
-        served: &[RequestType],
-    ) -> Result<Vec<Subscription>, Stopped> {
-        let requests = served.iter().map(|served| (served.serve)(node, number, host));
-        requests.chain(releases::serve(node, number, host)).collect()
+    /// Adds the host to the registry, and installs its message handlers.
+    fn register(
+        inner: &Arc<Inner>,
+        settings: &HostSettings,
+        address: &Addr<Self>,
+    ) -> Result<(Registration, Vec<Subscription>), ServicesError> {
+        let mut handlers = Vec::new();
+        let install_handlers = |node: &Cluster, registration_number| {
+            if settings.on_leave == OnLeave::HandOver {
+                node.before_leave(address.clone().recipient());
+            }
+            handlers = Self::serve(node, registration_number, address, &settings.request_types)?;
+            Ok(None)
+        };
+
+        let record = settings.hosting.record(&settings.name);
+        let is_connected = Arc::new(|| true);
+        let registration = Registration::enter(inner, record, is_connected, None, install_handlers)?;
+        Ok((registration, handlers))
     }
 
+    /// Installs the handlers for the application's requests, and for the messages of other hosts.
+    fn serve(
+        node: &Cluster,
+        registration_number: u64,
+        address: &Addr<Self>,
+        request_types: &[RequestType],
+    ) -> Result<Vec<Subscription>, Stopped> {
+        let handoff_handlers = releases::serve(node, registration_number, address);
+        let request_handlers =
+            request_types.iter().map(|request_type| (request_type.serve)(node, registration_number, address));
+        request_handlers.chain(handoff_handlers).collect()
+    }
+
+    /// Makes the host stop immediately if its registration ends, and after a handoff if its handle requests a stop.
+    fn watch_stop_signals(
+        registration: &Registration,
+        mut stop: watch::Receiver<bool>,
+        ctx: &mut Context<Self>,
+    ) {
+        let unregistered = fut::wrap_future(registration.ended());
+        ctx.spawn(unregistered.map(|_, _, ctx: &mut Context<Self>| ctx.stop()));
+
+        let stop_requested = fut::wrap_future(async move {
+            let _ = stop.wait_for(|is_requested| *is_requested).await;
+        });
+        ctx.spawn(stop_requested.map(|(), host: &mut Self, ctx| host.stop_hosting(ctx)));
+    }
+
+    /// Starts the task on the node's thread that takes this host out of service if its thread hangs.
+    fn start_watchdog(setup: &HostSetup, presence: &Arc<Presence>) -> Result<(), Stopped> {
+        let HostSetup { inner, settings, reporter, store, .. } = setup;
+        // A store keeps its states while the host is out of service, so they are not written off as lost.
+        let write_off = store.is_none().then(|| reporter.borrow().write_off_callback());
+        let timeout = hung_timeout(settings.fencing.as_ref(), store.is_some());
+        let presence = Arc::downgrade(presence);
+        let task =
+            watchdog(presence, inner.clone(), settings.name.clone(), settings.hosting, timeout, write_off);
+
+        let node = inner.node.upgrade().ok_or(Stopped)?;
+        node.spawn(task)?;
+        Ok(())
+    }
+
+    fn new_permit(setup: &HostSetup, presence: Arc<Presence>) -> Arc<Permit> {
+        let basis = match &setup.settings.fencing {
+            Some(fencing) => Basis::Lease { end: AtomicCell::new(None), length: fencing.lease },
+            None => Basis::View {
+                services: setup.inner.clone(),
+                was_out_of_touch: AtomicCell::new(false),
+                next_check: AtomicCell::new(None),
+            },
+        };
+
+        Arc::new(Permit {
+            basis,
+            presence,
+            leave_deadline: AtomicCell::new(None),
+            expected_leave_deadline: AtomicCell::new(None),
+        })
+    }
+}
+
+/// The host's main loop.
+impl Host {
     /// Performs all pending work: updates the placement, hands off slots, starts and stops actors, and
     /// enforces timeouts.
     fn advance(&mut self, ctx: &mut Context<Self>) {
-        let node =
-            self.inner.node.upgrade().filter(|node| node.is_running() && !self.permit.presence.is_revoked());
-        let Some(node) = node else { return ctx.stop() };
-        if self.settings.runner.check_threads() {
-            self.permit.presence.heartbeat();
-            // Peers may have used placements that this host has not seen.
-            if self.permit.presence.take_skipped() {
-                self.permit.doubt();
-            }
+        let Some(node) = self.inner.node.upgrade() else { return ctx.stop() };
+        if !node.is_running() || self.permit.presence.is_revoked() {
+            return ctx.stop();
         }
+        self.send_heartbeat();
+
         let now = clock::now();
         self.anticipate_leave(&node, now);
-        let is_member = self.follow_instance(&node, now, ctx);
+        let is_member = self.update_membership(&node, now, ctx);
         if is_member {
             self.update_standing();
             self.sample_states(&node, now, ctx);
             let needs_successor = self.leaving.is_some() && !self.has_successor();
             self.last_host.follow(&node, &self.inner, &self.hosts, needs_successor, now);
-            self.follow_view(&node, now);
-            self.follow_lease_store(&node, now, ctx);
+            self.update_best_effort_placement(&node, now);
+            self.update_fenced_placement(&node, now, ctx);
         }
-        self.recover(&node, now, ctx);
-        self.take_steps(ctx);
-        self.protect(now, ctx);
+
+        self.recover_slots(&node, now, ctx);
+        self.apply_slot_actions(ctx);
+        self.maintain_backups(now, ctx);
         self.discard_orphans(now);
-        self.follow_busy_keys(&node, now, ctx);
+
+        self.collect_late_states(&node, now, ctx);
         self.ask_previous_owners(&node, now, ctx);
-        self.handoffs.send_updates(&node, &self.slots, self.number(), now);
-        self.sweep(now);
-        self.expire_states(now);
+        self.handoffs.send_updates(&node, &self.slots, self.placement_version(), now);
+
+        self.refuse_expired_requests(now);
+        self.expire_handed_states(now);
         self.retry_resuming(now, ctx);
-        self.follow_leave(is_member, now, ctx);
-        self.publish();
+        self.advance_leave(is_member, now, ctx);
+
+        self.publish_stats();
         self.advance_at(now + TICK_INTERVAL);
     }
 
-    fn expire_states(&mut self, now: Instant) {
-        let has_deadline = self.leaving.as_ref().is_some_and(Leaving::has_deadline);
-        if has_deadline || self.is_suspended() || !self.slots.may_expire(now) {
+    #[inline]
+    fn is_fenced(&self) -> bool {
+        matches!(self.source, PlacementSource::Lease(_))
+    }
+
+    /// Tells the watchdog that the host is running, unless a thread of its actors is blocked.
+    fn send_heartbeat(&self) {
+        if !self.settings.runner.check_threads() {
             return;
         }
+        self.permit.presence.heartbeat();
 
-        let mut idle = 0;
-        for slot in self.slots.iter_mut().filter(|slot| slot.state_bytes() > 0) {
-            slot.expire_if_moved(now);
-            idle += slot.expire_if_idle(self.settings.limits.idle, now);
-        }
-        // Without `resume_after_move`, the state of an idle key is dropped by design and does not count as
-        // lost.
-        if self.settings.resumes_after_move {
-            self.reporter.borrow_mut().count_lost(Loss::FailedStart, idle, String::new);
+        // The watchdog may have withdrawn the offer while a thread was blocked. Peers may then have used
+        // placements that this host has not seen, so they must confirm its slots.
+        let was_offer_withdrawn = self.permit.presence.take_skipped();
+        if was_offer_withdrawn {
+            self.permit.doubt();
         }
     }
 
     /// Gives up all slots if this node has left the cluster or has rejoined under a new instance ID. Returns
     /// whether the node is currently a member.
-    fn follow_instance(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) -> bool {
+    fn update_membership(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) -> bool {
         let local = node.view().local().clone();
-        let me = HostId::new(&local.id, self.slots.me.number);
         // The registry is updated slightly later than the view.
         let is_member = local.state.is_present() && self.inner.read().id == local.id;
-        if !is_member || me != self.slots.me {
+        if !is_member {
             self.slots.lose_all(Loss::HostStopped, now);
+            return false;
         }
-        if is_member && me != self.slots.me {
-            self.slots.me = me;
-            if self.leaving.as_ref().is_some_and(|leaving| !leaving.is_permanent()) {
-                self.cancel_leave(ctx);
-            }
-            match &mut self.source {
-                Source::View(by_view) => *by_view = ByView::new(now),
-                Source::Lease(by_lease) => by_lease.read_at(now),
-            }
+
+        let current_id = HostId::new(&local.id, self.slots.me.number);
+        if current_id != self.slots.me {
+            self.rejoin_as(current_id, now, ctx);
         }
-        is_member
+        true
     }
 
-    fn read_hosts(&mut self) {
+    /// Starts afresh after the node has rejoined the cluster under a new instance ID.
+    fn rejoin_as(&mut self, id: HostId, now: Instant, ctx: &mut Context<Self>) {
+        self.slots.lose_all(Loss::HostStopped, now);
+        self.slots.me = id;
+
+        if self.leaving.as_ref().is_some_and(|leaving| !leaving.is_permanent()) {
+            self.cancel_leave(ctx);
+        }
+        match &mut self.source {
+            PlacementSource::View(by_view) => *by_view = ByView::new(now),
+            PlacementSource::Lease(by_lease) => by_lease.read_at(now),
+        }
+    }
+
+    /// Drops the states of `hand_over` that no new owner has fetched in time, or whose keys have become idle.
+    fn expire_handed_states(&mut self, now: Instant) {
+        let has_leave_deadline = self.leaving.as_ref().is_some_and(Leaving::has_deadline);
+        if has_leave_deadline || self.is_suspended() || !self.slots.may_expire(now) {
+            return;
+        }
+
+        let mut idle_states = 0;
+        for slot in self.slots.iter_mut().filter(|slot| slot.state_bytes() > 0) {
+            slot.expire_if_moved(now);
+            idle_states += slot.expire_if_idle(self.settings.limits.idle, now);
+        }
+
+        // Without `resume_after_move`, the state of an idle key is dropped by design and does not count as
+        // lost.
+        if self.settings.resumes_after_move {
+            self.reporter.borrow_mut().count_lost(Loss::FailedStart, idle_states, String::new);
+        }
+    }
+
+    /// Reloads the list of hosts now, and whenever it changes in the registry.
+    fn watch_hosts(&mut self, mut changes: watch::Receiver<()>, ctx: &mut Context<Self>) {
+        self.reload_hosts();
+        self.advance(ctx);
+
+        let next_change = async move { changes.changed().await.map(|()| changes) };
+        ctx.spawn(next_change.into_actor(self).map(|result, host, ctx| match result {
+            Ok(changes) => host.watch_hosts(changes, ctx),
+            Err(_) => ctx.stop(),
+        }));
+    }
+
+    /// Reads the list of hosts from the registry, and reacts to the differences.
+    fn reload_hosts(&mut self) {
         let HostSettings { name, hosting, .. } = &*self.settings;
         self.hosts_changed.mark_unchanged();
         let state = self.inner.read();
         let hosts = Hosts::read(&state, name, &[*hosting]);
-        let other_mode = hosting.with_other_mode(&state, name);
+        let host_with_other_mode = hosting.with_other_mode(&state, name);
         drop(state);
+
+        let previous = std::mem::replace(&mut self.hosts, hosts);
         match &mut self.source {
-            Source::Lease(_) if hosts.offers == self.hosts.offers => {}
-            Source::Lease(by_lease) => by_lease.lease.offers_changed(clock::now()),
-            Source::View(by_view) => by_view.follow_hosts(&self.hosts, &hosts, &mut self.slots, clock::now()),
+            PlacementSource::View(by_view) => {
+                by_view.follow_hosts(&previous, &self.hosts, &mut self.slots, clock::now());
+            }
+            PlacementSource::Lease(by_lease) => {
+                if self.hosts.offers != previous.offers {
+                    by_lease.lease.offers_changed(clock::now());
+                }
+            }
         }
-        let before = std::mem::replace(&mut self.hosts, hosts);
-        self.report_lost_hosts(&before);
-        self.notify_new_hosts(&before);
+        self.report_lost_hosts(&previous);
+        self.notify_new_hosts(&previous);
         if let Some(backups) = &mut self.backups {
             backups.follow_hosts(&self.hosts, &self.slots.me, clock::now());
         }
-        if let Some(other) = other_mode {
+
+        if let Some(other) = host_with_other_mode {
             let problem =
                 "hosts of one name mix best-effort and fenced placement, so a key can have two actors";
             self.warn(problem, &other.node);
         }
-    }
-
-    /// Reloads the list of hosts whenever it changes in the registry.
-    fn watch_hosts(&mut self, mut changed: watch::Receiver<()>, ctx: &mut Context<Self>) {
-        self.read_hosts();
-        self.advance(ctx);
-        let next = async move { changed.changed().await.map(|()| changed) };
-        ctx.spawn(next.into_actor(self).map(|changed, host, ctx| match changed {
-            Ok(changed) => host.watch_hosts(changed, ctx),
-            Err(_) => ctx.stop(),
-        }));
     }
 }
 
@@ -360,13 +466,22 @@ impl Drop for Host {
     fn drop(&mut self) {
         self.permit.presence.revoke();
         self.keys.stop_all(StopReason::Lost);
-        self.slots.iter_mut().for_each(|slot| slot.drop_states(Loss::HostStopped));
+
+        for slot in self.slots.iter_mut() {
+            slot.drop_states(Loss::HostStopped);
+        }
         self.keys.abandon_states(Loss::HostStopped, &mut self.reporter.borrow_mut());
         self.abandon_stragglers(clock::now(), Loss::HostStopped);
-        if !self.inner.node.upgrade().is_some_and(|node| node.is_running()) {
+
+        // The store outlives the host, so its states are lost only if the node has stopped too.
+        let is_node_running = self.inner.node.upgrade().is_some_and(|node| node.is_running());
+        if !is_node_running {
             self.abandon_unique_states(Loss::HostStopped);
         }
-        self.copies().into_iter().for_each(|copies| copies.lock().forget_host());
-        self.publish_end();
+        if let Some(copies) = self.copies() {
+            copies.lock().forget_host();
+        }
+
+        self.publish_final_stats();
     }
 }

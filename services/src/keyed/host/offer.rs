@@ -1,10 +1,13 @@
 //! Publishes and withdraws a host's offer, the registry entry that announces that the host is ready to own
-//! slots.
+//! slots (shards of keys).
+//!
+//! A replica that is starting, drained or shutting down is [ineligible](crate::eligibility) for work. Its host
+//! makes an offer only if no host in a better state competes with it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Host, OnLeave, Source};
+use super::{Host, OnLeave, PlacementSource};
 use crate::eligibility::{self, Standing};
 use crate::keyed::handoff::slot::Phase;
 use crate::placement::offers::offer_record;
@@ -21,14 +24,19 @@ impl Host {
 
     /// Returns whether this host leaves the slots to other hosts, because its replica is ineligible or may be unable
     /// to read the states.
-    pub(super) fn gives_way(&self) -> bool {
+    pub(super) fn defers_to_peers(&self) -> bool {
         // The owner of a scheduled job gives the job up itself, between two runs.
-        if self.settings.on_leave == OnLeave::KeepLease && self.slots.count(Phase::Elsewhere) == 0 {
+        let owns_scheduled_job =
+            self.settings.on_leave == OnLeave::KeepLease && self.slots.count(Phase::Elsewhere) == 0;
+        if owns_scheduled_job {
             return false;
         }
-        if self.is_held_back() && !self.has_offer() && !self.hosts.offers.is_empty() {
+
+        let has_other_offers = !self.hosts.offers.is_empty();
+        if self.may_be_unable_to_read_states() && !self.has_offer() && has_other_offers {
             return true;
         }
+
         match self.standing {
             Standing::Eligible | Standing::Best => false,
             // Moving slots between equals would gain nothing.
@@ -37,46 +45,90 @@ impl Host {
         }
     }
 
-    /// Returns whether this host could own slots, and has none only because it [gives way](Self::gives_way).
+    /// Returns whether this host could own slots, and has none only because it [defers](Self::defers_to_peers).
     pub(super) fn is_standing_by(&self) -> bool {
         let could_host = match &self.source {
-            Source::View(by_view) => !by_view.is_detached,
-            Source::Lease(by_lease) => by_lease.lease.end.is_some(),
+            PlacementSource::View(by_view) => !by_view.is_detached,
+            PlacementSource::Lease(by_lease) => by_lease.lease.end.is_some(),
         };
-        could_host && self.leaving.is_none() && self.gives_way()
+        could_host && self.leaving.is_none() && self.defers_to_peers()
     }
 
-    /// Returns whether the local registry has the entries of all members. Until then, an ineligible host cannot
-    /// tell that it has no better competitor.
+    /// Returns whether the local registry has the entries of all members, and this host has read the latest ones.
     pub(super) fn knows_all_hosts(&self) -> bool {
-        let members = self.inner.node.upgrade().map_or(0, |node| node.view().alive_count());
-        let registry = &self.inner.read().registry;
-        *self.inner.complete.borrow()
-            && registry.members() >= members
-            && !registry.may_lack_entries()
-            && !self.hosts_changed.has_changed().unwrap_or(false)
+        let alive_members = self.inner.node.upgrade().map_or(0, |node| node.view().alive_count());
+        let state = self.inner.read();
+        self.has_synced_registry()
+            && state.registry.members() >= alive_members
+            && !state.registry.may_lack_entries()
+            && !self.has_unread_host_changes()
     }
 
-    /// Publishes the offer. Withdraws it instead if `lease` is `None`, or if the host is leaving or gives way.
-    pub(super) fn set_offer(&mut self, lease: Option<Duration>) {
-        let is_sure = || self.standing != Standing::Best || self.has_offer() || self.knows_all_hosts();
-        let lease = lease.filter(|_| self.leaving.is_none() && !self.gives_way() && is_sure());
-        let presence = self.permit.presence.clone();
-        // A worker thread can be blocked while the host's own thread runs.
-        let lease = lease.filter(|_| !presence.is_skipped());
-        let mut guard = presence.entries();
-        let Some(entries) = guard.as_mut().filter(|entries| entries.offer.is_some() != lease.is_some())
-        else {
-            return;
-        };
-        let offer = lease.map(|lease| offer_record(&self.settings.name, &self.slots.me, lease));
-        let enter =
-            |record| Registration::enter(&self.inner, record, Arc::new(|| true), None, |_, _| Ok(None));
-        let entered = offer.map(enter).transpose().map(|offer| entries.offer = offer);
-        drop(guard);
-        if let Err(error) = entered {
-            self.warn("this node cannot offer to host keyed actors", &error);
+    /// Returns whether this node has received the registry entries of its peers.
+    pub(super) fn has_synced_registry(&self) -> bool {
+        *self.inner.complete.borrow()
+    }
+
+    pub(super) fn has_unread_host_changes(&self) -> bool {
+        self.hosts_changed.has_changed().unwrap_or(false)
+    }
+
+    /// Publishes the offer with the given lease duration. Withdraws the offer instead if the host must not have one.
+    pub(super) fn offer_if_allowed(&mut self, lease: Duration) {
+        if self.may_offer() {
+            self.publish_offer(lease);
+        } else {
+            self.withdraw_offer();
         }
-        self.read_hosts();
+    }
+
+    fn may_offer(&self) -> bool {
+        if self.leaving.is_some() || self.defers_to_peers() {
+            return false;
+        }
+
+        // Until an ineligible host knows all hosts, it cannot tell that it has no better competitor.
+        let may_have_better_competitor =
+            self.standing == Standing::Best && !self.has_offer() && !self.knows_all_hosts();
+        if may_have_better_competitor {
+            return false;
+        }
+
+        // The watchdog may have withdrawn the offer because a worker thread is blocked, while the host's own thread runs.
+        !self.permit.presence.is_skipped()
+    }
+
+    fn publish_offer(&mut self, lease: Duration) {
+        let mut entries_guard = self.permit.presence.entries();
+        let Some(entries) = entries_guard.as_mut() else { return };
+        if entries.offer.is_some() {
+            return;
+        }
+
+        let record = offer_record(&self.settings.name, &self.slots.me, lease);
+        let is_connected = Arc::new(|| true);
+        match Registration::enter(&self.inner, record, is_connected, None, |_, _| Ok(None)) {
+            Ok(offer) => {
+                entries.offer = Some(offer);
+                drop(entries_guard);
+            }
+            Err(error) => {
+                drop(entries_guard);
+                self.warn("this node cannot offer to host keyed actors", &error);
+            }
+        }
+        self.reload_hosts();
+    }
+
+    pub(super) fn withdraw_offer(&mut self) {
+        let mut entries_guard = self.permit.presence.entries();
+        let Some(entries) = entries_guard.as_mut() else { return };
+        if entries.offer.is_none() {
+            return;
+        }
+
+        entries.offer = None;
+        drop(entries_guard);
+        self.reload_hosts();
     }
 }

@@ -1,19 +1,27 @@
-//! The previous owner's side of a handoff: the responses to release requests.
+//! The previous owner's side of a handoff.
+//!
+//! The new owner of some slots (shards of keys) asks this host to *release* them. This host responds with those
+//! slots that it can release now, and with their actor states. It notifies the new owner when to ask for the rest.
+//!
+//! The request has three variants, because hosts of older versions support only the older ones.
+
+use std::time::Instant;
 
 use actix::prelude::*;
 use actix_memberlist::internal::LibraryHandlers;
 use actix_memberlist::{Cluster, Stopped, Subscription};
 
-use super::{Host, Source};
+use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::handoff::busy_keys::late_state::Collect;
 use crate::keyed::handoff::messages::{
     EarlyRelease, EarlyReleases, HostUpdate, Release, Releases, StatesRefused, TypedRelease, TypedReleases,
 };
 use crate::keyed::handoff::slot::conflict::Winner;
+use crate::placement::hashing::{HostId, Slot};
 use crate::placement::offers::Hosting;
 
-/// Registers the handlers for the messages between hosts.
+/// Registers the handlers for the messages between hosts, under the host's registration `number`.
 pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 6] {
     let library = LibraryHandlers(node);
     [
@@ -29,50 +37,80 @@ pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<S
 /// What the sender of a release request supports.
 #[derive(Clone, Copy, Default)]
 struct Requester {
+    /// Whether it accepts a slot in which some actors are still running, and waits only for their keys.
     waits_for_busy_keys: bool,
+    /// Whether it uses `keep_state`, and recovers the states from the nodes' stores.
     has_store: bool,
 }
 
 impl Host {
     fn release(&mut self, request: Release, requester: Requester, ctx: &mut Context<Self>) -> Releases {
-        let Release { from, number, mut slots, max_bytes } = request;
+        let Release { from, number: version, mut slots, max_bytes } = request;
         let now = clock::now();
-        let wanted = slots.len();
-        self.learn_number(number);
-        if let Source::View(by_view) = &mut self.source {
+        let requested_count = slots.len();
+
+        self.learn_placement_version(version);
+        // A peer is taking over slots, so this host stops waiting for peers to learn of a withdrawn offer.
+        if let PlacementSource::View(by_view) = &mut self.source {
             by_view.announced = None;
         }
         self.advance(ctx);
-        // If the requester has seen a newer lease store version than this host, this host might still open
-        // the slots, so it must not release them yet.
-        let may_release = number <= self.number()
-            && !self.permit.presence.is_revoked()
-            && (self.held_states() == 0
-                || self.leaving.as_ref().is_none_or(|leaving| leaving.may_send_states(now)));
+
+        if !self.may_release_slots(version, now) {
+            slots.clear();
+        }
         // Do not report a slot as empty while its states are in flight to this host.
-        slots.retain(|slot| {
-            may_release && (self.slots.has_custody(*slot) || !self.handoffs.is_expecting(*slot))
-        });
-        let exports = self.backups.is_some() && !requester.has_store;
-        let takes_busy_keys =
-            requester.waits_for_busy_keys && !exports && self.settings.hosting != Hosting::Job;
-        // After a partition without fencing, the new owner needs all states of a slot to resolve the conflicts.
-        let may_conflict = matches!(self.source, Source::View(_))
-            && self.partitions.winner(&from.node()) != Winner::Unpaused;
-        let is_planned = self.permit.may_begin() && !may_conflict;
-        slots.retain(|slot| {
-            if takes_busy_keys && is_planned && self.slots.is_assigned_to(*slot, &from) {
-                self.leave_busy_keys_behind(*slot, now);
-            }
-            self.slots.may_release(*slot, &from)
-                && (takes_busy_keys || !self.busy_keys.has_any_in(*slot))
-                && (!exports || self.export(*slot))
-        });
-        let released = self.slots.release(&from, &slots, max_bytes, now);
-        if released.len() < wanted {
+        slots.retain(|slot| self.slots.has_custody(*slot) || !self.handoffs.is_expecting(*slot));
+        let ready_slots = self.prepare_slots(slots, &from, requester, now);
+
+        let released = self.slots.release(&from, &ready_slots, max_bytes, now);
+        if released.len() < requested_count {
             self.handoffs.add_waiting(from);
         }
         Releases(released)
+    }
+
+    /// Returns whether any slot may be released to a host that has seen the given lease store version.
+    fn may_release_slots(&self, requester_version: u64, now: Instant) -> bool {
+        // If the requester has seen a newer lease store version than this host, this host might still open
+        // the slots, so it must not release them yet.
+        if requester_version > self.placement_version() || self.permit.presence.is_revoked() {
+            return false;
+        }
+
+        // At the end of a leave, it is too late to send states.
+        self.held_states() == 0 || self.leaving.as_ref().is_none_or(|leaving| leaving.may_send_states(now))
+    }
+
+    /// Prepares slots for their release to `new_owner`, and returns those that are ready.
+    fn prepare_slots(
+        &mut self,
+        mut slots: Vec<Slot>,
+        new_owner: &HostId,
+        requester: Requester,
+        now: Instant,
+    ) -> Vec<Slot> {
+        // A new owner without a store needs the kept states in the response.
+        let needs_export = self.keeps_state() && !requester.has_store;
+        let accepts_busy_keys =
+            requester.waits_for_busy_keys && !needs_export && self.settings.hosting != Hosting::Job;
+        // After a partition without fencing, the new owner needs all states of a slot to resolve the conflicts.
+        let may_conflict = !self.is_fenced() && self.partitions.winner(&new_owner.node()) != Winner::Unpaused;
+        let is_planned_move = self.permit.may_begin() && !may_conflict;
+
+        slots.retain(|&slot| {
+            if accepts_busy_keys && is_planned_move && self.slots.is_assigned_to(slot, new_owner) {
+                self.leave_busy_keys_behind(slot, now);
+            }
+            if !self.slots.may_release(slot, new_owner) {
+                return false;
+            }
+            if !accepts_busy_keys && self.busy_keys.has_any_in(slot) {
+                return false;
+            }
+            if needs_export { self.export_states(slot) } else { true }
+        });
+        slots
     }
 }
 
@@ -95,15 +133,15 @@ impl Handler<TypedRelease> for Host {
 impl Handler<EarlyRelease> for Host {
     type Result = EarlyReleases;
 
-    fn handle(
-        &mut self,
-        EarlyRelease { release, has_store }: EarlyRelease,
-        ctx: &mut Context<Self>,
-    ) -> EarlyReleases {
-        let releases = self.release(release, Requester { waits_for_busy_keys: true, has_store }, ctx);
-        let busy =
-            releases.0.iter().flat_map(|released| self.busy_keys.of_slot(released.slot, &self.slots.me));
-        let busy = busy.collect();
-        EarlyReleases::new(releases, busy, clock::now())
+    fn handle(&mut self, request: EarlyRelease, ctx: &mut Context<Self>) -> EarlyReleases {
+        let requester = Requester { waits_for_busy_keys: true, has_store: request.has_store };
+        let releases = self.release(request.release, requester, ctx);
+
+        let Releases(released_slots) = &releases;
+        let busy_keys = released_slots
+            .iter()
+            .flat_map(|released| self.busy_keys.of_slot(released.slot, &self.slots.me))
+            .collect();
+        EarlyReleases::new(releases, busy_keys, clock::now())
     }
 }

@@ -2,9 +2,9 @@
 
 use std::fmt::Display;
 
-use actix_memberlist::MemberState;
+use actix_memberlist::{MemberState, NodeId};
 
-use super::{Host, Source};
+use super::{Host, PlacementSource};
 use crate::keyed::clock;
 use crate::keyed::handoff::partitions::Split;
 use crate::keyed::handoff::slot::Phase;
@@ -12,15 +12,15 @@ use crate::keyed::reporting::stats::KeyedStats;
 use crate::placement::offers::Hosts;
 
 impl Host {
-    /// Returns the number of actor states that would be lost if this host crashed, except those in its store.
+    /// Returns the number of actor states that would be lost if this host crashed, except those in its store of
+    /// kept states.
     pub(super) fn held_states(&self) -> usize {
-        if self.settings.state_types.has_state() {
-            let uncollected =
-                if self.copies().is_none() { self.busy_keys.stragglers.uncollected() } else { 0 };
-            self.keys.with_state() + self.slots.held_states() + uncollected
-        } else {
-            0
+        if !self.settings.state_types.has_state() {
+            return 0;
         }
+
+        let uncollected = if self.keeps_state() { 0 } else { self.busy_keys.stragglers.uncollected() };
+        self.keys.actors_with_state() + self.slots.held_states() + uncollected
     }
 
     /// Returns whether this host is included in the placement and has finished taking over all of its slots
@@ -28,59 +28,51 @@ impl Host {
     fn has_its_slots(&self) -> bool {
         let me = &self.slots.me;
         let is_placed = match &self.source {
-            Source::View(by_view) => !by_view.is_detached && by_view.placement.lists(me),
-            Source::Lease(by_lease) => by_lease.lease.end.is_some() && by_lease.lease.placement.lists(me),
+            PlacementSource::View(by_view) => !by_view.is_detached && by_view.placement.lists(me),
+            PlacementSource::Lease(by_lease) => {
+                by_lease.lease.end.is_some() && by_lease.lease.placement.lists(me)
+            }
         };
         is_placed && self.leaving.is_none() && self.slots.count(Phase::Waiting) == 0
     }
 
     /// Reports the actor states that were lost since the last call, and updates the host's statistics and
     /// metrics.
-    pub(super) fn publish(&mut self) {
-        let states = self.held_states();
+    pub(super) fn publish_stats(&mut self) {
+        let held_states = self.held_states();
         let is_standing_by = self.is_standing_by();
-        let is_ready = (is_standing_by || self.has_its_slots()) && !self.is_held_back();
+        let is_ready = (is_standing_by || self.has_its_slots()) && !self.may_be_unable_to_read_states();
+        let cannot_read_states = self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed());
         let census = self.copies().map(|copies| copies.lock().census()).unwrap_or_default();
         let maybe_lost_slots = self.copies().map_or(0, |copies| copies.lock().maybe_lost_slots(clock::now()));
-        let evictions = self.copies().map_or(0, |copies| std::mem::take(&mut copies.lock().evictions));
+
+        self.keys.shared.notices.report(&mut self.reporter.borrow_mut());
+        self.report_evictions();
+        self.report_losses_in_slots();
+
+        let newly_overdue = self.keys.load.overdue.take();
+        let newly_refused = self.keys.load.refused.take();
         let mut reporter = self.reporter.borrow_mut();
-        self.keys.shared.notices.report(&mut reporter);
-        if evictions > 0 {
-            reporter.stats.evicted_states += evictions;
-            reporter.warn(
-                "untouched states of keyed actors were evicted",
-                &"the host has reached a limit, or cannot read them",
-            );
-        }
-        for slot in self.slots.unless_settled_mut().iter_mut().filter(|slot| !slot.losses.is_empty()) {
-            let details = || {
-                slot.owner
-                    .as_ref()
-                    .map(|owner| format!("their owner is {}", owner.node()))
-                    .unwrap_or_default()
-            };
-            slot.losses.drain(..).for_each(|(loss, states)| reporter.count_lost(loss, states, details));
-        }
-        let overdue = self.keys.load.overdue.take();
         reporter.stats = KeyedStats {
             open_slots: self.slots.count(Phase::Open),
             waiting_slots: self.slots.count(Phase::Waiting),
             keys: self.keys.len().max(census.owned),
             requests: self.keys.load.requests.load(),
-            states: states + census.alone,
+            states: held_states + census.alone,
             unprotected_states: census.unprotected,
             backups: census.backups,
             state_bytes: census.bytes,
             maybe_lost_slots,
             is_ready,
             is_standing_by,
-            cannot_read_states: self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed()),
-            overdue_requests: reporter.stats.overdue_requests + overdue,
-            refused: reporter.stats.refused + self.keys.load.refused.take(),
+            cannot_read_states,
+            overdue_requests: reporter.stats.overdue_requests + newly_overdue,
+            refused: reporter.stats.refused + newly_refused,
             ..reporter.stats
         };
         reporter.publish();
-        if overdue > 0 {
+
+        if newly_overdue > 0 {
             reporter.warn(
                 "a keyed actor is still handling a request after its deadline",
                 &"add a timeout to the calls that its handler makes",
@@ -88,26 +80,67 @@ impl Host {
         }
     }
 
-    /// Logs and counts the hosts whose nodes have died or restarted. Without backups, such a host has lost its
-    /// actor states, but cannot report that loss itself.
-    pub(super) fn report_lost_hosts(&mut self, before: &Hosts) {
-        let Some(node) = self.inner.node.upgrade().filter(|_| self.settings.state_types.has_state()) else {
+    fn report_evictions(&self) {
+        let Some(copies) = self.copies() else { return };
+        let evictions = std::mem::take(&mut copies.lock().evictions);
+        if evictions > 0 {
+            self.reporter.borrow_mut().stats.evicted_states += evictions;
+            self.warn(
+                "untouched states of keyed actors were evicted",
+                &"the host has reached a limit, or cannot read them",
+            );
+        }
+    }
+
+    fn report_losses_in_slots(&mut self) {
+        let mut reporter = self.reporter.borrow_mut();
+        for slot in self.slots.unless_settled_mut().iter_mut().filter(|slot| !slot.losses.is_empty()) {
+            let details = || match &slot.owner {
+                Some(owner) => format!("their owner is {}", owner.node()),
+                None => String::new(),
+            };
+            for (loss, states) in slot.losses.drain(..) {
+                reporter.count_lost(loss, states, details);
+            }
+        }
+    }
+
+    /// Logs and counts the hosts whose nodes have died or restarted since the `previous` list of hosts. Without
+    /// backups, such a host has lost its actor states, but cannot report that loss itself.
+    pub(super) fn report_lost_hosts(&mut self, previous: &Hosts) {
+        if !self.settings.state_types.has_state() {
             return;
-        };
-        let gone = before.offers.iter().filter(|offer| self.hosts.all.binary_search(&offer.host).is_err());
-        for id in gone.map(|offer| offer.host.node()) {
+        }
+        let Some(node) = self.inner.node.upgrade() else { return };
+
+        for offer in &previous.offers {
+            let is_still_listed = self.hosts.all.binary_search(&offer.host).is_ok();
+            if is_still_listed {
+                continue;
+            }
+
+            let id = offer.host.node();
             let view = node.view();
             let has_crashed =
                 view.get(id.name()).is_none_or(|member| member.id != id || member.state == MemberState::Dead);
-            if has_crashed && id.name() != view.local().name() {
-                self.partitions.lost(id.clone(), Split::of(&node, &before.offers), clock::now());
-                self.reporter.borrow_mut().stats.lost_hosts += 1;
-                if self.copies().is_none() || before.without_store.iter().any(|host| host.node() == id) {
-                    self.warn("a host of keyed actors failed, so its keys start without their states", &id);
-                } else {
-                    self.warn("a host of keyed actors failed, so its keys continue from their backups", &id);
-                }
+            let is_this_node = id.name() == view.local().name();
+            if has_crashed && !is_this_node {
+                // The node may only be on the other side of a partition.
+                let split = Split::of(&node, &previous.offers);
+                self.partitions.lost(id.clone(), split, clock::now());
+                self.report_lost_host(&id, previous);
             }
+        }
+    }
+
+    fn report_lost_host(&self, id: &NodeId, previous: &Hosts) {
+        self.reporter.borrow_mut().stats.lost_hosts += 1;
+
+        let had_store = !previous.without_store.iter().any(|host| host.node() == *id);
+        if self.keeps_state() && had_store {
+            self.warn("a host of keyed actors failed, so its keys continue from their backups", id);
+        } else {
+            self.warn("a host of keyed actors failed, so its keys start without their states", id);
         }
     }
 
@@ -116,8 +149,9 @@ impl Host {
     }
 
     /// Publishes the last statistics of a host that has stopped.
-    pub(super) fn publish_end(&mut self) {
-        self.publish();
+    pub(super) fn publish_final_stats(&mut self) {
+        self.publish_stats();
+
         let mut reporter = self.reporter.borrow_mut();
         reporter.stats = KeyedStats {
             open_slots: 0,

@@ -1,4 +1,8 @@
-//! Admission of requests on a host.
+//! Receives the requests to keyed actors on their host, and decides whether to queue or refuse each.
+//!
+//! A queued request is answered in one of three ways. If the actor has a result immediately, the response carries
+//! it. Otherwise the host *holds* the response until the result exists. If too many responses are held, the host
+//! responds without a result, and sends the result later in an [`Answer`].
 
 use std::time::{Duration, Instant};
 
@@ -8,9 +12,10 @@ use actix_memberlist::{Cluster, JoinState, NodeId, PeerMessage, Request, Stopped
 use ecow::EcoString;
 use tracing::Span;
 
-use super::{Host, Source};
+use super::{Host, PlacementSource};
 use crate::keyed::activation::runner::Runner;
 use crate::keyed::clock::{self, Reading};
+use crate::keyed::handoff::by_view::ByView;
 use crate::keyed::handoff::slot::Phase;
 use crate::keyed::routing::messages::{Answer, DeleteState, Deliver, IS_NESTED, Outcome, Refusal};
 use crate::keyed::routing::payload::Payload;
@@ -29,13 +34,15 @@ const MAX_HELD: usize = 32;
 const MAX_HELD_FOR_BACKUP: usize = 60;
 
 /// The timeout that applies to a request that arrives without a deadline.
-const NO_DEADLINE: Duration = Duration::from_secs(60);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A message type that the actors of a host handle.
 #[derive(Clone)]
 pub(crate) struct RequestType {
     kind: &'static str,
+    /// Checks the type against the node's other message types with the same `KIND`.
     pub(super) check: fn(&Inner) -> Result<(), ServicesError>,
+    /// Installs the type's handler for the host with the given registration number.
     pub(super) serve: fn(&Cluster, u64, &Addr<Host>) -> Result<Subscription, Stopped>,
 }
 
@@ -57,6 +64,7 @@ struct Incoming {
     deadline: Instant,
     kind: &'static str,
     key: EcoString,
+    /// The ID with which the caller waits for an [`Answer`]. It also carries the flag [`IS_NESTED`].
     ticket: u64,
     body: Payload,
     span: Option<Box<Span>>,
@@ -67,12 +75,15 @@ impl Incoming {
     fn new<M: PeerMessage>(request: Request<Deliver<M>>, now: Reading) -> Self {
         // Only the handler enters the span. The start of the actor and the host's own work are not part of
         // the trace.
-        let span = Some(request.span()).filter(|span| !span.is_disabled()).map(Box::new);
+        let span = request.span();
+        let span = if span.is_disabled() { None } else { Some(Box::new(span)) };
+
         let Request { from, deadline, msg: Deliver { key, ticket, body, .. }, .. } = request;
-        let deadline = deadline.unwrap_or_else(|| now.monotonic + NO_DEADLINE);
+        let deadline = deadline.unwrap_or_else(|| now.monotonic + DEFAULT_TIMEOUT);
         Self { from, deadline, kind: M::KIND, key, ticket, body, span }
     }
 
+    /// Returns whether another keyed actor has sent the request.
     fn is_nested(&self) -> bool {
         self.ticket & IS_NESTED != 0
     }
@@ -84,118 +95,135 @@ impl<M: PeerMessage> Handler<Batch<Request<Deliver<M>>>> for Host {
     fn handle(&mut self, mut batch: Batch<Request<Deliver<M>>>, ctx: &mut Context<Self>) {
         while let Some((call, reply)) = batch.next_call() {
             let now = clock::read();
-            if !call.is_late(|| now.monotonic) {
-                self.receive(Incoming::new(call.msg, now), now, ctx).respond(reply);
+            let has_expired = call.is_late(|| now.monotonic);
+            if !has_expired {
+                let request = Incoming::new(call.msg, now);
+                let admission = self.receive(request, now, ctx);
+                admission.respond(reply);
             }
         }
     }
 }
 
 impl Host {
-    /// Adds a request to its key's queue, or rejects the request.
+    /// Adds a request to its key's queue, or rejects the request. Returns how to respond.
     fn receive(&mut self, request: Incoming, now: Reading, ctx: &mut Context<Self>) -> Admission {
         let slot = slot_of(&request.key);
-        let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
-        let admitted = self.admit(slot, &request, now);
-        let handler = match admitted.and(handler.ok_or(Refusal::Undecodable)) {
-            Ok(_) if request.kind == DeleteState::KIND => Envelope::DELETION,
-            Ok(handler) => handler,
-            Err(why) => return Admission::Done(Outcome::Refused(why)),
+        if let Err(refusal) = self.admit(slot, &request, now) {
+            return Admission::Done(Outcome::Refused(refusal));
+        }
+        let Some(handler) = self.handler_index(request.kind) else {
+            return Admission::Done(Outcome::Refused(Refusal::Undecodable));
         };
 
+        // The actor puts the outcome into the outlet, possibly before `queue_request` returns.
         let is_nested = request.is_nested();
         let Incoming { from, deadline, key, ticket, body, span, .. } = request;
         let outlet = self.keys.spare_outlet.take().unwrap_or_else(|| Outlet::new(&self.keys.load));
         let caller = Caller::new(key.len() + body.len(), outlet.clone());
-        let expires = deadline - margin(deadline.saturating_duration_since(now.monotonic));
+        let time_left = deadline.saturating_duration_since(now.monotonic);
+        let expires = deadline - margin(time_left);
         let envelope = Envelope { handler, body, expires, deadline, is_nested, caller, span };
-        let is_handled = self.queue(slot, &key, envelope, now, ctx);
+        let is_handled = self.queue_request(slot, &key, envelope, now, ctx);
 
-        let max_held = if is_handled { MAX_HELD_FOR_BACKUP } else { MAX_HELD };
-        let load = &self.keys.load;
-        match outlet.take() {
-            Some(outcome) => {
-                self.keys.spare_outlet = Some(outlet);
-                Admission::Done(outcome)
-            }
-            None if load.held.load() < max_held => match self.settings.runner {
-                Runner::Local(_) => Admission::Held(outlet, load.clone()),
-                Runner::Threads(_) => Admission::HeldForWorker(outlet, load.clone()),
-            },
-            None => {
-                let node = self.inner.node.clone();
-                let load = load.clone();
-                outlet
-                    .connect(move |outcome| answer(&node, load, &from, Answer { ticket, outcome }, deadline));
-                Admission::Deferred
-            }
+        if let Some(outcome) = outlet.take() {
+            self.keys.spare_outlet = Some(outlet);
+            return Admission::Done(outcome);
         }
+
+        let load = self.keys.load.clone();
+        let max_held = if is_handled { MAX_HELD_FOR_BACKUP } else { MAX_HELD };
+        if load.held.load() < max_held {
+            return match self.settings.runner {
+                Runner::Local(_) => Admission::Held(outlet, load),
+                Runner::Threads(_) => Admission::HeldForWorker(outlet, load),
+            };
+        }
+
+        let node = self.inner.node.clone();
+        outlet.connect(move |outcome| answer(&node, load, &from, Answer { ticket, outcome }, deadline));
+        Admission::Deferred
+    }
+
+    /// Returns the value of [`Envelope::handler`] for a message type, or `None` if the actors do not handle it.
+    #[inline]
+    fn handler_index(&self, kind: &str) -> Option<usize> {
+        let index = self.settings.request_types.iter().position(|request_type| request_type.kind == kind)?;
+        Some(if kind == DeleteState::KIND { Envelope::DELETION } else { index })
+    }
+
+    /// Checks that this host can queue a request.
+    fn admit(&self, slot: Slot, request: &Incoming, now: Reading) -> Result<(), Refusal> {
+        if self.permit.presence.is_revoked() {
+            return Err(Refusal::Elsewhere(None));
+        }
+        if let PlacementSource::Lease(by_lease) = &self.source
+            && !self.permit.may_run(now.lease)
+        {
+            return Err(Refusal::NoLease(by_lease.problem.clone()));
+        }
+
+        // A key's previous actor may still be running on another host, although this host has the slot.
+        let busy_host = self.busy_keys.host_of(slot, &request.key, &self.slots.me);
+        let is_slot_elsewhere = self.slots.phase(slot) == Phase::Elsewhere;
+        if (busy_host.is_some() || is_slot_elsewhere) && !self.moving_actor_accepts(slot, request, now) {
+            let next_host = if is_slot_elsewhere { self.slots.owner(slot) } else { busy_host };
+            return Err(Refusal::Elsewhere(next_host.cloned()));
+        }
+
+        if !self.permit.may_begin_request(now.lease) {
+            return Err(Refusal::OutOfTouch);
+        }
+        let is_closed = self.is_suspended() || (!self.slots.is_used(slot) && self.may_miss_hosts());
+        if is_closed && !self.moving_actor_accepts(slot, request, now) {
+            return Err(Refusal::Moving);
+        }
+        if let Some(backups) = &self.backups
+            && (backups.replication.is_stalled() || self.may_have_outdated_states(&request.from))
+        {
+            return Err(Refusal::OutOfTouch);
+        }
+
+        if !self.keys.load.has_capacity(&request.from, request.body.len()) {
+            self.keys.load.refused.fetch_add(1);
+            return Err(Refusal::Busy);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the key's actor is moving, but still begins this request.
+    fn moving_actor_accepts(&self, slot: Slot, request: &Incoming, now: Reading) -> bool {
+        let Some(activation) = self.keys.activation(slot, &request.key) else { return false };
+        request.kind != DeleteState::KIND
+            && activation.begins_late_request(request.deadline, request.is_nested(), now)
     }
 
     /// Returns whether this node may be unaware of some hosts. That can happen just after the node has
     /// discovered its peers. An unknown host may hold actor states for slots that this host is serving.
     /// Always returns `false` in fenced placement.
     fn may_miss_hosts(&self) -> bool {
-        let Source::View(by_view) = &self.source else { return false };
+        let PlacementSource::View(by_view) = &self.source else { return false };
+        if self.has_just_joined(by_view) || !self.has_synced_registry() || self.has_unread_host_changes() {
+            return true;
+        }
+
         // Nodes that join together may mark their registries complete by syncing with each other, before they
         // have the entries of the cluster.
-        let lacks_entries = || by_view.is_new(clock::now()) && self.inner.read().registry.may_lack_entries();
+        by_view.is_new(clock::now()) && self.inner.read().registry.may_lack_entries()
+    }
+
+    /// Returns whether the node has joined its peers since the host last updated its placement.
+    fn has_just_joined(&self, by_view: &ByView) -> bool {
         let join_state = || self.inner.node.upgrade().map(|node| node.join_state());
-        let has_just_joined = by_view.is_detached && join_state().is_some_and(|state| state.is_ready())
-            || by_view.is_presumed_alone && join_state() == Some(JoinState::Joined);
-        has_just_joined
-            || !*self.inner.complete.borrow()
-            || self.hosts_changed.has_changed().unwrap_or(false)
-            || lacks_entries()
+        let has_become_ready = by_view.is_detached && join_state().is_some_and(|state| state.is_ready());
+        has_become_ready || (by_view.is_presumed_alone && join_state() == Some(JoinState::Joined))
     }
 
-    /// Returns whether the key's actor is moving, but still begins this request.
-    fn begins_late(&self, slot: Slot, request: &Incoming, now: Reading) -> bool {
-        let Some(actor) = self.keys.activation(slot, &request.key) else { return false };
-        request.kind != DeleteState::KIND && actor.begins_late(request.deadline, request.is_nested(), now)
-    }
-
-    /// Checks that this host can queue a request.
-    fn admit(&mut self, slot: Slot, request: &Incoming, now: Reading) -> Result<(), Refusal> {
-        if self.permit.presence.is_revoked() {
-            return Err(Refusal::Elsewhere(None));
-        }
-        if let Source::Lease(by_lease) = &self.source
-            && !self.permit.may_run(now.lease)
-        {
-            return Err(Refusal::NoLease(by_lease.problem.clone()));
-        }
-
-        let busy_on = self.busy_keys.host_of(slot, &request.key, &self.slots.me);
-        if (busy_on.is_some() || self.slots.phase(slot) == Phase::Elsewhere)
-            && !self.begins_late(slot, request, now)
-        {
-            let owner =
-                busy_on.filter(|_| self.slots.phase(slot) != Phase::Elsewhere).or(self.slots.owner(slot));
-            return Err(Refusal::Elsewhere(owner.cloned()));
-        }
-        if !self.permit.may_begin_request(now.lease) {
-            return Err(Refusal::OutOfTouch);
-        }
-        let is_closed = self.is_suspended() || !self.slots.is_used(slot) && self.may_miss_hosts();
-        if is_closed && !self.begins_late(slot, request, now) {
-            return Err(Refusal::Moving);
-        }
-
-        let may_be_outdated = || {
-            let node = &self.inner.node;
-            matches!(self.source, Source::View(_))
-                && (self.partitions.has_returned(node)
-                    || self.partitions.is_from_other_side(node, &request.from))
-        };
-        if self.backups.as_ref().is_some_and(|backups| backups.replication.is_stalled() || may_be_outdated())
-        {
-            return Err(Refusal::OutOfTouch);
-        }
-        if !self.keys.load.has_capacity(&request.from, request.body.len()) {
-            self.keys.load.refused.fetch_add(1);
-            return Err(Refusal::Busy);
-        }
-        Ok(())
+    /// Returns whether the other side of a partition may have newer states than those that `caller` would see here.
+    #[inline]
+    fn may_have_outdated_states(&self, caller: &NodeId) -> bool {
+        let node = &self.inner.node;
+        !self.is_fenced()
+            && (self.partitions.has_returned(node) || self.partitions.is_from_other_side(node, caller))
     }
 }

@@ -1,4 +1,6 @@
-//! Starts the actors of moved keys without waiting for a request, at a limited rate.
+//! Implements `resume_after_move`: starts the actors of moved keys without waiting for a request.
+//!
+//! The keys wait in a queue, and are started in batches to limit the rate.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,13 +17,16 @@ impl Host {
     /// Schedules the start of the actors whose states were handed off to this host with `slot`. Skips the
     /// keys that already have a running actor.
     pub(super) fn resume_slot(&mut self, slot: Slot, ctx: &mut Context<Self>) {
-        if self.settings.resumes_after_move && self.slots.phase(slot) == Phase::Open {
-            match &self.keys.shared.copies {
-                Some(copies) => self.resuming.add(slot, copies.lock().dormant_keys(slot)),
-                None => self.resuming.add(slot, self.slots.at(slot).states().keys()),
-            }
-            self.schedule_batch(Duration::ZERO, ctx);
+        if !self.settings.resumes_after_move || self.slots.phase(slot) != Phase::Open {
+            return;
         }
+
+        // The states are in the store with `keep_state`, and otherwise in the slot.
+        match &self.keys.shared.copies {
+            Some(copies) => self.resuming.add(slot, copies.lock().dormant_keys(slot)),
+            None => self.resuming.add(slot, self.slots.at(slot).states().keys()),
+        }
+        self.schedule_batch(Duration::ZERO, ctx);
     }
 
     pub(super) fn resume_key(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
@@ -33,7 +38,9 @@ impl Host {
 
     pub(super) fn resume_all(&mut self, ctx: &mut Context<Self>) {
         if self.settings.resumes_after_move {
-            (0..SLOTS).for_each(|slot| self.resume_slot(slot, ctx));
+            for slot in 0..SLOTS {
+                self.resume_slot(slot, ctx);
+            }
         }
     }
 
@@ -52,7 +59,8 @@ impl Host {
     }
 
     fn schedule_batch(&mut self, delay: Duration, ctx: &mut Context<Self>) {
-        if self.resuming.schedule() {
+        if self.resuming.needs_batch() {
+            self.resuming.record_scheduled_batch();
             ctx.run_later(delay, Self::start_batch);
         }
     }
@@ -60,8 +68,7 @@ impl Host {
     fn start_batch(&mut self, ctx: &mut Context<Self>) {
         self.resuming.begin_batch();
         while let Some((slot, key)) = self.resuming.pop() {
-            let is_kept = self.copies().is_some_and(|copies| copies.lock().contains(slot, &key));
-            if !is_kept && !self.slots.at(slot).states().contains_key(&key) {
+            if !self.has_saved_state(slot, &key) {
                 continue;
             }
             match self.start_without_request(slot, &key, ctx) {
@@ -69,6 +76,12 @@ impl Host {
                 None => self.resume_later(),
             }
         }
+
         self.schedule_batch(BATCH_INTERVAL, ctx);
+    }
+
+    fn has_saved_state(&mut self, slot: Slot, key: &str) -> bool {
+        let is_in_store = self.copies().is_some_and(|copies| copies.lock().contains(slot, key));
+        is_in_store || self.slots.at(slot).states().contains_key(key)
     }
 }

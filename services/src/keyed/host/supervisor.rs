@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{Host, HostSettings};
-use crate::keyed::activation::panics::{Running, catch};
+use crate::keyed::activation::panics::{GuardedActor, catch};
 use crate::keyed::backups::server::StoreServer;
 use crate::keyed::backups::store::Budget;
 use crate::keyed::backups::store::expiry::AGE_DIVISOR;
@@ -30,8 +30,8 @@ use crate::placement::stores::Profile;
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 
-/// The initial and maximum backoff before a failed host is restarted.
-const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
 
 /// How long a host's own thread outlives the host, so that the last responses are sent.
 const THREAD_LINGER: Duration = Duration::from_secs(1);
@@ -51,6 +51,7 @@ impl HostHandle {
         self.stop.send_replace(true);
     }
 
+    /// Waits until the host has stopped and will not be restarted.
     pub(crate) async fn ended(&self) {
         let _ = self.running.clone().changed().await;
     }
@@ -67,7 +68,14 @@ pub(super) struct HostSetup {
     pub(super) settings: Rc<HostSettings>,
     pub(super) reporter: Rc<RefCell<Reporter>>,
     pub(super) stop: watch::Sender<bool>,
+    /// The node's store of kept states, if the actors use `keep_state`.
     pub(super) store: Option<Rc<StoreServer>>,
+}
+
+impl HostSetup {
+    fn is_stop_requested(&self) -> bool {
+        *self.stop.borrow()
+    }
 }
 
 /// Starts a supervised host on the current arbiter.
@@ -77,26 +85,29 @@ pub(crate) fn start_host(inner: &Arc<Inner>, settings: HostSettings) -> Result<H
     }
     settings.check(inner)?;
     let node = inner.node.upgrade().ok_or(Stopped)?;
+
     let prefix = if settings.hosting == Hosting::Job { "job/" } else { "" };
     let reporter = Reporter::new(&node, &format!("{prefix}{}", settings.name));
-    let (is_running, running) = watch::channel(());
+    let (running_guard, running) = watch::channel(());
     let handle = HostHandle { stop: watch::Sender::new(false), running, stats: reporter.published.clone() };
-    let store = settings
-        .max_state_bytes
-        .map(|max_bytes| start_store(inner, &node, &settings, max_bytes))
-        .transpose()?;
+
+    let store = match settings.max_state_bytes {
+        Some(max_bytes) => Some(start_store(inner, &node, &settings, max_bytes)?),
+        None => None,
+    };
     let setup = HostSetup {
-        store: store.map(Rc::new),
         inner: inner.clone(),
         settings: Rc::new(settings),
         reporter: Rc::new(RefCell::new(reporter)),
         stop: handle.stop.clone(),
+        store: store.map(Rc::new),
     };
-    let first = Host::new(&setup)?;
+
+    let first_host = Host::new(&setup)?;
     #[expect(clippy::disallowed_methods, reason = "this task catches the panics of the host")]
     actix::spawn(async move {
-        supervise(first, &setup).await;
-        drop(is_running);
+        supervise(first_host, &setup).await;
+        drop(running_guard);
     });
     Ok(handle)
 }
@@ -116,7 +127,8 @@ fn start_store(
         lifetime,
         age_precision: settings.limits.idle / AGE_DIVISOR,
     };
-    StoreServer::start(inner, &settings.name, budget, Profile { lifetime, machine: machine(node).map(hash) })
+    let profile = Profile { lifetime, machine: machine(node).map(hash) };
+    StoreServer::start(inner, &settings.name, budget, profile)
 }
 
 /// Calls `start` on the current arbiter. Outside an actix system, calls it on a new thread, which ends with the host.
@@ -126,29 +138,34 @@ pub(crate) fn on_arbiter<T: Send + 'static>(
     if System::is_registered() {
         return start();
     }
-    let setup = move || {
-        let started = start();
-        let host = started.as_ref().ok().map(|(_, host)| host.clone());
-        let ended = async move {
+
+    // `start_system` returns the first value of the pair, and runs the thread until the second has completed.
+    let start_on_new_thread = move || {
+        let result = start();
+        let host = result.as_ref().ok().map(|(_, host)| host.clone());
+        let thread_lifetime = async move {
             if let Some(host) = host {
                 host.ended().await;
                 sleep(THREAD_LINGER).await;
             }
         };
-        (started, ended)
+        (result, thread_lifetime)
     };
-    start_system("keyed host", setup).map_err(|error| ServicesError::Thread(error.to_string()))?
+    start_system("keyed host", start_on_new_thread)
+        .map_err(|error| ServicesError::Thread(error.to_string()))?
 }
 
-async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {
-    let mut next = Ok(first);
-    let mut backoff = Backoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1);
+/// Runs the first host, and a replacement after each failure. Returns when a host has stopped normally.
+async fn supervise(first_host: (Context<Host>, Host), setup: &HostSetup) {
+    let mut next_host = Ok(first_host);
+    let mut backoff = Backoff::new(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
+
     loop {
-        let began = now();
-        let cause = match next {
+        let started_at = now();
+        let cause = match next_host {
             Ok((ctx, host)) => {
                 let presence = host.permit.presence.clone();
-                let mut host = Running::new(ctx, host);
+                let mut host = GuardedActor::new(ctx, host);
                 match poll_fn(|cx| host.poll(cx)).await {
                     Err(panic) => panic,
                     Ok(()) if presence.has_hung() => "its thread was blocked".into(),
@@ -158,28 +175,29 @@ async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {
             Err(ServicesError::Stopped(_)) => return,
             Err(error) => error.to_string(),
         };
-        let delay = backoff.restart_delay(now() - began);
-        // The log subscriber may be what panics.
-        let _ = catch(|| {
-            let node = setup.inner.read().id.clone();
-            let name = &*setup.settings.name;
-            tracing::error!(
-                node = node.name(),
-                name,
-                cause,
-                ?delay,
-                "host of keyed actors failed; restarting"
-            );
-        });
+
+        let delay = backoff.restart_delay(now() - started_at);
+        log_failure(setup, &cause, delay);
         sleep(delay).await;
+
         // A new host would assign keys to a thread that is still blocked.
-        while !setup.settings.runner.check_threads() && !*setup.stop.borrow() {
+        while !setup.settings.runner.check_threads() && !setup.is_stop_requested() {
             sleep(TICK_INTERVAL).await;
         }
-        if *setup.stop.borrow() {
+        if setup.is_stop_requested() {
             return;
         }
+
         setup.reporter.borrow_mut().stats.restarts += 1;
-        next = setup.settings.check(&setup.inner).and_then(|()| Host::new(setup));
+        next_host = setup.settings.check(&setup.inner).and_then(|()| Host::new(setup));
     }
+}
+
+fn log_failure(setup: &HostSetup, cause: &str, delay: Duration) {
+    // The log subscriber may be what made the host panic.
+    let _ = catch(|| {
+        let node = setup.inner.read().id.clone();
+        let name = &*setup.settings.name;
+        tracing::error!(node = node.name(), name, cause, ?delay, "host of keyed actors failed; restarting");
+    });
 }

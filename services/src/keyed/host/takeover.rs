@@ -1,5 +1,9 @@
 //! Recovers the states of a slot from the stores before the slot opens. Also exchanges states with hosts that
 //! have no store, because they use `hand_over` or an earlier version of this library.
+//!
+//! A slot is a shard of keys, and a store holds a node's copies of the states of `keep_state`. To *recover* a slot,
+//! its new owner sends *claims* to the other stores, and merges their copies. A host has *custody* of a slot while
+//! it is responsible for the states in the slot's handoff.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -10,7 +14,7 @@ use actix_memberlist::Cluster;
 use super::Host;
 use crate::keyed::backups::Backups;
 use crate::keyed::backups::history::writer_id;
-use crate::keyed::backups::messages::Claim;
+use crate::keyed::backups::messages::{Claim, SlotClaim};
 use crate::keyed::backups::recovery::{Progress, Surroundings};
 use crate::keyed::backups::store::Store;
 use crate::keyed::backups::takeovers::ClaimResponse;
@@ -20,82 +24,106 @@ use crate::keyed::handoff::slots::Slots;
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::reporter::Reporter;
 use crate::placement::hashing::{HostId, SLOTS, Slot};
-use crate::placement::stores::ListedStore;
+
+/// The claims that must be sent, by the store that is to receive them.
+type ClaimsByStore = BTreeMap<HostId, Vec<SlotClaim>>;
 
 impl Host {
     /// Advances the recoveries of the slots that no other host can still own, and opens the recovered slots.
-    pub(super) fn recover(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
-        let wanted = self.slots_to_recover(now);
-        let Some(Backups { server, takeovers, .. }) = self.backups.as_mut().filter(|_| !wanted.is_empty())
-        else {
+    pub(super) fn recover_slots(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        let slots = self.slots_to_recover(now);
+        if slots.is_empty() {
             return;
-        };
-        let others = self.hosts.other_stores(&self.slots.me);
-        let stores: Vec<_> = others.map(|store| (store.id.clone(), writer_id(&store.id))).collect();
-        let around = Surroundings {
-            me: writer_id(&HostId::new(&self.slots.me.node(), server.number())),
-            stores: &stores,
-            may_miss_stores: !*self.inner.complete.borrow() || self.inner.read().registry.may_lack_entries(),
-        };
+        }
 
-        let mut claims = BTreeMap::<_, Vec<_>>::new();
-        for slot in wanted {
-            let store = &mut *server.copies.lock();
+        let claims = self.advance_recoveries(slots, now);
+        self.send_claims(node, claims, ctx);
+    }
+
+    /// Returns the slots that are ready to open, or that must be exported. Cancels the recoveries of all other slots.
+    fn slots_to_recover(&mut self, now: Instant) -> BTreeSet<Slot> {
+        let mut slots = BTreeSet::from_iter(self.slots.take_free());
+        let Some(Backups { replication, takeovers, .. }) = &mut self.backups else { return slots };
+        if slots.is_empty() && !takeovers.are_in_progress() {
+            return slots;
+        }
+
+        // An export is needed only until the slot has been released, or has returned to this host.
+        takeovers
+            .exports
+            .retain(|slot| self.slots.phase(*slot) == Phase::Elsewhere && self.slots.has_custody(*slot));
+        slots.extend(&takeovers.exports);
+
+        // No slot is taken over while it could not get the backup that it needs.
+        if !replication.can_protect() {
+            slots.clear();
+        }
+        takeovers.retain(&slots, now);
+        slots
+    }
+
+    /// Completes the recoveries that have all their responses, and returns the claims that the others still need.
+    fn advance_recoveries(&mut self, slots: BTreeSet<Slot>, now: Instant) -> ClaimsByStore {
+        let mut claims = ClaimsByStore::new();
+        let may_miss_stores = !self.has_synced_registry() || self.inner.read().registry.may_lack_entries();
+        let Some(Backups { server, takeovers, .. }) = &mut self.backups else { return claims };
+
+        let local_store = HostId::new(&self.slots.me.node(), server.number());
+        let other_stores = self.hosts.other_stores(&self.slots.me);
+        let stores: Vec<_> = other_stores.map(|store| (store.id.clone(), writer_id(&store.id))).collect();
+        let surroundings = Surroundings { me: writer_id(&local_store), stores: &stores, may_miss_stores };
+
+        for slot in slots {
+            let mut store = server.copies.lock();
             // A slot that was only paused is in this host's custody too, but has a copy here.
             let is_handed_off = self.slots.has_custody(slot) && !store.has_copy(slot);
-            match takeovers.advance(store, slot, &around, is_handed_off, now) {
-                Progress::Needs(needed) => {
-                    needed.into_iter().for_each(|(id, claim)| claims.entry(id).or_default().push(claim));
+
+            match takeovers.advance(&mut store, slot, &surroundings, is_handed_off, now) {
+                Progress::Needs(needed_claims) => {
+                    for (store_id, claim) in needed_claims {
+                        claims.entry(store_id).or_default().push(claim);
+                    }
                 }
                 Progress::Done { mut conflicts, has_copy, is_lost } => {
-                    if takeovers.exports.remove(&slot) {
+                    let is_export = takeovers.exports.remove(&slot);
+                    if is_export {
+                        // The slot's new owner can now repeat its release request.
                         self.handoffs.has_more();
                     } else {
-                        conflicts += open_recovered(&mut self.slots, store, slot, has_copy, now);
+                        conflicts += open_recovered(&mut self.slots, &mut store, slot, has_copy, now);
                     }
                     report_recovery(&mut self.reporter.borrow_mut(), conflicts, is_lost);
                 }
             }
         }
+        claims
+    }
 
-        let send = |store: &ListedStore| takeovers.send(node, store, Claim(claims.remove(&store.id)?));
-        for request in self.hosts.stores.iter().filter_map(send) {
-            ctx.spawn(
-                fut::wrap_future(request).map(|response, host: &mut Self, _| host.handle_claimed(response)),
-            );
+    fn send_claims(&mut self, node: &Cluster, mut claims: ClaimsByStore, ctx: &mut Context<Self>) {
+        let Some(Backups { takeovers, .. }) = &mut self.backups else { return };
+
+        for store in &self.hosts.stores {
+            let Some(slot_claims) = claims.remove(&store.id) else { continue };
+            let Some(request) = takeovers.send(node, store, Claim(slot_claims)) else { continue };
+            let request = fut::wrap_future(request);
+            ctx.spawn(request.map(|response, host: &mut Self, _| host.handle_claim_response(response)));
         }
     }
 
-    fn slots_to_recover(&mut self, now: Instant) -> BTreeSet<Slot> {
-        let mut wanted = BTreeSet::from_iter(self.slots.take_free());
-        let Some(Backups { replication, takeovers, .. }) = &mut self.backups else { return wanted };
-        if wanted.is_empty() && !takeovers.are_in_progress() {
-            return wanted;
-        }
-
-        takeovers
-            .exports
-            .retain(|slot| self.slots.phase(*slot) == Phase::Elsewhere && self.slots.has_custody(*slot));
-        wanted.extend(&takeovers.exports);
-        if !replication.can_protect() {
-            wanted.clear();
-        }
-        takeovers.retain(&wanted, now);
-        wanted
-    }
-
-    fn handle_claimed(&mut self, response: ClaimResponse) {
+    fn handle_claim_response(&mut self, response: ClaimResponse) {
         let Some(Backups { server, takeovers, .. }) = &mut self.backups else { return };
         takeovers.receive(&server.copies, response, &mut self.reporter.borrow_mut());
         self.advance_soon();
     }
 
     /// Moves the states of a slot from the store into the handoff, for a new owner without a store. Returns
-    /// `false` if the slot cannot be released yet.
-    pub(super) fn export(&mut self, slot: Slot) -> bool {
-        let Some(backups) = self.backups.as_mut().filter(|_| self.slots.has_custody(slot)) else {
+    /// `false` if the slot cannot be released yet, because its states must be recovered first.
+    pub(super) fn export_states(&mut self, slot: Slot) -> bool {
+        let Some(backups) = &mut self.backups else { return true };
+        if !self.slots.has_custody(slot) {
             return true;
-        };
+        }
+
         let mut store = backups.server.copies.lock();
         let is_recovered = store.owns(slot);
         if is_recovered {
@@ -115,9 +143,11 @@ impl Host {
         self.slots.owner(slot).is_some_and(|owner| self.hosts.without_store.contains(owner))
     }
 
+    /// Drops the local copies of slots that a host without a store has owned for some time. Such copies, called
+    /// orphans, are outdated.
     pub(super) fn discard_orphans(&mut self, now: Instant) {
         let mut orphans = Vec::new();
-        if self.backups.is_some() && !self.hosts.without_store.is_empty() {
+        if self.keeps_state() && !self.hosts.without_store.is_empty() {
             orphans.extend((0..SLOTS).filter(|slot| self.has_owner_without_store(*slot)));
         }
 
@@ -131,10 +161,11 @@ impl Host {
 /// Opens a recovered slot, and adds the states of its handoff. Returns the number of states that those replace.
 fn open_recovered(slots: &mut Slots, store: &mut Store, slot: Slot, has_copy: bool, now: Instant) -> usize {
     // States without custody are what an earlier owner had, so a store's copy is newer.
-    let are_latest = slots.has_custody(slot) || !has_copy;
+    let is_handoff_newest = slots.has_custody(slot) || !has_copy;
     slots.open(slot, now);
-    let states = slots.at(slot).take_states();
-    if are_latest { store.import(slot, states, now) } else { 0 }
+
+    let handed_states = slots.at(slot).take_states();
+    if is_handoff_newest { store.import(slot, handed_states, now) } else { 0 }
 }
 
 fn report_recovery(reporter: &mut Reporter, conflicts: usize, is_lost: bool) {

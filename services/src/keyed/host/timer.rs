@@ -4,7 +4,7 @@
 //! which costs an idle host half as much as `advance` itself.
 
 use std::pin::Pin;
-use std::task::{Context as Task, Poll, ready};
+use std::task::{self, Poll, ready};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
@@ -12,6 +12,9 @@ use tokio::time::{Sleep, sleep};
 
 use super::Host;
 use crate::keyed::clock;
+
+/// The delay of [`Host::advance_soon`], which tokio rounds up to its next millisecond.
+const MIN_DELAY: Duration = Duration::from_micros(1);
 
 pub(super) struct Timer {
     /// The time of the next call, by the [lease clock](clock).
@@ -31,9 +34,14 @@ pub(super) struct Ticks;
 impl ActorFuture<Host> for Ticks {
     type Output = ();
 
-    fn poll(self: Pin<&mut Self>, host: &mut Host, ctx: &mut Context<Host>, task: &mut Task<'_>) -> Poll<()> {
+    fn poll(
+        self: Pin<&mut Self>,
+        host: &mut Host,
+        ctx: &mut Context<Host>,
+        cx: &mut task::Context<'_>,
+    ) -> Poll<()> {
         while ctx.state().alive() {
-            ready!(host.timer.sleep.as_mut().poll(task));
+            ready!(host.timer.sleep.as_mut().poll(cx));
             host.timer.due = None;
             host.advance(ctx);
         }
@@ -42,20 +50,20 @@ impl ActorFuture<Host> for Ticks {
 }
 
 impl Host {
-    /// Schedules `advance` for `at`, unless it is already scheduled earlier.
-    pub(super) fn advance_at(&mut self, at: Instant) {
-        if self.timer.due.is_some_and(|due| due <= at) {
+    /// Schedules `advance` for the time `due`, unless it is already scheduled earlier.
+    pub(super) fn advance_at(&mut self, due: Instant) {
+        if self.timer.due.is_some_and(|scheduled| scheduled <= due) {
             return;
         }
 
-        let delay = at.saturating_duration_since(clock::now());
-        self.timer.due = Some(at);
+        let delay = due.saturating_duration_since(clock::now());
+        self.timer.due = Some(due);
         self.timer.sleep.as_mut().reset(tokio::time::Instant::now() + delay);
     }
 
     /// Schedules `advance` to run very soon, so that all events in the current millisecond are handled by one
     /// call.
     pub(super) fn advance_soon(&mut self) {
-        self.advance_at(clock::now() + Duration::from_micros(1));
+        self.advance_at(clock::now() + MIN_DELAY);
     }
 }

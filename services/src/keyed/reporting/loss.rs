@@ -1,5 +1,6 @@
 //! The reasons why the state of an actor can be lost.
 
+/// The reason for a loss. [`advice`](Self::advice) explains each variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Loss {
     NoSuccessor,
@@ -52,6 +53,7 @@ impl Loss {
         }
     }
 
+    /// Returns the explanation that is logged with the lost states.
     pub(crate) fn advice(self) -> &'static str {
         match self {
             Self::NoSuccessor => {

@@ -1,4 +1,4 @@
-//! The statistics, metrics and warnings of one host.
+//! Publishes the statistics, metrics and warnings of one host of keyed actors.
 
 use std::fmt::Display;
 use std::sync::atomic::AtomicU64;
@@ -21,6 +21,12 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// handoff logs a few lines instead of one line per actor.
 const LOSS_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The actor states that were lost for one reason, and have not been logged yet.
+struct UnloggedLoss {
+    states: usize,
+    first_details: String,
+}
+
 /// Publishes the statistics and warnings of a host. The reporter outlives restarts of the host.
 pub(crate) struct Reporter {
     /// The host's current statistics. They become visible to handles and to the node's metrics when
@@ -34,12 +40,11 @@ pub(crate) struct Reporter {
     /// them as lost. Used to avoid counting them twice.
     written_off: Arc<AtomicU64>,
     cluster: WeakCluster,
-    node: Box<str>,
+    node_name: Box<str>,
+    /// The name of the keyed actors.
     name: Box<str>,
     warnings: LogLimiter,
-    /// The lost actor states that have not been logged yet, grouped by reason. Each value holds the number of
-    /// states and the details of the first loss.
-    unlogged: SortedMap<Loss, (usize, String)>,
+    unlogged_losses: SortedMap<Loss, UnloggedLoss>,
     next_loss_log: Instant,
 }
 
@@ -51,13 +56,14 @@ impl Reporter {
             published: SharedStats::default(),
             metrics: node.keyed_metrics(name),
             cluster: node.downgrade(),
-            node: node.view().local().name().into(),
+            node_name: node.view().local().name().into(),
             name: name.into(),
             written_off: Arc::default(),
             warnings: LogLimiter::new(1, WARNING_INTERVAL),
-            unlogged: SortedMap::new(),
+            unlogged_losses: SortedMap::new(),
             next_loss_log: clock::now(),
         };
+
         // Create each counter at zero, because an alert on an increase would miss a counter that first
         // appears with a non-zero value.
         for loss in Loss::ALL {
@@ -73,38 +79,55 @@ impl Reporter {
     /// Logs a warning, unless the same message was logged within the last minute.
     pub(crate) fn warn(&mut self, message: &'static str, cause: &dyn Display) {
         if self.warnings.allow(message, clock::now()).is_some() {
-            tracing::warn!(node = &*self.node, name = &*self.name, "{message}: {cause}");
+            tracing::warn!(node = &*self.node_name, name = &*self.name, "{message}: {cause}");
         }
     }
 
     /// Logs a consequence of a failed join, which `doctor` does not report a second time.
     pub(crate) fn warn_unjoined(&mut self, message: &'static str, state: &JoinState) {
         if self.warnings.allow(message, clock::now()).is_some() {
-            tracing::warn!(name: LogCause::Joining.event_name(), node = &*self.node, name = &*self.name, "{message}: {state}");
+            tracing::warn!(
+                name: LogCause::Joining.event_name(),
+                node = &*self.node_name,
+                name = &*self.name,
+                "{message}: {state}"
+            );
         }
     }
 
+    /// Counts lost actor states. They are logged later, with the `details` of the first loss for each reason.
     pub(crate) fn count_lost(&mut self, loss: Loss, states: usize, details: impl FnOnce() -> String) {
-        if states > 0 {
-            self.stats.dropped_states += states as u64;
-            let counted = self.written_off.load(Relaxed).min(states as u64);
-            self.written_off.fetch_sub(counted, Relaxed);
-            *self.metrics().lost_states.entry(loss.label()).or_default() += states as u64 - counted;
-            self.unlogged.entry(loss).or_insert_with(|| (0, details())).0 += states;
+        if states == 0 {
+            return;
         }
+
+        let count = states as u64;
+        self.stats.dropped_states += count;
+
+        let counted_by_watchdog = self.written_off.load(Relaxed).min(count);
+        self.written_off.fetch_sub(counted_by_watchdog, Relaxed);
+        *self.metrics().lost_states.entry(loss.label()).or_default() += count - counted_by_watchdog;
+
+        let unlogged = self
+            .unlogged_losses
+            .entry(loss)
+            .or_insert_with(|| UnloggedLoss { states: 0, first_details: details() });
+        unlogged.states += states;
     }
 
     /// Returns a callback for the watchdog to call if the host's thread hangs. The callback reports all of
     /// the host's actor states as lost, because the hung host cannot do so itself. It returns the number of
     /// lost states.
-    pub(crate) fn write_off(&self) -> impl Fn() -> u64 + Send + use<> {
+    pub(crate) fn write_off_callback(&self) -> impl Fn() -> u64 + Send + use<> {
         self.written_off.store(0, Relaxed);
+
         let published = self.published.clone();
         let metrics = self.metrics.clone();
         let written_off = self.written_off.clone();
         move || {
             let states = std::mem::take(&mut published.lock().states) as u64;
             written_off.store(states, Relaxed);
+
             let mut metrics = lock(&metrics);
             metrics.states = metrics.states.saturating_sub(states);
             *metrics.lost_states.entry(Loss::HostStopped.label()).or_default() += states;
@@ -112,6 +135,7 @@ impl Reporter {
         }
     }
 
+    /// Counts the handed-off states that their new host, the `successor`, could not read.
     pub(crate) fn count_refused_by(&mut self, successor: &str, states: u32) {
         self.metrics().refused_states += u64::from(states);
         self.warn(
@@ -121,35 +145,37 @@ impl Reporter {
     }
 
     pub(crate) fn log_losses(&mut self) {
-        for (loss, (states, details)) in std::mem::take(&mut self.unlogged) {
+        for (loss, UnloggedLoss { states, first_details }) in std::mem::take(&mut self.unlogged_losses) {
             // A node that stops alone logs all of its losses in one line.
-            if loss == Loss::NoSuccessor && self.cluster.upgrade().is_some_and(|node| stops_alone(&node)) {
+            let is_logged_by_node =
+                loss == Loss::NoSuccessor && self.cluster.upgrade().is_some_and(|node| stops_alone(&node));
+            if is_logged_by_node {
                 continue;
             }
+
             self.next_loss_log = clock::now() + LOSS_LOG_INTERVAL;
-            let node = &*self.node;
-            let name = &*self.name;
-            let reason = loss.label();
             tracing::warn!(
-                node,
-                name,
+                node = &*self.node_name,
+                name = &*self.name,
                 states,
-                reason,
-                details,
+                reason = loss.label(),
+                details = first_details,
                 "states of keyed actors were lost: {}",
                 loss.advice()
             );
         }
     }
 
+    /// Makes the current statistics visible, and logs the lost states if that is due.
     pub(crate) fn publish(&mut self) {
         self.was_ready |= self.stats.is_ready;
-        let new = self.stats;
-        let old = std::mem::replace(&mut *self.published.lock(), self.stats);
-        if new != old {
-            self.add_to_metrics(&new, &old);
+
+        let previous = std::mem::replace(&mut *self.published.lock(), self.stats);
+        if self.stats != previous {
+            self.add_to_metrics(&self.stats, &previous);
         }
-        if !self.unlogged.is_empty() && self.next_loss_log <= clock::now() {
+
+        if !self.unlogged_losses.is_empty() && self.next_loss_log <= clock::now() {
             self.log_losses();
         }
     }
@@ -157,49 +183,41 @@ impl Reporter {
     /// Adds the change from `old` to `new` to the node's metrics. The values are not simply overwritten,
     /// because several hosts with the same name may share the metrics.
     fn add_to_metrics(&self, new: &KeyedStats, old: &KeyedStats) {
-        let add = |metric: &mut u64, field: fn(&KeyedStats) -> u64| {
-            *metric = (*metric + field(new)).saturating_sub(field(old))
+        let add_change = |metric: &mut u64, statistic: fn(&KeyedStats) -> u64| {
+            *metric = (*metric + statistic(new)).saturating_sub(statistic(old));
         };
-        let KeyedMetrics {
-            slots,
-            keys,
-            requests,
-            states,
-            events,
-            unprotected_states,
-            backups,
-            state_bytes,
-            maybe_lost_slots,
-            ..
-        } = &mut *self.metrics();
-        add(slots.entry("open").or_default(), |stats| stats.open_slots as u64);
-        add(slots.entry("waiting").or_default(), |stats| stats.waiting_slots as u64);
-        add(keys, |stats| stats.keys as u64);
-        add(requests, |stats| stats.requests as u64);
-        add(states, |stats| stats.states as u64);
-        add(unprotected_states, |stats| stats.unprotected_states as u64);
-        add(backups, |stats| stats.backups as u64);
-        add(state_bytes, |stats| stats.state_bytes as u64);
-        add(maybe_lost_slots, |stats| stats.maybe_lost_slots as u64);
-        let mut event = |name, field| add(events.entry(name).or_default(), field);
-        event("started", |stats| stats.started);
-        event("failed_start", |stats| stats.failed_starts);
-        event("panicked", |stats| stats.panics);
-        event("moved", |stats| stats.moved);
-        event("replaced", |stats| stats.replaced);
-        event("stopped_late", |stats| stats.stopped_late);
-        event("refused_request", |stats| stats.refused);
-        event("overdue_request", |stats| stats.overdue_requests);
-        event("register_error", |stats| stats.register_errors);
-        event("lost_lease", |stats| stats.lost_leases);
-        event("lost_host", |stats| stats.lost_hosts);
-        event("refused_key", |stats| stats.refused_keys);
-        event("failed_save", |stats| stats.failed_saves);
-        event("lost_slot", |stats| stats.lost_slots);
-        event("evicted_state", |stats| stats.evicted_states);
-        event("unsaved_stop", |stats| stats.unsaved_stops);
-        event("unreadable_state", |stats| stats.unreadable_states);
-        event("erased_fields", |stats| stats.erased_fields);
-        event("restarted", |stats| stats.restarts);
+        let mut metrics = self.metrics();
+
+        add_change(metrics.slots.entry("open").or_default(), |stats| stats.open_slots as u64);
+        add_change(metrics.slots.entry("waiting").or_default(), |stats| stats.waiting_slots as u64);
+        add_change(&mut metrics.keys, |stats| stats.keys as u64);
+        add_change(&mut metrics.requests, |stats| stats.requests as u64);
+        add_change(&mut metrics.states, |stats| stats.states as u64);
+        add_change(&mut metrics.unprotected_states, |stats| stats.unprotected_states as u64);
+        add_change(&mut metrics.backups, |stats| stats.backups as u64);
+        add_change(&mut metrics.state_bytes, |stats| stats.state_bytes as u64);
+        add_change(&mut metrics.maybe_lost_slots, |stats| stats.maybe_lost_slots as u64);
+
+        let mut add_events =
+            |label, statistic| add_change(metrics.events.entry(label).or_default(), statistic);
+        add_events("started", |stats| stats.started);
+        add_events("failed_start", |stats| stats.failed_starts);
+        add_events("panicked", |stats| stats.panics);
+        add_events("moved", |stats| stats.moved);
+        add_events("replaced", |stats| stats.replaced);
+        add_events("stopped_late", |stats| stats.stopped_late);
+        add_events("refused_request", |stats| stats.refused);
+        add_events("overdue_request", |stats| stats.overdue_requests);
+        add_events("register_error", |stats| stats.register_errors);
+        add_events("lost_lease", |stats| stats.lost_leases);
+        add_events("lost_host", |stats| stats.lost_hosts);
+        add_events("refused_key", |stats| stats.refused_keys);
+        add_events("failed_save", |stats| stats.failed_saves);
+        add_events("lost_slot", |stats| stats.lost_slots);
+        add_events("evicted_state", |stats| stats.evicted_states);
+        add_events("unsaved_stop", |stats| stats.unsaved_stops);
+        add_events("unreadable_state", |stats| stats.unreadable_states);
+        add_events("erased_fields", |stats| stats.erased_fields);
+        add_events("restarted", |stats| stats.restarts);
     }
 }

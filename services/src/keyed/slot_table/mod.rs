@@ -1,4 +1,4 @@
-//! A table with one value for each slot, which remembers a summary of its values until one of them may have changed.
+//! A table with one value for each slot (shard of keys), which caches a summary of its values.
 //!
 //! A host ticks several times per second even while it is idle, because the tick proves that its thread is not
 //! blocked. With the summary, such a tick visits no slot. Every mutable access discards the summary, so no
@@ -7,6 +7,7 @@
 use std::cell::OnceCell;
 use std::ops::{Deref, DerefMut};
 
+/// Dereferences to a slice of the values `T`, indexed by slot. `S` is the type of the summary.
 pub(crate) struct SlotTable<T, S> {
     values: Vec<T>,
     summary: OnceCell<S>,
@@ -49,6 +50,7 @@ impl<T, S> DerefMut for SlotTable<T, S> {
     fn deref_mut(&mut self) -> &mut [T] {
         #[cfg(test)]
         tests::count_access();
+
         self.summary.take();
         self.revision += 1;
         &mut self.values
