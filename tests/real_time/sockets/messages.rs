@@ -3,6 +3,7 @@
 use actix::{Arbiter, Message};
 use actix_memberlist::{Cause, Config, NotSent, PeerMessage, Request, channel, handler_fn};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use memberlist_tests::loopback::{WAIT_LIMIT, local, patient, real, started};
 use memberlist_tests::ms;
 use memberlist_tests::recorder::Recorder;
@@ -12,6 +13,32 @@ use tokio::time::{sleep, timeout};
 #[derive(Debug, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
 struct Double(u32);
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Bytes")]
+struct Echo(Bytes);
+
+/// The payloads are too large to be copied, and so many that one write cannot refer to all of them. Only a real socket
+/// without encryption accepts such a write as a whole.
+#[test]
+fn bursts_of_medium_requests_and_responses_arrive_intact() {
+    real(async {
+        let handler = started(local("handler")).await;
+        let caller = started(local("caller")).await;
+        handler.serve(handler_fn(async |Echo(payload)| payload)).unwrap().detach();
+        caller.join(&[&handler.view().local().addr.to_string()]).await.unwrap();
+
+        let peer = caller.peers().remove(0);
+        let echo = async |number: u8| {
+            let payload = Bytes::from(vec![number; 5000]);
+            let response = peer.ask(&Echo(payload.clone()), WAIT_LIMIT).await.expect("a response");
+            assert!(response == payload, "response {number} differs from its request");
+        };
+        for _ in 0..50 {
+            join_all((0..200).map(echo)).await;
+        }
+    });
+}
 
 #[test]
 fn refused_messages_are_each_reported_however_many_are_read_at_once() {

@@ -44,25 +44,6 @@ fn all_responses_arrive_and_the_handler_waits_for_them() {
     }
 }
 
-/// The payloads are too large to be copied, and so many that one write cannot refer to all of them.
-#[test]
-fn burst_of_medium_requests_and_responses_arrives_intact() {
-    with_workers(async |world, _| {
-        world.nodes[0].serve(handler_fn(async |work: Work| work.payload)).unwrap().detach();
-
-        let peer = world.peer(1, 0);
-        let echo = async |number: u8| {
-            let payload = Bytes::from(vec![number; 5000]);
-            let work = Work { payload: payload.clone(), ..Work::default() };
-            let response = peer.ask(&work, TIMEOUT).await.expect("a response");
-            assert!(response == payload, "response {number} differs from its request");
-        };
-        for count in [31, 32, 33, 200] {
-            join_all((0..count).map(echo)).await;
-        }
-    });
-}
-
 #[test]
 fn all_responses_of_keyed_actors_arrive() {
     with_workers(async |world, _| {
