@@ -18,6 +18,7 @@
 
 use std::fmt;
 
+use super::native::DoesNotFit;
 use super::{WireError, take};
 
 pub mod compare;
@@ -67,6 +68,7 @@ pub enum Shape {
     Variants(Vec<(Label, Self)>),
 }
 
+/// Defines [`Scalar`] from rows of a variant, its wire code, and its name in error messages.
 macro_rules! scalars {
     ($($name:ident $byte:literal $text:literal)*) => {
         /// A primitive type.
@@ -118,6 +120,8 @@ impl fmt::Display for Shape {
     }
 }
 
+// The wire codes of the shapes other than scalars.
+const UNKNOWN: u8 = 0;
 const OPTIONAL: u8 = 32;
 const LIST: u8 = 33;
 const FIELDS: u8 = 34;
@@ -126,103 +130,129 @@ const VARIANTS: u8 = 35;
 impl Schema {
     /// Encodes the schema.
     pub fn to_bytes(&self) -> Vec<u8> {
+        // Drop one nesting level after another until the schema fits.
         for depth in (0..=MAX_DEPTH).rev() {
-            let mut out = Vec::new();
-            write_name(&self.name, &mut out);
-            if self.message.write(depth, &mut out) && self.result.write(depth, &mut out) {
-                return out;
+            if let Ok(bytes) = self.encode_to_depth(depth) {
+                return bytes;
             }
         }
         // Unreachable, because unknown shapes at depth 0 always fit.
         Vec::new()
     }
 
+    fn encode_to_depth(&self, depth: usize) -> Result<Vec<u8>, DoesNotFit> {
+        let mut out = Vec::new();
+        write_name(&self.name, &mut out);
+        self.message.write(depth, &mut out)?;
+        self.result.write(depth, &mut out)?;
+        Ok(out)
+    }
+
     /// Decodes a schema that occupies all of `bytes`.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the schema is malformed.
-    pub fn read(mut bytes: &[u8]) -> Result<Self, WireError> {
+    pub fn read(bytes: &[u8]) -> Result<Self, WireError> {
         if bytes.len() > MAX_SCHEMA {
             return Err(WireError::TooLong);
         }
-        let rest = &mut bytes;
-        let name = read_name(rest)?;
-        let (message, result) = (Shape::read(rest, MAX_DEPTH)?, Shape::read(rest, MAX_DEPTH)?);
+
+        let mut rest = bytes;
+        let name = read_name(&mut rest)?;
+        let message = Shape::read(&mut rest, MAX_DEPTH)?;
+        let result = Shape::read(&mut rest, MAX_DEPTH)?;
         if rest.is_empty() { Ok(Self { name, message, result }) } else { Err(WireError::Trailing) }
     }
 }
 
 impl Shape {
-    /// Appends the shape, encoding parts deeper than `depth` as unknown. Returns `false` if the output
-    /// exceeds `MAX_SCHEMA`.
-    fn write(&self, depth: usize, out: &mut Vec<u8>) -> bool {
-        let parts = |kind, parts: &[(Label, Self)], out: &mut Vec<u8>| {
-            let Ok(count) = u16::try_from(parts.len()) else { return false };
-            out.push(kind);
-            out.extend_from_slice(&count.to_le_bytes());
-            parts.iter().all(|(name, shape)| {
-                write_name(name, out);
-                shape.write(depth - 1, out)
-            })
-        };
-        let fits = match self {
-            Self::Scalar(scalar) => {
-                out.push(*scalar as u8);
-                true
+    /// Appends the shape, encoding parts deeper than `depth` as unknown. Fails if the output exceeds
+    /// [`MAX_SCHEMA`].
+    fn write(&self, depth: usize, out: &mut Vec<u8>) -> Result<(), DoesNotFit> {
+        match self {
+            Self::Scalar(scalar) => out.push(*scalar as u8),
+            Self::Unknown => out.push(UNKNOWN),
+            _ if depth == 0 => out.push(UNKNOWN),
+            Self::Optional(inner) => {
+                out.push(OPTIONAL);
+                inner.write(depth - 1, out)?;
             }
-            Self::Unknown => {
-                out.push(0);
-                true
+            Self::List(element) => {
+                out.push(LIST);
+                element.write(depth - 1, out)?;
             }
-            _ if depth == 0 => {
-                out.push(0);
-                true
+            Self::Fields(fields) => {
+                out.push(FIELDS);
+                write_named_shapes(fields, depth - 1, out)?;
             }
-            Self::Optional(inner) | Self::List(inner) => {
-                out.push(if matches!(self, Self::List(_)) { LIST } else { OPTIONAL });
-                inner.write(depth - 1, out)
+            Self::Variants(variants) => {
+                out.push(VARIANTS);
+                write_named_shapes(variants, depth - 1, out)?;
             }
-            Self::Fields(fields) => parts(FIELDS, fields, out),
-            Self::Variants(variants) => parts(VARIANTS, variants, out),
-        };
-        fits && out.len() <= MAX_SCHEMA
+        }
+        if out.len() <= MAX_SCHEMA { Ok(()) } else { Err(DoesNotFit) }
     }
 
+    /// Reads a shape that has at most `depth` nesting levels.
     fn read(rest: &mut &[u8], depth: usize) -> Result<Self, WireError> {
-        let kind = take(rest, 1)?[0];
-        if let Some(scalar) = Scalar::ALL.iter().find(|scalar| **scalar as u8 == kind) {
+        let code = take(rest, 1)?[0];
+        if let Some(scalar) = Scalar::ALL.iter().find(|scalar| **scalar as u8 == code) {
             return Ok(Self::Scalar(*scalar));
         }
-        if kind == 0 {
+        if code == UNKNOWN {
             return Ok(Self::Unknown);
         }
-        let deeper = depth.checked_sub(1).ok_or(WireError::Malformed)?;
-        let parts = |rest: &mut &[u8]| {
-            let count = take(rest, 2)?;
-            let count = u16::from_le_bytes([count[0], count[1]]);
-            // Each part consumes at least two bytes, so the input size bounds the allocation.
-            (0..count)
-                .map(|_| Ok((read_name(rest)?, Self::read(rest, deeper)?)))
-                .collect::<Result<Vec<_>, _>>()
-        };
-        match kind {
-            OPTIONAL => Ok(Self::Optional(Box::new(Self::read(rest, deeper)?))),
-            LIST => Ok(Self::List(Box::new(Self::read(rest, deeper)?))),
-            FIELDS => parts(rest).map(Self::Fields),
-            VARIANTS => parts(rest).map(Self::Variants),
+
+        let inner_depth = depth.checked_sub(1).ok_or(WireError::Malformed)?;
+        match code {
+            OPTIONAL => Self::read(rest, inner_depth).map(Box::new).map(Self::Optional),
+            LIST => Self::read(rest, inner_depth).map(Box::new).map(Self::List),
+            FIELDS => read_named_shapes(rest, inner_depth).map(Self::Fields),
+            VARIANTS => read_named_shapes(rest, inner_depth).map(Self::Variants),
             _ => Err(WireError::Kind),
         }
     }
 }
 
+/// Appends a list of fields or variants.
+fn write_named_shapes(shapes: &[(Label, Shape)], depth: usize, out: &mut Vec<u8>) -> Result<(), DoesNotFit> {
+    let count = u16::try_from(shapes.len()).map_err(|_| DoesNotFit)?;
+    out.extend_from_slice(&count.to_le_bytes());
+    for (name, shape) in shapes {
+        write_name(name, out);
+        shape.write(depth, out)?;
+    }
+    Ok(())
+}
+
+/// Reads a list of fields or variants.
+fn read_named_shapes(rest: &mut &[u8], depth: usize) -> Result<Vec<(Label, Shape)>, WireError> {
+    let count = take(rest, 2)?;
+    let count = u16::from_le_bytes([count[0], count[1]]);
+
+    // Each entry consumes at least two bytes, so the input size bounds the allocation.
+    let mut shapes = Vec::new();
+    for _ in 0..count {
+        let name = read_name(rest)?;
+        let shape = Shape::read(rest, depth)?;
+        shapes.push((name, shape));
+    }
+    Ok(shapes)
+}
+
+/// Appends a name, truncated to the whole characters that fit in [`MAX_NAME`] bytes.
 fn write_name(name: &str, out: &mut Vec<u8>) {
-    let len = (0..=name.len().min(MAX_NAME)).rev().find(|len| name.is_char_boundary(*len));
-    let name = &name[..len.unwrap_or(0)];
-    out.push(name.len() as u8);
-    out.extend_from_slice(name.as_bytes());
+    let mut len = name.len().min(MAX_NAME);
+    while !name.is_char_boundary(len) {
+        len -= 1;
+    }
+    out.push(len as u8);
+    out.extend_from_slice(&name.as_bytes()[..len]);
 }
 
 fn read_name(rest: &mut &[u8]) -> Result<Box<str>, WireError> {
     let len = usize::from(take(rest, 1)?[0]);
-    std::str::from_utf8(take(rest, len)?).map(Into::into).map_err(|_| WireError::Name)
+    let bytes = take(rest, len)?;
+    let name = std::str::from_utf8(bytes).map_err(|_| WireError::Name)?;
+    Ok(name.into())
 }

@@ -1,4 +1,6 @@
-//! Compatibility checks between a writer's and a reader's schema.
+//! Compatibility checks between a writer's and a reader's schema. The *writer* encodes a value, and the
+//! *reader* decodes it. Throughout this file, `written` belongs to the writer's type and `read` to the
+//! reader's type.
 //!
 //! Only the sequence of encoded values matters, not their grouping: `(a, (b, c))` is encoded like
 //! `(a, b, c)`, and a newtype like its content. Names distinguish fields that have the same encoding.
@@ -9,6 +11,9 @@ use super::{Label, Scalar, Schema, Shape};
 
 /// The name of the first field in the shape of a JSON value.
 const JSON_MARKER: &str = "json_marker";
+
+/// The name under which a [`Difference`] reports the whole value, which has no path.
+const ROOT_NAME: &str = "it";
 
 /// A difference between the writer's and the reader's type.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -98,31 +103,33 @@ impl Schema {
             .or(refused);
 
         // For the result, the handler is the writer.
-        let result = level((&served.result, &self.result), &[], Rest::Follows, &mut harmless).err();
+        let result = compare_shapes(&served.result, &self.result, &[], Placement::Inner, &mut harmless).err();
         Mismatch { message, result, harmless }
     }
 }
 
-/// Returns a difference if only one of two messages is JSON as a whole. It is clearer than a difference of their fields.
+/// Returns a difference if only one of two messages is JSON as a whole. That report is clearer than a
+/// difference of their fields.
 fn json_difference(written: &Shape, read: &Shape) -> Option<Difference> {
     let written = format_of(written)?;
     let read = format_of(read)?;
-    (written != read).then(|| Difference::Encoding {
-        name: name(&[], &[]),
-        written: written.into(),
-        read: read.into(),
-    })
+    if written == read {
+        return None;
+    }
+    Some(Difference::Encoding { name: ROOT_NAME.to_owned(), written: written.into(), read: read.into() })
 }
 
 /// Applies [`json_difference`] to the messages that two enums carry after a header, as a topic's publication does.
 fn carried_json_difference(written: &Shape, read: &Shape) -> Option<Difference> {
-    fn carried(shape: &Shape) -> Option<&Shape> {
-        let Shape::Variants(variants) = shape else { return None };
-        let (variant, Shape::Fields(fields)) = variants.first()? else { return None };
-        let [_header, (name, message)] = &fields[..] else { return None };
-        (**variant == *"Message" && name.is_empty()).then_some(message)
-    }
-    json_difference(carried(written)?, carried(read)?)
+    json_difference(carried_message(written)?, carried_message(read)?)
+}
+
+/// Returns the shape of `message` if `shape` is an enum whose first variant is `Message(header, message)`.
+fn carried_message(shape: &Shape) -> Option<&Shape> {
+    let Shape::Variants(variants) = shape else { return None };
+    let (variant_name, Shape::Fields(fields)) = variants.first()? else { return None };
+    let [_header, (field_name, message)] = &fields[..] else { return None };
+    (**variant_name == *"Message" && field_name.is_empty()).then_some(message)
 }
 
 /// Returns the name of a message's format, or `None` if the shape does not show it.
@@ -142,151 +149,220 @@ fn format_of(shape: &Shape) -> Option<&'static str> {
 /// Compares the writer's shape with the reader's shape. Unknown shapes are compatible with anything.
 pub fn compare(written: &Shape, read: &Shape) -> Comparison {
     let mut harmless = Vec::new();
-    let refused = level((written, read), &[], Rest::Ends, &mut harmless).err();
+    let refused = compare_shapes(written, read, &[], Placement::AlwaysLast, &mut harmless).err();
     Comparison { refused, harmless }
 }
 
-/// Describes whether more data can follow a value in the encoded message.
+/// The place of a value in the encoded message. It determines the effect of a missing or extra last field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rest {
+enum Placement {
     /// The value is always at the end of the encoded message, so missing or extra bytes are always detected.
-    Ends,
+    AlwaysLast,
     /// Only some messages contain the value, for example because it belongs to an enum variant or an optional
     /// field. When the value is present, it is at the end of the encoded message.
-    MayEnd,
+    LastIfPresent,
     /// The encoded message can contain more data after this value. The reader could misread that data as part
     /// of this value. Results are also compared in this way, because it tolerates no missing or extra field.
-    Follows,
+    Inner,
 }
 
 /// One segment of a field's path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Step<'a> {
+enum Segment<'a> {
     Name(&'a str),
-    Number(usize),
+    /// The index of an unnamed field.
+    Index(usize),
 }
 
-type Path<'a> = Vec<Step<'a>>;
+type Path<'a> = Vec<Segment<'a>>;
 
-/// The values that make up a type, in the order in which they are encoded. Nested structs and tuples are
-/// flattened.
+/// A value that is not a struct or tuple, with the path of the fields that lead to it.
+struct Value<'a> {
+    path: Path<'a>,
+    shape: &'a Shape,
+}
+
+/// A shape whose nested structs and tuples are flattened.
 #[derive(Default)]
-struct Values<'a> {
-    all: Vec<(Path<'a>, &'a Shape)>,
-    /// The position of each named field among its siblings.
-    places: HashMap<Path<'a>, usize>,
+struct FlatShape<'a> {
+    /// The values in the order in which they are encoded.
+    values: Vec<Value<'a>>,
+    /// The position of each named field among its siblings, starting at 1.
+    positions: HashMap<Path<'a>, usize>,
 }
 
-impl<'a> Values<'a> {
-    fn of(shape: &'a Shape) -> Self {
-        let mut values = Self::default();
-        values.add(shape, &mut Vec::new());
-        values
+impl<'a> FlatShape<'a> {
+    fn new(shape: &'a Shape) -> Self {
+        let mut flat = Self::default();
+        flat.add(shape, &mut Vec::new());
+        flat
     }
 
     fn add(&mut self, shape: &'a Shape, path: &mut Path<'a>) {
-        let Shape::Fields(fields) = shape else { return self.all.push((path.clone(), shape)) };
-        for (at, (name, field)) in fields.iter().enumerate() {
-            path.push(if name.is_empty() { Step::Number(at) } else { Step::Name(name) });
-            if !name.is_empty() {
-                self.places.insert(path.clone(), at + 1);
+        let Shape::Fields(fields) = shape else {
+            self.values.push(Value { path: path.clone(), shape });
+            return;
+        };
+
+        for (index, (name, field)) in fields.iter().enumerate() {
+            if name.is_empty() {
+                path.push(Segment::Index(index));
+            } else {
+                path.push(Segment::Name(name));
+                self.positions.insert(path.clone(), index + 1);
             }
             self.add(field, path);
             path.pop();
         }
     }
-
-    /// Returns the number of consecutive values, starting at index `at`, that belong to the same enclosing
-    /// field. Two values belong to the same field if the first `depth` segments of their paths are equal.
-    fn within(&self, at: usize, depth: usize) -> usize {
-        let (path, _) = &self.all[at];
-        self.all[at..].iter().take_while(|(other, _)| other.get(..depth) == path.get(..depth)).count()
-    }
 }
 
 /// Compares a writer's shape with a reader's shape. Both shapes start at the same offset in the encoding.
-/// `around` is the path of the enclosing field.
-fn level(
-    (written, read): (&Shape, &Shape),
-    around: &[&str],
-    rest: Rest,
+/// `parent` is the path of the enclosing field.
+///
+/// Returns the first incompatible difference, and appends the other differences to `harmless`. The functions
+/// below do the same.
+fn compare_shapes(
+    written: &Shape,
+    read: &Shape,
+    parent: &[&str],
+    placement: Placement,
     harmless: &mut Vec<Difference>,
 ) -> Result<(), Difference> {
-    let (ours, theirs) = (Values::of(written), Values::of(read));
-    let (mut w, mut r) = (0, 0);
-    loop {
-        let (a, b) = match (ours.all.get(w), theirs.all.get(r)) {
-            (Some(a), Some(b)) => (a, b),
-            (None, None) => return Ok(()),
-            (left, missing) => {
-                let more = if left.is_some() { &ours.all[w..] } else { &theirs.all[r..] };
-                let known = more.iter().find(|(_, shape)| **shape != Shape::Unknown);
-                let Some((path, _)) = known else { return Ok(()) };
-                let difference = match missing {
-                    None => Difference::Unread(name(around, path)),
-                    Some(_) => Difference::Unwritten(name(around, path)),
-                };
-                if rest != Rest::MayEnd {
-                    return Err(difference);
-                }
-                // Only the affected messages are rejected.
-                harmless.push(difference);
-                return Ok(());
-            }
-        };
-        names((&ours, &a.0), (&theirs, &b.0), around, harmless)?;
-        if matches!((a.1, b.1), (Shape::Unknown, _) | (_, Shape::Unknown)) {
-            // Skip the whole field that contains the unknown value.
-            let depth = a.0.len().min(b.0.len());
-            (w, r) = (w + ours.within(w, depth), r + theirs.within(r, depth));
+    let written = FlatShape::new(written);
+    let read = FlatShape::new(read);
+
+    let mut written_rest = &written.values[..];
+    let mut read_rest = &read.values[..];
+    while let Some(written_value) = written_rest.first()
+        && let Some(read_value) = read_rest.first()
+    {
+        compare_field_names(&written, &written_value.path, &read, &read_value.path, parent, harmless)?;
+
+        if *written_value.shape == Shape::Unknown || *read_value.shape == Shape::Unknown {
+            // One unknown value can stand for several values of the other type, so skip the whole field.
+            let depth = written_value.path.len().min(read_value.path.len());
+            written_rest = skip_field(written_rest, depth);
+            read_rest = skip_field(read_rest, depth);
             continue;
         }
-        (w, r) = (w + 1, r + 1);
-        let is_last = w == ours.all.len() && r == theirs.all.len();
-        let rest = if is_last && rest != Rest::Follows { Rest::MayEnd } else { Rest::Follows };
-        let path = name(around, &b.0);
-        let within = if b.0.is_empty() { around.to_vec() } else { vec![&*path] };
-        let encoding =
-            || Difference::Encoding { name: path.clone(), written: a.1.to_string(), read: b.1.to_string() };
-        match (a.1, b.1) {
-            (Shape::Scalar(one), Shape::Scalar(other)) if one == other => {}
-            (Shape::Scalar(one), Shape::Scalar(other)) if one.encoding() == other.encoding() => {
-                harmless.push(encoding());
+
+        written_rest = &written_rest[1..];
+        read_rest = &read_rest[1..];
+        let ends_message = written_rest.is_empty() && read_rest.is_empty() && placement != Placement::Inner;
+        let content_placement = if ends_message { Placement::LastIfPresent } else { Placement::Inner };
+        compare_values(written_value, read_value, parent, content_placement, harmless)?;
+    }
+
+    let Some(difference) = leftover_difference(written_rest, read_rest, parent) else { return Ok(()) };
+    if placement != Placement::LastIfPresent {
+        return Err(difference);
+    }
+    // Only the affected messages are rejected.
+    harmless.push(difference);
+    Ok(())
+}
+
+/// Skips the first value, and all following values of the same field. Two values belong to the same field if
+/// the first `depth` segments of their paths are equal.
+fn skip_field<'v, 'a>(values: &'v [Value<'a>], depth: usize) -> &'v [Value<'a>] {
+    let field = values[0].path.get(..depth);
+    let count = values.iter().take_while(|value| value.path.get(..depth) == field).count();
+    &values[count..]
+}
+
+/// Returns the difference if one type has known values left after the other type has ended.
+fn leftover_difference(written: &[Value<'_>], read: &[Value<'_>], parent: &[&str]) -> Option<Difference> {
+    if let Some(unread) = written.iter().find(|value| *value.shape != Shape::Unknown) {
+        return Some(Difference::Unread(dotted_path(parent, &unread.path)));
+    }
+    let unwritten = read.iter().find(|value| *value.shape != Shape::Unknown)?;
+    Some(Difference::Unwritten(dotted_path(parent, &unwritten.path)))
+}
+
+/// Compares the encodings of two values at the same position. `placement` applies to their content, if they
+/// are options or enums.
+fn compare_values(
+    written: &Value<'_>,
+    read: &Value<'_>,
+    parent: &[&str],
+    placement: Placement,
+    harmless: &mut Vec<Difference>,
+) -> Result<(), Difference> {
+    let name = dotted_path(parent, &read.path);
+    let content_parent = if read.path.is_empty() { parent } else { &[name.as_str()] };
+
+    match (written.shape, read.shape) {
+        (Shape::Optional(written), Shape::Optional(read)) => {
+            compare_shapes(written, read, content_parent, placement, harmless)
+        }
+        (Shape::List(written), Shape::List(read)) => {
+            compare_shapes(written, read, content_parent, Placement::Inner, harmless)
+        }
+        (Shape::Variants(written), Shape::Variants(read)) => {
+            compare_variants(written, read, content_parent, placement, harmless)
+        }
+        (Shape::Scalar(written), Shape::Scalar(read)) if written == read => Ok(()),
+        (written, read) => {
+            let difference =
+                Difference::Encoding { name, written: written.to_string(), read: read.to_string() };
+            if !have_same_encoding(written, read) {
+                return Err(difference);
             }
-            (Shape::Optional(one), Shape::Optional(other)) => level((one, other), &within, rest, harmless)?,
-            (Shape::List(one), Shape::List(other)) => level((one, other), &within, Rest::Follows, harmless)?,
-            // Strings and byte arrays are encoded like a list of `u8`.
-            (Shape::List(list), Shape::Scalar(Scalar::Text | Scalar::Bytes))
-            | (Shape::Scalar(Scalar::Text | Scalar::Bytes), Shape::List(list))
-                if matches!(**list, Shape::Scalar(Scalar::U8) | Shape::Unknown) =>
-            {
-                harmless.push(encoding());
-            }
-            (Shape::Variants(one), Shape::Variants(other)) => {
-                variants((one, other), &within, rest, harmless)?;
-            }
-            _ => return Err(encoding()),
+            harmless.push(difference);
+            Ok(())
         }
     }
 }
 
-/// Compares the names of two fields at the same position.
-fn names(
-    (ours, a): (&Values<'_>, &Path<'_>),
-    (theirs, b): (&Values<'_>, &Path<'_>),
-    around: &[&str],
+/// Returns whether two different shapes are nevertheless encoded alike.
+fn have_same_encoding(written: &Shape, read: &Shape) -> bool {
+    match (written, read) {
+        (Shape::Scalar(written), Shape::Scalar(read)) => written.encoding() == read.encoding(),
+        // Strings and byte arrays are encoded like a list of `u8`.
+        (Shape::List(element), Shape::Scalar(Scalar::Text | Scalar::Bytes))
+        | (Shape::Scalar(Scalar::Text | Scalar::Bytes), Shape::List(element)) => {
+            matches!(**element, Shape::Scalar(Scalar::U8) | Shape::Unknown)
+        }
+        _ => false,
+    }
+}
+
+/// Compares the paths of two values at the same position. If their names differ, a field has either moved or
+/// been renamed.
+fn compare_field_names(
+    written: &FlatShape<'_>,
+    written_path: &[Segment<'_>],
+    read: &FlatShape<'_>,
+    read_path: &[Segment<'_>],
+    parent: &[&str],
     harmless: &mut Vec<Difference>,
 ) -> Result<(), Difference> {
-    let Some(at) = a.iter().zip(b).position(|(a, b)| a != b) else { return Ok(()) };
-    // Without names there is nothing to compare.
-    let (Step::Name(_), Step::Name(_)) = (a[at], b[at]) else { return Ok(()) };
-    let (a, b) = (&a[..=at], &b[..=at]);
-    for field in [a, b] {
-        if let (Some(written), Some(read)) = (ours.places.get(field), theirs.places.get(field)) {
-            return Err(Difference::Moved { name: name(around, field), written: *written, read: *read });
+    // Find the outermost field at which the paths differ.
+    let mut segments = written_path.iter().zip(read_path);
+    let Some(depth) = segments.position(|(written, read)| written != read) else { return Ok(()) };
+    let are_both_named =
+        matches!((written_path[depth], read_path[depth]), (Segment::Name(_), Segment::Name(_)));
+    if !are_both_named {
+        return Ok(());
+    }
+    let written_field = &written_path[..=depth];
+    let read_field = &read_path[..=depth];
+
+    // A name that exists in both types has moved.
+    for field in [written_field, read_field] {
+        if let Some(&written) = written.positions.get(field)
+            && let Some(&read) = read.positions.get(field)
+        {
+            return Err(Difference::Moved { name: dotted_path(parent, field), written, read });
         }
     }
-    let renamed = Difference::Renamed { written: name(around, a), read: name(around, b) };
+
+    // A renamed struct has several values, but is reported only once.
+    let renamed = Difference::Renamed {
+        written: dotted_path(parent, written_field),
+        read: dotted_path(parent, read_field),
+    };
     if harmless.last() != Some(&renamed) {
         harmless.push(renamed);
     }
@@ -298,32 +374,54 @@ type Variant = (Label, Shape);
 
 /// Compares the writer's variants of an enum with the reader's variants. The writer may have extra variants,
 /// because values of those variants simply fail to decode.
-fn variants(
-    (written, read): (&[Variant], &[Variant]),
-    around: &[&str],
-    rest: Rest,
+fn compare_variants(
+    written: &[Variant],
+    read: &[Variant],
+    parent: &[&str],
+    placement: Placement,
     harmless: &mut Vec<Difference>,
 ) -> Result<(), Difference> {
-    let place = |all: &[Variant], name: &str| all.iter().position(|(other, _)| **other == *name);
-    for ((a, one), (b, other)) in written.iter().zip(read) {
-        let path = name(around, &[Step::Name(b)]);
-        if a != b && !a.is_empty() && !b.is_empty() {
-            for variant in [a, b] {
-                if let (Some(written), Some(read)) = (place(written, variant), place(read, variant)) {
-                    let name = name(around, &[Step::Name(variant)]);
-                    return Err(Difference::Moved { name, written: written + 1, read: read + 1 });
-                }
-            }
-            harmless
-                .push(Difference::Renamed { written: name(around, &[Step::Name(a)]), read: path.clone() });
+    for ((written_name, written_fields), (read_name, read_fields)) in written.iter().zip(read) {
+        let read_path = variant_path(parent, read_name);
+
+        let are_both_named = !written_name.is_empty() && !read_name.is_empty();
+        if are_both_named && written_name != read_name {
+            check_not_moved(written_name, written, read, parent)?;
+            check_not_moved(read_name, written, read, parent)?;
+            let written_path = variant_path(parent, written_name);
+            harmless.push(Difference::Renamed { written: written_path, read: read_path.clone() });
         }
-        level((one, other), &[&path], rest, harmless)?;
+
+        compare_shapes(written_fields, read_fields, &[&read_path], placement, harmless)?;
     }
-    let common = written.len().min(read.len());
-    let more = |all: &[Variant]| all.get(common).map(|(variant, _)| name(around, &[Step::Name(variant)]));
-    harmless.extend(more(written).map(Difference::Unread));
-    harmless.extend(more(read).map(Difference::Unwritten));
+
+    // Only the first extra variant is reported.
+    let common_count = written.len().min(read.len());
+    if let Some((name, _)) = written.get(common_count) {
+        harmless.push(Difference::Unread(variant_path(parent, name)));
+    }
+    if let Some((name, _)) = read.get(common_count) {
+        harmless.push(Difference::Unwritten(variant_path(parent, name)));
+    }
     Ok(())
+}
+
+/// Fails if both enums have the variant `name`. The caller has found that the other enum has a different
+/// variant at its position, so the variant must then have moved.
+fn check_not_moved(
+    name: &str,
+    written: &[Variant],
+    read: &[Variant],
+    parent: &[&str],
+) -> Result<(), Difference> {
+    let has_name = |(variant_name, _): &Variant| **variant_name == *name;
+    let Some(written_index) = written.iter().position(has_name) else { return Ok(()) };
+    let Some(read_index) = read.iter().position(has_name) else { return Ok(()) };
+    Err(Difference::Moved {
+        name: variant_path(parent, name),
+        written: written_index + 1,
+        read: read_index + 1,
+    })
 }
 
 impl Scalar {
@@ -340,15 +438,21 @@ impl Scalar {
     }
 }
 
-/// Returns the dotted path of a field.
-fn name(around: &[&str], path: &[Step<'_>]) -> String {
-    if around.is_empty() && path.is_empty() {
-        return "it".to_owned();
+fn variant_path(parent: &[&str], name: &str) -> String {
+    dotted_path(parent, &[Segment::Name(name)])
+}
+
+/// Returns the path of a field as text, such as `order.items.0`.
+fn dotted_path(parent: &[&str], path: &[Segment<'_>]) -> String {
+    if parent.is_empty() && path.is_empty() {
+        return ROOT_NAME.to_owned();
     }
-    let steps = path.iter().map(|step| match step {
-        Step::Name(name) => (*name).to_owned(),
-        Step::Number(at) => at.to_string(),
+
+    let parent_names = parent.iter().map(|name| (*name).to_owned());
+    let field_names = path.iter().map(|segment| match segment {
+        Segment::Name(name) => (*name).to_owned(),
+        Segment::Index(index) => index.to_string(),
     });
-    let around = around.iter().map(|name| (*name).to_owned());
-    around.chain(steps).collect::<Vec<_>>().join(".")
+    let names: Vec<_> = parent_names.chain(field_names).collect();
+    names.join(".")
 }

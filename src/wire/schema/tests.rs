@@ -1,3 +1,5 @@
+//! Tests of tracing the shapes of types, of comparing shapes, and of encoding schemas.
+
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic fails the test")]
 
 use std::collections::{BTreeMap, HashSet};
@@ -42,21 +44,24 @@ fn optional(shape: Shape) -> Shape {
 mod seen {
     use super::*;
 
+    /// A type that accepts only positive even numbers, and so rejects the first samples.
     struct Even;
 
     impl<'de> Deserialize<'de> for Even {
-        fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-            let even = Some(u64::deserialize(from)?).filter(|n| *n > 0 && n % 2 == 0);
-            even.map(|_| Self).ok_or_else(|| serde::de::Error::custom("odd"))
+        fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            let number = u64::deserialize(deserializer)?;
+            if number > 0 && number % 2 == 0 { Ok(Self) } else { Err(serde::de::Error::custom("odd")) }
         }
     }
 
+    /// A type that accepts only a string with a socket address.
     struct Address;
 
     impl<'de> Deserialize<'de> for Address {
-        fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-            let address = String::deserialize(from)?.parse::<SocketAddr>();
-            address.map(|_| Self).map_err(serde::de::Error::custom)
+        fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            let text = String::deserialize(deserializer)?;
+            text.parse::<SocketAddr>().map_err(serde::de::Error::custom)?;
+            Ok(Self)
         }
     }
 
@@ -64,22 +69,28 @@ mod seen {
     struct Either;
 
     impl<'de> Deserialize<'de> for Either {
-        fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-            struct Parts;
-            impl<'de> serde::de::Visitor<'de> for Parts {
-                type Value = Either;
-                fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                    f.write_str("two parts")
-                }
-                fn visit_seq<A: serde::de::SeqAccess<'de>>(self, mut parts: A) -> Result<Either, A::Error> {
-                    if parts.next_element()? == Some(0_u8) {
-                        parts.next_element::<String>()?;
-                        return Err(serde::de::Error::custom("not this one"));
-                    }
-                    parts.next_element::<u64>().map(|_| Either)
-                }
+        fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            deserializer.deserialize_tuple(2, EitherVisitor)
+        }
+    }
+
+    struct EitherVisitor;
+
+    impl<'de> serde::de::Visitor<'de> for EitherVisitor {
+        type Value = Either;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("two parts")
+        }
+
+        fn visit_seq<A: serde::de::SeqAccess<'de>>(self, mut parts: A) -> Result<Either, A::Error> {
+            let selector = parts.next_element::<u8>()?;
+            if selector == Some(0) {
+                parts.next_element::<String>()?;
+                return Err(serde::de::Error::custom("not this one"));
             }
-            from.deserialize_tuple(2, Parts)
+            parts.next_element::<u64>()?;
+            Ok(Either)
         }
     }
 
@@ -182,10 +193,13 @@ mod compared {
     }
     use Verdict::{Refused, Same, Warned};
 
+    /// Compares the writer's type `W` with the reader's type `R`. Returns the text of the incompatible
+    /// difference, and the texts of the harmless ones.
     fn verdict<W: DeserializeOwned, R: DeserializeOwned>() -> (Option<String>, Vec<String>) {
-        let compared = compare(&Shape::of::<W>(), &Shape::of::<R>());
-        let text = |difference: &Difference| difference.to_string();
-        (compared.refused.as_ref().map(text), compared.harmless.iter().map(text).collect())
+        let comparison = compare(&Shape::of::<W>(), &Shape::of::<R>());
+        let refused = comparison.refused.as_ref().map(Difference::to_string);
+        let harmless = comparison.harmless.iter().map(Difference::to_string).collect();
+        (refused, harmless)
     }
 
     /// Checks rows of `writer type => reader type: expected outcome`.
@@ -337,6 +351,10 @@ mod bytes {
         let endless = Shape::Fields(vec![("field".into(), scalar(Scalar::U8)); 100_000]);
         let bytes = Schema { message: endless, ..schema() }.to_bytes();
         assert_eq!(Schema::read(&bytes).unwrap().message, Shape::Unknown);
+    }
+
+    #[test]
+    fn long_name_is_truncated_to_whole_characters() {
         let name = "é".repeat(200);
         let long = Schema { name: name.as_str().into(), ..schema() };
         assert_eq!(*Schema::read(&long.to_bytes()).unwrap().name, name[..254]);

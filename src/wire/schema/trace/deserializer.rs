@@ -1,19 +1,30 @@
 //! The deserializer that records a type's calls and returns sample values.
+//!
+//! It performs one *pass* of the [tracer](super): one call of the type's `Deserialize`. Each field or element
+//! of the type has a [`Position`] in a tree, which records what the type requested there, and which sample or
+//! branch to supply. An [opaque](OPAQUE) struct cannot be constructed from samples, so it ends the pass.
 
 use std::any::type_name;
 use std::cell::{Cell, RefCell};
 use std::fmt;
 
+use serde::de::value::U32Deserializer;
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, SeqAccess, VariantAccess,
     Visitor,
 };
 
-use super::{Branch, BranchState, Choice, LENGTHS, NUMBERS, OPAQUE, Position, Recorded, TEXTS};
+use super::{
+    Branch, Choice, ChoiceKind, FILLED_BRANCH, OPAQUE, Position, Recorded, SAMPLE_LENGTHS, SAMPLE_NUMBERS,
+    SAMPLE_TEXTS,
+};
 use crate::wire::schema::Scalar;
 
 /// Maximum nesting depth to which a type is traced.
 const MAX_DEPTH: usize = 48;
+
+/// The names of the two branches of an option or list: the filled one and the empty one.
+const UNNAMED_BRANCHES: &[&str] = &["", ""];
 
 /// The state shared by all deserializer calls in one tracing pass.
 pub(super) struct Pass<'a> {
@@ -21,35 +32,47 @@ pub(super) struct Pass<'a> {
     /// The number of deserializer calls still allowed.
     pub(super) calls_left: &'a Cell<u32>,
     /// The names of the types being deserialized, outermost first.
-    pub(super) types: &'a RefCell<Vec<&'static str>>,
+    pub(super) enclosing_types: &'a RefCell<Vec<&'static str>>,
     /// Whether the tracing pass ended at an opaque value. If so, the resulting error does not mean that the
     /// type rejected a sample.
-    pub(super) stopped: Cell<bool>,
+    pub(super) has_reached_opaque: Cell<bool>,
+}
+
+/// The context of a value within a tracing pass.
+#[derive(Clone, Copy)]
+pub(super) struct Nesting<'a> {
+    pub(super) pass: &'a Pass<'a>,
+    pub(super) depth: usize,
+    /// Whether the value is nested in another value of the same type. If so, the tracer only needs to supply
+    /// minimal sample values.
+    pub(super) is_recursion: bool,
+}
+
+impl<'a> Nesting<'a> {
+    pub(super) fn deserializer(self, position: &'a mut Position) -> TracingDeserializer<'a> {
+        TracingDeserializer { position, nesting: self }
+    }
 }
 
 /// The deserializer for the value at one position in the type.
 pub(super) struct TracingDeserializer<'a> {
-    place: &'a mut Position,
-    pass: &'a Pass<'a>,
-    depth: usize,
-    /// Whether the value is nested in another value of the same type. If so, the tracer only needs to supply
-    /// minimal sample values.
-    is_recursion: bool,
+    position: &'a mut Position,
+    nesting: Nesting<'a>,
 }
 
 /// The error returned when the traced type rejects a sample value, or when no sample value is available.
 #[derive(Debug)]
-pub(super) struct Refused;
+pub(super) struct Rejected;
 
-impl fmt::Display for Refused {
+impl fmt::Display for Rejected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("no sample value is accepted by the type")
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for Rejected {}
 
-impl Error for Refused {
+impl Error for Rejected {
     fn custom<T: fmt::Display>(_: T) -> Self {
         Self
     }
@@ -59,198 +82,194 @@ impl<'a> TracingDeserializer<'a> {
     /// Records the deserializer call that the traced type made at this position. Returns the record, and the
     /// context for tracing nested positions. Fails if the call limit or the nesting depth limit is exceeded.
     ///
-    /// The closure `is` checks whether the previously recorded call matches the current call. If the calls
-    /// differ, the closure `new` creates a replacement record.
-    fn note(
+    /// `is_same_call` checks whether the previously recorded call matches the current call. If the calls
+    /// differ, `new_record` creates a replacement record.
+    fn record_call(
         self,
-        is: impl FnOnce(&Recorded) -> bool,
-        new: impl FnOnce() -> Recorded,
-    ) -> Result<(&'a mut Recorded, Nesting<'a>), Refused> {
-        let Self { place, pass, depth, is_recursion } = self;
-        place.visited = pass.number;
-        let left = pass.calls_left.get().checked_sub(1).ok_or(Refused)?;
-        pass.calls_left.set(left);
-        if depth > MAX_DEPTH {
-            return Err(Refused);
+        is_same_call: impl FnOnce(&Recorded) -> bool,
+        new_record: impl FnOnce() -> Recorded,
+    ) -> Result<(&'a mut Recorded, Nesting<'a>), Rejected> {
+        let Self { position, nesting } = self;
+        position.last_pass = nesting.pass.number;
+
+        let calls_left = nesting.pass.calls_left.get().checked_sub(1).ok_or(Rejected)?;
+        nesting.pass.calls_left.set(calls_left);
+        if nesting.depth > MAX_DEPTH {
+            return Err(Rejected);
         }
-        if !is(&place.what) {
-            place.varies |= !matches!(place.what, Recorded::Unvisited);
-            place.what = new();
-            place.resume_at = 0;
+
+        if !is_same_call(&position.recorded) {
+            let is_first_call = matches!(position.recorded, Recorded::Unvisited);
+            position.has_varied |= !is_first_call;
+            position.recorded = new_record();
+            position.resume_at = 0;
         }
-        Ok((&mut place.what, Nesting { pass, depth: depth + 1, is_recursion }))
+        Ok((&mut position.recorded, Nesting { depth: nesting.depth + 1, ..nesting }))
     }
 
     /// Records that the traced type requested a scalar at this position. Returns the index of the sample
     /// value to supply.
-    fn scalar(self, scalar: Scalar) -> Result<usize, Refused> {
-        let is = |what: &Recorded| matches!(what, Recorded::Scalar(known, _) if *known == scalar);
-        match self.note(is, || Recorded::Scalar(scalar, 0))?.0 {
-            Recorded::Scalar(_, sample) => Ok(*sample),
-            _ => Err(Refused),
-        }
+    fn record_scalar(self, requested: Scalar) -> Result<usize, Rejected> {
+        let (recorded, _) = self.record_call(
+            |recorded| matches!(recorded, Recorded::Scalar { scalar, .. } if *scalar == requested),
+            || Recorded::Scalar { scalar: requested, sample: 0 },
+        )?;
+        let Recorded::Scalar { sample, .. } = recorded else { return Err(Rejected) };
+        Ok(*sample)
     }
 
-    /// Records that the traced type requested a value with at most `most` fields. Returns an accessor that
-    /// deserializes those fields in order.
-    fn parts(self, names: &'static [&'static str], most: usize) -> Result<Parts<'a>, Refused> {
-        let (what, within) =
-            self.note(|what| matches!(what, Recorded::Fields(..)), || Recorded::Fields(names, Vec::new()))?;
-        match what {
-            Recorded::Fields(_, parts) => Ok(Parts { parts, at: 0, most, within }),
-            _ => Err(Refused),
-        }
+    /// Records that the traced type requested a value with at most `max_count` fields. Returns an accessor
+    /// that deserializes those fields in order.
+    fn record_fields(self, names: &'static [&'static str], max_count: usize) -> Result<Fields<'a>, Rejected> {
+        let (recorded, nesting) = self.record_call(
+            |recorded| matches!(recorded, Recorded::Fields { .. }),
+            || Recorded::Fields { names, fields: Vec::new() },
+        )?;
+        let Recorded::Fields { fields: positions, .. } = recorded else { return Err(Rejected) };
+        Ok(Fields { positions, next_index: 0, max_count, nesting })
+    }
+
+    /// Records a value with `len` unnamed fields. A unit value is a tuple without fields.
+    fn record_tuple(self, len: usize) -> Result<Fields<'a>, Rejected> {
+        self.record_fields(&[], len)
+    }
+
+    /// Records an option, list or enum at this position. Returns the branch that this tracing pass takes.
+    fn record_choice(self, kind: ChoiceKind, names: &[&'static str]) -> Result<SelectedBranch<'a>, Rejected> {
+        let is_recursion = self.nesting.is_recursion;
+        let (recorded, nesting) = self.record_call(
+            |recorded| matches!(recorded, Recorded::Choice(choice) if choice.kind == kind),
+            || Recorded::Choice(Choice::new(kind, names, is_recursion)),
+        )?;
+        let Recorded::Choice(choice) = recorded else { return Err(Rejected) };
+
+        let index = choice.selected;
+        let branch = choice.branches.get_mut(index).ok_or(Rejected)?;
+        Ok(SelectedBranch { index, branch, nesting })
+    }
+
+    /// Records an option or list. Returns the deserializer for its element, or `None` if it is empty in this
+    /// tracing pass.
+    fn record_container(self, kind: ChoiceKind) -> Result<Option<Self>, Rejected> {
+        let selected = self.record_choice(kind, UNNAMED_BRANCHES)?;
+        if selected.index == FILLED_BRANCH { Ok(Some(selected.content())) } else { Ok(None) }
+    }
+
+    /// Records that this value is nested in another value of the same type. Returns the deserializer for it.
+    fn record_recursion(self) -> Result<Self, Rejected> {
+        let (recorded, nesting) = self.record_call(
+            |recorded| matches!(recorded, Recorded::Recursion(_)),
+            || Recorded::Recursion(Box::default()),
+        )?;
+        let Recorded::Recursion(position) = recorded else { return Err(Rejected) };
+        Ok(Nesting { is_recursion: true, ..nesting }.deserializer(position))
     }
 
     /// Traces the fields of a struct. If an earlier tracing pass stopped at a field that holds an opaque
     /// value, tracing resumes at the next field.
-    fn fields<'de, V: Visitor<'de>>(
+    fn trace_struct<'de, V: Visitor<'de>>(
         self,
         names: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
-        let (resume_at, pass) = (self.place.resume_at, self.pass);
-        let parts = self.parts(names, names.len())?;
+    ) -> Result<V::Value, Rejected> {
+        let resume_at = self.position.resume_at;
+        let pass = self.nesting.pass;
+        let mut fields = self.record_fields(names, names.len())?;
         if resume_at == 0 {
-            return visitor.visit_seq(parts);
+            return visitor.visit_seq(fields);
         }
-        let mut remaining = RemainingFields { parts: Parts { at: resume_at, ..parts }, refused: false };
+
+        fields.next_index = resume_at;
+        let mut remaining = RemainingFields { fields, has_failed: false };
         // The visitor always fails, because the skipped fields are missing even if all remaining fields are
         // accepted.
         let _ = visitor.visit_map(&mut remaining);
-        if !remaining.refused {
-            pass.stopped.set(true);
+        if !remaining.has_failed {
+            pass.has_reached_opaque.set(true);
         }
-        Err(Refused)
-    }
-
-    /// Records an option, list or enum at this position, and selects the branch for this tracing pass.
-    /// Returns the branch's index, the branch itself, and the context for tracing nested positions.
-    fn choose(
-        self,
-        choice: Choice,
-        names: &[&'static str],
-    ) -> Result<(usize, &'a mut Branch, Nesting<'a>), Refused> {
-        let is_recursion = self.is_recursion;
-        let new = || {
-            // For an option, the `Some` branch reveals the whole shape.
-            let first = usize::from(is_recursion && choice != Choice::Variants);
-            let is_open = |at| at == first || choice == Choice::Variants && !is_recursion;
-            let state = |at| if is_open(at) { BranchState::Open } else { BranchState::Spare };
-            let branch = |(at, name): (usize, &&'static str)| Branch {
-                name,
-                exists: choice != Choice::Variants && at == 0,
-                state: state(at),
-                then: Position::default(),
-            };
-            Recorded::Choice(choice, names.iter().enumerate().map(branch).collect(), first)
-        };
-        let is = |what: &Recorded| matches!(what, Recorded::Choice(known, ..) if *known == choice);
-        let (what, within) = self.note(is, new)?;
-        match what {
-            Recorded::Choice(_, branches, at) => Ok((*at, branches.get_mut(*at).ok_or(Refused)?, within)),
-            _ => Err(Refused),
-        }
+        Err(Rejected)
     }
 
     /// Deserializes a value of type `T` by calling `read`. If the value is nested in another `T`, its
     /// structure is not traced a second time.
-    fn of_type<T>(self, read: impl FnOnce(Self) -> Result<T, Refused>) -> Result<T, Refused> {
-        let (types, name) = (self.pass.types, type_name::<T>());
-        let before = types.borrow().len();
-        let around = types.borrow().iter().filter(|around| **around == name).count();
-        types.borrow_mut().push(name);
-        let deserializer = match around {
+    fn enter_type<T>(self, read: impl FnOnce(Self) -> Result<T, Rejected>) -> Result<T, Rejected> {
+        let enclosing_types = self.nesting.pass.enclosing_types;
+        let name = type_name::<T>();
+        let enclosing_count = enclosing_types.borrow().len();
+        let repetitions = enclosing_types.borrow().iter().filter(|enclosing| **enclosing == name).count();
+        enclosing_types.borrow_mut().push(name);
+
+        let deserializer = match repetitions {
             0 => self,
-            1 => {
-                let new = || Recorded::Recursion(Box::default());
-                match self.note(|what| matches!(what, Recorded::Recursion(_)), new)? {
-                    (Recorded::Recursion(place), within) => {
-                        Nesting { is_recursion: true, ..within }.deserializer(place)
-                    }
-                    _ => return Err(Refused),
-                }
-            }
+            1 => self.record_recursion()?,
             // Stop infinite recursion.
-            _ => return Err(Refused),
+            _ => return Err(Rejected),
         };
         let value = read(deserializer);
-        types.borrow_mut().truncate(before);
+
+        enclosing_types.borrow_mut().truncate(enclosing_count);
         value
     }
 }
 
-/// The context that is passed down when tracing the values nested in a position.
-#[derive(Clone, Copy)]
-pub(super) struct Nesting<'a> {
-    pub(super) pass: &'a Pass<'a>,
-    pub(super) depth: usize,
-    pub(super) is_recursion: bool,
-}
-
-impl<'a> Nesting<'a> {
-    pub(super) fn deserializer(self, place: &'a mut Position) -> TracingDeserializer<'a> {
-        let Self { pass, depth, is_recursion } = self;
-        TracingDeserializer { place, pass, depth, is_recursion }
-    }
-}
-
+/// Generates the deserializer methods for scalars. Each row has the method, the [`Scalar`] that it records,
+/// and the call of the visitor, in which `sample` is the index of the sample to supply.
 macro_rules! scalars {
-    ($($method:ident $scalar:ident $visit:ident |$n:ident| $value:expr;)*) => {
-        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-            let $n = self.scalar(Scalar::$scalar)?;
+    ($($method:ident: $scalar:ident, |$sample:ident| $visit:ident($value:expr);)*) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
+            let $sample = self.record_scalar(Scalar::$scalar)?;
             visitor.$visit($value)
         })*
     };
 }
 
 impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
-    type Error = Refused;
+    type Error = Rejected;
 
     scalars! {
-        deserialize_bool Bool visit_bool |n| n == 1;
-        deserialize_u8 U8 visit_u8 |n| NUMBERS[n];
-        deserialize_u16 U16 visit_u16 |n| NUMBERS[n].into();
-        deserialize_u32 U32 visit_u32 |n| NUMBERS[n].into();
-        deserialize_u64 U64 visit_u64 |n| NUMBERS[n].into();
-        deserialize_u128 U128 visit_u128 |n| NUMBERS[n].into();
-        deserialize_i8 I8 visit_i8 |n| NUMBERS[n] as i8;
-        deserialize_i16 I16 visit_i16 |n| NUMBERS[n].into();
-        deserialize_i32 I32 visit_i32 |n| NUMBERS[n].into();
-        deserialize_i64 I64 visit_i64 |n| NUMBERS[n].into();
-        deserialize_i128 I128 visit_i128 |n| NUMBERS[n].into();
-        deserialize_f32 F32 visit_f32 |n| n as f32;
-        deserialize_f64 F64 visit_f64 |n| n as f64;
-        deserialize_char Char visit_char |n| if n == 0 { 'a' } else { '0' };
-        deserialize_str Text visit_borrowed_str |n| TEXTS[n];
-        deserialize_string Text visit_borrowed_str |n| TEXTS[n];
-        deserialize_bytes Bytes visit_borrowed_bytes |n| &[0; 64][..LENGTHS[n]];
-        deserialize_byte_buf Bytes visit_borrowed_bytes |n| &[0; 64][..LENGTHS[n]];
+        deserialize_bool: Bool, |sample| visit_bool(sample == 1);
+        deserialize_u8: U8, |sample| visit_u8(SAMPLE_NUMBERS[sample]);
+        deserialize_u16: U16, |sample| visit_u16(SAMPLE_NUMBERS[sample].into());
+        deserialize_u32: U32, |sample| visit_u32(SAMPLE_NUMBERS[sample].into());
+        deserialize_u64: U64, |sample| visit_u64(SAMPLE_NUMBERS[sample].into());
+        deserialize_u128: U128, |sample| visit_u128(SAMPLE_NUMBERS[sample].into());
+        deserialize_i8: I8, |sample| visit_i8(SAMPLE_NUMBERS[sample] as i8);
+        deserialize_i16: I16, |sample| visit_i16(SAMPLE_NUMBERS[sample].into());
+        deserialize_i32: I32, |sample| visit_i32(SAMPLE_NUMBERS[sample].into());
+        deserialize_i64: I64, |sample| visit_i64(SAMPLE_NUMBERS[sample].into());
+        deserialize_i128: I128, |sample| visit_i128(SAMPLE_NUMBERS[sample].into());
+        deserialize_f32: F32, |sample| visit_f32(sample as f32);
+        deserialize_f64: F64, |sample| visit_f64(sample as f64);
+        deserialize_char: Char, |sample| visit_char(if sample == 0 { 'a' } else { '0' });
+        deserialize_str: Text, |sample| visit_borrowed_str(SAMPLE_TEXTS[sample]);
+        deserialize_string: Text, |sample| visit_borrowed_str(SAMPLE_TEXTS[sample]);
+        deserialize_bytes: Bytes, |sample| visit_borrowed_bytes(&[0; 64][..SAMPLE_LENGTHS[sample]]);
+        deserialize_byte_buf: Bytes, |sample| visit_borrowed_bytes(&[0; 64][..SAMPLE_LENGTHS[sample]]);
     }
 
     // The format is not self-describing, so messages cannot use `deserialize_any`.
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Refused> {
-        self.note(|what| matches!(what, Recorded::Unvisited), || Recorded::Unvisited)?;
-        Err(Refused)
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Rejected> {
+        self.record_call(|recorded| matches!(recorded, Recorded::Unvisited), || Recorded::Unvisited)?;
+        Err(Rejected)
     }
 
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
         self.deserialize_any(visitor)
     }
 
-    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
         self.deserialize_any(visitor)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        match self.choose(Choice::Optional, &["", ""])? {
-            (0, branch, within) => visitor.visit_some(within.deserializer(&mut branch.then)),
-            _ => visitor.visit_none(),
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
+        match self.record_container(ChoiceKind::Optional)? {
+            Some(element) => visitor.visit_some(element),
+            None => visitor.visit_none(),
         }
     }
 
-    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        self.parts(&[], 0)?;
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
+        self.record_tuple(0)?;
         visitor.visit_unit()
     }
 
@@ -258,7 +277,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Refused> {
+    ) -> Result<V::Value, Rejected> {
         self.deserialize_unit(visitor)
     }
 
@@ -266,23 +285,27 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Refused> {
-        self.of_type(|deserializer| visitor.visit_newtype_struct(deserializer))
+    ) -> Result<V::Value, Rejected> {
+        self.enter_type(|deserializer| visitor.visit_newtype_struct(deserializer))
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        let (at, branch, within) = self.choose(Choice::List, &["", ""])?;
-        visitor.visit_seq(Elements { next: (at == 0).then_some(&mut branch.then), within })
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
+        let element = self.record_container(ChoiceKind::List)?;
+        visitor.visit_seq(SampleList { element })
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        let (at, branch, within) = self.choose(Choice::List, &["", ""])?;
-        let pair = if at == 0 { Some(within.deserializer(&mut branch.then).parts(&[], 2)?) } else { None };
-        visitor.visit_map(Pairs(pair))
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Rejected> {
+        // A map is encoded as a list of pairs.
+        let entry = match self.record_container(ChoiceKind::List)? {
+            Some(element) => Some(element.record_tuple(2)?),
+            None => None,
+        };
+        visitor.visit_map(SampleMap { entry })
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_seq(self.parts(&[], len)?)
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Rejected> {
+        let fields = self.record_tuple(len)?;
+        visitor.visit_seq(fields)
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -290,23 +313,26 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         _: &'static str,
         len: usize,
         visitor: V,
-    ) -> Result<V::Value, Refused> {
-        self.of_type(|deserializer| visitor.visit_seq(deserializer.parts(&[], len)?))
+    ) -> Result<V::Value, Rejected> {
+        self.enter_type(|deserializer| deserializer.deserialize_tuple(len, visitor))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         name: &'static str,
-        fields: &'static [&'static str],
+        field_names: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
-        if name == OPAQUE {
-            let pass = self.pass;
-            let _ = visitor.visit_seq(self.parts(fields, fields.len())?);
-            pass.stopped.set(true);
-            return Err(Refused);
+    ) -> Result<V::Value, Rejected> {
+        if name != OPAQUE {
+            return self.enter_type(|deserializer| deserializer.trace_struct(field_names, visitor));
         }
-        self.of_type(|deserializer| deserializer.fields(fields, visitor))
+
+        // Visit the fields only to record them. The visitor is not expected to accept the samples.
+        let pass = self.nesting.pass;
+        let fields = self.record_fields(field_names, field_names.len())?;
+        let _ = visitor.visit_seq(fields);
+        pass.has_reached_opaque.set(true);
+        Err(Rejected)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -314,10 +340,10 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         _: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
-        self.of_type(|deserializer| {
-            let (at, branch, within) = deserializer.choose(Choice::Variants, variants)?;
-            visitor.visit_enum(Variant { at, branch, within })
+    ) -> Result<V::Value, Rejected> {
+        self.enter_type(|deserializer| {
+            let variant = deserializer.record_choice(ChoiceKind::Variants, variants)?;
+            visitor.visit_enum(variant)
         })
     }
 
@@ -327,146 +353,165 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
 }
 
 /// Sequential access to the fields of a value.
-struct Parts<'a> {
-    parts: &'a mut Vec<Position>,
-    at: usize,
-    most: usize,
-    within: Nesting<'a>,
+struct Fields<'a> {
+    /// One position for each field that a pass has reached.
+    positions: &'a mut Vec<Position>,
+    next_index: usize,
+    max_count: usize,
+    nesting: Nesting<'a>,
 }
 
-impl<'de> SeqAccess<'de> for Parts<'_> {
-    type Error = Refused;
+impl<'de> SeqAccess<'de> for Fields<'_> {
+    type Error = Rejected;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Refused> {
-        if self.at >= self.most {
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Rejected> {
+        let index = self.next_index;
+        if index >= self.max_count {
             return Ok(None);
         }
-        if self.at >= self.parts.len() {
-            self.parts.resize_with(self.at + 1, Position::default);
+        self.next_index += 1;
+
+        if index >= self.positions.len() {
+            self.positions.resize_with(index + 1, Position::default);
         }
-        let place = &mut self.parts[self.at];
-        self.at += 1;
-        let value = seed.deserialize(self.within.deserializer(place));
-        place.stopped = value.is_err() && self.within.pass.stopped.get();
+        let position = &mut self.positions[index];
+
+        let value = seed.deserialize(self.nesting.deserializer(position));
+        position.holds_opaque = value.is_err() && self.nesting.pass.has_reached_opaque.get();
         value.map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Some(self.most - self.at)
+        Some(self.max_count - self.next_index)
     }
 }
 
 /// Presents the untraced fields of a struct to serde as a map. The map's keys are field indexes rather than
 /// field names, because serde's list of names includes aliases.
 struct RemainingFields<'a> {
-    parts: Parts<'a>,
+    fields: Fields<'a>,
     /// Whether reading the value of a field has failed.
-    refused: bool,
+    has_failed: bool,
 }
 
 impl<'de> MapAccess<'de> for RemainingFields<'_> {
-    type Error = Refused;
+    type Error = Rejected;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Refused> {
-        let Parts { at, most, .. } = self.parts;
-        (at < most).then(|| seed.deserialize((at as u64).into_deserializer())).transpose()
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Rejected> {
+        if self.fields.next_index >= self.fields.max_count {
+            return Ok(None);
+        }
+        let index = self.fields.next_index as u64;
+        seed.deserialize(index.into_deserializer()).map(Some)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Refused> {
-        let value = self.parts.next_element_seed(seed);
-        // A struct with aliases has fewer fields than names, and ignores an index beyond its fields.
-        let is_ignored = self.parts.parts.pop_if(|last| matches!(last.what, Recorded::Unvisited)).is_some();
-        self.refused = value.is_err() && !is_ignored;
-        value?.ok_or(Refused)
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Rejected> {
+        let value = self.fields.next_element_seed(seed);
+
+        // A struct with aliases has fewer fields than names, and ignores an index beyond its fields. Such an
+        // index leaves an empty position, and is not a failure.
+        let ignored_field = self.fields.positions.pop_if(|last| matches!(last.recorded, Recorded::Unvisited));
+        self.has_failed = value.is_err() && ignored_field.is_none();
+        value?.ok_or(Rejected)
     }
 }
 
 /// Access to a sample list with zero or one element.
-struct Elements<'a> {
-    next: Option<&'a mut Position>,
-    within: Nesting<'a>,
+struct SampleList<'a> {
+    /// The element, until it has been read.
+    element: Option<TracingDeserializer<'a>>,
 }
 
-impl<'de> SeqAccess<'de> for Elements<'_> {
-    type Error = Refused;
+impl<'de> SeqAccess<'de> for SampleList<'_> {
+    type Error = Rejected;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Refused> {
-        let within = self.within;
-        self.next.take().map(|place| seed.deserialize(within.deserializer(place))).transpose()
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Rejected> {
+        let Some(element) = self.element.take() else { return Ok(None) };
+        seed.deserialize(element).map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Some(usize::from(self.next.is_some()))
+        if self.element.is_some() { Some(1) } else { Some(0) }
     }
 }
 
 /// Access to a sample map with zero or one entry.
-struct Pairs<'a>(Option<Parts<'a>>);
+struct SampleMap<'a> {
+    /// The entry's key and value, as two fields.
+    entry: Option<Fields<'a>>,
+}
 
-impl<'de> MapAccess<'de> for Pairs<'_> {
-    type Error = Refused;
+impl<'de> MapAccess<'de> for SampleMap<'_> {
+    type Error = Rejected;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Refused> {
-        match &mut self.0 {
-            Some(pair) if pair.at == 0 => pair.next_element_seed(seed),
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Rejected> {
+        match &mut self.entry {
+            Some(entry) if entry.next_index == 0 => entry.next_element_seed(seed),
             _ => Ok(None),
         }
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Refused> {
-        self.0.as_mut().ok_or(Refused)?.next_element_seed(seed)?.ok_or(Refused)
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Rejected> {
+        let entry = self.entry.as_mut().ok_or(Rejected)?;
+        entry.next_element_seed(seed)?.ok_or(Rejected)
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Some(self.0.as_ref().map_or(0, |pair| usize::from(pair.at == 0)))
+        match &self.entry {
+            Some(entry) if entry.next_index == 0 => Some(1),
+            _ => Some(0),
+        }
     }
 }
 
-/// A variant of an enum.
-struct Variant<'a> {
-    at: usize,
+/// The branch of an option, list or enum that the current pass takes. For an enum, it provides access to the
+/// variant.
+struct SelectedBranch<'a> {
+    index: usize,
     branch: &'a mut Branch,
-    within: Nesting<'a>,
+    nesting: Nesting<'a>,
 }
 
-impl<'a> Variant<'a> {
-    fn then(self) -> TracingDeserializer<'a> {
-        self.within.deserializer(&mut self.branch.then)
+impl<'a> SelectedBranch<'a> {
+    /// Returns the deserializer for the branch's content.
+    fn content(self) -> TracingDeserializer<'a> {
+        self.nesting.deserializer(&mut self.branch.content)
     }
 }
 
-impl<'de> EnumAccess<'de> for Variant<'_> {
-    type Error = Refused;
+impl<'de> EnumAccess<'de> for SelectedBranch<'_> {
+    type Error = Rejected;
     type Variant = Self;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Refused> {
-        let index = (self.at as u32).into_deserializer();
-        let variant = seed.deserialize::<serde::de::value::U32Deserializer<Refused>>(index)?;
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Rejected> {
+        let index = U32Deserializer::<Rejected>::new(self.index as u32);
+        let variant = seed.deserialize(index)?;
         self.branch.exists = true;
         Ok((variant, self))
     }
 }
 
-impl<'de> VariantAccess<'de> for Variant<'_> {
-    type Error = Refused;
+impl<'de> VariantAccess<'de> for SelectedBranch<'_> {
+    type Error = Rejected;
 
-    fn unit_variant(self) -> Result<(), Refused> {
-        self.then().parts(&[], 0).map(drop)
+    fn unit_variant(self) -> Result<(), Rejected> {
+        self.content().record_tuple(0)?;
+        Ok(())
     }
 
-    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Refused> {
-        seed.deserialize(self.then())
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Rejected> {
+        seed.deserialize(self.content())
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_seq(self.then().parts(&[], len)?)
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Rejected> {
+        self.content().deserialize_tuple(len, visitor)
     }
 
     fn struct_variant<V: Visitor<'de>>(
         self,
-        fields: &'static [&'static str],
+        field_names: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Refused> {
-        self.then().fields(fields, visitor)
+    ) -> Result<V::Value, Rejected> {
+        self.content().trace_struct(field_names, visitor)
     }
 }
