@@ -1,6 +1,11 @@
 //! The frames that follow the handshake on a [link](crate::link) connection. The codec is hand-written,
 //! because every application message passes through it.
 //!
+//! A *link* is the reliable, ordered channel to one peer. A *lane* is a priority class within a link, and
+//! numbers its messages separately. A *kind* is the name of a message type. Each frame has a four-byte
+//! length, a one-byte code and its fields. The numbers in parentheses are sizes in bytes, and integers are
+//! little-endian.
+//!
 //! ```text
 //! sender to receiver:
 //!   length 1 lane number(8) kind payload              message; kind is a length and a string
@@ -23,6 +28,7 @@
 //!   length 6 why                                      close, with a refusal code
 //! ```
 
+use self::message_frame::{BROADCAST, ONE_WAY, REQUEST_WITHIN};
 use super::message::{MAX_KIND, Receipt};
 use super::{WireError, take};
 
@@ -44,7 +50,19 @@ old_names!(wire::link);
 pub const LENGTH: usize = 4;
 
 /// Maximum size of a link frame in bytes, including its length prefix but excluding its payload.
+// A request with a deadline: length, code, lane, number, kind length, kind and deadline.
 pub const MAX_AROUND: usize = LENGTH + 1 + 1 + 8 + 1 + MAX_KIND + 8;
+
+// The codes of the variants of `Frame`, other than application messages.
+const ANSWERED: u8 = 4;
+const PING: u8 = 5;
+const BYE: u8 = 6;
+const ACK: u8 = 16;
+const ANSWER: u8 = 17;
+const PONG: u8 = 18;
+
+/// Size of one entry in a list of rejected messages, in bytes: a sequence number and a receipt.
+const REFUSED_ENTRY_LEN: usize = 8 + 1;
 
 /// A frame on a link connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,45 +142,70 @@ impl AnswerKind {
     }
 }
 
-/// Appends a frame without its payload. `payload` is the payload's length in bytes, and the caller must
-/// append the payload next.
-pub fn begin(frame: &Frame<'_>, payload: usize, out: &mut Vec<u8>) {
-    let at = out.len();
-    out.extend_from_slice(&[0; LENGTH]);
+/// Appends a frame without its payload. The caller must append the payload of `payload_len` bytes next.
+pub fn begin(frame: &Frame<'_>, payload_len: usize, out: &mut Vec<u8>) {
+    let start = out.len();
     match *frame {
-        Frame::Message { lane, number, what, .. } => {
-            let (mode, name) = match what {
+        Frame::Message { lane, number, what: message_kind, .. } => {
+            let (mode, name) = match message_kind {
                 MessageKind::Tell(name) => (DeliveryMode::OneWay, name),
-                MessageKind::Ask(name, within) => (DeliveryMode::RequestWithin(within), name),
+                MessageKind::Ask(name, timeout) => (DeliveryMode::RequestWithin(timeout), name),
                 MessageKind::Broadcast => (DeliveryMode::Broadcast, ""),
             };
-            out.truncate(at);
-            MessageFrame { lane, number, mode, name: name.as_bytes(), payload: &[] }.begin(payload, out);
+            // A `MessageFrame` computes its own length prefix.
+            let frame = MessageFrame { lane, number, mode, name: name.as_bytes(), payload: &[] };
+            frame.begin(payload_len, out);
+            return;
         }
-        Frame::Answered(number) => numbered(4, number, out),
-        Frame::Ping(token) => numbered(5, token, out),
-        Frame::Bye(why) => out.extend_from_slice(&[6, why]),
+        Frame::Answered(number) => {
+            start_frame(ANSWERED, out);
+            write_u64(number, out);
+        }
+        Frame::Ping(token) => {
+            start_frame(PING, out);
+            write_u64(token, out);
+        }
+        Frame::Pong(token) => {
+            start_frame(PONG, out);
+            write_u64(token, out);
+        }
         Frame::Ack { lane, next, refused } => {
-            out.extend_from_slice(&[16, lane.byte()]);
-            out.extend_from_slice(&next.to_le_bytes());
+            start_frame(ACK, out);
+            out.push(lane.byte());
+            write_u64(next, out);
             out.extend_from_slice(refused);
         }
-        Frame::Answer { number, lane, question, how, .. } => {
-            numbered(17, number, out);
+        Frame::Answer { number, lane, question: request_number, how: outcome, .. } => {
+            start_frame(ANSWER, out);
+            write_u64(number, out);
             out.push(lane.byte());
-            out.extend_from_slice(&question.to_le_bytes());
-            out.push(how as u8);
+            write_u64(request_number, out);
+            out.push(outcome as u8);
         }
-        Frame::Pong(token) => numbered(18, token, out),
+        Frame::Bye(refusal_code) => {
+            start_frame(BYE, out);
+            out.push(refusal_code);
+        }
     }
-    end(at, payload, out);
+    finish_frame(start, payload_len, out);
 }
 
-/// Fills in the length prefix of the frame that starts at offset `at`. The length includes `payload` bytes
-/// that the caller has yet to append.
-fn end(at: usize, payload: usize, out: &mut [u8]) {
-    let len = (out.len() - at - LENGTH + payload) as u32;
-    out[at..at + LENGTH].copy_from_slice(&len.to_le_bytes());
+/// Appends a placeholder for a frame's length prefix, and the frame's `code`.
+#[inline]
+fn start_frame(code: u8, out: &mut Vec<u8>) {
+    out.extend_from_slice(&[0, 0, 0, 0, code]);
+}
+
+/// Fills in the length prefix of the frame that starts at offset `start`. The length includes `payload_len`
+/// bytes that the caller has yet to append.
+fn finish_frame(start: usize, payload_len: usize, out: &mut [u8]) {
+    let len = (out.len() - start - LENGTH + payload_len) as u32;
+    out[start..start + LENGTH].copy_from_slice(&len.to_le_bytes());
+}
+
+#[inline]
+fn write_u64(number: u64, out: &mut Vec<u8>) {
+    out.extend_from_slice(&number.to_le_bytes());
 }
 
 /// A flow control frame. Sent only to peers that support [version 2](super::Wire::has_version_2).
@@ -182,22 +225,26 @@ impl<'a> FlowControl<'a> {
     /// Appends the frame.
     pub fn write(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Pause(kind) => write_kind_frame(kind, Self::PAUSE, &[], out),
-            Self::Resume(kind) => write_kind_frame(kind, Self::RESUME, &[], out),
+            Self::Pause(kind) => write_kind_frame(Self::PAUSE, kind, &[], out),
+            Self::Resume(kind) => write_kind_frame(Self::RESUME, kind, &[], out),
         }
     }
 
     /// Decodes a frame that occupies all of `bytes`, excluding the length prefix. Returns `None` for any
     /// other type of [`Frame`].
     pub fn read(bytes: &'a [u8]) -> Option<Result<Self, WireError>> {
-        let (&byte, mut rest) = bytes.split_first()?;
-        let of = match byte {
-            Self::PAUSE => Self::Pause,
-            Self::RESUME => Self::Resume,
-            _ => return None,
-        };
-        let kind = name(&mut rest);
-        Some(if rest.is_empty() { kind.map(of) } else { kind.and(Err(WireError::Trailing)) })
+        let (&code, fields) = bytes.split_first()?;
+        match code {
+            Self::PAUSE => Some(Self::read_fields(fields).map(Self::Pause)),
+            Self::RESUME => Some(Self::read_fields(fields).map(Self::Resume)),
+            _ => None,
+        }
+    }
+
+    /// Reads the message kind, which is the only field.
+    fn read_fields(mut rest: &'a [u8]) -> Result<&'a str, WireError> {
+        let kind = read_kind(&mut rest)?;
+        if rest.is_empty() { Ok(kind) } else { Err(WireError::Trailing) }
     }
 }
 
@@ -220,44 +267,34 @@ impl<'a> TypeFrame<'a> {
     /// Appends the frame.
     pub fn write(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Sent(kind, schema) => write_kind_frame(kind, Self::SENT, schema, out),
-            Self::Served(kind, schema) => write_kind_frame(kind, Self::SERVED, schema, out),
+            Self::Sent(kind, schema) => write_kind_frame(Self::SENT, kind, schema, out),
+            Self::Served(kind, schema) => write_kind_frame(Self::SERVED, kind, schema, out),
         }
     }
 
     /// Decodes a frame that occupies all of `bytes`, excluding the length prefix. Returns `None` for any
     /// other type of [`Frame`].
     pub fn read(bytes: &'a [u8]) -> Option<Result<Self, WireError>> {
-        let (&byte, mut rest) = bytes.split_first()?;
-        let of = match byte {
-            Self::SENT => Self::Sent,
-            Self::SERVED => Self::Served,
-            _ => return None,
-        };
-        Some(name(&mut rest).map(|kind| of(kind, rest)))
+        let (&code, fields) = bytes.split_first()?;
+        matches!(code, Self::SENT | Self::SERVED).then(|| Self::read_fields(code, fields))
+    }
+
+    fn read_fields(code: u8, mut rest: &'a [u8]) -> Result<Self, WireError> {
+        let kind = read_kind(&mut rest)?;
+        let schema = rest;
+        if code == Self::SENT { Ok(Self::Sent(kind, schema)) } else { Ok(Self::Served(kind, schema)) }
     }
 }
 
-/// Appends a frame that consists of the frame type code `byte`, the message type name `kind`, and the
-/// remaining content `rest`.
-fn write_kind_frame(kind: &str, byte: u8, rest: &[u8], out: &mut Vec<u8>) {
-    let at = out.len();
-    out.extend_from_slice(&[0; LENGTH]);
-    out.push(byte);
-    named(kind, out);
-    out.extend_from_slice(rest);
-    end(at, 0, out);
-}
-
-fn numbered(kind: u8, number: u64, out: &mut Vec<u8>) {
-    out.push(kind);
-    out.extend_from_slice(&number.to_le_bytes());
-}
-
-fn named(kind: &str, out: &mut Vec<u8>) {
+/// Appends a frame whose fields are a message `kind` and further `content`.
+fn write_kind_frame(code: u8, kind: &str, content: &[u8], out: &mut Vec<u8>) {
     debug_assert!(kind.len() <= MAX_KIND);
+    let start = out.len();
+    start_frame(code, out);
     out.push(kind.len() as u8);
     out.extend_from_slice(kind.as_bytes());
+    out.extend_from_slice(content);
+    finish_frame(start, 0, out);
 }
 
 /// Encodes a delivery receipt as a byte.
@@ -270,16 +307,14 @@ pub fn encode_receipt(receipt: Receipt) -> u8 {
 /// # Errors
 /// Returns [`WireError::Kind`] for an unknown receipt.
 pub fn decode_receipt(byte: u8) -> Result<Receipt, WireError> {
-    [Receipt::Taken, Receipt::NoHandler, Receipt::Busy, Receipt::NotMe, Receipt::Undecodable]
-        .get(usize::from(byte))
-        .copied()
-        .ok_or(WireError::Kind)
+    let receipts = [Receipt::Taken, Receipt::NoHandler, Receipt::Busy, Receipt::NotMe, Receipt::Undecodable];
+    receipts.get(usize::from(byte)).copied().ok_or(WireError::Kind)
 }
 
 /// Appends the list of rejected messages to an ack frame.
 pub fn append_refused(refused: &[(u64, Receipt)], out: &mut Vec<u8>) {
     for (number, receipt) in refused {
-        out.extend_from_slice(&number.to_le_bytes());
+        write_u64(*number, out);
         out.push(encode_receipt(*receipt));
     }
 }
@@ -289,13 +324,16 @@ pub fn append_refused(refused: &[(u64, Receipt)], out: &mut Vec<u8>) {
 /// # Errors
 /// Returns a [`WireError`] if the list is malformed.
 pub fn refused(bytes: &[u8]) -> Result<Vec<(u64, Receipt)>, WireError> {
-    let (each, rest) = bytes.as_chunks::<9>();
-    if !rest.is_empty() {
+    let (entries, incomplete_entry) = bytes.as_chunks::<REFUSED_ENTRY_LEN>();
+    if !incomplete_entry.is_empty() {
         return Err(WireError::Malformed);
     }
-    each.iter()
-        .map(|[number @ .., receipt]| Ok((u64::from_le_bytes(*number), decode_receipt(*receipt)?)))
-        .collect()
+    entries.iter().map(decode_refused_entry).collect()
+}
+
+fn decode_refused_entry(entry: &[u8; REFUSED_ENTRY_LEN]) -> Result<(u64, Receipt), WireError> {
+    let [number @ .., receipt] = *entry;
+    Ok((u64::from_le_bytes(number), decode_receipt(receipt)?))
 }
 
 /// Decodes a frame that occupies all of `bytes`, excluding the length prefix.
@@ -303,42 +341,60 @@ pub fn refused(bytes: &[u8]) -> Result<Vec<(u64, Receipt)>, WireError> {
 /// # Errors
 /// Returns a [`WireError`] if the frame is malformed.
 pub fn read(bytes: &[u8]) -> Result<Frame<'_>, WireError> {
-    let (&kind, mut rest) = bytes.split_first().ok_or(WireError::Empty)?;
-    let rest = &mut rest;
-    let frame = match kind {
-        1..=3 => {
-            let frame = MessageFrame::read_fields(kind, std::mem::take(rest))?;
-            let what = match frame.mode {
-                DeliveryMode::OneWay => MessageKind::Tell(frame.name_text()?),
-                DeliveryMode::RequestWithin(within) => MessageKind::Ask(frame.name_text()?, within),
-                DeliveryMode::Broadcast => MessageKind::Broadcast,
-                DeliveryMode::RequestUntil(_) => return Err(WireError::Kind),
-            };
-            Frame::Message { lane: frame.lane, number: frame.number, what, payload: frame.payload }
-        }
-        4 => Frame::Answered(number(rest)?),
-        5 => Frame::Ping(number(rest)?),
-        6 => Frame::Bye(byte(rest)?),
-        16 => Frame::Ack { lane: lane(rest)?, next: number(rest)?, refused: std::mem::take(rest) },
-        17 => {
-            let (number, lane, question) = (number(rest)?, lane(rest)?, self::number(rest)?);
-            let how = AnswerKind::of(byte(rest)?).ok_or(WireError::Kind)?;
-            Frame::Answer { number, lane, question, how, payload: std::mem::take(rest) }
-        }
-        18 => Frame::Pong(number(rest)?),
+    let (&code, mut rest) = bytes.split_first().ok_or(WireError::Empty)?;
+
+    let frame = match code {
+        // These three frames extend to the end of the input.
+        ONE_WAY | REQUEST_WITHIN | BROADCAST => return read_message(code, rest),
+        ACK => return read_ack(rest),
+        ANSWER => return read_answer(rest),
+        ANSWERED => Frame::Answered(read_u64(&mut rest)?),
+        PING => Frame::Ping(read_u64(&mut rest)?),
+        PONG => Frame::Pong(read_u64(&mut rest)?),
+        BYE => Frame::Bye(read_u8(&mut rest)?),
         _ => return Err(WireError::Kind),
     };
     if rest.is_empty() { Ok(frame) } else { Err(WireError::Trailing) }
 }
 
-/// Reads a length-prefixed message kind.
-fn name<'a>(rest: &mut &'a [u8]) -> Result<&'a str, WireError> {
-    std::str::from_utf8(name_bytes(rest)?).map_err(|_| WireError::Name)
+#[inline]
+fn read_message(code: u8, fields: &[u8]) -> Result<Frame<'_>, WireError> {
+    let frame = MessageFrame::read_fields(code, fields)?;
+    let message_kind = match frame.mode {
+        DeliveryMode::OneWay => MessageKind::Tell(frame.name_text()?),
+        DeliveryMode::RequestWithin(timeout) => MessageKind::Ask(frame.name_text()?, timeout),
+        DeliveryMode::Broadcast => MessageKind::Broadcast,
+        DeliveryMode::RequestUntil(_) => return Err(WireError::Kind),
+    };
+    Ok(Frame::Message { lane: frame.lane, number: frame.number, what: message_kind, payload: frame.payload })
 }
 
 #[inline]
-fn name_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], WireError> {
-    let len = usize::from(byte(rest)?);
+fn read_ack(mut rest: &[u8]) -> Result<Frame<'_>, WireError> {
+    let lane = read_lane(&mut rest)?;
+    let next = read_u64(&mut rest)?;
+    Ok(Frame::Ack { lane, next, refused: rest })
+}
+
+#[inline]
+fn read_answer(mut rest: &[u8]) -> Result<Frame<'_>, WireError> {
+    let number = read_u64(&mut rest)?;
+    let lane = read_lane(&mut rest)?;
+    let request_number = read_u64(&mut rest)?;
+    let outcome = AnswerKind::of(read_u8(&mut rest)?).ok_or(WireError::Kind)?;
+    Ok(Frame::Answer { number, lane, question: request_number, how: outcome, payload: rest })
+}
+
+/// Reads a length-prefixed message kind.
+fn read_kind<'a>(rest: &mut &'a [u8]) -> Result<&'a str, WireError> {
+    let kind = read_kind_bytes(rest)?;
+    std::str::from_utf8(kind).map_err(|_| WireError::Name)
+}
+
+/// Like [`read_kind`], but does not check that the kind is UTF-8.
+#[inline]
+fn read_kind_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], WireError> {
+    let len = usize::from(read_u8(rest)?);
     if len > MAX_KIND {
         return Err(WireError::Kind);
     }
@@ -346,18 +402,20 @@ fn name_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], WireError> {
 }
 
 #[inline]
-fn byte(rest: &mut &[u8]) -> Result<u8, WireError> {
-    take(rest, 1).map(|bytes| bytes[0])
+fn read_u8(rest: &mut &[u8]) -> Result<u8, WireError> {
+    let bytes = take(rest, 1)?;
+    Ok(bytes[0])
 }
 
 #[inline]
-fn number(rest: &mut &[u8]) -> Result<u64, WireError> {
-    take(rest, 8)?.first_chunk().map(|bytes| u64::from_le_bytes(*bytes)).ok_or(WireError::Truncated)
+fn read_u64(rest: &mut &[u8]) -> Result<u64, WireError> {
+    let bytes = take(rest, 8)?.first_chunk().ok_or(WireError::Truncated)?;
+    Ok(u64::from_le_bytes(*bytes))
 }
 
 #[inline]
-fn lane(rest: &mut &[u8]) -> Result<Lane, WireError> {
-    Lane::of(byte(rest)?).ok_or(WireError::Kind)
+fn read_lane(rest: &mut &[u8]) -> Result<Lane, WireError> {
+    Lane::of(read_u8(rest)?).ok_or(WireError::Kind)
 }
 
 #[cfg(test)]
@@ -365,12 +423,13 @@ mod tests {
     use super::*;
 
     fn frames() -> Vec<Frame<'static>> {
-        let of = |what| Frame::Message { lane: Lane::Ordered, number: 300, what, payload: b"payload" };
+        let message =
+            |kind| Frame::Message { lane: Lane::Ordered, number: 300, what: kind, payload: b"payload" };
         vec![
-            of(MessageKind::Tell("cache.lookup/1")),
-            of(MessageKind::Tell("")),
-            of(MessageKind::Ask("k", 5000)),
-            of(MessageKind::Broadcast),
+            message(MessageKind::Tell("cache.lookup/1")),
+            message(MessageKind::Tell("")),
+            message(MessageKind::Ask("k", 5000)),
+            message(MessageKind::Broadcast),
             Frame::Answered(7),
             Frame::Ping(1),
             Frame::Pong(u64::MAX),
@@ -386,6 +445,8 @@ mod tests {
         ]
     }
 
+    /// Encodes `frame` after an existing byte, so that it does not start at offset 0, and returns only the
+    /// frame.
     fn encoded(frame: &Frame<'_>) -> Vec<u8> {
         let payload = match frame {
             Frame::Message { payload, .. } | Frame::Answer { payload, .. } => payload,
@@ -438,6 +499,10 @@ mod tests {
             assert_eq!(read(body), Ok(frame));
             assert!(bytes.len() <= MAX_AROUND + 7);
         }
+    }
+
+    #[test]
+    fn list_of_rejected_messages_round_trips() {
         let mut out = Vec::new();
         let some = [(3, Receipt::Busy), (9, Receipt::Undecodable)];
         append_refused(&some, &mut out);

@@ -1,7 +1,8 @@
 //! Frames for request deadlines. The receiver reports its clock to the sender, and the sender expresses
 //! deadlines in terms of that clock.
 
-use super::{DeliveryMode, LENGTH, Lane, MessageFrame, end, number, numbered};
+use super::message_frame::REQUEST_UNTIL;
+use super::{DeliveryMode, Lane, MessageFrame, finish_frame, read_u64, start_frame, write_u64};
 use crate::wire::WireError;
 
 /// A frame that contains a time on the receiver's clock. That clock counts milliseconds from an arbitrary
@@ -27,22 +28,22 @@ pub enum ClockFrame<'a> {
 }
 
 impl<'a> ClockFrame<'a> {
-    const REQUEST: u8 = 7;
+    /// The frame code of [`Self::Now`].
     const NOW: u8 = 21;
 
-    /// Appends the frame without its payload. `payload` is the payload's length in bytes, and the caller must
-    /// append the payload next.
-    pub fn begin(&self, payload: usize, out: &mut Vec<u8>) {
+    /// Appends the frame without its payload. The caller must append the payload of `payload_len` bytes next.
+    pub fn begin(&self, payload_len: usize, out: &mut Vec<u8>) {
         match *self {
             Self::Request { lane, number, kind, until, .. } => {
                 let mode = DeliveryMode::RequestUntil(until);
-                MessageFrame { lane, number, mode, name: kind.as_bytes(), payload: &[] }.begin(payload, out);
+                let frame = MessageFrame { lane, number, mode, name: kind.as_bytes(), payload: &[] };
+                frame.begin(payload_len, out);
             }
             Self::Now(now) => {
-                let at = out.len();
-                out.extend_from_slice(&[0; LENGTH]);
-                numbered(Self::NOW, now, out);
-                end(at, payload, out);
+                let start = out.len();
+                start_frame(Self::NOW, out);
+                write_u64(now, out);
+                finish_frame(start, payload_len, out);
             }
         }
     }
@@ -50,30 +51,30 @@ impl<'a> ClockFrame<'a> {
     /// Decodes a frame that occupies all of `bytes`, excluding the length prefix. Returns `None` for any
     /// other type of [`Frame`](super::Frame).
     pub fn read(bytes: &'a [u8]) -> Option<Result<Self, WireError>> {
-        let (&byte, mut rest) = bytes.split_first()?;
-        match byte {
-            Self::REQUEST => Some(Self::request(rest)),
-            Self::NOW => Some(match number(&mut rest) {
-                Ok(_) if !rest.is_empty() => Err(WireError::Trailing),
-                now => now.map(Self::Now),
-            }),
+        let (&code, fields) = bytes.split_first()?;
+        match code {
+            REQUEST_UNTIL => Some(Self::read_request(fields)),
+            Self::NOW => Some(Self::read_now(fields)),
             _ => None,
         }
     }
 
-    fn request(fields: &'a [u8]) -> Result<Self, WireError> {
-        let frame = MessageFrame::read_fields(Self::REQUEST, fields)?;
-        let MessageFrame { lane, number, mode: DeliveryMode::RequestUntil(until), payload, .. } = frame
-        else {
-            return Err(WireError::Kind);
-        };
-        Ok(Self::Request { lane, number, kind: frame.name_text()?, until, payload })
+    fn read_request(fields: &'a [u8]) -> Result<Self, WireError> {
+        let frame = MessageFrame::read_fields(REQUEST_UNTIL, fields)?;
+        let DeliveryMode::RequestUntil(until) = frame.mode else { return Err(WireError::Kind) };
+        let kind = frame.name_text()?;
+        Ok(Self::Request { lane: frame.lane, number: frame.number, kind, until, payload: frame.payload })
+    }
+
+    fn read_now(mut rest: &[u8]) -> Result<Self, WireError> {
+        let now = read_u64(&mut rest)?;
+        if rest.is_empty() { Ok(Self::Now(now)) } else { Err(WireError::Trailing) }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{FlowControl, Frame, MAX_AROUND, read};
+    use super::super::{FlowControl, Frame, LENGTH, MAX_AROUND, read};
     use super::*;
     use crate::wire::message::MAX_KIND;
 

@@ -1,5 +1,8 @@
 //! The handshake that starts each connection of a [link](crate::link). The sender and the receiver exchange
 //! their sequence numbers for each lane.
+//!
+//! A link is the reliable, ordered channel to one peer, and outlives its TCP connections. The sender starts a
+//! connection with a [`Hello`], and the receiver responds with a [`Welcome`] or a refusal.
 
 use crate::config::Config;
 use crate::membership::NodeId;
@@ -155,9 +158,12 @@ impl Limits {
     /// Returns the payload size limits of a node that is configured with `config`.
     #[inline]
     pub fn of(config: &Config) -> Self {
-        let bytes = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        let ordered = config.max_ordered_size.saturating_add(ENCODING_OVERHEAD).min(config.max_message_size);
-        Self { ordered: bytes(ordered), message: bytes(config.max_message_size) }
+        let ordered_with_overhead = config.max_ordered_size.saturating_add(ENCODING_OVERHEAD);
+        let ordered = ordered_with_overhead.min(config.max_message_size);
+        Self {
+            ordered: u32::try_from(ordered).unwrap_or(u32::MAX),
+            message: u32::try_from(config.max_message_size).unwrap_or(u32::MAX),
+        }
     }
 
     /// Returns the maximum payload size for the given kind of connection, in bytes.

@@ -1,15 +1,17 @@
-//! The frames that carry application messages.
+//! The frames that carry application messages over a link. The [parent module](super) shows their layout.
 
-use super::{LENGTH, Lane, lane, name_bytes, number};
+use super::{LENGTH, Lane, read_kind_bytes, read_lane, read_u64};
 use crate::wire::message::MAX_KIND;
 use crate::wire::{WireError, take};
 
-const ONE_WAY: u8 = 1;
-const REQUEST_WITHIN: u8 = 2;
-const BROADCAST: u8 = 3;
-const REQUEST_UNTIL: u8 = 7;
+// The frame code for each `DeliveryMode`.
+pub(super) const ONE_WAY: u8 = 1;
+pub(super) const REQUEST_WITHIN: u8 = 2;
+pub(super) const BROADCAST: u8 = 3;
+pub(super) const REQUEST_UNTIL: u8 = 7;
 
-/// The size of the fields that begin every such frame: its length, its type, the lane and the sequence number.
+/// The size of the fields that begin every such frame: its length, its code, the lane and the sequence
+/// number.
 const FIXED_FIELDS: usize = LENGTH + 1 + 1 + 8;
 
 /// A frame with an application message, in any version of the protocol.
@@ -53,22 +55,23 @@ impl<'a> MessageFrame<'a> {
         is_message.then(|| Self::read_fields(code, fields))
     }
 
+    /// Decodes the fields that follow `code`, which must be the code of a message frame.
     #[inline]
     pub(super) fn read_fields(code: u8, mut rest: &'a [u8]) -> Result<Self, WireError> {
-        let lane = lane(&mut rest)?;
-        let sequence_number = number(&mut rest)?;
-        let name = if code == BROADCAST { &[] } else { name_bytes(&mut rest)? };
+        let lane = read_lane(&mut rest)?;
+        let number = read_u64(&mut rest)?;
+        let name = if code == BROADCAST { &[] } else { read_kind_bytes(&mut rest)? };
 
         let mode = match code {
             ONE_WAY => DeliveryMode::OneWay,
-            REQUEST_UNTIL => DeliveryMode::RequestUntil(number(&mut rest)?),
+            REQUEST_UNTIL => DeliveryMode::RequestUntil(read_u64(&mut rest)?),
             REQUEST_WITHIN => {
-                let within = take(&mut rest, 4)?.first_chunk().ok_or(WireError::Truncated)?;
-                DeliveryMode::RequestWithin(u32::from_le_bytes(*within))
+                let timeout = take(&mut rest, 4)?.first_chunk().ok_or(WireError::Truncated)?;
+                DeliveryMode::RequestWithin(u32::from_le_bytes(*timeout))
             }
             _ => DeliveryMode::Broadcast,
         };
-        Ok(Self { lane, number: sequence_number, mode, name, payload: rest })
+        Ok(Self { lane, number, mode, name, payload: rest })
     }
 
     /// Returns the handler's name as text.
@@ -79,19 +82,18 @@ impl<'a> MessageFrame<'a> {
         std::str::from_utf8(self.name).map_err(|_| WireError::Name)
     }
 
-    /// Appends the frame without its payload. `payload` is the payload's length in bytes, and the caller must
-    /// append the payload next.
+    /// Appends the frame without its payload. The caller must append the payload of `payload_len` bytes next.
     #[inline]
-    pub fn begin(&self, payload: usize, out: &mut Vec<u8>) {
+    pub fn begin(&self, payload_len: usize, out: &mut Vec<u8>) {
         debug_assert!(self.name.len() <= MAX_KIND);
-        let name_field = 1 + self.name.len();
-        let (code, other_fields) = match self.mode {
-            DeliveryMode::OneWay => (ONE_WAY, name_field),
-            DeliveryMode::RequestWithin(_) => (REQUEST_WITHIN, name_field + 4),
-            DeliveryMode::RequestUntil(_) => (REQUEST_UNTIL, name_field + 8),
+        let name_field_len = 1 + self.name.len();
+        let (code, variable_fields_len) = match self.mode {
+            DeliveryMode::OneWay => (ONE_WAY, name_field_len),
+            DeliveryMode::RequestWithin(_) => (REQUEST_WITHIN, name_field_len + size_of::<u32>()),
+            DeliveryMode::RequestUntil(_) => (REQUEST_UNTIL, name_field_len + size_of::<u64>()),
             DeliveryMode::Broadcast => (BROADCAST, 0),
         };
-        let len = (FIXED_FIELDS - LENGTH + other_fields + payload) as u32;
+        let len = (FIXED_FIELDS - LENGTH + variable_fields_len + payload_len) as u32;
 
         let mut fixed = [0; FIXED_FIELDS];
         fixed[..LENGTH].copy_from_slice(&len.to_le_bytes());
@@ -105,8 +107,8 @@ impl<'a> MessageFrame<'a> {
             out.extend_from_slice(self.name);
         }
         match self.mode {
-            DeliveryMode::RequestWithin(within) => out.extend_from_slice(&within.to_le_bytes()),
-            DeliveryMode::RequestUntil(until) => out.extend_from_slice(&until.to_le_bytes()),
+            DeliveryMode::RequestWithin(timeout) => out.extend_from_slice(&timeout.to_le_bytes()),
+            DeliveryMode::RequestUntil(deadline) => out.extend_from_slice(&deadline.to_le_bytes()),
             DeliveryMode::OneWay | DeliveryMode::Broadcast => {}
         }
     }

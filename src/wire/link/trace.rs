@@ -1,6 +1,6 @@
-//! The frame that attaches a trace context to the next message on a connection.
+//! The frame that attaches a W3C trace context to the next message on a connection.
 
-use super::{LENGTH, end};
+use super::{finish_frame, start_frame};
 use crate::trace_context::TraceContext;
 use crate::wire::WireError;
 
@@ -10,23 +10,23 @@ use crate::wire::WireError;
 pub struct TraceFrame(pub TraceContext);
 
 impl TraceFrame {
-    const TYPE: u8 = 9;
+    const CODE: u8 = 9;
 
     /// Appends the frame.
     pub fn write(&self, out: &mut Vec<u8>) {
-        let at = out.len();
-        out.extend_from_slice(&[0; LENGTH]);
-        out.push(Self::TYPE);
-        out.extend_from_slice(&self.0.trace_id());
-        out.extend_from_slice(&self.0.span_id());
-        out.push(self.0.flags());
-        end(at, 0, out);
+        let Self(context) = self;
+        let start = out.len();
+        start_frame(Self::CODE, out);
+        out.extend_from_slice(&context.trace_id());
+        out.extend_from_slice(&context.span_id());
+        out.push(context.flags());
+        finish_frame(start, 0, out);
     }
 
     /// Decodes a trace frame from `bytes`, which must not include the length prefix. Returns `None` for any
     /// other type of frame. Any bytes after the trace flags are reserved for later versions, and are ignored.
     pub fn read(bytes: &[u8]) -> Option<Result<Self, WireError>> {
-        bytes.strip_prefix(&[Self::TYPE]).map(Self::read_fields)
+        bytes.strip_prefix(&[Self::CODE]).map(Self::read_fields)
     }
 
     fn read_fields(bytes: &[u8]) -> Result<Self, WireError> {
@@ -40,6 +40,7 @@ impl TraceFrame {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::link::LENGTH;
 
     const GOLDEN: &str = "1a000000090af7651916cd43dd8448eb211c80319cb7ad6b716920333103";
 
