@@ -8,6 +8,8 @@
 //! Untyped messages have an empty kind. If a part has the same kind as the previous part, the kind is omitted
 //! and its length is [`SAME`].
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::WireError;
@@ -28,9 +30,12 @@ const HEADER_LEN: usize = 3;
 /// buffer alive.
 const MAX_SHARED_LEN: usize = 4096;
 
+/// A payload counts as small if its bundle is at least this many times as large.
+const SMALL_PAYLOAD_RATIO: usize = 16;
+
 /// Returns the encoded size of one message in a bundle, given the lengths of its kind and payload.
-pub const fn part_len(kind: usize, bytes: usize) -> usize {
-    HEADER_LEN + kind + bytes
+pub const fn part_len(kind_len: usize, payload_len: usize) -> usize {
+    HEADER_LEN + kind_len + payload_len
 }
 
 /// A builder for a [`Bundle`].
@@ -38,8 +43,8 @@ pub const fn part_len(kind: usize, bytes: usize) -> usize {
 pub struct Bundler {
     bytes: Vec<u8>,
     parts: usize,
-    /// The offset and length, within the buffer, of the message kind that was written most recently.
-    kind: (usize, usize),
+    /// The position in `bytes` of the message kind that was written most recently.
+    last_kind: Range<usize>,
 }
 
 impl Bundler {
@@ -49,26 +54,29 @@ impl Bundler {
         Self { bytes, ..Self::default() }
     }
 
-    /// Appends a message unless the bundle would then exceed `room` bytes. Returns whether the message was
-    /// added.
-    pub fn push(&mut self, kind: &str, bytes: &[u8], room: usize) -> bool {
-        let (at, len) = self.kind;
-        let same = self.parts > 0 && self.bytes.get(at..at + len) == Some(kind.as_bytes());
-        let written = if same { 0 } else { kind.len() };
-        let end = self.bytes.len() + part_len(written, bytes.len());
-        let (Ok(kind_len), Ok(bytes_len)) = (u8::try_from(kind.len()), u16::try_from(bytes.len())) else {
-            return false;
-        };
-        if end > room || kind.len() > MAX_KIND {
+    /// Appends a message unless the bundle would then exceed `max_size` bytes. Returns whether the message
+    /// was added.
+    pub fn push(&mut self, kind: &str, payload: &[u8], max_size: usize) -> bool {
+        if kind.len() > MAX_KIND {
             return false;
         }
-        let [low, high] = bytes_len.to_le_bytes();
-        self.bytes.extend_from_slice(&[if same { SAME } else { kind_len }, low, high]);
-        if !same {
-            self.kind = (self.bytes.len(), kind.len());
+        let Ok(payload_len) = u16::try_from(payload.len()) else { return false };
+
+        let repeats_kind = self.parts > 0 && self.bytes.get(self.last_kind.clone()) == Some(kind.as_bytes());
+        let encoded_kind_len = if repeats_kind { 0 } else { kind.len() };
+        if self.bytes.len() + part_len(encoded_kind_len, payload.len()) > max_size {
+            return false;
+        }
+
+        let kind_len_field = if repeats_kind { SAME } else { kind.len() as u8 };
+        let [low, high] = payload_len.to_le_bytes();
+        self.bytes.extend_from_slice(&[kind_len_field, low, high]);
+        if !repeats_kind {
+            let kind_start = self.bytes.len();
+            self.last_kind = kind_start..kind_start + kind.len();
             self.bytes.extend_from_slice(kind.as_bytes());
         }
-        self.bytes.extend_from_slice(bytes);
+        self.bytes.extend_from_slice(payload);
         self.parts += 1;
         true
     }
@@ -95,9 +103,9 @@ pub struct Bundle(Bytes);
 
 impl Bundle {
     /// Creates a bundle that contains a single message.
-    pub fn of(kind: &str, bytes: &[u8]) -> Self {
+    pub fn of(kind: &str, payload: &[u8]) -> Self {
         let mut bundler = Bundler::default();
-        bundler.push(kind, bytes, usize::MAX);
+        bundler.push(kind, payload, usize::MAX);
         Self(bundler.bytes.into())
     }
 
@@ -111,13 +119,16 @@ impl Bundle {
         if bytes.is_empty() {
             return Err(WireError::Empty);
         }
-        let (mut rest, mut first) = (bytes, true);
-        while let Some((part, after)) = split(rest)? {
-            if part.same && first {
+
+        let mut rest = bytes;
+        let mut is_first = true;
+        while let Some((part, after_part)) = split_part(rest)? {
+            if part.repeats_kind && is_first {
                 return Err(WireError::Name);
             }
             std::str::from_utf8(part.kind).map_err(|_| WireError::Name)?;
-            (rest, first) = (after, false);
+            rest = after_part;
+            is_first = false;
         }
         Ok(Self(Bytes::copy_from_slice(bytes)))
     }
@@ -129,35 +140,39 @@ impl Bundle {
 
     /// Returns the number of messages in the bundle.
     pub fn count(&self) -> usize {
-        self.split().count()
+        self.raw_parts().count()
     }
 
     /// Returns the kinds of the messages in order. Consecutive messages of the same kind yield that kind only
     /// once.
     pub fn kinds(&self) -> impl Iterator<Item = &str> {
-        self.split().filter(|part| !part.same).filter_map(|part| std::str::from_utf8(part.kind).ok())
+        self.raw_parts()
+            .filter(|part| !part.repeats_kind)
+            .filter_map(|part| std::str::from_utf8(part.kind).ok())
     }
 
-    fn split(&self) -> impl Iterator<Item = Part<'_>> {
+    fn raw_parts(&self) -> impl Iterator<Item = RawPart<'_>> {
         let mut rest = &self.0[..];
         std::iter::from_fn(move || {
-            let (part, after) = split(rest).ok().flatten()?;
-            rest = after;
+            let Ok(Some((part, after_part))) = split_part(rest) else { return None };
+            rest = after_part;
             Some(part)
         })
     }
 
     /// Returns the kind and payload of each message in the bundle, in order.
     pub fn parts(&self) -> BundleParts<'_> {
-        BundleParts { all: &self.0, at: 0, kind: "" }
+        BundleParts { bundle: &self.0, offset: 0, kind: "" }
     }
 }
 
 /// An iterator over the parts of a [`Bundle`].
 #[derive(Debug)]
 pub struct BundleParts<'a> {
-    all: &'a Bytes,
-    at: usize,
+    bundle: &'a Bytes,
+    /// The offset of the next part.
+    offset: usize,
+    /// The kind of the previous part.
     kind: &'a str,
 }
 
@@ -165,46 +180,59 @@ impl<'a> Iterator for BundleParts<'a> {
     type Item = (&'a str, Bytes);
 
     fn next(&mut self) -> Option<Self::Item> {
-        // The bundle was validated when it was read.
-        let (part, after) = split(self.all.get(self.at..)?).ok().flatten()?;
-        self.at = self.all.len() - after.len();
-        if !part.same {
+        // The bundle was validated when it was read, so none of the errors below can occur.
+        let rest = self.bundle.get(self.offset..)?;
+        let Ok(Some((part, after_part))) = split_part(rest) else { return None };
+        self.offset = self.bundle.len() - after_part.len();
+        if !part.repeats_kind {
             self.kind = std::str::from_utf8(part.kind).ok()?;
         }
-        let shared = self.all.len() <= MAX_SHARED_LEN || part.bytes.len() >= self.all.len() / 16;
-        let bytes = if shared { self.all.slice_ref(part.bytes) } else { Bytes::copy_from_slice(part.bytes) };
-        Some((self.kind, bytes))
+
+        let bundle_len = self.bundle.len();
+        let can_share =
+            bundle_len <= MAX_SHARED_LEN || part.payload.len() >= bundle_len / SMALL_PAYLOAD_RATIO;
+        let payload = if can_share {
+            self.bundle.slice_ref(part.payload)
+        } else {
+            Bytes::copy_from_slice(part.payload)
+        };
+        Some((self.kind, payload))
     }
 }
 
-struct Part<'a> {
-    same: bool,
+/// One part as it is encoded.
+struct RawPart<'a> {
+    /// Whether the part has the kind of the previous part. If so, `kind` is empty.
+    repeats_kind: bool,
     kind: &'a [u8],
-    bytes: &'a [u8],
+    payload: &'a [u8],
 }
 
-fn split(bytes: &[u8]) -> Result<Option<(Part<'_>, &[u8])>, WireError> {
+/// Splits `bytes` into the first part and the bytes after it. Returns `None` if `bytes` is empty.
+fn split_part(bytes: &[u8]) -> Result<Option<(RawPart<'_>, &[u8])>, WireError> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    let (&[kind_len, low, high], rest) =
-        bytes.split_first_chunk::<HEADER_LEN>().ok_or(WireError::Truncated)?;
-    let same = kind_len == SAME;
-    let kind_len = if same { 0 } else { usize::from(kind_len) };
+    let (header, rest) = bytes.split_first_chunk::<HEADER_LEN>().ok_or(WireError::Truncated)?;
+    let [kind_len_field, payload_len @ ..] = *header;
+
+    let repeats_kind = kind_len_field == SAME;
+    let kind_len = if repeats_kind { 0 } else { usize::from(kind_len_field) };
     if kind_len > MAX_KIND {
         return Err(WireError::Name);
     }
     let (kind, rest) = rest.split_at_checked(kind_len).ok_or(WireError::Truncated)?;
-    let len = usize::from(u16::from_le_bytes([low, high]));
-    let (bytes, rest) = rest.split_at_checked(len).ok_or(WireError::Truncated)?;
-    Ok(Some((Part { same, kind, bytes }, rest)))
+
+    let payload_len = usize::from(u16::from_le_bytes(payload_len));
+    let (payload, rest) = rest.split_at_checked(payload_len).ok_or(WireError::Truncated)?;
+    Ok(Some((RawPart { repeats_kind, kind, payload }, rest)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(bundler: &Bundler) -> Vec<(String, Bytes)> {
+    fn read_parts(bundler: &Bundler) -> Vec<(String, Bytes)> {
         let bundle = Bundle::read(bundler.as_bytes()).unwrap();
         bundle.parts().map(|(kind, bytes)| (kind.to_owned(), bytes)).collect()
     }
@@ -217,7 +245,7 @@ mod tests {
             assert!(bundler.push(kind, bytes.as_bytes(), 1000));
         }
         let expected = parts.map(|(kind, bytes)| (kind.to_owned(), Bytes::from(bytes)));
-        assert_eq!((of(&bundler), bundler.parts()), (expected.to_vec(), 5));
+        assert_eq!((read_parts(&bundler), bundler.parts()), (expected.to_vec(), 5));
         assert_eq!(bundler.as_bytes().len(), 5 * HEADER_LEN + 2 * 3 + 3 + 3 + 4 + 3);
         let bundle = Bundle::read(bundler.as_bytes()).unwrap();
         assert_eq!((bundle.kinds().collect::<Vec<_>>(), bundle.count()), (vec!["a/1", "", "a/1"], 5));
@@ -239,7 +267,7 @@ mod tests {
         assert!(bundler.push("", b"12345", 8) && !bundler.push("", b"", 10));
         assert!(!bundler.push("", &[0; 70_000], usize::MAX) && !bundler.push(&"k".repeat(65), b"", 1000));
         assert!(bundler.push("", b"", 11));
-        assert_eq!(of(&bundler).len(), 2);
+        assert_eq!(read_parts(&bundler).len(), 2);
     }
 
     #[test]

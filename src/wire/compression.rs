@@ -24,6 +24,7 @@ pub const WORTHWHILE: usize = 256;
 /// Size of a stream block's header, in bytes.
 pub const BLOCK_HEAD: usize = 8;
 
+/// The bit of a block's compressed length that marks the block as stored uncompressed.
 const STORED: u32 = 1 << 31;
 
 /// Maximum size of a compressed block, in bytes.
@@ -35,26 +36,37 @@ const MAX_PACKED: usize = BLOCK + BLOCK / 128 + 64;
 /// `false`.
 pub fn pack(body: &[u8], out: &mut Vec<u8>) -> bool {
     let Ok(len) = u16::try_from(body.len()) else { return false };
+    if body.len() < WORTHWHILE {
+        return false;
+    }
+
     let start = out.len();
     out.extend_from_slice(&len.to_le_bytes());
-    let packed = body.len() >= WORTHWHILE && compress_block(body, out).is_some();
-    if !packed {
+    let is_compressed = compress_block(body, out).is_some();
+    if !is_compressed {
         out.truncate(start);
     }
-    packed
+    is_compressed
 }
 
 /// Compresses `body`, appends the result to `out`, and returns the compressed length. Returns `None` if
 /// compression saves too little or the compression ratio exceeds `MAX_RATIO`.
 fn compress_block(body: &[u8], out: &mut Vec<u8>) -> Option<usize> {
     let start = out.len();
-    let max_len = body.len() - body.len() / 16;
     out.resize(start + block::get_maximum_output_size(body.len()), 0);
-    let len = block::compress_into(body, &mut out[start..])
-        .ok()
-        .filter(|len| *len < max_len && len * MAX_RATIO >= body.len());
-    out.truncate(start + len.unwrap_or(0));
-    len
+
+    let useful_limit = body.len() - body.len() / 16;
+    match block::compress_into(body, &mut out[start..]) {
+        // The receiver would reject a block that exceeds `MAX_RATIO`.
+        Ok(len) if len < useful_limit && len * MAX_RATIO >= body.len() => {
+            out.truncate(start + len);
+            Some(len)
+        }
+        _ => {
+            out.truncate(start);
+            None
+        }
+    }
 }
 
 /// Decompresses a packet body and appends it to `out`.
@@ -63,13 +75,16 @@ fn compress_block(body: &[u8], out: &mut Vec<u8>) -> Option<usize> {
 /// Returns [`WireError::Truncated`] or [`WireError::Compressed`] if the input is malformed.
 pub fn unpack(packed: &[u8], out: &mut Vec<u8>) -> Result<(), WireError> {
     let (len, packed) = packed.split_first_chunk::<2>().ok_or(WireError::Truncated)?;
-    expand(packed, usize::from(u16::from_le_bytes(*len)), out)
+    let len = u16::from_le_bytes(*len);
+    decompress_block(packed, usize::from(len), out)
 }
 
-fn expand(packed: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), WireError> {
+/// Decompresses `packed`, which must expand to exactly `len` bytes, and appends the result to `out`.
+fn decompress_block(packed: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), WireError> {
     if len > packed.len().saturating_mul(MAX_RATIO) {
         return Err(WireError::Compressed);
     }
+
     let start = out.len();
     out.resize(start + len, 0);
     match block::decompress_into(packed, &mut out[start..]) {
@@ -84,17 +99,19 @@ pub fn pack_block(body: &[u8], out: &mut Vec<u8>) -> bool {
     let body = &body[..body.len().min(BLOCK)];
     let start = out.len();
     out.extend_from_slice(&[0; BLOCK_HEAD]);
-    let packed = compress_block(body, out);
-    let first = match packed {
-        Some(len) => len as u32,
-        None => {
-            out.extend_from_slice(body);
-            body.len() as u32 | STORED
-        }
+
+    let compressed_len = compress_block(body, out);
+    let len_and_flag = if let Some(len) = compressed_len {
+        len as u32
+    } else {
+        out.extend_from_slice(body);
+        body.len() as u32 | STORED
     };
-    out[start..start + 4].copy_from_slice(&first.to_le_bytes());
-    out[start + 4..start + BLOCK_HEAD].copy_from_slice(&(body.len() as u32).to_le_bytes());
-    packed.is_some()
+
+    let header = &mut out[start..start + BLOCK_HEAD];
+    header[..4].copy_from_slice(&len_and_flag.to_le_bytes());
+    header[4..].copy_from_slice(&(body.len() as u32).to_le_bytes());
+    compressed_len.is_some()
 }
 
 /// The header of a stream block.
@@ -104,22 +121,29 @@ pub struct BlockHead {
     pub packed: usize,
     /// Decompressed size of the block, in bytes.
     pub len: usize,
-    stored: bool,
+    /// Whether the block is stored uncompressed.
+    is_stored: bool,
 }
 
 impl BlockHead {
-    /// Parses a block header. `left` is the number of decompressed bytes still expected.
+    /// Parses a block header. `remaining` is the number of decompressed bytes still expected.
     ///
     /// # Errors
     /// Returns [`WireError::Compressed`] if the block is empty, is too large, or exceeds [`MAX_RATIO`].
-    pub fn read(head: [u8; BLOCK_HEAD], left: usize) -> Result<Self, WireError> {
-        let [a, b, c, d, e, f, g, h] = head;
-        let first = u32::from_le_bytes([a, b, c, d]);
-        let (packed, stored) = ((first & !STORED) as usize, first & STORED != 0);
-        let len = u32::from_le_bytes([e, f, g, h]) as usize;
-        let fits = (1..=BLOCK.min(left)).contains(&len) && packed <= MAX_PACKED;
-        let sound = if stored { packed == len } else { packed < len && len <= packed * MAX_RATIO };
-        if fits && sound { Ok(Self { packed, len, stored }) } else { Err(WireError::Compressed) }
+    pub fn read(header: [u8; BLOCK_HEAD], remaining: usize) -> Result<Self, WireError> {
+        let len_and_flag = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
+        let is_stored = len_and_flag & STORED != 0;
+        let packed = (len_and_flag & !STORED) as usize;
+        let len = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
+
+        let max_len = BLOCK.min(remaining);
+        let has_valid_size = (1..=max_len).contains(&len) && packed <= MAX_PACKED;
+        let has_valid_ratio =
+            if is_stored { packed == len } else { packed < len && len <= packed * MAX_RATIO };
+        if !has_valid_size || !has_valid_ratio {
+            return Err(WireError::Compressed);
+        }
+        Ok(Self { packed, len, is_stored })
     }
 
     /// Decompresses the block and appends it to `out`.
@@ -127,11 +151,11 @@ impl BlockHead {
     /// # Errors
     /// Returns [`WireError::Compressed`] if the block is corrupt.
     pub fn unpack(self, block: &[u8], out: &mut Vec<u8>) -> Result<(), WireError> {
-        if self.stored {
+        if self.is_stored {
             out.extend_from_slice(block);
             return Ok(());
         }
-        expand(block, self.len, out)
+        decompress_block(block, self.len, out)
     }
 }
 
@@ -139,10 +163,17 @@ impl BlockHead {
 mod tests {
     use super::*;
 
+    /// Returns a repeated phrase, which varies slightly every 500 bytes.
     fn text(len: usize) -> Vec<u8> {
-        (0..len).map(|i| b"a member of the cluster, and another "[i % 37] ^ ((i / 500) as u8 & 3)).collect()
+        let phrase = b"a member of the cluster, and another ";
+        let byte_at = |index: usize| {
+            let variation = (index / 500) as u8 & 3;
+            phrase[index % phrase.len()] ^ variation
+        };
+        (0..len).map(byte_at).collect()
     }
 
+    /// Returns pseudo-random bytes, which do not compress.
     fn noise(len: usize) -> Vec<u8> {
         let mut state = 7_u64;
         let mut next = || {

@@ -1,8 +1,12 @@
 //! The packet codec. It applies the label, encryption, checksum and compression to outgoing packets. It
 //! verifies and removes these layers on incoming packets. Streams follow the same rules for labels and
 //! encryption.
+//!
+//! The *label* is the cluster's name: nodes with different labels ignore each other. To *seal* means to
+//! encrypt and authenticate. An *instance ID* is a random number that distinguishes the restarts of a node.
+//! See [`header`] for the layout of a packet.
 
-use self::header::{ADDRESSED, CHECKSUM, COMPRESSED, CRC, Envelope, PacketHeader, SEALED, checked};
+use self::header::{ADDRESSED, CHECKSUM, COMPRESSED, CRC, Envelope, PacketHeader, SEALED, strip_checksum};
 use super::encryption::{Encryption, Opening, PacketOrigin, SEAL_HEAD, TAG};
 use super::hashicorp::packet::{EncryptionRule, HashiCorpCodec};
 use super::{Wire, WireError, compression};
@@ -22,6 +26,10 @@ pub const SPARE_LABEL: usize = 32;
 
 /// Maximum number of labels that a node accepts in addition to its own.
 pub const MAX_LABELS: usize = 16;
+
+/// Size of a packet header without the label's text, in bytes: the format byte, the label's marker and
+/// length, and the flags.
+const HEADER_WITHOUT_LABEL: usize = 4;
 
 /// A node's own cluster label and the other labels that it accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,10 +51,12 @@ impl Labels {
     /// # Errors
     /// Returns a [`ConfigError`] that names the invalid field.
     pub fn check(&self) -> Result<(), ConfigError> {
+        // Creating an envelope checks the length of its label.
         Envelope::new(&self.own)?;
         for label in &self.accepted {
             Envelope::new(label).map_err(|error| ConfigError { field: "accept_labels", ..error })?;
         }
+
         if self.accepted.len() > MAX_LABELS {
             let value = format!("{} labels", self.accepted.len());
             return Err(ConfigError::new("accept_labels", value, format!("at most {MAX_LABELS}")));
@@ -61,7 +71,8 @@ impl Labels {
 
     /// Returns the length of the longest label, in bytes.
     pub fn longest(&self) -> usize {
-        self.accepted.iter().map(String::len).max().unwrap_or(0).max(self.own.len())
+        let longest_accepted = self.accepted.iter().map(String::len).max().unwrap_or(0);
+        longest_accepted.max(self.own.len())
     }
 }
 
@@ -94,42 +105,53 @@ pub struct PacketCodec {
     labels: Labels,
     mode: EncryptionMode,
     encryption: Encryption,
-    checksum: bool,
-    compress: bool,
-    overhead: usize,
-    packing: Vec<u8>,
+    adds_checksum: bool,
+    compresses: bool,
+    max_overhead: usize,
+    /// A reused buffer for the body of the current packet, after compression or decompression.
+    scratch: Vec<u8>,
     /// The HashiCorp codec, if the node uses that format.
     hashicorp: Option<HashiCorpCodec>,
 }
 
 impl PacketCodec {
-    /// Creates a codec from a node's settings. `ring` holds the node's encryption keys. If the node may
-    /// install keys later, `ring` must be `Some`, so that packets reserve space for the encryption overhead.
+    /// Creates a codec from a node's settings. `keyring` holds the node's encryption keys. If the node may
+    /// install keys later, `keyring` must be `Some`, so that packets reserve space for the encryption
+    /// overhead.
     ///
     /// # Errors
     /// Returns the error of [`Labels::check`].
     pub fn new(
         config: &Config,
         labels: Labels,
-        ring: Option<&[Key]>,
+        keyring: Option<&[Key]>,
         mode: EncryptionMode,
     ) -> Result<Self, ConfigError> {
         labels.check()?;
-        let label = labels.longest().max(SPARE_LABEL) + 2;
-        let checksum = if config.packet_checksum { CRC } else { 0 };
-        let around = if ring.is_some() { SEAL_HEAD + TAG } else { checksum };
-        let hashicorp = (config.wire == Wire::HashiCorp)
-            .then(|| HashiCorpCodec::new(config, ring.unwrap_or_default(), 0));
-        let around = hashicorp.as_ref().map_or(around, HashiCorpCodec::overhead);
+        let keys = keyring.unwrap_or_default();
+        let hashicorp = match config.wire {
+            Wire::Native => None,
+            // `salted` sets the real salt.
+            Wire::HashiCorp => Some(HashiCorpCodec::new(config, keys, 0)),
+        };
+
+        let reserved_label_len = labels.longest().max(SPARE_LABEL);
+        let body_overhead = match &hashicorp {
+            Some(hashicorp) => hashicorp.overhead(),
+            None if keyring.is_some() => SEAL_HEAD + TAG,
+            None if config.packet_checksum => CRC,
+            None => 0,
+        };
+
         Ok(Self {
             envelope: Envelope::new(&labels.own)?,
             labels,
             mode,
-            encryption: Encryption::new(ring.unwrap_or_default()),
-            checksum: config.packet_checksum,
-            compress: config.compress_packets,
-            overhead: 2 + label + around,
-            packing: Vec::new(),
+            encryption: Encryption::new(keys),
+            adds_checksum: config.packet_checksum,
+            compresses: config.compress_packets,
+            max_overhead: HEADER_WITHOUT_LABEL + reserved_label_len + body_overhead,
+            scratch: Vec::new(),
             hashicorp,
         })
     }
@@ -149,7 +171,9 @@ impl PacketCodec {
     pub fn change(&mut self, labels: Labels, keys: &[Key], mode: EncryptionMode) -> Result<(), ConfigError> {
         labels.check()?;
         self.envelope = Envelope::new(&labels.own)?;
-        (self.labels, self.mode) = (labels, mode);
+        self.labels = labels;
+
+        self.mode = mode;
         self.encryption.set_keys(keys);
         if let Some(hashicorp) = &mut self.hashicorp {
             hashicorp.set_keys(keys);
@@ -159,18 +183,20 @@ impl PacketCodec {
 
     /// Returns the maximum overhead of a packet, in bytes.
     pub fn overhead(&self) -> usize {
-        self.overhead
+        self.max_overhead
     }
 
     /// Returns the minimum overhead of a packet in bytes: the header, plus the encryption or checksum
     /// overhead.
     pub fn least_overhead(&self) -> usize {
-        let seal = match self.seals_out() {
-            true => SEAL_HEAD + TAG,
-            false if self.checksum => CRC,
-            false => 0,
+        let body_overhead = if self.seals_out() {
+            SEAL_HEAD + TAG
+        } else if self.adds_checksum {
+            CRC
+        } else {
+            0
         };
-        self.envelope.len() + seal
+        self.envelope.len() + body_overhead
     }
 
     /// Returns whether outgoing packets are encrypted.
@@ -183,6 +209,12 @@ impl PacketCodec {
         self.encryption.has_key() && self.mode == EncryptionMode::Required
     }
 
+    /// Returns [`requires_seals`](Self::requires_seals) in the form that the HashiCorp codec takes.
+    #[inline]
+    fn encryption_rule(&self) -> EncryptionRule {
+        if self.requires_seals() { EncryptionRule::Only } else { EncryptionRule::Or }
+    }
+
     /// Returns whether this node has a key but still accepts unencrypted packets.
     pub fn is_open(&self) -> bool {
         self.encryption.has_key() && self.mode != EncryptionMode::Required
@@ -193,118 +225,139 @@ impl PacketCodec {
         &mut self.encryption
     }
 
-    /// Writes a packet containing `body` to `out`. `own` is this node's instance ID, and `to` is the
-    /// receiver's instance ID, if known.
+    /// Writes a packet containing `body` to `out`. `receiver` is the receiver's instance ID, if known.
     ///
     /// # Errors
     /// Returns [`WireError::Seal`] if encryption fails.
     pub fn wrap(
         &mut self,
-        own: u64,
-        to: Option<u64>,
+        local_instance: u64,
+        receiver: Option<u64>,
         body: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(), WireError> {
-        let seals_out = self.seals_out();
+        let should_encrypt = self.seals_out();
         if let Some(hashicorp) = &mut self.hashicorp {
-            return hashicorp.wrap(self.labels.own.as_bytes(), seals_out, body, out);
+            return hashicorp.wrap(self.labels.own.as_bytes(), should_encrypt, body, out);
         }
         out.clear();
-        self.packing.clear();
-        let packed = self.compress && compression::pack(body, &mut self.packing);
-        let (body, compressed) = if packed { (&self.packing[..], COMPRESSED) } else { (body, 0) };
-        if seals_out {
-            let addressed = if to.is_some() { ADDRESSED } else { 0 };
-            self.envelope.begin(SEALED | addressed | compressed, out);
-            let head = out.len();
+
+        self.scratch.clear();
+        let is_compressed = self.compresses && compression::pack(body, &mut self.scratch);
+        let body = if is_compressed { &self.scratch[..] } else { body };
+        let compressed_flag = if is_compressed { COMPRESSED } else { 0 };
+
+        if should_encrypt {
+            let addressed_flag = if receiver.is_some() { ADDRESSED } else { 0 };
+            self.envelope.write(SEALED | addressed_flag | compressed_flag, out);
+            let header_len = out.len();
             out.extend_from_slice(body);
-            return self.encryption.seal(own, to, head, out).ok_or(WireError::Seal);
+            return self.encryption.seal(local_instance, receiver, header_len, out).ok_or(WireError::Seal);
         }
-        if self.checksum {
-            self.envelope.begin(CHECKSUM | compressed, out);
+
+        if self.adds_checksum {
+            self.envelope.write(CHECKSUM | compressed_flag, out);
             out.extend_from_slice(&crc32fast::hash(body).to_le_bytes());
         } else {
-            self.envelope.begin(compressed, out);
+            self.envelope.write(compressed_flag, out);
         }
         out.extend_from_slice(body);
         Ok(())
     }
 
-    /// Validates an incoming packet and decrypts it in place. The callback `runs` enumerates the instance IDs
-    /// of the cluster's members.
+    /// Validates an incoming packet and decrypts it in place. The callback `list_members` enumerates the
+    /// instance IDs of the cluster's members.
     ///
     /// # Errors
     /// Returns the reason if the packet must be dropped.
     pub fn unwrap<'a>(
         &'a mut self,
-        own: u64,
+        local_instance: u64,
         packet: &'a mut [u8],
-        runs: impl FnOnce(&mut dyn FnMut(u64)),
+        list_members: impl FnOnce(&mut dyn FnMut(u64)),
     ) -> Result<Unwrapped<'a>, WireError> {
-        let taken = if self.requires_seals() { EncryptionRule::Only } else { EncryptionRule::Or };
+        let rule = self.encryption_rule();
         if let Some(hashicorp) = &mut self.hashicorp {
-            let hears = |label: &[u8]| self.labels.hears(label);
-            let sealed = hashicorp.unwrap(packet, hears, taken, &mut self.packing)?;
+            let accepts_label = |label: &[u8]| self.labels.hears(label);
+            let is_encrypted = hashicorp.unwrap(packet, accepts_label, rule, &mut self.scratch)?;
             // This format identifies neither the sender nor the receiver.
-            let by_somebody = PacketOrigin { by: NodeId::ANY_RUN, addressed: true };
-            return Ok(Unwrapped { body: &self.packing, sealed: sealed.then_some(by_somebody) });
+            let anonymous = PacketOrigin { by: NodeId::ANY_RUN, addressed: true };
+            return Ok(Unwrapped { body: &self.scratch, sealed: is_encrypted.then_some(anonymous) });
         }
-        let PacketHeader { label, flags, len } = PacketHeader::of(packet)?;
+
+        let PacketHeader { label, flags, len: header_len } = PacketHeader::of(packet)?;
         if !self.labels.hears(label) {
             return Err(WireError::Label);
         }
-        let (sealed, body) = if flags & SEALED != 0 {
-            let sealed = self.encryption.open(own, flags & ADDRESSED != 0, len, packet, runs)?;
-            (Some(sealed), &packet[len + SEAL_HEAD..packet.len() - TAG])
+
+        let (origin, body) = if flags & SEALED != 0 {
+            let is_addressed = flags & ADDRESSED != 0;
+            let origin =
+                self.encryption.open(local_instance, is_addressed, header_len, packet, list_members)?;
+            let plaintext = &packet[header_len + SEAL_HEAD..packet.len() - TAG];
+            (Some(origin), plaintext)
         } else if self.requires_seals() {
             return Err(WireError::Unsealed);
         } else if flags & CHECKSUM != 0 {
-            (None, checked(&packet[len..])?)
+            (None, strip_checksum(&packet[header_len..])?)
         } else {
-            (None, &packet[len..])
+            (None, &packet[header_len..])
         };
+
         if flags & COMPRESSED == 0 {
-            return Ok(Unwrapped { body, sealed });
+            return Ok(Unwrapped { body, sealed: origin });
         }
-        self.packing.clear();
-        compression::unpack(body, &mut self.packing)?;
-        Ok(Unwrapped { body: &self.packing, sealed })
+        self.scratch.clear();
+        compression::unpack(body, &mut self.scratch)?;
+        Ok(Unwrapped { body: &self.scratch, sealed: origin })
     }
 
-    /// Returns whether `packet` was encrypted for the instance ID `run`. Call this for a packet that [failed
-    /// to decrypt](WireError::Seal), typically to recognize packets that were meant for this node before it
-    /// restarted.
+    /// Returns whether `packet` was encrypted for the instance ID `instance`. Call this for a packet that
+    /// [failed to decrypt](WireError::Seal), typically to recognize packets that were meant for this node
+    /// before it restarted.
     ///
     /// The packet's content must not be used after this call.
-    pub fn is_for(&self, run: u64, packet: &mut [u8]) -> bool {
-        let head = PacketHeader::of(packet).ok().filter(|head| head.flags & SEALED != 0).map(|head| head.len);
-        self.hashicorp.is_none() && head.is_some_and(|head| self.encryption.is_for(run, head, packet))
+    pub fn is_for(&self, instance: u64, packet: &mut [u8]) -> bool {
+        if self.hashicorp.is_some() {
+            return false;
+        }
+        let Ok(PacketHeader { flags, len: header_len, .. }) = PacketHeader::of(packet) else { return false };
+        flags & SEALED != 0 && self.encryption.is_for(instance, header_len, packet)
     }
 
     /// Returns the first bytes to send on an outbound stream. The stream is encrypted if this node encrypts
     /// its outgoing packets.
-    pub fn open_stream(&mut self, own: u64) -> StreamPreamble {
+    pub fn open_stream(&mut self, local_instance: u64) -> StreamPreamble {
         if self.hashicorp.is_some() {
             return StreamPreamble::HashiCorp;
         }
         if self.seals_out()
             && let Some(key) = self.encryption.primary()
         {
-            return self.open_sealed(own, key, None);
+            return self.open_sealed(local_instance, key, None);
         }
-        let mut head = Vec::new();
-        self.envelope.begin(0, &mut head);
-        StreamPreamble::Plain(head)
+
+        let mut preamble = Vec::new();
+        self.envelope.write(0, &mut preamble);
+        StreamPreamble::Plain(preamble)
     }
 
     /// Returns the preamble of an encrypted outbound stream. The stream uses `key`, regardless of this node's
     /// encryption mode. `label` overrides this node's label.
-    pub fn open_sealed(&mut self, own: u64, key: KeyId, label: Option<&Envelope>) -> StreamPreamble {
-        let mut head = Vec::new();
-        label.unwrap_or(&self.envelope).begin(SEALED, &mut head);
-        let opening = Opening { key, half: self.encryption.half(own) };
-        head.extend_from_slice(&opening.to_bytes());
-        StreamPreamble::Sealed(head, opening)
+    pub fn open_sealed(
+        &mut self,
+        local_instance: u64,
+        key: KeyId,
+        label: Option<&Envelope>,
+    ) -> StreamPreamble {
+        let envelope = label.unwrap_or(&self.envelope);
+        let mut preamble = Vec::new();
+        envelope.write(SEALED, &mut preamble);
+
+        let key_share = self.encryption.half(local_instance);
+        let opening = Opening { key, half: key_share };
+        preamble.extend_from_slice(&opening.to_bytes());
+        StreamPreamble::Sealed(preamble, opening)
     }
 
     /// Encodes a message for a HashiCorp-format stream that was opened with `label`.
@@ -315,15 +368,15 @@ impl PacketCodec {
     pub fn wrap_message(
         &mut self,
         label: &[u8],
-        compress: bool,
+        should_compress: bool,
         message: Vec<u8>,
     ) -> Result<Vec<u8>, WireError> {
-        let seal = self.seals_out();
+        let should_encrypt = self.seals_out();
         let hashicorp = self.hashicorp.as_mut().ok_or(WireError::Foreign)?;
-        hashicorp.wrap_message(label, seal, compress, message)
+        hashicorp.wrap_message(label, should_encrypt, should_compress, message)
     }
 
-    /// Decodes a message of at most `max` bytes from a HashiCorp-format stream. Returns the message and
+    /// Decodes a message of at most `max_size` bytes from a HashiCorp-format stream. Returns the message and
     /// whether it was encrypted.
     ///
     /// # Errors
@@ -332,11 +385,11 @@ impl PacketCodec {
         &mut self,
         label: &[u8],
         bytes: Vec<u8>,
-        max: usize,
+        max_size: usize,
     ) -> Result<(Vec<u8>, bool), WireError> {
-        let taken = if self.requires_seals() { EncryptionRule::Only } else { EncryptionRule::Or };
+        let rule = self.encryption_rule();
         let hashicorp = self.hashicorp.as_mut().ok_or(WireError::Foreign)?;
-        hashicorp.unwrap_message(label, taken, bytes, max)
+        hashicorp.unwrap_message(label, rule, bytes, max_size)
     }
 
     /// Returns the label of outgoing traffic.
@@ -354,11 +407,11 @@ impl PacketCodec {
     /// # Errors
     /// Returns [`WireError::Label`], [`WireError::Unsealed`], [`WireError::Flags`] or [`WireError::Sealed`]
     /// if the stream must be rejected.
-    pub fn admit_stream(&self, head: PacketHeader<'_>) -> Result<bool, WireError> {
-        if !self.labels.hears(head.label) {
+    pub fn admit_stream(&self, header: PacketHeader<'_>) -> Result<bool, WireError> {
+        if !self.labels.hears(header.label) {
             return Err(WireError::Label);
         }
-        match head.flags {
+        match header.flags {
             0 if self.requires_seals() => Err(WireError::Unsealed),
             0 => Ok(false),
             SEALED if self.encryption.has_key() => Ok(true),

@@ -1,4 +1,5 @@
-//! The replay window, which ensures that a packet is accepted at most once.
+//! The replay window, which ensures that a packet is accepted at most once. Each encrypted packet carries a
+//! counter value that its sender never uses again, and the window records which values have arrived.
 
 use crate::util::number_window::NumberWindow;
 
@@ -6,12 +7,15 @@ use crate::util::number_window::NumberWindow;
 /// highest counter received from the same sender.
 pub const WINDOW: u64 = 1024;
 
+/// A bitmap of [`WINDOW`] counter values, in 64-bit words.
 type Counters = NumberWindow<{ (WINDOW / 64) as usize }>;
 
 /// The replay window for one sending instance. Tracks which of the last [`WINDOW`] counter values have been
 /// received.
 #[derive(Clone, Debug, Default)]
-pub struct ReplayWindow(Received);
+pub struct ReplayWindow {
+    received: Received,
+}
 
 /// The packet counter values that this node has received from one sender.
 ///
@@ -28,9 +32,9 @@ enum Received {
 impl ReplayWindow {
     /// Returns whether `counter` has not been received yet and is not older than the window.
     pub fn is_new(&self, counter: u64) -> bool {
-        let is_new = match &self.0 {
+        let is_new = match &self.received {
             Received::None => true,
-            Received::One(one) => counter != *one && one.saturating_sub(counter) < WINDOW,
+            Received::One(previous) => counter != *previous && previous.saturating_sub(counter) < WINDOW,
             Received::Several(counters) => counters.is_new(counter),
         };
         is_new && counter < u64::MAX
@@ -38,17 +42,18 @@ impl ReplayWindow {
 
     /// Records `counter` as received. The caller must first check that the counter [is new](Self::is_new).
     pub fn note(&mut self, counter: u64) {
-        match &mut self.0 {
+        match &mut self.received {
             Received::Several(counters) if counter.saturating_sub(counters.top()) < WINDOW => {
-                counters.note(counter)
-            }
-            Received::One(one) if counter.saturating_sub(*one) < WINDOW => {
-                let mut counters = Counters::new(*one);
-                counters.note(*one);
                 counters.note(counter);
-                self.0 = Received::Several(Box::new(counters));
             }
-            _ => self.0 = Received::One(counter),
+            Received::One(previous) if counter.saturating_sub(*previous) < WINDOW => {
+                let mut counters = Counters::new(*previous);
+                counters.note(*previous);
+                counters.note(counter);
+                self.received = Received::Several(Box::new(counters));
+            }
+            // This is the first value, or it is so far ahead that all earlier values leave the window.
+            _ => self.received = Received::One(counter),
         }
     }
 }

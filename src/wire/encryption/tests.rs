@@ -1,30 +1,38 @@
+//! Tests of packet encryption, the replay window and stream encryption. Instance IDs are small numbers:
+//! usually 1 for the sender and 2 for the receiver.
+
 use super::*;
 
+/// The plaintext header of the packets in these tests.
 const HEAD: [u8; 3] = [0xB1, 1, 2];
 
-fn key(n: u8) -> Key {
-    Key::from_bytes(&[n; 32]).unwrap()
+fn key(byte: u8) -> Key {
+    Key::from_bytes(&[byte; 32]).unwrap()
 }
 
-fn keys(ns: &[u8]) -> Vec<Key> {
-    ns.iter().map(|n| key(*n)).collect()
+/// Returns one key for each of `bytes`.
+fn keys(bytes: &[u8]) -> Vec<Key> {
+    bytes.iter().map(|byte| key(*byte)).collect()
 }
 
-fn seal(encryption: &mut Encryption, own: u64, to: Option<u64>, body: &[u8]) -> Vec<u8> {
+/// Returns the encrypted packet that the instance `sender` sends to the instance `receiver`.
+fn seal(encryption: &mut Encryption, sender: u64, receiver: Option<u64>, body: &[u8]) -> Vec<u8> {
     let mut packet = [&HEAD[..], body].concat();
-    encryption.seal(own, to, HEAD.len(), &mut packet).unwrap();
+    encryption.seal(sender, receiver, HEAD.len(), &mut packet).unwrap();
     packet
 }
 
+/// Decrypts a copy of `packet` as the instance `receiver`, and returns its origin and body.
 fn open(
     encryption: &mut Encryption,
-    own: u64,
-    addressed: bool,
+    receiver: u64,
+    is_addressed: bool,
     packet: &[u8],
 ) -> Result<(PacketOrigin, Vec<u8>), WireError> {
     let mut packet = packet.to_vec();
-    let sealed = encryption.open(own, addressed, HEAD.len(), &mut packet, |_| {})?;
-    Ok((sealed, packet[HEAD.len() + SEAL_HEAD..packet.len() - TAG].to_vec()))
+    let origin = encryption.open(receiver, is_addressed, HEAD.len(), &mut packet, |_| {})?;
+    let body = &packet[HEAD.len() + SEAL_HEAD..packet.len() - TAG];
+    Ok((origin, body.to_vec()))
 }
 
 #[test]
@@ -199,30 +207,36 @@ fn members_are_rarely_enumerated() {
     assert!((6000..=6000 + MAX_UNKNOWN_SENDERS).contains(&b.senders()), "{}", b.senders());
 }
 
-fn half([run, number]: [u64; 2]) -> KeyShare {
-    KeyShare { run, number }
+fn key_share([instance, counter]: [u64; 2]) -> KeyShare {
+    KeyShare { run: instance, number: counter }
 }
 
-fn opening(n: u8, dialled: [u64; 2]) -> Opening {
-    Opening { key: key(n).id(), half: half(dialled) }
+fn opening(key_byte: u8, dialler_share: [u64; 2]) -> Opening {
+    Opening { key: key(key_byte).id(), half: key_share(dialler_share) }
 }
 
-fn ends() -> (StreamEncryption, StreamEncryption) {
+/// Returns the dialler's and the acceptor's end of one stream.
+fn stream_ends() -> (StreamEncryption, StreamEncryption) {
     let encryption = Encryption::new(&keys(&[1]));
-    let end = |end| encryption.stream(b"", opening(1, [1, 10]), half([2, 20]), end).unwrap();
-    (end(StreamEnd::Dialled), end(StreamEnd::Accepted))
+    let derive = |end| encryption.stream(b"", opening(1, [1, 10]), key_share([2, 20]), end).unwrap();
+    (derive(StreamEnd::Dialled), derive(StreamEnd::Accepted))
 }
 
+/// Encrypts one record, checks its length prefix, and returns the record without the prefix.
 fn record(encryption: &mut StreamEncryption, body: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    assert_eq!(encryption.seal(body, &mut out), Ok(body.len().min(MAX_RECORD)));
-    assert_eq!(usize::from(u16::from_le_bytes([out[0], out[1]])), out.len() - 2);
-    out.split_off(2)
+    let mut prefix = Vec::new();
+    let consumed = encryption.seal(body, &mut prefix);
+    assert_eq!(consumed, Ok(body.len().min(MAX_RECORD)));
+
+    let record = prefix.split_off(2);
+    let declared_len = u16::from_le_bytes([prefix[0], prefix[1]]);
+    assert_eq!(usize::from(declared_len), record.len());
+    record
 }
 
 #[test]
 fn records_of_a_stream_open_in_their_order_and_direction_only() {
-    let (mut there, mut back) = ends();
+    let (mut there, mut back) = stream_ends();
     let [first, second] = [b"first", b"secnd"].map(|body| record(&mut there, body));
     assert_eq!(back.open(&mut second.clone()), Err(WireError::Seal), "out of order");
     assert_eq!(there.open(&mut first.clone()), Err(WireError::Seal), "first record reflected");
@@ -240,22 +254,23 @@ fn records_of_a_stream_open_in_their_order_and_direction_only() {
 #[test]
 fn records_do_not_decrypt_in_another_stream() {
     let encryption = Encryption::new(&keys(&[1]));
-    let (mut there, _) = ends();
+    let (mut there, _) = stream_ends();
     let recorded = record(&mut there, b"state");
     for (dialled, accepted) in
         [([1, 10], [2, 21]), ([1, 11], [2, 20]), ([1, 10], [3, 20]), ([2, 20], [1, 10])]
     {
         let mut other =
-            encryption.stream(b"", opening(1, dialled), half(accepted), StreamEnd::Accepted).unwrap();
+            encryption.stream(b"", opening(1, dialled), key_share(accepted), StreamEnd::Accepted).unwrap();
         assert_eq!(other.open(&mut recorded.clone()), Err(WireError::Seal));
     }
-    assert!(encryption.stream(b"", opening(2, [1, 10]), half([2, 20]), StreamEnd::Dialled).is_none());
+    assert!(encryption.stream(b"", opening(2, [1, 10]), key_share([2, 20]), StreamEnd::Dialled).is_none());
 }
 
 #[test]
 fn stream_with_modified_label_fails_to_decrypt() {
     let encryption = Encryption::new(&keys(&[1]));
-    let end = |label: &[u8], end| encryption.stream(label, opening(1, [1, 10]), half([2, 20]), end).unwrap();
+    let end =
+        |label: &[u8], end| encryption.stream(label, opening(1, [1, 10]), key_share([2, 20]), end).unwrap();
     let mut there = end(b"ours", StreamEnd::Dialled);
     let recorded = record(&mut there, b"state");
     for (label, opens) in [(&b"ours"[..], true), (b"", false), (b"other", false), (b"our", false)] {
@@ -266,7 +281,7 @@ fn stream_with_modified_label_fails_to_decrypt() {
 
 #[test]
 fn an_empty_or_short_record_is_an_error_and_no_panic() {
-    let (mut there, mut back) = ends();
+    let (mut there, mut back) = stream_ends();
     for len in 0..TAG {
         assert_eq!(back.open(&mut vec![0; len]), Err(WireError::Truncated));
     }

@@ -27,7 +27,7 @@ old_names!(wire::packet::header);
 pub const WIRE: u8 = 0xB1;
 
 /// The values of a packet's first byte that are reserved for later versions of the native format.
-const LATER: RangeInclusive<u8> = 0xB2..=0xBF;
+const LATER_VERSIONS: RangeInclusive<u8> = 0xB2..=0xBF;
 
 /// The first byte of a TLS connection.
 const TLS: u8 = 0x16;
@@ -40,8 +40,8 @@ const TLS: u8 = 0x16;
 pub fn check_wire(first: u8) -> Result<(), WireError> {
     match first {
         WIRE => Ok(()),
-        _ if LATER.contains(&first) => Err(WireError::WireVersion),
-        0..=LAST_OF_MEMBERLIST | LABEL => Err(WireError::ForeignMemberlist),
+        _ if LATER_VERSIONS.contains(&first) => Err(WireError::WireVersion),
+        0..=LAST_MEMBERLIST_KIND | LABEL => Err(WireError::ForeignMemberlist),
         TLS => Err(WireError::Tls),
         _ => Err(WireError::Foreign),
     }
@@ -53,9 +53,12 @@ pub const LABEL: u8 = 244;
 /// Maximum length of a label, in bytes.
 pub const MAX_LABEL: usize = 255;
 
+/// The offset of the label's text in a header. The format byte, the marker and the length come before it.
+const LABEL_START: usize = 3;
+
 /// The highest message kind byte that HashiCorp's memberlist uses. This excludes the label marker, 244, which
 /// the native format uses too.
-const LAST_OF_MEMBERLIST: u8 = 13;
+const LAST_MEMBERLIST_KIND: u8 = 13;
 
 /// Size of a checksum, in bytes.
 pub(in crate::wire) const CRC: usize = 4;
@@ -72,7 +75,8 @@ pub const ADDRESSED: u8 = 8;
 /// The header shared by a cluster's packets and streams: the format byte, the label and the flags.
 #[derive(Clone, Debug)]
 pub struct Envelope {
-    head: SmallVec<[u8; 16]>,
+    /// The encoded header. The last byte holds the flags, and is 0.
+    bytes: SmallVec<[u8; 16]>,
 }
 
 impl Envelope {
@@ -81,25 +85,24 @@ impl Envelope {
     /// # Errors
     /// Returns a [`ConfigError`] if the label is longer than [`MAX_LABEL`] bytes.
     pub fn new(label: &str) -> Result<Self, ConfigError> {
-        let mut head = SmallVec::from_slice(&[WIRE]);
+        let Ok(label_len) = u8::try_from(label.len()) else {
+            let value = format!("{} bytes long", label.len());
+            return Err(ConfigError::new("label", value, format!("at most {MAX_LABEL} bytes")));
+        };
+
+        let mut bytes = SmallVec::from_slice(&[WIRE]);
         if !label.is_empty() {
-            let len = u8::try_from(label.len()).map_err(|_| {
-                ConfigError::new(
-                    "label",
-                    format!("{} bytes long", label.len()),
-                    format!("at most {MAX_LABEL} bytes"),
-                )
-            })?;
-            head.extend_from_slice(&[LABEL, len]);
-            head.extend_from_slice(label.as_bytes());
+            bytes.extend_from_slice(&[LABEL, label_len]);
+            bytes.extend_from_slice(label.as_bytes());
         }
-        head.push(0);
-        Ok(Self { head })
+        let no_flags = 0;
+        bytes.push(no_flags);
+        Ok(Self { bytes })
     }
 
     /// Returns the length of the header, in bytes.
     pub fn len(&self) -> usize {
-        self.head.len()
+        self.bytes.len()
     }
 
     /// Returns `false`, because a header is never empty.
@@ -109,12 +112,13 @@ impl Envelope {
 
     /// Returns the space available for messages in a packet of `size` bytes.
     pub fn room(&self, size: usize) -> usize {
-        size.saturating_sub(self.head.len() + 1)
+        // The message count takes one byte.
+        size.saturating_sub(self.bytes.len() + 1)
     }
 
     /// Returns the header with no flags set.
     pub(in crate::wire) fn as_bytes(&self) -> &[u8] {
-        &self.head
+        &self.bytes
     }
 
     /// Removes the header from a packet and returns the body. The packet must have this envelope's cluster
@@ -130,7 +134,7 @@ impl Envelope {
         }
         match flags {
             0 => Ok(&bytes[len..]),
-            CHECKSUM => checked(&bytes[len..]),
+            CHECKSUM => strip_checksum(&bytes[len..]),
             _ if flags & SEALED != 0 => Err(WireError::Sealed),
             _ => Err(WireError::Compressed),
         }
@@ -138,20 +142,22 @@ impl Envelope {
 
     /// Returns the label.
     pub fn label(&self) -> &[u8] {
-        self.head.get(3..self.head.len() - 1).unwrap_or_default()
+        let flags_offset = self.bytes.len() - 1;
+        self.bytes.get(LABEL_START..flags_offset).unwrap_or_default()
     }
 
     /// Appends the header with these flags to `out`.
-    pub(in crate::wire) fn begin(&self, flags: u8, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.head[..self.head.len() - 1]);
+    pub(in crate::wire) fn write(&self, flags: u8, out: &mut Vec<u8>) {
+        let flags_offset = self.bytes.len() - 1;
+        out.extend_from_slice(&self.bytes[..flags_offset]);
         out.push(flags);
     }
 }
 
 /// Verifies the checksum and returns the bytes that follow it.
-pub(in crate::wire) fn checked(bytes: &[u8]) -> Result<&[u8], WireError> {
-    let (sum, body) = bytes.split_first_chunk::<CRC>().ok_or(WireError::Truncated)?;
-    if crc32fast::hash(body).to_le_bytes() == *sum { Ok(body) } else { Err(WireError::Checksum) }
+pub(in crate::wire) fn strip_checksum(bytes: &[u8]) -> Result<&[u8], WireError> {
+    let (checksum, body) = bytes.split_first_chunk::<CRC>().ok_or(WireError::Truncated)?;
+    if crc32fast::hash(body).to_le_bytes() == *checksum { Ok(body) } else { Err(WireError::Checksum) }
 }
 
 /// The header of a received packet or stream.
@@ -174,23 +180,27 @@ impl<'a> PacketHeader<'a> {
     pub fn of(bytes: &'a [u8]) -> Result<Self, WireError> {
         let &first = bytes.first().ok_or(WireError::Truncated)?;
         check_wire(first)?;
-        let (label, len) = match bytes.get(1) {
-            Some(&LABEL) => {
-                let &len = bytes.get(2).ok_or(WireError::Truncated)?;
-                if len == 0 {
-                    return Err(WireError::Label);
-                }
-                let end = 3 + usize::from(len);
-                (bytes.get(3..end).ok_or(WireError::Truncated)?, end + 1)
+
+        let has_label = bytes.get(1) == Some(&LABEL);
+        let (label, flags_offset) = if has_label {
+            let &label_len = bytes.get(2).ok_or(WireError::Truncated)?;
+            if label_len == 0 {
+                return Err(WireError::Label);
             }
-            _ => (&bytes[..0], 2),
+            let label_end = LABEL_START + usize::from(label_len);
+            let label = bytes.get(LABEL_START..label_end).ok_or(WireError::Truncated)?;
+            (label, label_end)
+        } else {
+            (&bytes[..0], 1)
         };
-        let &flags = bytes.get(len - 1).ok_or(WireError::Truncated)?;
-        let alone = flags & (SEALED | ADDRESSED) == ADDRESSED;
-        let twice = flags & SEALED != 0 && flags & CHECKSUM != 0;
-        if flags & !(SEALED | CHECKSUM | COMPRESSED | ADDRESSED) != 0 || alone || twice {
+
+        let &flags = bytes.get(flags_offset).ok_or(WireError::Truncated)?;
+        let has_unknown_flag = flags & !(SEALED | CHECKSUM | COMPRESSED | ADDRESSED) != 0;
+        let is_addressed_plaintext = flags & (SEALED | ADDRESSED) == ADDRESSED;
+        let is_encrypted_with_checksum = flags & SEALED != 0 && flags & CHECKSUM != 0;
+        if has_unknown_flag || is_addressed_plaintext || is_encrypted_with_checksum {
             return Err(WireError::Flags);
         }
-        Ok(Self { label, flags, len })
+        Ok(Self { label, flags, len: flags_offset + 1 })
     }
 }

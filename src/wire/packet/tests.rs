@@ -1,44 +1,60 @@
+//! Tests of the packet codec's layers: labels, encryption, checksums and compression.
+
 use std::collections::BTreeSet;
 
 use super::*;
 use crate::wire::packet::packing::PacketMessages;
 
+/// A packet body with one message of three bytes.
 const BODY: &[u8] = &[1, 3, 0, 3, 7, 7];
 
-fn key(n: u8) -> Key {
-    Key::from_bytes(&[n; 16]).unwrap()
+/// The instance ID of the node that wraps a packet.
+const SENDER: u64 = 1;
+/// The instance ID of the node that unwraps a packet.
+const RECEIVER: u64 = 2;
+
+fn key(byte: u8) -> Key {
+    Key::from_bytes(&[byte; 16]).unwrap()
 }
 
-fn with(
+/// Creates a codec. If `key_byte` is given, the codec has one key, which consists of that byte.
+fn new_codec(
     config: &Config,
     label: &str,
-    accepted: &[&str],
-    ring: Option<u8>,
-    sealing: EncryptionMode,
+    accepted_labels: &[&str],
+    key_byte: Option<u8>,
+    mode: EncryptionMode,
 ) -> PacketCodec {
-    let labels = Labels { own: label.into(), accepted: accepted.iter().map(|l| (*l).into()).collect() };
-    let ring = ring.map(|n| vec![key(n)]);
-    PacketCodec::new(config, labels, ring.as_deref(), sealing).unwrap()
+    let accepted = accepted_labels.iter().map(|label| (*label).into()).collect();
+    let labels = Labels { own: label.into(), accepted };
+    let keyring = key_byte.map(|byte| vec![key(byte)]);
+    PacketCodec::new(config, labels, keyring.as_deref(), mode).unwrap()
 }
 
+/// Creates a codec without a key.
 fn plain(label: &str) -> PacketCodec {
-    with(&Config::lan(), label, &[], None, EncryptionMode::Required)
+    new_codec(&Config::lan(), label, &[], None, EncryptionMode::Required)
 }
 
-fn sealed(sealing: EncryptionMode) -> PacketCodec {
-    with(&Config::lan(), "", &[], Some(1), sealing)
+/// Creates a codec with a key and without a label.
+fn sealed(mode: EncryptionMode) -> PacketCodec {
+    new_codec(&Config::lan(), "", &[], Some(1), mode)
 }
 
+/// Returns the packet for `body`, and checks its size against the overhead that the codec declares.
 fn wrap(codec: &mut PacketCodec, body: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    codec.wrap(1, Some(2), body, &mut out).unwrap();
-    assert!(out.len() <= body.len() + codec.overhead() && out.len() >= codec.least_overhead());
-    out
+    let mut packet = Vec::new();
+    codec.wrap(SENDER, Some(RECEIVER), body, &mut packet).unwrap();
+    assert!(packet.len() <= body.len() + codec.overhead());
+    assert!(packet.len() >= codec.least_overhead());
+    packet
 }
 
+/// Returns the body of `packet`.
 fn unwrap(codec: &mut PacketCodec, packet: &[u8]) -> Result<Vec<u8>, WireError> {
     let mut packet = packet.to_vec();
-    Ok(codec.unwrap(2, &mut packet, |_| {})?.body.to_vec())
+    let unwrapped = codec.unwrap(RECEIVER, &mut packet, |_| {})?;
+    Ok(unwrapped.body.to_vec())
 }
 
 #[test]
@@ -58,6 +74,10 @@ fn encryption_modes_of_neighbouring_steps_understand_each_other() {
             assert_eq!(sealed(from).seals_out(), from != EncryptionMode::Off);
         }
     }
+}
+
+#[test]
+fn node_without_a_key_and_node_that_encrypts_reject_each_other() {
     assert_eq!(
         unwrap(&mut plain(""), &wrap(&mut sealed(EncryptionMode::Outgoing), BODY)),
         Err(WireError::Sealed)
@@ -66,14 +86,19 @@ fn encryption_modes_of_neighbouring_steps_understand_each_other() {
         unwrap(&mut sealed(EncryptionMode::Required), &wrap(&mut plain(""), BODY)),
         Err(WireError::Unsealed)
     );
-    let set = |outgoing, incoming| Config {
+}
+
+#[test]
+fn verify_settings_select_the_encryption_mode() {
+    let config = |outgoing, incoming| Config {
         gossip_verify_outgoing: outgoing,
         gossip_verify_incoming: incoming,
         ..Config::lan()
     };
-    let of = |outgoing, incoming| set(outgoing, incoming).sealing();
-    assert_eq!([of(false, false), of(true, false), of(true, true)], steps);
-    assert_eq!(set(false, true).validate().unwrap_err().field, "gossip_verify_incoming");
+    assert_eq!(config(false, false).sealing(), EncryptionMode::Off);
+    assert_eq!(config(true, false).sealing(), EncryptionMode::Outgoing);
+    assert_eq!(config(true, true).sealing(), EncryptionMode::Required);
+    assert_eq!(config(false, true).validate().unwrap_err().field, "gossip_verify_incoming");
 }
 
 #[test]
@@ -81,24 +106,28 @@ fn label_is_accepted_if_it_is_the_nodes_own_or_listed() {
     let mut a = plain("old");
     let packet = wrap(&mut a, BODY);
     let hears = |own: &str, accepted: &[&str]| {
-        unwrap(&mut with(&Config::lan(), own, accepted, None, EncryptionMode::Off), &packet)
+        unwrap(&mut new_codec(&Config::lan(), own, accepted, None, EncryptionMode::Off), &packet)
     };
     assert_eq!(hears("old", &[]), Ok(BODY.to_vec()));
     assert_eq!(hears("new", &["other", "old"]), Ok(BODY.to_vec()));
     for (own, accepted) in [("new", &[][..]), ("", &[]), ("ol", &["oldd", ""]), ("OLD", &[])] {
         assert_eq!(hears(own, accepted), Err(WireError::Label), "{own} {accepted:?}");
     }
+}
+
+#[test]
+fn packet_without_a_label_is_accepted_only_if_the_empty_label_is_listed() {
     let unlabelled = wrap(&mut plain(""), BODY);
-    let mut b = with(&Config::lan(), "new", &[""], None, EncryptionMode::Off);
+    let mut b = new_codec(&Config::lan(), "new", &[""], None, EncryptionMode::Off);
     assert_eq!(unwrap(&mut b, &unlabelled), Ok(BODY.to_vec()));
     assert_eq!(unwrap(&mut plain("new"), &unlabelled), Err(WireError::Label));
 }
 
 #[test]
 fn clusters_with_one_key_and_different_labels_stay_apart() {
-    let mut a = with(&Config::lan(), "a", &[], Some(1), EncryptionMode::Required);
+    let mut a = new_codec(&Config::lan(), "a", &[], Some(1), EncryptionMode::Required);
     let mut packet = wrap(&mut a, BODY);
-    let mut b = with(&Config::lan(), "b", &[], Some(1), EncryptionMode::Required);
+    let mut b = new_codec(&Config::lan(), "b", &[], Some(1), EncryptionMode::Required);
     assert_eq!(unwrap(&mut b, &packet), Err(WireError::Label));
     packet[3] = b'b';
     assert_eq!(unwrap(&mut b, &packet), Err(WireError::Seal), "the label is authenticated");
@@ -107,11 +136,11 @@ fn clusters_with_one_key_and_different_labels_stay_apart() {
 #[test]
 fn labels_and_keys_change_while_a_node_runs() {
     let ring = [key(1)];
-    let mut a = with(&Config::lan(), "old", &[], Some(1), EncryptionMode::Off);
+    let mut a = new_codec(&Config::lan(), "old", &[], Some(1), EncryptionMode::Off);
     let room = a.overhead();
     a.change(Labels { own: "new".into(), accepted: vec!["old".into()] }, &ring, EncryptionMode::Outgoing)
         .unwrap();
-    let mut b = with(&Config::lan(), "new", &[], Some(1), EncryptionMode::Required);
+    let mut b = new_codec(&Config::lan(), "new", &[], Some(1), EncryptionMode::Required);
     assert_eq!(unwrap(&mut b, &wrap(&mut a, BODY)), Ok(BODY.to_vec()));
     assert_eq!(a.overhead(), room);
     let long = Labels::new("l".repeat(256));
@@ -122,7 +151,7 @@ fn labels_and_keys_change_while_a_node_runs() {
 #[test]
 fn a_damaged_packet_is_dropped_whether_sealed_or_with_a_checksum() {
     for ring in [None, Some(1)] {
-        let make = || with(&Config::lan(), "", &[], ring, EncryptionMode::Required);
+        let make = || new_codec(&Config::lan(), "", &[], ring, EncryptionMode::Required);
         let packet = wrap(&mut make(), BODY);
         let mut reader = make();
         for at in 2 * 8..packet.len() * 8 {
@@ -132,8 +161,12 @@ fn a_damaged_packet_is_dropped_whether_sealed_or_with_a_checksum() {
         }
         assert_eq!(unwrap(&mut reader, &packet), Ok(BODY.to_vec()));
     }
+}
+
+#[test]
+fn packet_without_a_checksum_is_accepted() {
     let without = Config { packet_checksum: false, ..Config::lan() };
-    let packet = wrap(&mut with(&without, "", &[], None, EncryptionMode::Off), BODY);
+    let packet = wrap(&mut new_codec(&without, "", &[], None, EncryptionMode::Off), BODY);
     assert_eq!(packet.len(), 2 + BODY.len());
     assert_eq!(unwrap(&mut plain(""), &packet), Ok(BODY.to_vec()), "the checksum is optional");
 }
@@ -143,8 +176,8 @@ fn a_packet_is_compressed_where_that_makes_it_shorter() {
     let config = Config { compress_packets: true, ..Config::lan() };
     let text: Vec<u8> = b"one member, another member; ".repeat(40);
     for ring in [None, Some(1)] {
-        let mut a = with(&config, "", &[], ring, EncryptionMode::Required);
-        let mut b = with(&Config::lan(), "", &[], ring, EncryptionMode::Required);
+        let mut a = new_codec(&config, "", &[], ring, EncryptionMode::Required);
+        let mut b = new_codec(&Config::lan(), "", &[], ring, EncryptionMode::Required);
         let (short, long) = (wrap(&mut a, &text), wrap(&mut a, BODY));
         assert!(short.len() < text.len() / 3 && long.len() > BODY.len());
         assert_eq!(unwrap(&mut b, &short), Ok(text.clone()));
@@ -155,7 +188,7 @@ fn a_packet_is_compressed_where_that_makes_it_shorter() {
 #[test]
 fn nested_packet_is_rejected() {
     let config = Config { compress_packets: true, packet_checksum: false, ..Config::lan() };
-    let mut a = with(&config, "", &[], None, EncryptionMode::Off);
+    let mut a = new_codec(&config, "", &[], None, EncryptionMode::Off);
     // Nest a valid compressed packet where a message is expected.
     let inner = wrap(&mut a, &b"\x28\x02\x00\x03\x07".repeat(100));
     let mut body = vec![1];
@@ -178,11 +211,15 @@ fn encrypted_streams_and_packets_never_begin_alike() {
         assert!(head.ends_with(&opening.to_bytes()) && seen.insert(opening.half.number));
         assert!(a.admit_stream(PacketHeader::of(&head).unwrap()).unwrap());
     }
+}
+
+#[test]
+fn plaintext_stream_is_admitted_according_to_mode_and_label() {
     let StreamPreamble::Plain(head) = sealed(EncryptionMode::Off).open_stream(1) else {
         panic!("expected a plaintext stream")
     };
     let head = PacketHeader::of(&head).unwrap();
-    assert_eq!(a.admit_stream(head), Err(WireError::Unsealed));
+    assert_eq!(sealed(EncryptionMode::Required).admit_stream(head), Err(WireError::Unsealed));
     assert_eq!(sealed(EncryptionMode::Outgoing).admit_stream(head), Ok(false));
     assert_eq!(plain("x").admit_stream(head), Err(WireError::Label));
 }

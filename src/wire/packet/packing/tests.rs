@@ -1,3 +1,6 @@
+//! Tests that pack native messages into packets and read them back, including the golden bytes of each
+//! message.
+
 use std::net::SocketAddr;
 
 use super::*;
@@ -12,17 +15,20 @@ fn envelope(label: &str) -> Envelope {
     Envelope::new(label).unwrap()
 }
 
+/// Packs `messages`, which must fit into one packet.
 fn packet(label: &str, messages: &[Message]) -> Bytes {
-    let mut buf = [0; 1400];
-    let mut packer = Packer::new(&envelope(label), &mut buf);
+    let mut buffer = [0; 1400];
+    let mut packer = Packer::new(&envelope(label), &mut buffer);
     for message in messages {
         assert!(packer.push(message));
     }
     packer.finish().unwrap()
 }
 
+/// Decodes the messages of `packet` at a node that has this `label`.
 fn open(label: &str, packet: &[u8]) -> Result<Vec<Message>, WireError> {
-    envelope(label).parts(packet)?.map(|part| native::decode(part?)).collect()
+    let parts = envelope(label).parts(packet)?;
+    parts.map(|part| native::decode(part?)).collect()
 }
 
 fn id(name: &str) -> NodeId {
@@ -40,6 +46,7 @@ fn alive() -> Alive {
     }
 }
 
+/// Returns one message for each wire code, in the order of the codes.
 fn each_kind() -> Vec<Message> {
     vec![
         Message::Ping(Ping { seq: 300, target: id("b"), from: id("a") }),
