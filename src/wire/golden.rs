@@ -1,5 +1,8 @@
 //! Golden-byte tests for streams in wire format 1. The tests for single messages are with the packet tests.
 //! Changing these bytes breaks compatibility with released versions.
+//!
+//! The expected bytes are written in hexadecimal. Underscores separate the fields, and `RUN` stands for the
+//! instance ID that all nodes in these tests have.
 
 use bytes::Bytes;
 use hex::encode as hex;
@@ -14,6 +17,7 @@ use crate::gossip::ring::Segment;
 use crate::link::{Carrier, Hello, Limits, ReceivedRange, SentRange, Welcome};
 use crate::membership::{Evidence, MemberState, NodeId, PackedTags, Tags, Versions};
 
+/// The encoding of the instance ID that [`id`] assigns.
 const RUN: &str = "0807060504030201";
 
 fn id(name: &str) -> NodeId {
@@ -54,12 +58,14 @@ fn golden_bytes_of_a_full_state() {
         .map(|state| remembered("127.0.0.1:7946", state))
         .chain([remembered("[::1]:7946", MemberState::Alive)])
         .collect();
+
     let bytes = State::encode(header, members.clone().into_iter(), b"user");
     let rest = "_0162RUN_fb2c01_007f000001fb0a1f_0601006b010076_016d_010101020403";
     let last = "00_0162RUN_fb2c01_0100000000000000000000000000000001fb0a1f_0601006b010076_016d_010101020403";
     let expected =
         format!("00_0161RUN_010101000000_01_05_04_00{rest}_01{rest}_02{rest}_03{rest}_{last}_75736572");
     assert_eq!(hex(&bytes), golden(&expected));
+
     let mut state = State::decode(bytes, "me").unwrap().unwrap();
     assert!(members.iter().all(|member| state.next_member().as_ref() == Some(member)));
 }
@@ -76,11 +82,16 @@ fn golden_bytes_of_each_refusal() {
         (Refusal::Vetoed("no".into()), "01_06_026e6f"),
         (Refusal::Address, "01_07_00"),
     ];
+
     for (refusal, expected) in all {
         let bytes = State::refuse(refusal.clone());
         assert_eq!(hex(&bytes), golden(expected), "{refusal:?}");
         assert_eq!(State::decode(bytes, "me"), Ok(Err(refusal)));
     }
+}
+
+#[test]
+fn unknown_refusal_code_is_read_as_a_veto() {
     let later = State::decode(Bytes::from_static(&[1, 99, 0]), "me");
     assert_eq!(later, Ok(Err(Refusal::Vetoed("refusal 99".into()))), "a code from a future version");
 }
@@ -99,6 +110,7 @@ fn golden_bytes_of_each_evidence() {
         (Evidence::Replaced, "06_000000"),
         (Evidence::Probation, "07_000000"),
     ];
+
     for (evidence, expected) in all {
         let message = Message::Suspect(Suspect { id: id("b"), incarnation: 3, from: "a".into(), evidence });
         let bytes = native::encoded(&message, 1400).unwrap();
@@ -145,20 +157,37 @@ fn golden_bytes_of_application_streams() {
 
 #[test]
 fn golden_bytes_of_link_handshake() {
-    let lanes = vec![SentRange { first: 1, next: 2 }, SentRange { first: 3, next: 300 }];
-    let (from, to) = (id("a"), id("b"));
-    let (carrier, longest_answer) = (Carrier::Main, 70_000);
-    let hello =
-        Hello { from, to, link: 7, carrier, connection: 9, welcomed: 8, lanes, answers: 4, longest_answer };
+    let hello = Hello {
+        from: id("a"),
+        to: id("b"),
+        link: 7,
+        carrier: Carrier::Main,
+        connection: 9,
+        welcomed: 8,
+        lanes: vec![SentRange { first: 1, next: 2 }, SentRange { first: 3, next: 300 }],
+        answers: 4,
+        longest_answer: 70_000,
+    };
+
     let bytes = native::encode_hello(&hello);
     assert_eq!(hex(&bytes), golden("0161RUN_0162RUN_07_00_09_08_020102_03fb2c01_04_fc70110100"));
     assert_eq!(native::decode_hello(&bytes), Ok(hello));
-    let heard = ReceivedRange { next: Some(5), refused: vec![(3, Receipt::Busy)] };
+}
+
+#[test]
+fn golden_bytes_of_link_welcome() {
+    let unknown = ReceivedRange { next: None, refused: vec![] };
+    let received = ReceivedRange { next: Some(5), refused: vec![(3, Receipt::Busy)] };
     let limits = Limits { ordered: 5, message: 300 };
-    let welcome = Ok(Welcome { lanes: vec![ReceivedRange { next: None, refused: vec![] }, heard], limits });
+    let welcome = Ok(Welcome { lanes: vec![unknown, received], limits });
+
     let bytes = native::encode_welcome(&welcome);
     assert_eq!(hex(&bytes), "00020000010509030000000000000002_05_fb2c01".replace('_', ""));
     assert_eq!(native::decode_welcome(&bytes), Ok(welcome));
+}
+
+#[test]
+fn golden_bytes_of_link_refusal() {
     let refused = Err(Refusal::NotMe);
     assert_eq!(hex(native::encode_welcome(&refused)), "010800");
     assert_eq!(native::decode_welcome(&[1, 8, 0]), Ok(refused));
@@ -175,16 +204,22 @@ fn golden_bytes_of_relayed_broadcasts() {
         golden("0b_03000000_0100000000000000_0200000000000000_07_0161RUN_09_016b_026869")
     );
     assert_eq!(native::decode_relay(&bytes), Some(Ok(RelayMessage::Relay(relay))));
+}
 
+#[test]
+fn golden_bytes_of_broadcast_ids() {
     let ids = [("a", 9), ("a", 10), ("b", 9)].map(|(name, number)| BroadcastId { origin: id(name), number });
     let message = BroadcastIds { from: id("c"), ids: ids.to_vec() };
     let expected = "_0163RUN_0161RUN_0900000000000000_00_0a00000000000000_0162RUN_0900000000000000";
+
     let (bytes, count) = native::encode_i_have(&id("c"), &ids, 1000);
     assert_eq!((hex(&bytes), count), (golden(&format!("0c{expected}")), 3));
     assert_eq!(native::decode_relay(&bytes), Some(Ok(RelayMessage::IHave(message.clone()))));
+
     let (bytes, _) = native::encode_graft(&id("c"), &ids, 1000);
     assert_eq!(hex(&bytes), golden(&format!("0d{expected}")));
     assert_eq!(native::decode_relay(&bytes), Some(Ok(RelayMessage::Graft(message))));
+
     // Only the IDs that fit are encoded.
     let (bytes, count) = native::encode_graft(&id("c"), &ids, 40);
     assert_eq!((bytes.len(), count), (38, 2));

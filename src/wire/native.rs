@@ -2,8 +2,9 @@
 //!
 //! The bincode crate is unmaintained. Only this module uses it, so that it can be replaced in one place.
 //!
-//! Decoded values borrow from the input until they are validated. A length declared by a peer therefore never
-//! causes an allocation.
+//! Each message has a private `Wire..` type that defines its layout. Decoding takes two steps: bincode fills
+//! in the `Wire..` type, and `validate` converts that type to the public one. Decoded values borrow from the
+//! input until they are validated. A length declared by a peer therefore never causes an allocation.
 //!
 //! # Adding a message kind
 //!
@@ -31,7 +32,7 @@ mod streams;
 
 pub use self::payload::{Unreadable, decode_payload, diagnose, encode_payload, unreadable};
 pub use self::relay::{RELAY_OVERHEAD, decode_relay, encode_graft, encode_i_have, encode_relay};
-pub(super) use self::streams::{Step, decode_reply_and_step, encode_reply_in};
+pub(super) use self::streams::{DecodedReply, SyncStep, decode_reply_with_step, encode_reply_with_step};
 pub use self::streams::{
     decode_address, decode_hello, decode_order, decode_reply, decode_standing, decode_welcome,
     encode_address, encode_hello, encode_order, encode_reply, encode_standing, encode_welcome,
@@ -61,9 +62,11 @@ pub struct DoesNotFit;
 
 crate::debug_as_display!(DoesNotFit);
 
+/// The encoded form of a [`NodeId`].
 #[derive(Clone, Copy, Encode, BorrowDecode)]
 struct WireId<'a> {
     name: &'a str,
+    /// The instance ID, in little-endian order.
     run: [u8; 8],
 }
 
@@ -82,43 +85,55 @@ impl<'a> WireId<'a> {
         id.map_or(Self::NONE, Self::from)
     }
 
-    fn into_option(self) -> Result<Option<NodeId>, WireError> {
-        if self.name.is_empty() { Ok(None) } else { self.checked().map(Some) }
+    fn validate(self) -> Result<NodeId, WireError> {
+        let name = validate_name(self.name)?;
+        Ok(NodeId::new(name, u64::from_le_bytes(self.run)))
+    }
+
+    fn validate_optional(self) -> Result<Option<NodeId>, WireError> {
+        if self.name.is_empty() { Ok(None) } else { self.validate().map(Some) }
     }
 }
 
-impl WireId<'_> {
-    fn checked(self) -> Result<NodeId, WireError> {
-        Ok(NodeId::new(name(self.name)?, u64::from_le_bytes(self.run)))
-    }
+fn validate_name(name: &str) -> Result<Name, WireError> {
+    check_name(name).map_err(|_| WireError::Name)?;
+    Ok(name.into())
 }
 
-fn name(text: &str) -> Result<Name, WireError> {
-    check_name(text).map_err(|_| WireError::Name)?;
-    Ok(text.into())
-}
-
-fn kind(text: &str) -> Result<Cow<'static, str>, WireError> {
-    match text.len() {
-        0 => Ok("".into()),
-        1..=MAX_KIND => Ok(text.to_owned().into()),
+/// Validates the kind of an application message. The kind is empty for untyped bytes.
+fn validate_kind(kind: &str) -> Result<Cow<'static, str>, WireError> {
+    match kind.len() {
+        0 => Ok(Cow::Borrowed("")),
+        1..=MAX_KIND => Ok(Cow::Owned(kind.to_owned())),
         _ => Err(WireError::Name),
     }
 }
 
-fn ack(seq: u32, payload: &[u8], digest: Option<u32>) -> Result<Ack, WireError> {
+fn validate_ack(seq: u32, payload: &[u8], digest: Option<u32>) -> Result<Ack, WireError> {
     if payload.len() > Ack::MAX_PAYLOAD {
         return Err(WireError::Meta);
     }
     Ok(Ack { seq, payload: Bytes::copy_from_slice(payload), digest })
 }
 
+/// Validates the names of the members that confirmed a suspicion. Skips the unused entries, which are empty.
+fn validate_confirmations(names: [&str; Dead::MAX_CONFIRMATIONS]) -> Result<Vec<Name>, WireError> {
+    names.into_iter().filter(|name| !name.is_empty()).map(validate_name).collect()
+}
+
+/// The encoded form of [`Evidence`].
 #[derive(Clone, Copy, Encode, BorrowDecode)]
 struct WireEvidence {
     kind: u8,
+    /// For a failed probe (kind 0): the flags below, the number of helpers, and the number of nacks. All zero
+    /// for the other kinds.
     details: [u8; 3],
 }
 
+/// The flag for the field `direct` of [`Evidence::NoAnswer`].
+const DIRECT: u8 = 1;
+/// The flag for the field `healthy` of [`Evidence::NoAnswer`].
+const HEALTHY: u8 = 2;
 /// The flag that marks [`Evidence::Silent`].
 const SILENT: u8 = 4;
 
@@ -135,12 +150,15 @@ impl From<Evidence> for WireEvidence {
             Evidence::Replaced => 6,
             Evidence::Probation => 7,
         };
+
         let details = match evidence {
             Evidence::NoAnswer { direct, helpers, nacks, healthy } => {
-                [u8::from(direct) | u8::from(healthy) << 1, helpers, nacks]
+                let direct_flag = if direct { DIRECT } else { 0 };
+                let healthy_flag = if healthy { HEALTHY } else { 0 };
+                [direct_flag | healthy_flag, helpers, nacks]
             }
             // Older versions decode this as `NoAnswer` with a nack from every helper.
-            Evidence::Silent { helpers } => [1 | 2 | SILENT, helpers, helpers],
+            Evidence::Silent { helpers } => [DIRECT | HEALTHY | SILENT, helpers, helpers],
             _ => [0; 3],
         };
         Self { kind, details }
@@ -150,10 +168,13 @@ impl From<Evidence> for WireEvidence {
 impl From<WireEvidence> for Evidence {
     /// Decodes the evidence for a suspicion. A later version may send an unknown kind of evidence, which is
     /// decoded as `Hearsay`.
-    fn from(WireEvidence { kind, details: [flags, helpers, nacks] }: WireEvidence) -> Self {
-        match kind {
+    fn from(wire: WireEvidence) -> Self {
+        let [flags, helpers, nacks] = wire.details;
+        match wire.kind {
             0 if flags & SILENT != 0 => Self::Silent { helpers: nacks },
-            0 => Self::NoAnswer { direct: flags & 1 != 0, helpers, nacks, healthy: flags & 2 != 0 },
+            0 => {
+                Self::NoAnswer { direct: flags & DIRECT != 0, helpers, nacks, healthy: flags & HEALTHY != 0 }
+            }
             1 => Self::Refused,
             2 => Self::PushPull,
             4 => Self::ForceLeave,
@@ -165,6 +186,7 @@ impl From<WireEvidence> for Evidence {
     }
 }
 
+/// The encoded form of [`Alive`].
 #[derive(Encode, BorrowDecode)]
 struct WireAlive<'a> {
     id: WireId<'a>,
@@ -178,52 +200,64 @@ struct WireAlive<'a> {
 /// The encoded form of a member's tags. The member's start time and its tags are packed together into one
 /// byte string.
 enum WireTags<'a> {
-    Written(&'a PackedTags),
-    Read(&'a [u8]),
+    /// Tags that are about to be encoded.
+    Outgoing(&'a PackedTags),
+    /// A received byte string, which has not been validated yet.
+    Incoming(&'a [u8]),
 }
 
 impl Encode for WireTags<'_> {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
         match self {
-            Self::Written(tags) => {
-                let (start, tags) = (tags.start_on_wire(), tags.as_bytes());
-                let start = start.as_ref().map_or(&[][..], |start| start);
-                ((start.len() + tags.len()) as u64).encode(encoder)?;
-                encoder.writer().write(start)?;
+            Self::Outgoing(packed) => {
+                let start_time = packed.start_on_wire();
+                let start_time: &[u8] = match &start_time {
+                    Some(bytes) => bytes,
+                    None => &[],
+                };
+                let tags = packed.as_bytes();
+
+                // bincode's layout of a byte string: the length, then the bytes.
+                let len = (start_time.len() + tags.len()) as u64;
+                len.encode(encoder)?;
+                encoder.writer().write(start_time)?;
                 encoder.writer().write(tags)
             }
-            Self::Read(bytes) => bytes.encode(encoder),
+            Self::Incoming(bytes) => bytes.encode(encoder),
         }
     }
 }
 
 impl<'de, C> BorrowDecode<'de, C> for WireTags<'de> {
     fn borrow_decode<D: BorrowDecoder<'de, Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
-        <&[u8]>::borrow_decode(decoder).map(Self::Read)
+        <&[u8]>::borrow_decode(decoder).map(Self::Incoming)
     }
 }
 
 impl<'a> From<&'a Alive> for WireAlive<'a> {
-    fn from(m: &'a Alive) -> Self {
+    fn from(alive: &'a Alive) -> Self {
         Self {
-            id: (&m.id).into(),
-            incarnation: m.incarnation,
-            addr: m.addr,
-            tags: WireTags::Written(&m.tags),
-            meta: &m.meta,
-            versions: m.versions.to_bytes(),
+            id: WireId::from(&alive.id),
+            incarnation: alive.incarnation,
+            addr: alive.addr,
+            tags: WireTags::Outgoing(&alive.tags),
+            meta: &alive.meta,
+            versions: alive.versions.to_bytes(),
         }
     }
 }
 
 impl WireAlive<'_> {
-    fn checked(self) -> Result<Alive, WireError> {
+    fn validate(self) -> Result<Alive, WireError> {
         let tags = match self.tags {
-            WireTags::Read(tags) if tags.len() + self.meta.len() <= MAX_META => PackedTags::from_wire(tags),
+            WireTags::Incoming(tags) if tags.len() + self.meta.len() <= MAX_META => {
+                PackedTags::from_wire(tags)
+            }
             _ => None,
         };
+
         Ok(Alive {
-            id: self.id.checked()?,
+            id: self.id.validate()?,
             incarnation: self.incarnation,
             addr: self.addr,
             tags: tags.ok_or(WireError::Meta)?,
@@ -300,137 +334,146 @@ enum WireMessage<'a> {
 impl<'a> From<&'a Message> for WireMessage<'a> {
     fn from(message: &'a Message) -> Self {
         match message {
-            Message::Ping(m) => Self::Ping { seq: m.seq, target: (&m.target).into(), from: (&m.from).into() },
-            Message::IndirectPing(m) => Self::IndirectPing {
-                seq: m.seq,
-                target: (&m.target).into(),
-                addr: m.addr,
-                from: (&m.from).into(),
-            },
+            Message::Ping(Ping { seq, target, from }) => {
+                Self::Ping { seq: *seq, target: target.into(), from: from.into() }
+            }
+            Message::IndirectPing(IndirectPing { seq, target, addr, from }) => {
+                Self::IndirectPing { seq: *seq, target: target.into(), addr: *addr, from: from.into() }
+            }
             Message::Ack(Ack { seq, payload, digest: None }) => Self::Ack { seq: *seq, payload },
             Message::Ack(Ack { seq, payload, digest: Some(digest) }) => {
                 Self::AckWithDigest { seq: *seq, digest: *digest, payload }
             }
-            Message::Nack(m) => Self::Nack { seq: m.seq },
-            Message::Suspect(m) => Self::Suspect {
-                id: (&m.id).into(),
-                incarnation: m.incarnation,
-                from: &m.from,
-                evidence: m.evidence.into(),
+            Message::Nack(Nack { seq }) => Self::Nack { seq: *seq },
+            Message::Suspect(suspect) => Self::Suspect {
+                id: WireId::from(&suspect.id),
+                incarnation: suspect.incarnation,
+                from: &suspect.from,
+                evidence: suspect.evidence.into(),
             },
-            Message::Alive(m) => Self::Alive(m.into()),
-            Message::Dead(m) => Self::Dead {
-                id: (&m.id).into(),
-                incarnation: m.incarnation,
-                from: &m.from,
-                by: &m.by,
-                confirmed_by: std::array::from_fn(|i| m.confirmed_by.get(i).map_or("", |name| name)),
-                evidence: m.evidence.into(),
+            Message::Alive(alive) => Self::Alive(alive.into()),
+            Message::Dead(dead) => Self::Dead {
+                id: WireId::from(&dead.id),
+                incarnation: dead.incarnation,
+                from: &dead.from,
+                by: &dead.by,
+                confirmed_by: pad_confirmations(&dead.confirmed_by),
+                evidence: dead.evidence.into(),
             },
-            Message::User(m) => {
-                Self::User { origin: (&m.origin).into(), id: m.id, kind: &m.kind, bytes: &m.bytes }
+            Message::User(UserBroadcast { origin, id, kind, bytes }) => {
+                Self::User { origin: origin.into(), id: *id, kind, bytes }
             }
-            Message::Direct(m) => Self::Direct {
-                from: (&m.from).into(),
-                to: WireId::from_option(m.to.as_ref()),
-                parts: m.parts.as_bytes(),
+            Message::Direct(Direct { from, to, parts }) => Self::Direct {
+                from: from.into(),
+                to: WireId::from_option(to.as_ref()),
+                parts: parts.as_bytes(),
             },
-            Message::Wait(m) => Self::Wait { from: (&m.from).into(), to: (&m.to).into(), millis: m.millis },
+            Message::Wait(Wait { from, to, millis }) => {
+                Self::Wait { from: from.into(), to: to.into(), millis: *millis }
+            }
         }
     }
 }
 
+/// Returns the names of the confirming members as an array, in which unused entries are empty.
+fn pad_confirmations(names: &[Name]) -> [&str; Dead::MAX_CONFIRMATIONS] {
+    std::array::from_fn(|index| match names.get(index) {
+        Some(name) => &**name,
+        None => "",
+    })
+}
+
 impl WireMessage<'_> {
-    fn checked(self) -> Result<Message, WireError> {
-        Ok(match self {
+    fn validate(self) -> Result<Message, WireError> {
+        let message = match self {
             Self::Ping { seq, target, from } => {
-                let target = target.into_option()?.unwrap_or_else(NodeId::anybody);
-                Message::Ping(Ping { seq, target, from: from.checked()? })
+                let target = target.validate_optional()?.unwrap_or_else(NodeId::anybody);
+                Message::Ping(Ping { seq, target, from: from.validate()? })
             }
             Self::IndirectPing { seq, target, addr, from } => Message::IndirectPing(IndirectPing {
                 seq,
-                target: target.checked()?,
+                target: target.validate()?,
                 addr,
-                from: from.checked()?,
+                from: from.validate()?,
             }),
-            Self::Ack { seq, payload } => Message::Ack(ack(seq, payload, None)?),
-            Self::AckWithDigest { seq, digest, payload } => Message::Ack(ack(seq, payload, Some(digest))?),
+            Self::Ack { seq, payload } => Message::Ack(validate_ack(seq, payload, None)?),
+            Self::AckWithDigest { seq, digest, payload } => {
+                Message::Ack(validate_ack(seq, payload, Some(digest))?)
+            }
             Self::Nack { seq } => Message::Nack(Nack { seq }),
             Self::Suspect { id, incarnation, from, evidence } => Message::Suspect(Suspect {
-                id: id.checked()?,
+                id: id.validate()?,
                 incarnation,
-                from: name(from)?,
+                from: validate_name(from)?,
                 evidence: evidence.into(),
             }),
-            Self::Alive(m) => Message::Alive(m.checked()?),
-            Self::Dead { id, incarnation, from, by, confirmed_by, evidence } => {
-                let named = confirmed_by.into_iter().filter(|text| !text.is_empty());
-                Message::Dead(Dead {
-                    id: id.checked()?,
-                    incarnation,
-                    from: name(from)?,
-                    by: name(by)?,
-                    confirmed_by: named.map(name).collect::<Result<_, _>>()?,
-                    evidence: evidence.into(),
-                })
-            }
-            Self::User { origin, id, kind: text, bytes } => Message::User(UserBroadcast {
-                origin: origin.checked()?,
+            Self::Alive(alive) => Message::Alive(alive.validate()?),
+            Self::Dead { id, incarnation, from, by, confirmed_by, evidence } => Message::Dead(Dead {
+                id: id.validate()?,
+                incarnation,
+                from: validate_name(from)?,
+                by: validate_name(by)?,
+                confirmed_by: validate_confirmations(confirmed_by)?,
+                evidence: evidence.into(),
+            }),
+            Self::User { origin, id, kind, bytes } => Message::User(UserBroadcast {
+                origin: origin.validate()?,
                 id,
-                kind: kind(text)?,
+                kind: validate_kind(kind)?,
                 bytes: Bytes::copy_from_slice(bytes),
             }),
             Self::Direct { from, to, parts } => Message::Direct(Direct {
-                from: from.checked()?,
-                to: to.into_option()?,
+                from: from.validate()?,
+                to: to.validate_optional()?,
                 parts: Bundle::read(parts)?,
             }),
             Self::Wait { from, to, millis } => {
-                Message::Wait(Wait { from: from.checked()?, to: to.checked()?, millis })
+                Message::Wait(Wait { from: from.validate()?, to: to.validate()?, millis })
             }
-        })
+        };
+        Ok(message)
     }
 }
 
-/// Encodes a message at the start of `room` and returns the encoded length.
+/// Encodes a message at the start of `buffer` and returns the encoded length.
 ///
 /// # Errors
-/// Returns [`DoesNotFit`] if `room` is too small.
-pub fn encode(message: &Message, room: &mut [u8]) -> Result<usize, DoesNotFit> {
-    bincode::encode_into_slice(WireMessage::from(message), room, CONFIG).map_err(|_| DoesNotFit)
+/// Returns [`DoesNotFit`] if `buffer` is too small.
+pub fn encode(message: &Message, buffer: &mut [u8]) -> Result<usize, DoesNotFit> {
+    bincode::encode_into_slice(WireMessage::from(message), buffer, CONFIG).map_err(|_| DoesNotFit)
 }
 
-/// Encodes a [`Direct`] message at the start of `room`, and returns the encoded length. `parts` holds the
+/// Encodes a [`Direct`] message at the start of `buffer`, and returns the encoded length. `parts` holds the
 /// application messages, which must already be encoded.
 ///
 /// # Errors
-/// Returns [`DoesNotFit`] if `room` is too small.
+/// Returns [`DoesNotFit`] if `buffer` is too small.
 pub fn encode_direct(
     from: &NodeId,
     to: Option<&NodeId>,
     parts: &[u8],
-    room: &mut [u8],
+    buffer: &mut [u8],
 ) -> Result<usize, DoesNotFit> {
     let wire = WireMessage::Direct { from: from.into(), to: WireId::from_option(to), parts };
-    bincode::encode_into_slice(wire, room, CONFIG).map_err(|_| DoesNotFit)
+    bincode::encode_into_slice(wire, buffer, CONFIG).map_err(|_| DoesNotFit)
 }
 
 /// Returns the maximum overhead of a [`Direct`] message in bytes, given the lengths of the sender's and
 /// receiver's names. Pass 0 for an absent name.
-pub const fn around_direct(from: usize, to: usize) -> usize {
+pub const fn around_direct(sender_name_len: usize, receiver_name_len: usize) -> usize {
     /// Bytes needed for the message kind, two instance IDs, and three length prefixes (one for each name and
     /// one for the bundle).
-    const REST: usize = 1 + 2 * 8 + 3 * 3;
-    REST + from + to
+    const FIXED_OVERHEAD: usize = 1 + 2 * 8 + 3 * 3;
+    FIXED_OVERHEAD + sender_name_len + receiver_name_len
 }
 
 /// Encodes a message into a new buffer.
 ///
 /// # Errors
-/// Returns [`DoesNotFit`] if the encoding exceeds `max` bytes.
-pub fn encoded(message: &Message, max: usize) -> Result<Bytes, DoesNotFit> {
+/// Returns [`DoesNotFit`] if the encoding exceeds `max_size` bytes.
+pub fn encoded(message: &Message, max_size: usize) -> Result<Bytes, DoesNotFit> {
     let bytes = bincode::encode_to_vec(WireMessage::from(message), CONFIG).map_err(|_| DoesNotFit)?;
-    if bytes.len() > max { Err(DoesNotFit) } else { Ok(bytes.into()) }
+    if bytes.len() > max_size { Err(DoesNotFit) } else { Ok(bytes.into()) }
 }
 
 /// Decodes a message that occupies all of `bytes`.
@@ -438,19 +481,21 @@ pub fn encoded(message: &Message, max: usize) -> Result<Bytes, DoesNotFit> {
 /// # Errors
 /// Returns a [`WireError`] if the message is malformed.
 pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
-    exactly::<WireMessage<'_>>(bytes)?.checked()
+    decode_exact::<WireMessage<'_>>(bytes)?.validate()
 }
 
+/// The encoded form of one member in a push/pull state.
 #[derive(Encode, BorrowDecode)]
 struct WireRemembered<'a> {
+    /// An index into [`MemberState::ALL`].
     state: u8,
     alive: WireAlive<'a>,
 }
 
 /// Encodes one member of a push/pull state and appends it to `out`.
 pub fn encode_remembered(remembered: &Remembered, out: &mut Vec<u8>) {
-    let state = remembered.state as u8;
-    append(WireRemembered { state, alive: (&remembered.alive).into() }, out);
+    let wire = WireRemembered { state: remembered.state as u8, alive: WireAlive::from(&remembered.alive) };
+    append(wire, out);
 }
 
 /// Decodes the next member of a push/pull state, and returns the member and the number of bytes consumed.
@@ -458,17 +503,20 @@ pub fn encode_remembered(remembered: &Remembered, out: &mut Vec<u8>) {
 /// # Errors
 /// Returns a [`WireError`] if the entry is malformed.
 pub fn decode_remembered(bytes: &[u8]) -> Result<(Remembered, usize), WireError> {
-    let (wire, used): (WireRemembered<'_>, _) = first(bytes)?;
+    let (wire, consumed) = decode_prefix::<WireRemembered<'_>>(bytes)?;
     let state = *MemberState::ALL.get(usize::from(wire.state)).ok_or(WireError::Kind)?;
-    Ok((Remembered { alive: wire.alive.checked()?, state }, used))
+    let alive = wire.alive.validate()?;
+    Ok((Remembered { alive, state }, consumed))
 }
 
-fn exactly<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<T, WireError> {
-    let (value, used) = first(bytes)?;
-    if used == bytes.len() { Ok(value) } else { Err(WireError::Trailing) }
+/// Decodes a value that occupies all of `bytes`.
+fn decode_exact<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<T, WireError> {
+    let (value, consumed) = decode_prefix(bytes)?;
+    if consumed == bytes.len() { Ok(value) } else { Err(WireError::Trailing) }
 }
 
-fn first<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<(T, usize), WireError> {
+/// Decodes the value at the start of `bytes`, and returns it with the number of bytes consumed.
+fn decode_prefix<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<(T, usize), WireError> {
     bincode::borrow_decode_from_slice(bytes, CONFIG).map_err(|error| match error {
         DecodeError::UnexpectedEnd { .. } => WireError::Truncated,
         DecodeError::LimitExceeded => WireError::Claim,

@@ -1,4 +1,10 @@
-//! The reasons why a node rejects a peer.
+//! The reasons why a node rejects a peer's join or connection, and their codes on the wire.
+
+/// The wire code of [`Refusal::Vetoed`].
+const VETOED: u8 = 6;
+
+/// Maximum number of characters that are kept from the reason of a peer's veto.
+const MAX_REASON_CHARS: usize = 200;
 
 /// The reason why a node rejects a peer.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,7 +54,8 @@ crate::debug_as_display!(Refusal);
 impl Refusal {
     /// Returns the wire code of this refusal.
     pub fn code(&self) -> u8 {
-        self.to_wire().0
+        let (code, _reason) = self.to_wire();
+        code
     }
 
     /// Returns the refusal for a wire code.
@@ -56,6 +63,13 @@ impl Refusal {
         Self::from_wire(code, "")
     }
 
+    /// Creates a veto from a peer's `reason`, which is shortened and stripped of control characters.
+    pub(super) fn vetoed_by_peer(reason: &str) -> Self {
+        let printable = reason.chars().filter(|character| !character.is_control());
+        Self::Vetoed(printable.take(MAX_REASON_CHARS).collect())
+    }
+
+    /// Returns the wire code and the reason. Only a veto has a reason.
     pub(super) fn to_wire(&self) -> (u8, &str) {
         match self {
             Self::Label => (0, ""),
@@ -64,7 +78,7 @@ impl Refusal {
             Self::Key => (3, ""),
             Self::NameTaken => (4, ""),
             Self::Removed => (5, ""),
-            Self::Vetoed(text) => (6, text),
+            Self::Vetoed(reason) => (VETOED, reason),
             Self::Address => (7, ""),
             Self::NotMe => (8, ""),
             Self::Overtaken => (9, ""),
@@ -73,9 +87,9 @@ impl Refusal {
         }
     }
 
-    /// Decodes a refusal from its wire code and text. An unknown code is decoded as `Vetoed`, with a reason
-    /// string that includes the code.
-    pub(super) fn from_wire(code: u8, text: &str) -> Self {
+    /// Decodes a refusal from its wire code and reason. An unknown code is decoded as `Vetoed`, with a reason
+    /// that includes the code.
+    pub(super) fn from_wire(code: u8, reason: &str) -> Self {
         match code {
             0 => Self::Label,
             1 => Self::Wire,
@@ -83,7 +97,7 @@ impl Refusal {
             3 => Self::Key,
             4 => Self::NameTaken,
             5 => Self::Removed,
-            6 => Self::Vetoed(text.chars().filter(|c| !c.is_control()).take(200).collect()),
+            VETOED => Self::vetoed_by_peer(reason),
             7 => Self::Address,
             8 => Self::NotMe,
             9 => Self::Overtaken,

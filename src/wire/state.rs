@@ -1,7 +1,12 @@
 //! The full state that two nodes exchange over a stream (push/pull).
 //!
-//! The members of a received state stay encoded until they are needed, so a 20 MiB state uses only 20 MiB of
-//! memory.
+//! ```text
+//! header  member record*  application state
+//! ```
+//!
+//! [`State::begin`] decodes the header, [`Unchecked::check`] validates the member records in batches, and
+//! [`State::next_member`] then returns the members one by one. The members of a received state stay encoded
+//! until they are needed, so a 20 MiB state uses only 20 MiB of memory.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -11,7 +16,7 @@ use bytes::{Buf, Bytes};
 
 use super::message::Remembered;
 pub use super::message::StateHeader;
-use super::native::Step;
+use super::native::{DecodedReply, SyncStep};
 pub use super::refusal::Refusal;
 use super::{Wire, WireError, hashicorp, native};
 use crate::membership::{MemberState, NodeId, Versions, canonical};
@@ -34,6 +39,7 @@ pub struct State {
     pub user: Bytes,
     question: Option<Question>,
     wire: Wire,
+    /// All encoded member records.
     members: Bytes,
     /// The encoded member records that have not been read yet. Records that the receiver already knows are
     /// left out.
@@ -61,6 +67,12 @@ pub enum Question {
 /// has at most one such record.
 const MAX_NAMESAKES: usize = 4;
 
+/// The space that is preallocated for an encoded header, in bytes.
+const TYPICAL_HEADER_LEN: usize = 64;
+
+/// The space that is preallocated for each encoded member record, in bytes.
+const TYPICAL_RECORD_LEN: usize = 48;
+
 /// A push/pull state that was received from a peer and is still being validated. Validation is incremental,
 /// because the state can be large.
 #[derive(Debug)]
@@ -68,20 +80,30 @@ pub struct Unchecked {
     state: State,
     /// The sender's address. Some wire formats do not identify the sender, so its member record is found by
     /// this address. Port 0 matches any port.
-    at: Option<SocketAddr>,
-    read: usize,
+    sender_addr: Option<SocketAddr>,
+    /// The byte offset of the next member record to validate.
+    offset: usize,
     /// The byte offset at which the current sequence of unknown member records starts. A record is unknown if
     /// the receiver does not have its information yet.
-    unknown: usize,
-    left: u32,
+    unknown_start: usize,
+    /// The number of member records that have not been validated yet.
+    remaining: u32,
 }
 
 impl Unchecked {
     fn new(wire: Wire, header: StateHeader, members: Bytes, user: Bytes) -> Self {
-        let left = header.members;
-        let (question, unread, sender, namesakes) = Default::default();
-        let state = State { header, user, question, wire, members, unread, sender, namesakes };
-        Self { state, at: None, read: 0, unknown: 0, left }
+        let remaining = header.members;
+        let state = State {
+            header,
+            user,
+            question: None,
+            wire,
+            members,
+            unread: VecDeque::new(),
+            sender: None,
+            namesakes: Vec::new(),
+        };
+        Self { state, sender_addr: None, offset: 0, unknown_start: 0, remaining }
     }
 
     /// Returns the header.
@@ -89,15 +111,15 @@ impl Unchecked {
         &self.state.header
     }
 
-    /// Validates up to `n` more member records. `own` is the name of the receiving node.
+    /// Validates up to `max_records` more member records. `local_name` is the name of the receiving node.
     ///
     /// Returns the validated state once all records have been checked. If records remain, returns `self` as
     /// the inner `Err`, so that the caller can continue later.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the state is malformed.
-    pub fn check(self, n: usize, own: &str) -> Result<Result<State, Self>, WireError> {
-        self.check_unknown(n, own, |_| false)
+    pub fn check(self, max_records: usize, local_name: &str) -> Result<Result<State, Self>, WireError> {
+        self.check_unknown(max_records, local_name, |_| false)
     }
 
     /// Like [`check`](Self::check), but omits a member if `is_known` returns `true` for it. The record of
@@ -107,62 +129,71 @@ impl Unchecked {
     /// Returns a [`WireError`] if the state is malformed.
     pub fn check_unknown(
         mut self,
-        n: usize,
-        own: &str,
+        max_records: usize,
+        local_name: &str,
         mut is_known: impl FnMut(&Remembered) -> bool,
     ) -> Result<Result<State, Self>, WireError> {
-        for _ in 0..n {
-            if self.left == 0 {
-                break;
-            }
-            let (member, used) = self.state.wire.decode_remembered(&self.state.members[self.read..])?;
-            let start = self.read;
-            self.read += used;
-            self.left -= 1;
+        let batch_len = max_records.min(self.remaining as usize);
+        for _ in 0..batch_len {
+            let record_start = self.offset;
+            let (member, record_len) =
+                self.state.wire.decode_remembered(&self.state.members[record_start..])?;
+            self.offset += record_len;
+            self.remaining -= 1;
+
             let Some(member) = member else { continue };
             if is_known(&member) {
-                self.keep_unknown(start);
+                // A known record ends the sequence of unknown records, and is not queued itself.
+                self.queue_unknown_records(record_start);
             }
             self.identify_sender(&member);
-            if member.alive.id.name() == own && self.state.namesakes.len() < MAX_NAMESAKES {
+            if member.alive.id.name() == local_name && self.state.namesakes.len() < MAX_NAMESAKES {
                 self.state.namesakes.push(member);
             }
         }
-        match self.left {
-            0 if self.read < self.state.members.len() => Err(WireError::Trailing),
-            0 => {
-                self.keep_unknown(self.read);
-                Ok(Ok(self.state))
-            }
-            _ => Ok(Err(self)),
+
+        if self.remaining > 0 {
+            return Ok(Err(self));
         }
+        if self.offset < self.state.members.len() {
+            return Err(WireError::Trailing);
+        }
+        self.queue_unknown_records(self.offset);
+        Ok(Ok(self.state))
     }
 
-    /// Queues the current sequence of unknown member records for later reading. A record is unknown if it is
-    /// new to the receiver. The sequence ends at byte offset `end`. The next sequence starts at the current
-    /// read position.
-    fn keep_unknown(&mut self, end: usize) {
-        if self.unknown < end {
-            self.state.unread.push_back(self.state.members.slice(self.unknown..end));
+    /// Queues the current sequence of unknown member records, which ends at byte offset `end`, for later
+    /// reading. The next sequence starts at the next record to validate.
+    fn queue_unknown_records(&mut self, end: usize) {
+        if self.unknown_start < end {
+            let records = self.state.members.slice(self.unknown_start..end);
+            self.state.unread.push_back(records);
         }
-        self.unknown = self.read;
+        self.unknown_start = self.offset;
     }
 
     /// Records `member` as the sender of this state if the member's address matches the sender's address. If
     /// several members match, the sender stays unknown.
     fn identify_sender(&mut self, member: &Remembered) {
-        let Some(at) = self.at else { return };
+        let Some(sender_addr) = self.sender_addr else { return };
         let addr = canonical(member.alive.addr);
-        let fits = if at.port() == 0 { addr.ip() == at.ip() } else { addr == at };
-        if !fits || member.state != MemberState::Alive {
+        let is_match =
+            if sender_addr.port() == 0 { addr.ip() == sender_addr.ip() } else { addr == sender_addr };
+        if !is_match || member.state != MemberState::Alive {
             return;
         }
+
         let State { header, sender, .. } = &mut self.state;
-        if sender.take().is_some() {
-            (self.at, header.from, header.versions) = (None, NodeId::anybody(), Versions::UNKNOWN);
-        } else {
-            (header.from, header.versions) = (member.alive.id.clone(), member.alive.versions);
+        if sender.is_none() {
+            header.from = member.alive.id.clone();
+            header.versions = member.alive.versions;
             *sender = Some(Box::new(member.clone()));
+        } else {
+            // This is the second match, so forget the first one and stop searching.
+            header.from = NodeId::anybody();
+            header.versions = Versions::UNKNOWN;
+            *sender = None;
+            self.sender_addr = None;
         }
     }
 }
@@ -175,9 +206,11 @@ impl State {
         members: impl ExactSizeIterator<Item = Remembered>,
         user: &[u8],
     ) -> Bytes {
-        header.members = u32::try_from(members.len()).unwrap_or(u32::MAX);
-        header.user_len = u32::try_from(user.len()).unwrap_or(u32::MAX);
-        let mut out = Vec::with_capacity(64 + 48 * members.len() + user.len());
+        header.members = saturating_u32(members.len());
+        header.user_len = saturating_u32(user.len());
+
+        let mut out =
+            Vec::with_capacity(TYPICAL_HEADER_LEN + TYPICAL_RECORD_LEN * members.len() + user.len());
         native::encode_reply(&Ok(header), &mut out);
         for member in members {
             native::encode_remembered(&member, &mut out);
@@ -189,9 +222,9 @@ impl State {
     /// Encodes only the header of a push/pull state. The header must be followed by the encoded members and
     /// then by an application state of `user_len` bytes.
     pub fn head(header: &StateHeader, user_len: usize) -> Vec<u8> {
-        let user_len = u32::try_from(user_len).unwrap_or(u32::MAX);
-        let mut out = Vec::with_capacity(64);
-        native::encode_reply(&Ok(StateHeader { user_len, ..header.clone() }), &mut out);
+        let header = StateHeader { user_len: saturating_u32(user_len), ..header.clone() };
+        let mut out = Vec::with_capacity(TYPICAL_HEADER_LEN);
+        native::encode_reply(&Ok(header), &mut out);
         out
     }
 
@@ -201,26 +234,34 @@ impl State {
     /// members. `known_len` is the size of that list, in bytes. The peer must support [version
     /// 2](Wire::has_version_2).
     pub fn head_asking_for_rest(header: &StateHeader, known_len: usize) -> Vec<u8> {
-        Self::head(&StateHeader { join: false, tentative: true, ..header.clone() }, known_len)
+        // `tentative` without `join` marks this request.
+        let header = StateHeader { join: false, tentative: true, ..header.clone() };
+        Self::head(&header, known_len)
     }
 
     /// Encodes a state that includes a [`Question`]. Returns three buffers, which must be sent in order.
     ///
     /// Only [`Question::Wanted`] includes the application state. [`Question::Summary`] and
     /// [`Question::Wanted`] require a peer that supports [version 3](Wire::has_version_3).
-    pub fn asking(own: OwnBytes, question: Question, user: &[u8]) -> [Bytes; 3] {
-        let (step, rest) = match question {
+    pub fn asking(local: OwnBytes, question: Question, user: &[u8]) -> [Bytes; 3] {
+        let OwnBytes { header, members } = local;
+        let (step, tail) = match question {
             Question::Known(known) => {
-                return [Self::head_asking_for_rest(&own.header, known.len()).into(), own.members, known];
+                let encoded_header = Self::head_asking_for_rest(&header, known.len());
+                return [encoded_header.into(), members, known];
             }
-            Question::Summary(summary) => (Step::Summary, summary),
+            Question::Summary(summary) => (SyncStep::Summary, summary),
             Question::Wanted(names) => {
-                (Step::Wanted, [&(names.len() as u32).to_le_bytes(), &names[..], user].concat().into())
+                let names_len = (names.len() as u32).to_le_bytes();
+                let tail = [&names_len, &names[..], user].concat();
+                (SyncStep::Wanted, tail.into())
             }
         };
-        let (user_len, mut head) = (u32::try_from(rest.len()).unwrap_or(u32::MAX), Vec::with_capacity(64));
-        native::encode_reply_in(Some(step), &Ok(StateHeader { user_len, ..own.header }), &mut head);
-        [head.into(), own.members, rest]
+
+        let header = StateHeader { user_len: saturating_u32(tail.len()), ..header };
+        let mut encoded_header = Vec::with_capacity(TYPICAL_HEADER_LEN);
+        native::encode_reply_with_step(&Ok(header), Some(step), &mut encoded_header);
+        [encoded_header.into(), members, tail]
     }
 
     /// Like [`head`](Self::head), but in the given wire format.
@@ -228,8 +269,7 @@ impl State {
         match wire {
             Wire::Native => Self::head(header, user_len),
             Wire::HashiCorp => {
-                let user_state_len = u32::try_from(user_len).unwrap_or(u32::MAX);
-                hashicorp::head(header.members, user_state_len, header.join)
+                hashicorp::encode_state_header(header.members, saturating_u32(user_len), header.join)
             }
         }
     }
@@ -249,15 +289,21 @@ impl State {
         out.into()
     }
 
-    /// Decodes and validates a push/pull message, which holds either the peer's state or its refusal. `own`
-    /// is the name of the receiving node.
+    /// Decodes and validates a push/pull message, which holds either the peer's state or its refusal.
+    /// `local_name` is the name of the receiving node.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the input is malformed.
-    pub fn decode(bytes: Bytes, own: &str) -> Result<Result<Self, Refusal>, WireError> {
-        match Self::begin(bytes)? {
-            Ok(unchecked) => Ok(unchecked.check(usize::MAX, own)?.map_err(|_| Refusal::Wire)),
-            Err(refusal) => Ok(Err(refusal)),
+    pub fn decode(bytes: Bytes, local_name: &str) -> Result<Result<Self, Refusal>, WireError> {
+        let unchecked = match Self::begin(bytes)? {
+            Ok(unchecked) => unchecked,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+
+        match unchecked.check(usize::MAX, local_name)? {
+            Ok(state) => Ok(Ok(state)),
+            // Unreachable, because the batch has no limit.
+            Err(_unfinished) => Ok(Err(Refusal::Wire)),
         }
     }
 
@@ -267,61 +313,63 @@ impl State {
     /// # Errors
     /// Returns a [`WireError`] if the input is malformed.
     pub fn begin(bytes: Bytes) -> Result<Result<Unchecked, Refusal>, WireError> {
-        let (reply, step, head) = native::decode_reply_and_step(&bytes)?;
+        let DecodedReply { reply, step, consumed: header_len } = native::decode_reply_with_step(&bytes)?;
         let mut header = match reply {
             Ok(header) => header,
-            Err(_) if head < bytes.len() => return Err(WireError::Trailing),
+            Err(_) if header_len < bytes.len() => return Err(WireError::Trailing),
             Err(refusal) => return Ok(Err(refusal)),
         };
-        let user_at = bytes.len().checked_sub(header.user_len as usize).ok_or(WireError::Truncated)?;
-        if user_at < head {
-            return Err(WireError::Truncated);
-        }
-        let mut user = bytes.slice(user_at..);
+        let (members, mut user) = split_body(&bytes, header_len, header.user_len)?;
+
+        // A question replaces or precedes the application state.
         let question = match step {
-            Some(Step::Summary) => Some(Question::Summary(take(&mut user))),
-            Some(Step::Wanted) => {
-                let len = user.try_get_u32_le().ok().map(|len| len as usize).filter(|len| *len <= user.len());
-                Some(Question::Wanted(user.split_to(len.ok_or(WireError::Truncated)?)))
+            Some(SyncStep::Summary) => Some(Question::Summary(take(&mut user))),
+            Some(SyncStep::Wanted) => Some(Question::Wanted(split_wanted_names(&mut user)?)),
+            None if header.tentative && !header.join => {
+                header.tentative = false;
+                Some(Question::Known(take(&mut user)))
             }
-            None if !header.join && take(&mut header.tentative) => Some(Question::Known(take(&mut user))),
             None => None,
         };
         header.user_len = user.len() as u32;
-        let mut unchecked = Unchecked::new(Wire::Native, header, bytes.slice(head..user_at), user);
+
+        let mut unchecked = Unchecked::new(Wire::Native, header, members, user);
         unchecked.state.question = question;
         Ok(Ok(unchecked))
     }
 
-    /// Like [`begin`](Self::begin), but in the given wire format. `at` is the sender's address, with port 0
-    /// if only the host is known.
+    /// Like [`begin`](Self::begin), but in the given wire format. `sender_addr` has port 0 if only the
+    /// sender's host is known.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the input is malformed.
     pub fn begin_on(
         wire: Wire,
         bytes: Bytes,
-        at: SocketAddr,
+        sender_addr: SocketAddr,
     ) -> Result<Result<Unchecked, Refusal>, WireError> {
         if wire == Wire::Native {
             return Self::begin(bytes);
         }
-        let (head, used) = match hashicorp::decode_head(&bytes)? {
-            Ok(head) => head,
-            Err(error) => return Ok(Err(Refusal::from_wire(6, error))),
+
+        let (received, header_len) = match hashicorp::decode_state_header(&bytes)? {
+            Ok(decoded) => decoded,
+            Err(reason) => return Ok(Err(Refusal::vetoed_by_peer(reason))),
         };
-        let user_at = bytes.len().checked_sub(head.user_state_len as usize).filter(|at| *at >= used);
-        let user_at = user_at.ok_or(WireError::Truncated)?;
+        let (members, user) = split_body(&bytes, header_len, received.user_state_len)?;
+
+        // The sender and its versions are filled in when validation finds the sender's record.
         let header = StateHeader {
             from: NodeId::anybody(),
             versions: Versions::UNKNOWN,
-            join: head.join,
+            join: received.join,
             tentative: false,
-            members: head.nodes,
-            user_len: head.user_state_len,
+            members: received.nodes,
+            user_len: received.user_state_len,
         };
-        let unchecked = Unchecked::new(wire, header, bytes.slice(used..user_at), bytes.slice(user_at..));
-        Ok(Ok(Unchecked { at: Some(canonical(at)), ..unchecked }))
+        let mut unchecked = Unchecked::new(wire, header, members, user);
+        unchecked.sender_addr = Some(canonical(sender_addr));
+        Ok(Ok(unchecked))
     }
 
     /// Returns the list of members that the sender already [knows](crate::sync::push_pull::known). The sender
@@ -363,12 +411,14 @@ impl State {
     /// Decodes and returns the next unread member.
     pub fn next_member(&mut self) -> Option<Remembered> {
         loop {
-            let part = self.unread.front_mut()?;
-            let (member, used) = self.wire.decode_remembered(part).ok()?;
-            let _ = part.split_to(used);
-            if part.is_empty() {
+            let records = self.unread.front_mut()?;
+            let (member, record_len) = self.wire.decode_remembered(records).ok()?;
+            records.advance(record_len);
+            if records.is_empty() {
                 self.unread.pop_front();
             }
+
+            // Skip the records that this library cannot represent.
             if member.is_some() {
                 return member;
             }
@@ -379,6 +429,29 @@ impl State {
     pub fn is_empty(&self) -> bool {
         self.unread.is_empty()
     }
+}
+
+/// Splits the bytes after the header into the member records and the last `user_len` bytes, which hold the
+/// application state.
+fn split_body(bytes: &Bytes, header_len: usize, user_len: u32) -> Result<(Bytes, Bytes), WireError> {
+    let user_start = bytes.len().checked_sub(user_len as usize).ok_or(WireError::Truncated)?;
+    if user_start < header_len {
+        return Err(WireError::Truncated);
+    }
+    Ok((bytes.slice(header_len..user_start), bytes.slice(user_start..)))
+}
+
+/// Removes the length-prefixed names of a [`Question::Wanted`] from the start of `bytes`, and returns them.
+fn split_wanted_names(bytes: &mut Bytes) -> Result<Bytes, WireError> {
+    let len = bytes.try_get_u32_le().map_err(|_| WireError::Truncated)? as usize;
+    if len > bytes.len() {
+        return Err(WireError::Truncated);
+    }
+    Ok(bytes.split_to(len))
+}
+
+fn saturating_u32(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -400,11 +473,12 @@ mod tests {
         }
     }
 
-    fn member(i: usize) -> Remembered {
-        let id = NodeId::new(format!("n{i}"), 1);
+    /// Returns a member that is alive if `index` is even, and has left otherwise.
+    fn member(index: usize) -> Remembered {
+        let id = NodeId::new(format!("n{index}"), 1);
         let member = Member::new(id, ([10, 0, 0, 1], 7946).into(), 1, Instant::now());
         let alive = Alive { meta: Bytes::from_static(b"meta"), ..Alive::of(&member) };
-        Remembered { alive, state: [MemberState::Alive, MemberState::Left][i % 2] }
+        Remembered { alive, state: [MemberState::Alive, MemberState::Left][index % 2] }
     }
 
     #[test]

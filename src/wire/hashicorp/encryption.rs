@@ -32,9 +32,18 @@ const HEAD: usize = 1 + NONCE;
 /// The block size, in bytes, to which encryption version 0 pads the plaintext.
 const BLOCK: usize = 16;
 
+/// Returns the number of bytes that encryption version 0 appends to `len` bytes of plaintext: 1 to [`BLOCK`].
+/// Each padding byte holds this number, as in PKCS #7.
+fn padding_len(len: usize) -> usize {
+    BLOCK - len % BLOCK
+}
+
 /// Returns the maximum number of bytes that encryption adds to a message.
 pub const fn overhead(version: EncryptionVersion) -> usize {
-    HEAD + TAG + if version as u8 == 0 { BLOCK } else { 0 }
+    match version {
+        EncryptionVersion::Padded => HEAD + BLOCK + TAG,
+        EncryptionVersion::Bare => HEAD + TAG,
+    }
 }
 
 /// The version of memberlist's encryption format.
@@ -54,26 +63,35 @@ impl EncryptionVersion {
 
     /// Returns the encrypted size of `len` bytes of plaintext.
     pub fn sealed_len(self, len: usize) -> usize {
-        let padding = if self == Self::Padded { BLOCK - len % BLOCK } else { 0 };
+        let padding = if self == Self::Padded { padding_len(len) } else { 0 };
         HEAD + len + padding + TAG
     }
 
     /// Returns the maximum plaintext size whose encrypted size is at most `len`.
     pub fn room(self, len: usize) -> usize {
-        let inside = len.saturating_sub(HEAD + TAG);
-        // Padding has at least one byte.
-        if self == Self::Padded { (inside / BLOCK * BLOCK).saturating_sub(1) } else { inside }
+        let max_ciphertext_len = len.saturating_sub(HEAD + TAG);
+        match self {
+            Self::Bare => max_ciphertext_len,
+            Self::Padded => {
+                let whole_blocks = max_ciphertext_len / BLOCK;
+                // Padding has at least one byte.
+                (whole_blocks * BLOCK).saturating_sub(1)
+            }
+        }
     }
 }
 
 /// A node's encryption state for the HashiCorp format.
 pub struct HashiCorpEncryption {
+    /// One cipher for each key, starting with the primary key.
     ciphers: Vec<Cipher>,
     /// A random nonce prefix chosen at startup, so that nodes do not use the same nonces.
     salt: u64,
-    sealed: u64,
-    recent: BTreeSet<[u8; NONCE]>,
-    in_order: VecDeque<[u8; NONCE]>,
+    nonce_counter: u64,
+    /// The nonces of the last [`RECENT`] decrypted messages.
+    recent_nonces: BTreeSet<[u8; NONCE]>,
+    /// The same nonces, oldest first.
+    eviction_queue: VecDeque<[u8; NONCE]>,
 }
 
 impl std::fmt::Debug for HashiCorpEncryption {
@@ -89,10 +107,15 @@ impl HashiCorpEncryption {
     /// Creates the encryption state from `keys`. The first key is the primary key. `salt` is the nonce
     /// prefix, and must be chosen randomly each time the node starts.
     pub fn new(keys: &[Key], salt: u64) -> Self {
-        let mut seals =
-            Self { ciphers: Vec::new(), salt, sealed: 0, recent: BTreeSet::new(), in_order: VecDeque::new() };
-        seals.set_keys(keys);
-        seals
+        let mut encryption = Self {
+            ciphers: Vec::new(),
+            salt,
+            nonce_counter: 0,
+            recent_nonces: BTreeSet::new(),
+            eviction_queue: VecDeque::new(),
+        };
+        encryption.set_keys(keys);
+        encryption
     }
 
     /// Replaces the salt, which is the random prefix of this node's nonces.
@@ -111,39 +134,49 @@ impl HashiCorpEncryption {
     }
 
     /// Returns the next nonce: the salt followed by a 32-bit counter. Counter overflow carries into the salt.
-    fn nonce(&mut self) -> [u8; NONCE] {
+    fn next_nonce(&mut self) -> [u8; NONCE] {
+        let prefix = self.salt.wrapping_add(self.nonce_counter >> 32);
+        let counter = self.nonce_counter as u32;
+        self.nonce_counter += 1;
+
         let mut nonce = [0; NONCE];
-        nonce[..8].copy_from_slice(&self.salt.wrapping_add(self.sealed >> 32).to_be_bytes());
-        nonce[8..].copy_from_slice(&(self.sealed as u32).to_be_bytes());
-        self.sealed += 1;
+        nonce[..8].copy_from_slice(&prefix.to_be_bytes());
+        nonce[8..].copy_from_slice(&counter.to_be_bytes());
         nonce
     }
 
-    /// Encrypts `out[at..]` in place, with `around` as associated data. Returns `None` if there is no key.
+    /// Encrypts `out[start..]` in place, and also authenticates the `associated` data. Returns `None` if
+    /// there is no key.
     pub fn seal(
         &mut self,
         version: EncryptionVersion,
-        around: &[u8],
-        at: usize,
+        associated: &[u8],
+        start: usize,
         out: &mut Vec<u8>,
     ) -> Option<()> {
-        let nonce = self.nonce();
+        let nonce = self.next_nonce();
         let cipher = self.ciphers.first()?;
+
         if version == EncryptionVersion::Padded {
-            let padding = BLOCK - (out.len() - at) % BLOCK;
+            let padding = padding_len(out.len() - start);
             out.resize(out.len() + padding, padding as u8);
         }
-        let len = out.len() - at;
-        out.resize(out.len() + HEAD, 0);
-        out.copy_within(at..at + len, at + HEAD);
-        out[at] = version as u8;
-        out[at + 1..at + HEAD].copy_from_slice(&nonce);
-        let tag = cipher.seal(nonce, around, &mut out[at + HEAD..])?;
+
+        // Insert the version and the nonce before the plaintext.
+        let plaintext_end = out.len();
+        let body_start = start + HEAD;
+        out.resize(plaintext_end + HEAD, 0);
+        out.copy_within(start..plaintext_end, body_start);
+        out[start] = version as u8;
+        out[start + 1..body_start].copy_from_slice(&nonce);
+
+        let tag = cipher.seal(nonce, associated, &mut out[body_start..])?;
         out.extend_from_slice(&tag);
         Some(())
     }
 
-    /// Decrypts `sealed` in place and returns the plaintext.
+    /// Decrypts `sealed` in place, verifies it together with the `associated` data, and returns the
+    /// plaintext.
     ///
     /// # Errors
     /// - [`WireError::Truncated`] if the input is too short.
@@ -151,45 +184,56 @@ impl HashiCorpEncryption {
     /// - [`WireError::Sealed`] if no key decrypts the input.
     /// - [`WireError::Seal`] if the padding is invalid.
     /// - [`WireError::Replayed`] if the nonce was seen recently.
-    pub fn open<'a>(&mut self, around: &[u8], sealed: &'a mut [u8]) -> Result<&'a mut [u8], WireError> {
-        let (head, rest) = sealed.split_first_chunk_mut::<HEAD>().ok_or(WireError::Truncated)?;
+    pub fn open<'a>(&mut self, associated: &[u8], sealed: &'a mut [u8]) -> Result<&'a mut [u8], WireError> {
+        let (header, rest) = sealed.split_first_chunk_mut::<HEAD>().ok_or(WireError::Truncated)?;
         let (body, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(WireError::Truncated)?;
-        let [version, nonce @ ..] = *head;
+        let [version, nonce @ ..] = *header;
         if version > EncryptionVersion::Bare as u8 {
             return Err(WireError::WireVersion);
         }
-        if self.recent.contains(&nonce) {
+        if self.recent_nonces.contains(&nonce) {
             return Err(WireError::Replayed);
         }
-        if !self.ciphers.iter().any(|cipher| cipher.open(nonce, around, body, *tag)) {
+
+        // The format does not identify the key, so try each one. A failed attempt leaves `body` unchanged.
+        let is_decrypted = self.ciphers.iter().any(|cipher| cipher.open(nonce, associated, body, *tag));
+        if !is_decrypted {
             return Err(WireError::Sealed);
         }
-        self.note(nonce);
-        if version == EncryptionVersion::Bare as u8 {
-            return Ok(body);
-        }
-        let padding = usize::from(body.last().copied().unwrap_or_default());
-        let len = body.len().checked_sub(padding).filter(|_| (1..=BLOCK).contains(&padding));
-        Ok(&mut body[..len.ok_or(WireError::Seal)?])
+        self.remember_nonce(nonce);
+
+        if version == EncryptionVersion::Bare as u8 { Ok(body) } else { strip_padding(body) }
     }
 
-    fn note(&mut self, nonce: [u8; NONCE]) {
-        if self.in_order.len() == RECENT
-            && let Some(oldest) = self.in_order.pop_front()
+    fn remember_nonce(&mut self, nonce: [u8; NONCE]) {
+        if self.eviction_queue.len() == RECENT
+            && let Some(oldest) = self.eviction_queue.pop_front()
         {
-            self.recent.remove(&oldest);
+            self.recent_nonces.remove(&oldest);
         }
-        self.recent.insert(nonce);
-        self.in_order.push_back(nonce);
+        self.recent_nonces.insert(nonce);
+        self.eviction_queue.push_back(nonce);
     }
+}
+
+/// Removes the padding of encryption version 0, whose length is in the last byte.
+fn strip_padding(plaintext: &mut [u8]) -> Result<&mut [u8], WireError> {
+    let &last_byte = plaintext.last().ok_or(WireError::Seal)?;
+    let padding = usize::from(last_byte);
+    if !(1..=BLOCK).contains(&padding) {
+        return Err(WireError::Seal);
+    }
+
+    let len = plaintext.len().checked_sub(padding).ok_or(WireError::Seal)?;
+    Ok(&mut plaintext[..len])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn key(n: u8, len: usize) -> Key {
-        Key::from_bytes(&vec![n; len]).unwrap()
+    fn key(byte: u8, len: usize) -> Key {
+        Key::from_bytes(&vec![byte; len]).unwrap()
     }
 
     #[test]
@@ -223,17 +267,22 @@ mod tests {
     }
 
     #[test]
-    fn nonces_never_repeat_and_only_the_last_are_remembered() {
+    fn nonces_do_not_repeat_when_the_counter_overflows() {
         let mut seals = HashiCorpEncryption::new(&[key(1, 16)], u64::MAX);
-        seals.sealed = u64::from(u32::MAX) - 5;
+        seals.nonce_counter = u64::from(u32::MAX) - 5;
         let mut all = BTreeSet::new();
-        assert!((0..10).all(|_| all.insert(seals.nonce())));
+        assert!((0..10).all(|_| all.insert(seals.next_nonce())));
+    }
+
+    #[test]
+    fn only_the_last_nonces_are_remembered() {
+        let mut seals = HashiCorpEncryption::new(&[key(1, 16)], u64::MAX);
         for i in 0..2 * RECENT as u32 {
             let mut nonce = [0; NONCE];
             nonce[..4].copy_from_slice(&i.to_be_bytes());
-            seals.note(nonce);
+            seals.remember_nonce(nonce);
         }
-        assert_eq!((seals.recent.len(), seals.in_order.len()), (RECENT, RECENT));
+        assert_eq!((seals.recent_nonces.len(), seals.eviction_queue.len()), (RECENT, RECENT));
     }
 
     #[test]

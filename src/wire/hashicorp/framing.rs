@@ -4,6 +4,9 @@
 //! packet:  [244 length label]  [encryption]  [12 checksum]  [9 compressed]  message, or 7 count lengths messages
 //! stream:  [244 length label]  [10 length encryption]  [9 compressed]  message
 //! ```
+//!
+//! The numbers are the [`kind`] bytes that introduce each optional layer. A *compound* message (7) holds
+//! several messages. Compound and compressed messages can be nested in each other.
 
 use std::borrow::Cow;
 
@@ -13,15 +16,18 @@ use weezl::{BitOrder, LzwStatus};
 
 use super::messages::kind;
 use super::push_pull;
-use crate::wire::WireError;
 use crate::wire::packet::header::{CRC, LABEL};
 use crate::wire::packet::packing::MAX_PARTS;
+use crate::wire::{WireError, take};
 
 /// Maximum nesting depth of compressed and compound messages. Memberlist uses two levels.
 const MAX_DEPTH: usize = 8;
 
 /// Maximum total decompressed size of one packet, in bytes.
 pub const MAX_EXPANDED: usize = 256 * 1024;
+
+/// The width of an LZW literal, in bits.
+const LZW_LITERAL_BITS: u8 = 8;
 
 /// Splits `bytes` into the label and the rest. The label is empty if there is no label header.
 ///
@@ -62,94 +68,109 @@ pub fn checked(bytes: &[u8]) -> Result<&[u8], WireError> {
 /// Appends `messages` to `out`. A single message is appended unchanged. Several messages are wrapped in a
 /// compound message. Returns `None` if `messages` is empty or has more than 255 elements.
 pub fn put_compound(messages: &[&[u8]], out: &mut Vec<u8>) -> Option<()> {
-    match messages {
-        [] => return None,
-        [message] => out.extend_from_slice(message),
-        _ if messages.len() > MAX_PARTS => return None,
-        _ => {
-            out.extend_from_slice(&[kind::COMPOUND, messages.len() as u8]);
-            for message in messages {
-                out.extend_from_slice(&u16::try_from(message.len()).ok()?.to_be_bytes());
-            }
-            messages.iter().for_each(|message| out.extend_from_slice(message));
-        }
+    if messages.is_empty() || messages.len() > MAX_PARTS {
+        return None;
+    }
+    if let [message] = messages {
+        out.extend_from_slice(message);
+        return Some(());
+    }
+
+    out.extend_from_slice(&[kind::COMPOUND, messages.len() as u8]);
+    for message in messages {
+        let len = u16::try_from(message.len()).ok()?;
+        out.extend_from_slice(&len.to_be_bytes());
+    }
+    for message in messages {
+        out.extend_from_slice(message);
     }
     Some(())
 }
 
-/// Calls `message` for each message in `bytes`, unpacking nested compound and compressed messages.
+/// Calls `visit` for each message in `bytes`, unpacking nested compound and compressed messages.
 ///
 /// # Errors
-/// Returns the first decoding error. Messages before the error have already been passed to `message`.
-pub fn each_message(bytes: &[u8], mut message: impl FnMut(&[u8])) -> Result<(), WireError> {
-    let mut room = MAX_EXPANDED;
-    each(bytes, MAX_DEPTH, &mut room, &mut message)
+/// Returns the first decoding error. Messages before the error have already been passed to `visit`.
+pub fn each_message(bytes: &[u8], mut visit: impl FnMut(&[u8])) -> Result<(), WireError> {
+    let mut expansion_budget = MAX_EXPANDED;
+    visit_nested(bytes, MAX_DEPTH, &mut expansion_budget, &mut visit)
 }
 
-fn each(
+/// The recursion of [`each_message`]. `expansion_budget` is the number of bytes that the rest of the packet
+/// may still decompress to.
+fn visit_nested(
     bytes: &[u8],
-    depth: usize,
-    room: &mut usize,
-    message: &mut dyn FnMut(&[u8]),
+    levels_left: usize,
+    expansion_budget: &mut usize,
+    visit: &mut dyn FnMut(&[u8]),
 ) -> Result<(), WireError> {
     let (&kind, rest) = bytes.split_first().ok_or(WireError::Empty)?;
     if !matches!(kind, kind::COMPOUND | kind::COMPRESS) {
-        message(bytes);
+        visit(bytes);
         return Ok(());
     }
-    let depth = depth.checked_sub(1).ok_or(WireError::Claim)?;
+    let levels_left = levels_left.checked_sub(1).ok_or(WireError::Claim)?;
+
     if kind == kind::COMPRESS {
-        let expanded = expanded(bytes, *room)?;
-        *room -= expanded.len();
-        return each(&expanded, depth, room, message);
+        let decompressed = expanded(bytes, *expansion_budget)?;
+        *expansion_budget -= decompressed.len();
+        return visit_nested(&decompressed, levels_left, expansion_budget, visit);
     }
+
+    // A compound message has a count, a two-byte length for each message, and then the messages.
     let (&count, rest) = rest.split_first().ok_or(WireError::Truncated)?;
-    let (lengths, mut rest) = rest.split_at_checked(2 * usize::from(count)).ok_or(WireError::Truncated)?;
+    let (lengths, mut messages) =
+        rest.split_at_checked(2 * usize::from(count)).ok_or(WireError::Truncated)?;
     let (lengths, _) = lengths.as_chunks::<2>();
     for length in lengths {
-        let one = rest.split_off(..u16::from_be_bytes(*length).into()).ok_or(WireError::Truncated)?;
-        each(one, depth, room, message)?;
+        let len = usize::from(u16::from_be_bytes(*length));
+        let message = take(&mut messages, len)?;
+        visit_nested(message, levels_left, expansion_budget, visit)?;
     }
     Ok(())
 }
 
-/// Decompresses a compressed message to at most `max` bytes. Returns any other message unchanged.
+/// Decompresses a compressed message to at most `max_size` bytes. Returns any other message unchanged.
 ///
 /// # Errors
 /// Returns [`WireError::Compressed`] if the data is invalid or too large, or another [`WireError`] if the
 /// message is malformed.
-pub fn expanded(message: &[u8], max: usize) -> Result<Cow<'_, [u8]>, WireError> {
-    match message {
-        [kind::COMPRESS, rest @ ..] => expand(push_pull::compressed(&mut &*rest)?, max).map(Cow::Owned),
-        _ => Ok(Cow::Borrowed(message)),
-    }
+pub fn expanded(message: &[u8], max_size: usize) -> Result<Cow<'_, [u8]>, WireError> {
+    let [kind::COMPRESS, rest @ ..] = message else { return Ok(Cow::Borrowed(message)) };
+    let lzw = push_pull::read_compressed(rest)?;
+    decompress(lzw, max_size).map(Cow::Owned)
 }
 
 /// Compresses `message` and appends the result to `out`. Returns whether the compressed form is shorter than
 /// `message`.
 pub fn put_compressed(message: &[u8], out: &mut Vec<u8>) -> bool {
-    let at = out.len();
-    match Encoder::new(BitOrder::Lsb, 8).encode(message) {
-        Ok(lzw) => push_pull::put_compressed(&lzw, out),
-        Err(_) => return false,
-    }
-    out.len() - at < message.len()
+    let mut encoder = Encoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
+    let Ok(lzw) = encoder.encode(message) else { return false };
+
+    let start = out.len();
+    push_pull::put_compressed(&lzw, out);
+    let compressed_len = out.len() - start;
+    compressed_len < message.len()
 }
 
-/// Decompresses LZW data to at most `max` bytes.
+/// Decompresses LZW data to at most `max_size` bytes.
 ///
 /// # Errors
 /// Returns [`WireError::Compressed`] if the data is invalid or too large.
-fn expand(lzw: &[u8], max: usize) -> Result<Vec<u8>, WireError> {
-    let (mut decoder, mut rest, mut out) = (Decoder::new(BitOrder::Lsb, 8), lzw, Vec::new());
+fn decompress(mut lzw: &[u8], max_size: usize) -> Result<Vec<u8>, WireError> {
+    let mut decoder = Decoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
     let mut chunk = [0; 4096];
+    let mut out = Vec::new();
+
     loop {
-        let result = decoder.decode_bytes(rest, &mut chunk);
-        rest = &rest[result.consumed_in..];
-        if out.len() + result.consumed_out > max {
+        let result = decoder.decode_bytes(lzw, &mut chunk);
+        lzw = &lzw[result.consumed_in..];
+        let decoded = &chunk[..result.consumed_out];
+        if out.len() + decoded.len() > max_size {
             return Err(WireError::Compressed);
         }
-        out.extend_from_slice(&chunk[..result.consumed_out]);
+        out.extend_from_slice(decoded);
+
         match result.status {
             Ok(LzwStatus::Ok) => {}
             Ok(LzwStatus::Done) => return Ok(out),
@@ -163,10 +184,11 @@ fn expand(lzw: &[u8], max: usize) -> Result<Vec<u8>, WireError> {
 mod tests {
     use super::*;
 
+    /// Returns the messages that `each_message` visits, and its result.
     fn messages(bytes: &[u8]) -> (Vec<Vec<u8>>, Result<(), WireError>) {
-        let mut all = Vec::new();
-        let end = each_message(bytes, |message| all.push(message.to_vec()));
-        (all, end)
+        let mut visited = Vec::new();
+        let result = each_message(bytes, |message| visited.push(message.to_vec()));
+        (visited, result)
     }
 
     #[test]

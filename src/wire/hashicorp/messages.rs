@@ -1,11 +1,17 @@
 //! The packet messages of HashiCorp's memberlist, with all their fields. Decoding and re-encoding a message
 //! yields the same bytes.
+//!
+//! A message is a [`kind`] byte followed by a MessagePack map. The keys are the field names in Go's
+//! memberlist, and are written in alphabetical order. When a message is read, missing fields keep their zero
+//! values and unknown fields are skipped. The `Serialize` implementations are only for displaying messages.
 
 use std::borrow::Cow;
 
 use serde::{Serialize, Serializer};
 
-use super::msgpack::{boolean, fields, number, put_bool, put_map, put_raw, put_unsigned, raw, set, text};
+use super::msgpack::{
+    put_bool, put_map, put_raw, put_unsigned, read_bool, read_fields, read_number, read_raw, read_text, store,
+};
 use crate::wire::WireError;
 
 /// The message kinds, which are the first byte of each message.
@@ -44,7 +50,7 @@ pub mod kind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PingSource<'a> {
     /// The sender's IP address, as 4 or 16 bytes.
-    #[serde(serialize_with = "shown", skip_serializing_if = "is_nothing")]
+    #[serde(serialize_with = "serialize_optional", skip_serializing_if = "Option::is_none")]
     pub addr: Option<&'a [u8]>,
     /// The sender's port.
     pub port: u16,
@@ -61,16 +67,16 @@ pub struct MemberRecord<'a> {
     pub incarnation: u32,
     /// The member's IP address, as 4 or 16 bytes. Memberlist treats the two forms of an IPv4 address as
     /// different addresses.
-    #[serde(serialize_with = "shown")]
+    #[serde(serialize_with = "serialize_optional")]
     pub addr: Option<&'a [u8]>,
     /// The member's port. 0 means the receiver's own port.
     pub port: u16,
     /// The member's metadata.
-    #[serde(serialize_with = "shown")]
+    #[serde(serialize_with = "serialize_optional")]
     pub meta: Option<&'a [u8]>,
     /// Six version numbers. The first three are the minimum, maximum and current version of the memberlist
     /// protocol. The last three are the same values for the application's protocol.
-    #[serde(serialize_with = "shown")]
+    #[serde(serialize_with = "serialize_optional")]
     pub vsn: Option<&'a [u8]>,
 }
 
@@ -94,7 +100,7 @@ pub enum RawMessage<'a> {
         /// The target's name.
         node: &'a str,
         /// The target's IP address, as 4 or 16 bytes.
-        #[serde(serialize_with = "shown")]
+        #[serde(serialize_with = "serialize_optional")]
         target: Option<&'a [u8]>,
         /// The target's port.
         port: u16,
@@ -108,7 +114,7 @@ pub enum RawMessage<'a> {
         /// The sequence number of the ping.
         seq: u32,
         /// An application-defined payload.
-        #[serde(serialize_with = "shown")]
+        #[serde(serialize_with = "serialize_optional")]
         payload: Option<&'a [u8]>,
     },
     /// A report that the target of an indirect ping has not answered yet. The member that was asked to ping
@@ -141,7 +147,7 @@ pub enum RawMessage<'a> {
     /// An application message.
     User {
         /// The payload.
-        #[serde(serialize_with = "shown_bytes")]
+        #[serde(serialize_with = "serialize_readable")]
         bytes: &'a [u8],
     },
     /// An error response on a stream.
@@ -149,10 +155,6 @@ pub enum RawMessage<'a> {
         /// The human-readable error message.
         error: &'a str,
     },
-}
-
-fn is_nothing(bytes: &Option<&[u8]>) -> bool {
-    bytes.is_none()
 }
 
 /// Formats bytes for display: as text if they are printable UTF-8, and otherwise as hexadecimal with a `0x`
@@ -164,40 +166,47 @@ pub fn readable(bytes: &[u8]) -> Cow<'_, str> {
     }
 }
 
-fn shown_bytes<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&readable(bytes))
+fn serialize_readable<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&readable(bytes))
 }
 
-fn shown<S: Serializer>(bytes: &Option<&[u8]>, to: S) -> Result<S::Ok, S::Error> {
+fn serialize_optional<S: Serializer>(bytes: &Option<&[u8]>, serializer: S) -> Result<S::Ok, S::Error> {
     match bytes {
-        Some(bytes) => shown_bytes(bytes, to),
-        None => to.serialize_none(),
+        Some(bytes) => serialize_readable(bytes, serializer),
+        None => serializer.serialize_none(),
     }
 }
 
-pub(super) fn put_key(name: &str, out: &mut Vec<u8>) {
-    put_raw(Some(name.as_bytes()), out);
+/// Appends the key of a map entry. The caller must append the value next.
+pub(super) fn put_key(key: &str, out: &mut Vec<u8>) {
+    put_raw(Some(key.as_bytes()), out);
 }
 
-pub(super) fn put_text(name: &str, text: &str, out: &mut Vec<u8>) {
-    put_key(name, out);
+/// Appends a map entry whose value is a string.
+pub(super) fn put_text(key: &str, text: &str, out: &mut Vec<u8>) {
+    put_key(key, out);
     put_raw(Some(text.as_bytes()), out);
 }
 
-pub(super) fn put_bytes(name: &str, bytes: Option<&[u8]>, out: &mut Vec<u8>) {
-    put_key(name, out);
+/// Appends a map entry whose value is a byte array or nil.
+pub(super) fn put_bytes(key: &str, bytes: Option<&[u8]>, out: &mut Vec<u8>) {
+    put_key(key, out);
     put_raw(bytes, out);
 }
 
-pub(super) fn put_number(name: &str, number: u32, out: &mut Vec<u8>) {
-    put_key(name, out);
+/// Appends a map entry whose value is an unsigned integer.
+pub(super) fn put_number(key: &str, number: u32, out: &mut Vec<u8>) {
+    put_key(key, out);
     put_unsigned(number, out);
 }
 
 impl<'a> PingSource<'a> {
-    fn count(&self) -> u32 {
-        let there = [self.addr.is_some_and(|addr| !addr.is_empty()), self.port != 0, !self.node.is_empty()];
-        there.into_iter().map(u32::from).sum()
+    /// Returns the number of map entries that [`write`](Self::write) appends.
+    fn field_count(&self) -> u32 {
+        let has_addr = self.addr.is_some_and(|addr| !addr.is_empty());
+        let has_node = !self.node.is_empty();
+        let has_port = self.port != 0;
+        [has_addr, has_node, has_port].into_iter().filter(|is_present| *is_present).count() as u32
     }
 
     fn write(&self, out: &mut Vec<u8>) {
@@ -212,35 +221,35 @@ impl<'a> PingSource<'a> {
         }
     }
 
-    fn field(&mut self, key: &[u8], rest: &mut &'a [u8]) -> Result<bool, WireError> {
+    /// Reads the value for `key` if it is a field of the source, and returns whether it is.
+    fn read_field(&mut self, key: &[u8], rest: &mut &'a [u8]) -> Result<bool, WireError> {
         match key {
-            b"SourceAddr" => set(&mut self.addr, raw(rest)),
-            b"SourceNode" => set(&mut self.node, text(rest)),
-            b"SourcePort" => set(&mut self.port, number(rest)),
+            b"SourceAddr" => store(&mut self.addr, read_raw(rest)),
+            b"SourceNode" => store(&mut self.node, read_text(rest)),
+            b"SourcePort" => store(&mut self.port, read_number(rest)),
             _ => Ok(false),
         }
     }
 }
 
 impl<'a> MemberRecord<'a> {
-    /// Starts encoding this member as a MessagePack map with `fields` entries. Writes the map header and all
-    /// entries that come before the member's name. The name is not written, because alive messages and
-    /// push/pull states use different map keys for it.
-    pub(super) fn begin(&self, fields: u32, out: &mut Vec<u8>) {
-        put_map(fields, out);
+    /// Appends the three map entries that come before the member's name. The name is not written, because
+    /// alive messages and push/pull states use different map keys for it.
+    pub(super) fn write_fields_before_name(&self, out: &mut Vec<u8>) {
         put_bytes("Addr", self.addr, out);
         put_number("Incarnation", self.incarnation, out);
         put_bytes("Meta", self.meta, out);
     }
 
-    pub(super) fn field(&mut self, name: &[u8], key: &[u8], rest: &mut &'a [u8]) -> Result<bool, WireError> {
+    /// Reads the value for `key` if it is a field of the record other than the name, and returns whether it
+    /// is.
+    pub(super) fn read_field(&mut self, key: &[u8], rest: &mut &'a [u8]) -> Result<bool, WireError> {
         match key {
-            b"Addr" => set(&mut self.addr, raw(rest)),
-            b"Incarnation" => set(&mut self.incarnation, number(rest)),
-            b"Meta" => set(&mut self.meta, raw(rest)),
-            b"Port" => set(&mut self.port, number(rest)),
-            b"Vsn" => set(&mut self.vsn, raw(rest)),
-            _ if key == name => set(&mut self.node, text(rest)),
+            b"Addr" => store(&mut self.addr, read_raw(rest)),
+            b"Incarnation" => store(&mut self.incarnation, read_number(rest)),
+            b"Meta" => store(&mut self.meta, read_raw(rest)),
+            b"Port" => store(&mut self.port, read_number(rest)),
+            b"Vsn" => store(&mut self.vsn, read_raw(rest)),
             _ => Ok(false),
         }
     }
@@ -252,14 +261,14 @@ impl<'a> RawMessage<'a> {
         match *self {
             Self::Ping { seq, node, source } => {
                 out.push(kind::PING);
-                put_map(2 + source.count(), out);
+                put_map(2 + source.field_count(), out);
                 put_text("Node", node, out);
                 put_number("SeqNo", seq, out);
                 source.write(out);
             }
             Self::IndirectPing { seq, node, target, port, nack, source } => {
                 out.push(kind::INDIRECT_PING);
-                put_map(5 + source.count(), out);
+                put_map(5 + source.field_count(), out);
                 put_key("Nack", out);
                 put_bool(nack, out);
                 put_text("Node", node, out);
@@ -280,14 +289,15 @@ impl<'a> RawMessage<'a> {
                 put_number("SeqNo", seq, out);
             }
             Self::Suspect { node, incarnation, from } => {
-                write_suspect_or_dead(kind::SUSPECT, node, incarnation, from, out)
+                write_suspect_or_dead(kind::SUSPECT, node, incarnation, from, out);
             }
             Self::Dead { node, incarnation, from } => {
-                write_suspect_or_dead(kind::DEAD, node, incarnation, from, out)
+                write_suspect_or_dead(kind::DEAD, node, incarnation, from, out);
             }
             Self::Alive(record) => {
                 out.push(kind::ALIVE);
-                record.begin(6, out);
+                put_map(6, out);
+                record.write_fields_before_name(out);
                 put_text("Node", record.node, out);
                 put_number("Port", record.port.into(), out);
                 put_bytes("Vsn", record.vsn, out);
@@ -317,71 +327,89 @@ impl<'a> RawMessage<'a> {
             kind::INDIRECT_PING => Self::read_indirect_ping(rest),
             kind::ACK | kind::NACK => Self::read_ack_or_nack(kind, rest),
             kind::SUSPECT | kind::DEAD => Self::read_suspect_or_dead(kind, rest),
-            kind::ALIVE => {
-                let mut record = MemberRecord::default();
-                fields(rest, |key, rest| record.field(b"Node", key, rest))?;
-                Ok(Self::Alive(record))
-            }
+            kind::ALIVE => Self::read_alive(rest),
             kind::USER => Ok(Self::User { bytes: rest }),
-            kind::ERROR => {
-                let mut error = "";
-                fields(rest, |key, rest| match key {
-                    b"Error" => set(&mut error, text(rest)),
-                    _ => Ok(false),
-                })?;
-                Ok(Self::Error { error })
-            }
+            kind::ERROR => Self::read_error(rest),
             _ => Err(WireError::Kind),
         }
     }
 
     fn read_ping(rest: &mut &'a [u8]) -> Result<Self, WireError> {
-        let (mut seq, mut node, mut source) = (0, "", PingSource::default());
-        fields(rest, |key, rest| match key {
-            b"SeqNo" => set(&mut seq, number(rest)),
-            b"Node" => set(&mut node, text(rest)),
-            _ => source.field(key, rest),
+        let mut seq = 0;
+        let mut node = "";
+        let mut source = PingSource::default();
+        read_fields(rest, |key, rest| match key {
+            b"SeqNo" => store(&mut seq, read_number(rest)),
+            b"Node" => store(&mut node, read_text(rest)),
+            _ => source.read_field(key, rest),
         })?;
         Ok(Self::Ping { seq, node, source })
     }
 
     fn read_indirect_ping(rest: &mut &'a [u8]) -> Result<Self, WireError> {
-        let (mut seq, mut node, mut source) = (0, "", PingSource::default());
-        let (mut target, mut port, mut nack) = (None, 0, false);
-        fields(rest, |key, rest| match key {
-            b"SeqNo" => set(&mut seq, number(rest)),
-            b"Node" => set(&mut node, text(rest)),
-            b"Port" => set(&mut port, number(rest)),
-            b"Nack" => set(&mut nack, boolean(rest)),
-            b"Target" => set(&mut target, raw(rest)),
-            _ => source.field(key, rest),
+        let mut seq = 0;
+        let mut node = "";
+        let mut port = 0;
+        let mut nack = false;
+        let mut target = None;
+        let mut source = PingSource::default();
+
+        read_fields(rest, |key, rest| match key {
+            b"SeqNo" => store(&mut seq, read_number(rest)),
+            b"Node" => store(&mut node, read_text(rest)),
+            b"Port" => store(&mut port, read_number(rest)),
+            b"Nack" => store(&mut nack, read_bool(rest)),
+            b"Target" => store(&mut target, read_raw(rest)),
+            _ => source.read_field(key, rest),
         })?;
         Ok(Self::IndirectPing { seq, node, target, port, nack, source })
     }
 
     fn read_ack_or_nack(kind: u8, rest: &mut &'a [u8]) -> Result<Self, WireError> {
-        let (mut seq, mut payload) = (0, None);
-        fields(rest, |key, rest| match key {
-            b"SeqNo" => set(&mut seq, number(rest)),
-            b"Payload" => set(&mut payload, raw(rest)),
+        let mut seq = 0;
+        let mut payload = None;
+        read_fields(rest, |key, rest| match key {
+            b"SeqNo" => store(&mut seq, read_number(rest)),
+            b"Payload" => store(&mut payload, read_raw(rest)),
             _ => Ok(false),
         })?;
-        Ok(if kind == kind::ACK { Self::Ack { seq, payload } } else { Self::Nack { seq } })
+        if kind == kind::ACK { Ok(Self::Ack { seq, payload }) } else { Ok(Self::Nack { seq }) }
     }
 
     fn read_suspect_or_dead(kind: u8, rest: &mut &'a [u8]) -> Result<Self, WireError> {
-        let (mut node, mut from, mut incarnation) = ("", "", 0);
-        fields(rest, |key, rest| match key {
-            b"Incarnation" => set(&mut incarnation, number(rest)),
-            b"Node" => set(&mut node, text(rest)),
-            b"From" => set(&mut from, text(rest)),
+        let mut incarnation = 0;
+        let mut node = "";
+        let mut from = "";
+        read_fields(rest, |key, rest| match key {
+            b"Incarnation" => store(&mut incarnation, read_number(rest)),
+            b"Node" => store(&mut node, read_text(rest)),
+            b"From" => store(&mut from, read_text(rest)),
             _ => Ok(false),
         })?;
-        Ok(if kind == kind::SUSPECT {
-            Self::Suspect { node, incarnation, from }
+
+        if kind == kind::SUSPECT {
+            Ok(Self::Suspect { node, incarnation, from })
         } else {
-            Self::Dead { node, incarnation, from }
-        })
+            Ok(Self::Dead { node, incarnation, from })
+        }
+    }
+
+    fn read_alive(rest: &mut &'a [u8]) -> Result<Self, WireError> {
+        let mut record = MemberRecord::default();
+        read_fields(rest, |key, rest| match key {
+            b"Node" => store(&mut record.node, read_text(rest)),
+            _ => record.read_field(key, rest),
+        })?;
+        Ok(Self::Alive(record))
+    }
+
+    fn read_error(rest: &mut &'a [u8]) -> Result<Self, WireError> {
+        let mut error = "";
+        read_fields(rest, |key, rest| match key {
+            b"Error" => store(&mut error, read_text(rest)),
+            _ => Ok(false),
+        })?;
+        Ok(Self::Error { error })
     }
 }
 

@@ -3,6 +3,8 @@
 //! Map keys are in alphabetical order. Strings and byte arrays both use the old raw type, which has no 8-bit
 //! length form. The decoder also accepts the newer types. It does not copy or recurse, and it does not trust
 //! a declared length until that many bytes have arrived.
+//!
+//! The `put_` functions append to `out`. The `read_` functions consume their value from the start of `rest`.
 
 use rmp::decode::{NumValueReadError, RmpRead, read_int};
 use rmp::{Marker, encode};
@@ -17,7 +19,11 @@ pub(super) fn put_map(len: u32, out: &mut Vec<u8>) {
 
 /// Appends a string or byte array. `None` is encoded as nil, which differs from an empty value.
 pub(super) fn put_raw(bytes: Option<&[u8]>, out: &mut Vec<u8>) {
-    let Some(bytes) = bytes else { return out.push(Marker::Null.to_u8()) };
+    let Some(bytes) = bytes else {
+        out.push(Marker::Null.to_u8());
+        return;
+    };
+
     match bytes.len() {
         len @ 0..32 => out.push(Marker::FixStr(len as u8).to_u8()),
         len @ 32..0x1_0000 => {
@@ -61,50 +67,53 @@ pub(super) fn put_bool(value: bool, out: &mut Vec<u8>) {
     let _ = encode::write_bool(out, value);
 }
 
-fn marker(rest: &mut &[u8]) -> Result<Marker, WireError> {
+fn read_marker(rest: &mut &[u8]) -> Result<Marker, WireError> {
     rest.read_u8().map(Marker::from_u8).map_err(|_| WireError::Truncated)
 }
 
 /// Reads a big-endian length of `N` bytes.
-fn length<const N: usize>(rest: &mut &[u8]) -> Result<usize, WireError> {
-    take(rest, N).map(|bytes| bytes.iter().fold(0, |len, byte| len << 8 | usize::from(*byte)))
+fn read_length<const N: usize>(rest: &mut &[u8]) -> Result<usize, WireError> {
+    let bytes = take(rest, N)?;
+    Ok(bytes.iter().fold(0, |len, byte| len << 8 | usize::from(*byte)))
 }
 
 /// Reads a map header and returns the number of entries. Nil is read as an empty map.
-pub(super) fn map(rest: &mut &[u8]) -> Result<usize, WireError> {
-    match marker(rest)? {
+pub(super) fn read_map_len(rest: &mut &[u8]) -> Result<usize, WireError> {
+    match read_marker(rest)? {
         Marker::Null => Ok(0),
         Marker::FixMap(len) => Ok(len.into()),
-        Marker::Map16 => length::<2>(rest),
-        Marker::Map32 => length::<4>(rest),
+        Marker::Map16 => read_length::<2>(rest),
+        Marker::Map32 => read_length::<4>(rest),
         _ => Err(WireError::Malformed),
     }
 }
 
 /// Reads any string or binary type. Nil is read as `None`.
-pub(super) fn raw<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, WireError> {
-    let len = match marker(rest)? {
+pub(super) fn read_raw<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, WireError> {
+    let len = match read_marker(rest)? {
         Marker::Null => return Ok(None),
         Marker::FixStr(len) => len.into(),
-        Marker::Str8 | Marker::Bin8 => length::<1>(rest)?,
-        Marker::Str16 | Marker::Bin16 => length::<2>(rest)?,
-        Marker::Str32 | Marker::Bin32 => length::<4>(rest)?,
+        Marker::Str8 | Marker::Bin8 => read_length::<1>(rest)?,
+        Marker::Str16 | Marker::Bin16 => read_length::<2>(rest)?,
+        Marker::Str32 | Marker::Bin32 => read_length::<4>(rest)?,
         _ => return Err(WireError::Malformed),
     };
     take(rest, len).map(Some)
 }
 
 /// Reads a UTF-8 string. Nil is read as an empty string.
-pub(super) fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a str, WireError> {
-    std::str::from_utf8(raw(rest)?.unwrap_or_default()).map_err(|_| WireError::Name)
+pub(super) fn read_text<'a>(rest: &mut &'a [u8]) -> Result<&'a str, WireError> {
+    let bytes = read_raw(rest)?.unwrap_or_default();
+    std::str::from_utf8(bytes).map_err(|_| WireError::Name)
 }
 
 /// Reads an integer of any width. Nil is read as 0.
-pub(super) fn number<T: TryFrom<u64>>(rest: &mut &[u8]) -> Result<T, WireError> {
+pub(super) fn read_number<T: TryFrom<u64>>(rest: &mut &[u8]) -> Result<T, WireError> {
     if rest.first() == Some(&Marker::Null.to_u8()) {
         *rest = &rest[1..];
         return T::try_from(0).map_err(|_| WireError::Malformed);
     }
+
     let number: u64 = read_int(rest).map_err(|error| match error {
         NumValueReadError::InvalidMarkerRead(_) | NumValueReadError::InvalidDataRead(_) => {
             WireError::Truncated
@@ -115,44 +124,54 @@ pub(super) fn number<T: TryFrom<u64>>(rest: &mut &[u8]) -> Result<T, WireError> 
 }
 
 /// Reads a boolean. Nil is read as `false`.
-pub(super) fn boolean(rest: &mut &[u8]) -> Result<bool, WireError> {
-    match marker(rest)? {
+pub(super) fn read_bool(rest: &mut &[u8]) -> Result<bool, WireError> {
+    match read_marker(rest)? {
         Marker::True => Ok(true),
         Marker::False | Marker::Null => Ok(false),
         _ => Err(WireError::Malformed),
     }
 }
 
-/// Reads the header of a MessagePack value, which is a type marker and possibly a length. Returns two counts:
-/// the nested values in this value, and the payload bytes after the header.
-fn value_header(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
-    Ok(match marker(rest)? {
-        Marker::FixPos(_) | Marker::FixNeg(_) | Marker::Null | Marker::True | Marker::False => (0, 0),
-        Marker::U8 | Marker::I8 => (0, 1),
-        Marker::U16 | Marker::I16 => (0, 2),
-        Marker::U32 | Marker::I32 | Marker::F32 => (0, 4),
-        Marker::U64 | Marker::I64 | Marker::F64 => (0, 8),
-        Marker::FixStr(len) => (0, len.into()),
-        Marker::Str8 | Marker::Bin8 => (0, length::<1>(rest)?),
-        Marker::Str16 | Marker::Bin16 => (0, length::<2>(rest)?),
-        Marker::Str32 | Marker::Bin32 => (0, length::<4>(rest)?),
-        Marker::FixArray(len) => (len.into(), 0),
-        Marker::Array16 => (length::<2>(rest)?, 0),
-        Marker::Array32 => (length::<4>(rest)?, 0),
-        Marker::FixMap(len) => (2 * usize::from(len), 0),
-        Marker::Map16 => (2 * length::<2>(rest)?, 0),
-        Marker::Map32 => (length::<4>(rest)?.saturating_mul(2), 0),
+/// The content that follows the header of a MessagePack value.
+enum Content {
+    /// This number of payload bytes.
+    Bytes(usize),
+    /// This number of nested values. Each map entry counts as two values.
+    Values(usize),
+}
+
+/// Reads the header of a MessagePack value, which is a type marker and possibly a length.
+fn read_value_header(rest: &mut &[u8]) -> Result<Content, WireError> {
+    use Content::{Bytes, Values};
+
+    let content = match read_marker(rest)? {
+        Marker::FixPos(_) | Marker::FixNeg(_) | Marker::Null | Marker::True | Marker::False => Bytes(0),
+        Marker::U8 | Marker::I8 => Bytes(1),
+        Marker::U16 | Marker::I16 => Bytes(2),
+        Marker::U32 | Marker::I32 | Marker::F32 => Bytes(4),
+        Marker::U64 | Marker::I64 | Marker::F64 => Bytes(8),
+        Marker::FixStr(len) => Bytes(len.into()),
+        Marker::Str8 | Marker::Bin8 => Bytes(read_length::<1>(rest)?),
+        Marker::Str16 | Marker::Bin16 => Bytes(read_length::<2>(rest)?),
+        Marker::Str32 | Marker::Bin32 => Bytes(read_length::<4>(rest)?),
+        Marker::FixArray(len) => Values(len.into()),
+        Marker::Array16 => Values(read_length::<2>(rest)?),
+        Marker::Array32 => Values(read_length::<4>(rest)?),
+        Marker::FixMap(len) => Values(2 * usize::from(len)),
+        Marker::Map16 => Values(2 * read_length::<2>(rest)?),
+        Marker::Map32 => Values(read_length::<4>(rest)?.saturating_mul(2)),
         // Extensions have an extra type byte.
-        Marker::FixExt1 => (0, 2),
-        Marker::FixExt2 => (0, 3),
-        Marker::FixExt4 => (0, 5),
-        Marker::FixExt8 => (0, 9),
-        Marker::FixExt16 => (0, 17),
-        Marker::Ext8 => (0, 1 + length::<1>(rest)?),
-        Marker::Ext16 => (0, 1 + length::<2>(rest)?),
-        Marker::Ext32 => (0, length::<4>(rest)?.saturating_add(1)),
+        Marker::FixExt1 => Bytes(2),
+        Marker::FixExt2 => Bytes(3),
+        Marker::FixExt4 => Bytes(5),
+        Marker::FixExt8 => Bytes(9),
+        Marker::FixExt16 => Bytes(17),
+        Marker::Ext8 => Bytes(1 + read_length::<1>(rest)?),
+        Marker::Ext16 => Bytes(1 + read_length::<2>(rest)?),
+        Marker::Ext32 => Bytes(read_length::<4>(rest)?.saturating_add(1)),
         Marker::Reserved => return Err(WireError::Malformed),
-    })
+    };
+    Ok(content)
 }
 
 /// An incremental scanner that finds where MessagePack values end. It can run while the input is still
@@ -160,9 +179,9 @@ fn value_header(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
 #[derive(Debug, Default)]
 pub(super) struct Scanner {
     /// The byte offset in the input up to which values have been scanned.
-    pub(super) at: usize,
+    pub(super) offset: usize,
     /// The number of values left to scan.
-    pub(super) values: u64,
+    pub(super) remaining_values: u64,
 }
 
 impl Scanner {
@@ -174,52 +193,61 @@ impl Scanner {
     pub(super) fn advance(&mut self, bytes: &[u8]) -> Result<usize, WireError> {
         // Each value consumes at least one byte, so the loop is bounded by the input regardless of the
         // declared lengths.
-        while self.values > 0 {
-            let mut rest = &bytes[self.at..];
-            let (values, len) = match value_header(&mut rest) {
-                Ok(value_header) => value_header,
+        while self.remaining_values > 0 {
+            let mut rest = &bytes[self.offset..];
+            let content = match read_value_header(&mut rest) {
+                Ok(content) => content,
                 Err(WireError::Truncated) => return Ok(1),
                 Err(error) => return Err(error),
             };
-            if len > rest.len() {
-                return Ok(len - rest.len());
+
+            let header_end = bytes.len() - rest.len();
+            match content {
+                Content::Bytes(len) if len > rest.len() => return Ok(len - rest.len()),
+                Content::Bytes(len) => self.offset = header_end + len,
+                Content::Values(count) => {
+                    self.offset = header_end;
+                    self.remaining_values += count as u64;
+                }
             }
-            self.at = bytes.len() - rest.len() + len;
-            self.values = self.values - 1 + values as u64;
+            self.remaining_values -= 1;
         }
         Ok(0)
     }
 }
 
 /// Skips one value, including all nested values.
-pub(super) fn skip(rest: &mut &[u8]) -> Result<(), WireError> {
-    let mut scanner = Scanner { at: 0, values: 1 };
-    if scanner.advance(rest)? > 0 {
+pub(super) fn skip_value(rest: &mut &[u8]) -> Result<(), WireError> {
+    let mut scanner = Scanner { offset: 0, remaining_values: 1 };
+    let missing = scanner.advance(rest)?;
+    if missing > 0 {
         return Err(WireError::Truncated);
     }
-    *rest = &rest[scanner.at..];
+    *rest = &rest[scanner.offset..];
     Ok(())
 }
 
-/// Stores a decoded value in `field`. Intended for use in the callback of [`fields`]. On success, returns
-/// `true`, which indicates that the current map key was recognized.
-pub(super) fn set<T>(field: &mut T, value: Result<T, WireError>) -> Result<bool, WireError> {
+/// Stores a decoded value in `field`. Intended for use in the callback of [`read_fields`]. On success,
+/// returns `true`, which indicates that the current map key was recognized.
+pub(super) fn store<T>(field: &mut T, value: Result<T, WireError>) -> Result<bool, WireError> {
     *field = value?;
     Ok(true)
 }
 
-/// Reads a MessagePack map, calling the callback `field` for each key.
+/// Reads a MessagePack map, calling the callback `read_field` for each key.
 ///
 /// If the callback recognizes the key, it must read the value and return `true`. Otherwise this function
 /// skips the value. If a key occurs more than once, the last value wins.
-pub(super) fn fields<'a>(
+pub(super) fn read_fields<'a>(
     rest: &mut &'a [u8],
-    mut field: impl FnMut(&[u8], &mut &'a [u8]) -> Result<bool, WireError>,
+    mut read_field: impl FnMut(&[u8], &mut &'a [u8]) -> Result<bool, WireError>,
 ) -> Result<(), WireError> {
-    for _ in 0..map(rest)? {
-        let key = raw(rest)?.unwrap_or_default();
-        if !field(key, rest)? {
-            skip(rest)?;
+    let entry_count = read_map_len(rest)?;
+    for _ in 0..entry_count {
+        let key = read_raw(rest)?.unwrap_or_default();
+        let is_recognized = read_field(key, rest)?;
+        if !is_recognized {
+            skip_value(rest)?;
         }
     }
     Ok(())
@@ -247,7 +275,10 @@ mod tests {
             for put in [put_unsigned, put_signed] {
                 let mut out = Vec::new();
                 put(number, &mut out);
-                assert_eq!((self::number::<u32>(&mut &out[..]), skip(&mut &out[..])), (Ok(number), Ok(())));
+                assert_eq!(
+                    (read_number::<u32>(&mut &out[..]), skip_value(&mut &out[..])),
+                    (Ok(number), Ok(()))
+                );
             }
         }
     }
@@ -258,35 +289,35 @@ mod tests {
             let (bytes, mut out) = (vec![b'x'; len], Vec::new());
             put_raw(Some(&bytes), &mut out);
             assert!(written(|hex| hex.extend_from_slice(&out)).starts_with(head), "{len}");
-            assert_eq!(raw(&mut &out[..]), Ok(Some(&bytes[..])));
+            assert_eq!(read_raw(&mut &out[..]), Ok(Some(&bytes[..])));
         }
         assert_eq!(written(|out| put_raw(None, out)), "c0");
         // The formats that newer libraries write.
         for head in [&[0xd9, 2][..], &[0xc4, 2], &[0xc5, 0, 2], &[0xc6, 0, 0, 0, 2]] {
-            assert_eq!(text(&mut &[head, b"hi"].concat()[..]), Ok("hi"));
+            assert_eq!(read_text(&mut &[head, b"hi"].concat()[..]), Ok("hi"));
         }
     }
 
     #[test]
     fn nil_reads_as_zero_false_and_empty() {
         let nothing = &[0xc0][..];
-        assert_eq!((number::<u16>(&mut &*nothing), boolean(&mut &*nothing)), (Ok(0), Ok(false)));
+        assert_eq!((read_number::<u16>(&mut &*nothing), read_bool(&mut &*nothing)), (Ok(0), Ok(false)));
         assert_eq!(
-            (text(&mut &*nothing), map(&mut &*nothing), raw(&mut &*nothing)),
+            (read_text(&mut &*nothing), read_map_len(&mut &*nothing), read_raw(&mut &*nothing)),
             (Ok(""), Ok(0), Ok(None))
         );
     }
 
     #[test]
     fn numbers_that_do_not_fit_and_values_of_another_type_are_malformed() {
-        assert_eq!(number::<u16>(&mut &[0xce, 0, 1, 0, 0][..]), Err(WireError::Malformed));
-        assert_eq!(number::<u32>(&mut &[0xff][..]), Err(WireError::Malformed), "-1");
-        assert_eq!(number::<u32>(&mut &[0xa1, b'1'][..]), Err(WireError::Malformed));
+        assert_eq!(read_number::<u16>(&mut &[0xce, 0, 1, 0, 0][..]), Err(WireError::Malformed));
+        assert_eq!(read_number::<u32>(&mut &[0xff][..]), Err(WireError::Malformed), "-1");
+        assert_eq!(read_number::<u32>(&mut &[0xa1, b'1'][..]), Err(WireError::Malformed));
         assert_eq!(
-            (boolean(&mut &[1][..]), map(&mut &[0x91, 1][..])),
+            (read_bool(&mut &[1][..]), read_map_len(&mut &[0x91, 1][..])),
             (Err(WireError::Malformed), Err(WireError::Malformed))
         );
-        assert_eq!(raw(&mut &[7][..]), Err(WireError::Malformed));
+        assert_eq!(read_raw(&mut &[7][..]), Err(WireError::Malformed));
     }
 
     #[test]
@@ -294,13 +325,13 @@ mod tests {
         let mut deep = vec![0x91; 1_000_000];
         deep.push(0xc0);
         let mut rest = &deep[..];
-        assert_eq!((skip(&mut rest), rest.len()), (Ok(()), 0));
+        assert_eq!((skip_value(&mut rest), rest.len()), (Ok(()), 0));
         for claim in
             [&[0xdd, 255, 255, 255, 255][..], &[0xdf, 255, 255, 255, 255], &[0xdb, 255, 255, 255, 255]]
         {
-            assert_eq!(skip(&mut &[claim, &[0; 100]].concat()[..]), Err(WireError::Truncated));
+            assert_eq!(skip_value(&mut &[claim, &[0; 100]].concat()[..]), Err(WireError::Truncated));
         }
-        assert_eq!(skip(&mut &[0xc1][..]), Err(WireError::Malformed));
+        assert_eq!(skip_value(&mut &[0xc1][..]), Err(WireError::Malformed));
     }
 
     #[test]
@@ -308,10 +339,10 @@ mod tests {
         // {"a": 1, "new": [{"x": 1.5}], "a": 2}
         let bytes = b"\x83\xa1a\x01\xa3new\x91\x81\xa1x\xca\x3f\xc0\x00\x00\xa1a\x02";
         let (mut a, mut rest) = (0_u32, &bytes[..]);
-        let read = fields(&mut rest, |key, rest| {
+        let read = read_fields(&mut rest, |key, rest| {
             let known = key == b"a";
             if known {
-                a = number(rest)?;
+                a = read_number(rest)?;
             }
             Ok(known)
         });

@@ -1,4 +1,8 @@
-//! The packet codec for the HashiCorp format.
+//! The packet codec for the HashiCorp format. It applies and removes the layers that
+//! [`framing`](super::framing) shows: the cluster label, encryption, the checksum and compression.
+//!
+//! Callers pass and receive a packet's messages as a *body* in the native layout: a one-byte count, and then
+//! each message with a two-byte length. The rest of the library therefore handles both formats alike.
 
 use super::encryption::{EncryptionVersion, HashiCorpEncryption, overhead};
 use super::framing::{
@@ -15,7 +19,7 @@ old_names!(wire::hashicorp::packet);
 
 /// Size of the header of an encrypted stream message, in bytes. The header holds the message kind and the
 /// length.
-const ENCRYPTED_HEADER_LEN: usize = 5;
+pub(super) const ENCRYPTED_HEADER_LEN: usize = 5;
 
 /// Maximum payload size that HashiCorp's memberlist accepts on a stream, in bytes. The limit applies to
 /// application messages, application states and encrypted messages. For an encrypted message, the size
@@ -27,9 +31,9 @@ pub const MAX_TAKEN: usize = 20 << 20;
 const USER_HEADER_LEN: usize = 18;
 
 /// Returns the maximum size of an application message that memberlist accepts on a stream, in bytes.
-/// `protocol` is the sender's protocol version, and `sealed` is whether the message is encrypted.
-pub fn max_message(protocol: u8, sealed: bool) -> usize {
-    if sealed { EncryptionVersion::of(protocol).room(MAX_TAKEN) - USER_HEADER_LEN } else { MAX_TAKEN }
+/// `protocol` is the sender's protocol version.
+pub fn max_message(protocol: u8, is_encrypted: bool) -> usize {
+    if is_encrypted { EncryptionVersion::of(protocol).room(MAX_TAKEN) - USER_HEADER_LEN } else { MAX_TAKEN }
 }
 
 /// Whether incoming data must be encrypted.
@@ -46,8 +50,9 @@ pub enum EncryptionRule {
 pub struct HashiCorpCodec {
     encryption: HashiCorpEncryption,
     version: EncryptionVersion,
-    checksum: bool,
-    compress: bool,
+    adds_checksum: bool,
+    compresses: bool,
+    /// A reused buffer for the messages of the outgoing packet.
     messages: Vec<u8>,
 }
 
@@ -59,8 +64,8 @@ impl HashiCorpCodec {
             encryption: HashiCorpEncryption::new(keys, salt),
             version: EncryptionVersion::of(config.hashicorp_protocol),
             // Checksums require protocol version 5, because older nodes may not support them.
-            checksum: config.packet_checksum && config.hashicorp_protocol >= 5,
-            compress: config.compress_packets,
+            adds_checksum: config.packet_checksum && config.hashicorp_protocol >= 5,
+            compresses: config.compress_packets,
             messages: Vec::new(),
         }
     }
@@ -77,8 +82,10 @@ impl HashiCorpCodec {
 
     /// Returns the maximum overhead of a packet in bytes, excluding the label.
     pub fn overhead(&self) -> usize {
+        let checksum_len = 1 + CRC;
         // A compound message has a kind byte before the count.
-        1 + CRC + 1 + overhead(self.version)
+        let compound_kind_len = 1;
+        checksum_len + compound_kind_len + overhead(self.version)
     }
 
     /// Writes a packet to `out`. `body` is a message count followed by the messages.
@@ -88,30 +95,29 @@ impl HashiCorpCodec {
     pub fn wrap(
         &mut self,
         label: &[u8],
-        seal: bool,
+        should_encrypt: bool,
         body: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(), WireError> {
         let parts = PacketMessages::of(body)?.collect::<Result<Vec<_>, _>>()?;
         self.messages.clear();
         put_compound(&parts, &mut self.messages).ok_or(WireError::TooLong)?;
-        if self.compress {
-            let at = self.messages.len();
-            let packed = self.messages.clone();
-            if put_compressed(&packed, &mut self.messages) {
-                self.messages.drain(..at);
-            } else {
-                self.messages.truncate(at);
-            }
+        if self.compresses {
+            compress_if_shorter(&mut self.messages);
         }
+
         out.clear();
         put_label(label, out);
-        let at = out.len();
-        if self.checksum {
+        let content_start = out.len();
+        if self.adds_checksum {
             put_checksum(&self.messages, out);
         }
         out.extend_from_slice(&self.messages);
-        if seal { self.encryption.seal(self.version, label, at, out).ok_or(WireError::Seal) } else { Ok(()) }
+
+        if should_encrypt {
+            self.encryption.seal(self.version, label, content_start, out).ok_or(WireError::Seal)?;
+        }
+        Ok(())
     }
 
     /// Decodes a packet and writes its content to `body`: first a message count, then the messages. Returns
@@ -126,106 +132,163 @@ impl HashiCorpCodec {
     pub fn unwrap(
         &mut self,
         packet: &mut [u8],
-        hears: impl FnOnce(&[u8]) -> bool,
-        taken: EncryptionRule,
+        accepts_label: impl FnOnce(&[u8]) -> bool,
+        rule: EncryptionRule,
         body: &mut Vec<u8>,
     ) -> Result<bool, WireError> {
-        let (label, rest) = split_label(packet)?;
-        if !hears(label) {
+        let (label, content) = split_label(packet)?;
+        if !accepts_label(label) {
             return Err(WireError::Label);
         }
-        let (label, at) = (label.to_vec(), packet.len() - rest.len());
-        let inside = &mut packet[at..];
-        let opened = if self.encryption.has_key() {
-            self.encryption.open(&label, inside).map(|opened| opened.len())
+
+        // Split the packet again, mutably, because it is decrypted in place.
+        let content_start = packet.len() - content.len();
+        let label = label.to_vec();
+        let content = &mut packet[content_start..];
+
+        if let Some(plaintext) = self.decrypt_packet(&label, content, rule)? {
+            write_body(plaintext, body)?;
+            Ok(true)
         } else {
-            Err(WireError::Unsealed)
-        };
-        let (sealed, inside) = match opened {
-            Ok(len) => (true, &packet[at + HashiCorpEncryption::HEAD..at + HashiCorpEncryption::HEAD + len]),
-            Err(error) if self.encryption.has_key() && taken == EncryptionRule::Only => return Err(error),
-            // Drop replays even if plaintext packets are accepted.
-            Err(WireError::Replayed) => return Err(WireError::Replayed),
-            Err(_) => (false, &packet[at..]),
-        };
-        body.clear();
-        body.push(0);
-        let mut whole = true;
-        let end = each_message(checked(inside)?, |message| match u16::try_from(message.len()) {
-            Ok(len) if usize::from(body[0]) < MAX_PARTS => {
-                body[0] += 1;
-                body.extend_from_slice(&len.to_le_bytes());
-                body.extend_from_slice(message);
-            }
-            _ => whole = false,
-        });
-        if body[0] == 0 {
-            return Err(end.err().unwrap_or(WireError::TooLong));
+            write_body(content, body)?;
+            Ok(false)
         }
-        if end.is_err() || !whole {
-            body.push(0);
-        }
-        Ok(sealed)
     }
 
-    /// Prepares a message for a stream that was opened with `label`. The message is compressed if `compress`
-    /// is set, and encrypted if `seal` is set.
+    /// Decrypts a packet's `content` in place, and returns the plaintext. Returns `None` if the content must
+    /// be read as unencrypted. This format does not mark encrypted packets, so only a decryption attempt can
+    /// tell.
+    fn decrypt_packet<'a>(
+        &mut self,
+        label: &[u8],
+        content: &'a mut [u8],
+        rule: EncryptionRule,
+    ) -> Result<Option<&'a [u8]>, WireError> {
+        if !self.encryption.has_key() {
+            return Ok(None);
+        }
+        match self.encryption.open(label, content) {
+            Ok(plaintext) => Ok(Some(plaintext)),
+            Err(error) if rule == EncryptionRule::Only => Err(error),
+            // Drop replays even if plaintext packets are accepted.
+            Err(WireError::Replayed) => Err(WireError::Replayed),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Prepares a message for a stream that was opened with `label`. Compression is skipped if it does not
+    /// make the message shorter.
     ///
     /// # Errors
     /// Returns [`WireError::TooLong`] or [`WireError::Seal`].
     pub fn wrap_message(
         &mut self,
         label: &[u8],
-        seal: bool,
-        compress: bool,
+        should_encrypt: bool,
+        should_compress: bool,
         mut message: Vec<u8>,
     ) -> Result<Vec<u8>, WireError> {
-        if compress {
-            let mut packed = Vec::new();
-            if put_compressed(&message, &mut packed) {
-                message = packed;
+        if should_compress {
+            let mut compressed = Vec::new();
+            let is_shorter = put_compressed(&message, &mut compressed);
+            if is_shorter {
+                message = compressed;
             }
         }
-        if !seal {
+        if !should_encrypt {
             return Ok(message);
         }
-        let mut out = Vec::with_capacity(ENCRYPTED_HEADER_LEN + message.len() + overhead(self.version));
-        out.resize(ENCRYPTED_HEADER_LEN, 0);
-        out.extend_from_slice(&message);
+
         // The length is authenticated, so it must be known first.
-        let sealed = self.version.sealed_len(message.len());
-        let len = u32::try_from(sealed).map_err(|_| WireError::TooLong)?;
-        out[0] = kind::ENCRYPT;
-        out[1..ENCRYPTED_HEADER_LEN].copy_from_slice(&len.to_be_bytes());
-        let around = [&out[..ENCRYPTED_HEADER_LEN], label].concat();
-        self.encryption.seal(self.version, &around, ENCRYPTED_HEADER_LEN, &mut out).ok_or(WireError::Seal)?;
+        let encrypted_len = self.version.sealed_len(message.len());
+        let encrypted_len = u32::try_from(encrypted_len).map_err(|_| WireError::TooLong)?;
+        let mut out = Vec::with_capacity(ENCRYPTED_HEADER_LEN + message.len() + overhead(self.version));
+        out.push(kind::ENCRYPT);
+        out.extend_from_slice(&encrypted_len.to_be_bytes());
+        out.extend_from_slice(&message);
+
+        let associated = [&out[..ENCRYPTED_HEADER_LEN], label].concat();
+        self.encryption
+            .seal(self.version, &associated, ENCRYPTED_HEADER_LEN, &mut out)
+            .ok_or(WireError::Seal)?;
         Ok(out)
     }
 
-    /// Decrypts and decompresses a stream message. `max` limits the decompressed size, in bytes. Returns the
-    /// message and whether it was encrypted.
+    /// Decrypts and decompresses a stream message. `max_size` limits the decompressed size, in bytes. Returns
+    /// the message and whether it was encrypted.
     ///
     /// # Errors
     /// Returns the reason if the message must be dropped.
     pub fn unwrap_message(
         &mut self,
         label: &[u8],
-        taken: EncryptionRule,
+        rule: EncryptionRule,
         mut bytes: Vec<u8>,
-        max: usize,
+        max_size: usize,
     ) -> Result<(Vec<u8>, bool), WireError> {
-        let sealed = bytes.first() == Some(&kind::ENCRYPT);
-        let message = match (sealed, self.encryption.has_key()) {
-            (true, false) => return Err(WireError::Sealed),
-            (false, true) if taken == EncryptionRule::Only => return Err(WireError::Unsealed),
-            (false, _) => &bytes[..],
-            (true, true) => {
-                let (head, rest) =
-                    bytes.split_at_mut_checked(ENCRYPTED_HEADER_LEN).ok_or(WireError::Truncated)?;
-                self.encryption.open(&[head, label].concat(), rest)?
-            }
+        let is_encrypted = bytes.first() == Some(&kind::ENCRYPT);
+        let has_key = self.encryption.has_key();
+        if is_encrypted && !has_key {
+            return Err(WireError::Sealed);
+        }
+        if !is_encrypted && has_key && rule == EncryptionRule::Only {
+            return Err(WireError::Unsealed);
+        }
+
+        let plaintext = if is_encrypted {
+            let (header, encrypted) =
+                bytes.split_at_mut_checked(ENCRYPTED_HEADER_LEN).ok_or(WireError::Truncated)?;
+            let associated = [header, label].concat();
+            self.encryption.open(&associated, encrypted)?
+        } else {
+            &bytes[..]
         };
-        let message = expanded(message, max)?.into_owned();
-        if message.is_empty() { Err(WireError::Empty) } else { Ok((message, sealed)) }
+
+        let message = expanded(plaintext, max_size)?.into_owned();
+        if message.is_empty() { Err(WireError::Empty) } else { Ok((message, is_encrypted)) }
     }
+}
+
+/// Replaces `message` with its compressed form, if that is shorter.
+fn compress_if_shorter(message: &mut Vec<u8>) {
+    let original = message.clone();
+    // This appends the compressed form, so one of the two forms must be removed again.
+    let is_shorter = put_compressed(&original, message);
+    if is_shorter {
+        message.drain(..original.len());
+    } else {
+        message.truncate(original.len());
+    }
+}
+
+/// Converts the decrypted `content` of a packet to a body, as [`HashiCorpCodec::unwrap`] describes.
+fn write_body(content: &[u8], body: &mut Vec<u8>) -> Result<(), WireError> {
+    // The first byte is the message count.
+    body.clear();
+    body.push(0);
+    let messages = checked(content)?;
+
+    let mut has_dropped_message = false;
+    let result = each_message(messages, |message| {
+        let count = &mut body[0];
+        if usize::from(*count) < MAX_PARTS
+            && let Ok(len) = u16::try_from(message.len())
+        {
+            *count += 1;
+            body.extend_from_slice(&len.to_le_bytes());
+            body.extend_from_slice(message);
+        } else {
+            has_dropped_message = true;
+        }
+    });
+
+    let count = body[0];
+    if count == 0 {
+        return Err(result.err().unwrap_or(WireError::TooLong));
+    }
+    if result.is_err() || has_dropped_message {
+        // The parser of `body` reports this trailing byte as an error, after the complete messages.
+        body.push(0);
+    }
+    Ok(())
 }

@@ -1,10 +1,15 @@
 //! The memberlist messages that are specific to streams: push/pull states, large application messages and
-//! compressed messages.
+//! compressed messages. A push/pull is the exchange of the full membership state between two nodes.
+//!
+//! Each header and member is a MessagePack map, whose keys are the field names in Go's memberlist.
 
 use serde::Serialize;
 
 use super::messages::{MemberRecord, kind, put_bytes, put_key, put_number, put_text};
-use super::msgpack::{boolean, fields, number, put_bool, put_map, put_signed, put_unsigned, raw, set};
+use super::msgpack::{
+    put_bool, put_map, put_signed, put_unsigned, read_bool, read_fields, read_number, read_raw, read_text,
+    store,
+};
 use crate::wire::WireError;
 
 /// The header of a push/pull state.
@@ -23,12 +28,14 @@ pub struct PushPullHeader {
 
 /// Returns whether the next MessagePack value in `rest` is marked as an unsigned integer.
 fn is_unsigned(rest: &[u8]) -> bool {
+    // The markers of `u8`, `u16`, `u32` and `u64`.
     matches!(rest, [0xcc..=0xcf, ..])
 }
 
-fn put_count(name: &str, number: u32, old: bool, out: &mut Vec<u8>) {
-    put_key(name, out);
-    if old { put_unsigned(number, out) } else { put_signed(number, out) }
+/// Appends a map entry with a count or length. See [`PushPullHeader::old`] for the two encodings.
+fn put_count(key: &str, count: u32, is_unsigned: bool, out: &mut Vec<u8>) {
+    put_key(key, out);
+    if is_unsigned { put_unsigned(count, out) } else { put_signed(count, out) }
 }
 
 impl PushPullHeader {
@@ -47,17 +54,17 @@ impl PushPullHeader {
     /// # Errors
     /// Returns a [`WireError`] if the header is malformed.
     pub fn read(rest: &mut &[u8]) -> Result<Self, WireError> {
-        let mut head = Self::default();
-        fields(rest, |key, rest| {
-            head.old |= is_unsigned(rest);
+        let mut header = Self::default();
+        read_fields(rest, |key, rest| {
+            header.old |= is_unsigned(rest);
             match key {
-                b"Join" => set(&mut head.join, boolean(rest)),
-                b"Nodes" => set(&mut head.nodes, number(rest)),
-                b"UserStateLen" => set(&mut head.user_state_len, number(rest)),
+                b"Join" => store(&mut header.join, read_bool(rest)),
+                b"Nodes" => store(&mut header.nodes, read_number(rest)),
+                b"UserStateLen" => store(&mut header.user_state_len, read_number(rest)),
                 _ => Ok(false),
             }
         })?;
-        Ok(head)
+        Ok(header)
     }
 }
 
@@ -74,7 +81,8 @@ pub struct StateMember<'a> {
 impl<'a> StateMember<'a> {
     /// Appends the encoded member.
     pub fn write(&self, out: &mut Vec<u8>) {
-        self.record.begin(7, out);
+        put_map(7, out);
+        self.record.write_fields_before_name(out);
         put_text("Name", self.record.node, out);
         put_number("Port", self.record.port.into(), out);
         put_key("State", out);
@@ -87,12 +95,13 @@ impl<'a> StateMember<'a> {
     /// # Errors
     /// Returns a [`WireError`] if the entry is malformed.
     pub fn read(rest: &mut &'a [u8]) -> Result<Self, WireError> {
-        let mut listed = Self::default();
-        fields(rest, |key, rest| match key {
-            b"State" => set(&mut listed.state, number(rest)),
-            _ => listed.record.field(b"Name", key, rest),
+        let mut member = Self::default();
+        read_fields(rest, |key, rest| match key {
+            b"Name" => store(&mut member.record.node, read_text(rest)),
+            b"State" => store(&mut member.state, read_number(rest)),
+            _ => member.record.read_field(key, rest),
         })?;
-        Ok(listed)
+        Ok(member)
     }
 }
 
@@ -111,8 +120,9 @@ impl<'a> UserMessage<'a> {
     /// # Errors
     /// Returns a [`WireError`] if the message is malformed.
     pub fn read(mut rest: &'a [u8]) -> Result<Self, WireError> {
-        let (len, old) = user_len(&mut rest)?;
-        Ok(Self { bytes: rest.get(..len as usize).ok_or(WireError::Truncated)?, old })
+        let (len, is_len_unsigned) = read_user_header(&mut rest)?;
+        let bytes = rest.get(..len as usize).ok_or(WireError::Truncated)?;
+        Ok(Self { bytes, old: is_len_unsigned })
     }
 
     /// Appends the encoded message, including its kind byte.
@@ -124,35 +134,40 @@ impl<'a> UserMessage<'a> {
     }
 }
 
-/// Reads the length header of an application message. Also returns whether the length was encoded as
-/// unsigned.
-pub(super) fn user_len(rest: &mut &[u8]) -> Result<(u32, bool), WireError> {
-    let (mut len, mut old) = (0, false);
-    fields(rest, |key, rest| match key {
+/// Reads the header of an application message. Returns the payload's length, and whether that length was
+/// encoded as unsigned.
+pub(super) fn read_user_header(rest: &mut &[u8]) -> Result<(u32, bool), WireError> {
+    let mut len = 0;
+    let mut is_len_unsigned = false;
+    read_fields(rest, |key, rest| match key {
         b"UserMsgLen" => {
-            old = is_unsigned(rest);
-            set(&mut len, number(rest))
+            is_len_unsigned = is_unsigned(rest);
+            store(&mut len, read_number(rest))
         }
         _ => Ok(false),
     })?;
-    Ok((len, old))
+    Ok((len, is_len_unsigned))
 }
+
+/// The code of LZW, which is the only supported compression algorithm.
+const LZW: u8 = 0;
 
 /// Appends a memberlist "compress" message whose content is the already compressed data `lzw`.
 pub(super) fn put_compressed(lzw: &[u8], out: &mut Vec<u8>) {
     out.push(kind::COMPRESS);
     put_map(2, out);
-    put_number("Algo", 0, out);
+    put_number("Algo", LZW.into(), out);
     put_bytes("Buf", Some(lzw), out);
 }
 
 /// Returns the compressed bytes of a message. `rest` starts after the kind byte.
-pub(super) fn compressed<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], WireError> {
-    let (mut algorithm, mut lzw) = (0_u8, None);
-    fields(rest, |key, rest| match key {
-        b"Algo" => set(&mut algorithm, number(rest)),
-        b"Buf" => set(&mut lzw, raw(rest)),
+pub(super) fn read_compressed(mut rest: &[u8]) -> Result<&[u8], WireError> {
+    let mut algorithm = LZW;
+    let mut compressed = None;
+    read_fields(&mut rest, |key, rest| match key {
+        b"Algo" => store(&mut algorithm, read_number(rest)),
+        b"Buf" => store(&mut compressed, read_raw(rest)),
         _ => Ok(false),
     })?;
-    if algorithm == 0 { Ok(lzw.unwrap_or_default()) } else { Err(WireError::Compressed) }
+    if algorithm == LZW { Ok(compressed.unwrap_or_default()) } else { Err(WireError::Compressed) }
 }

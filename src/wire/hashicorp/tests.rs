@@ -20,7 +20,8 @@ fn node(name: &str) -> NodeId {
     NodeId::new(name, NodeId::ANY_RUN)
 }
 
-fn news() -> Alive {
+/// Returns the alive message of a member named "b".
+fn alive_message() -> Alive {
     let member = Member::new(node("b"), ([127, 0, 0, 1], 7946).into(), 1, Instant::now());
     Alive { versions: Versions::from_bytes([1, 5, 2, 0, 0, 0]), ..Alive::of(&member) }
 }
@@ -54,7 +55,7 @@ fn golden() -> Vec<(Message, &'static str)> {
         (dead("a", Evidence::Hearsay), "0583a446726f6da161ab496e6361726e6174696f6e01a44e6f6465a162"),
         (dead("b", Evidence::Announced), "0583a446726f6da162ab496e6361726e6174696f6e01a44e6f6465a162"),
         (
-            Message::Alive(news()),
+            Message::Alive(alive_message()),
             "0486a441646472a47f000001ab496e6361726e6174696f6e01a44d657461c0a44e6f6465a162a4506f7274cd1f0a\
              a356736ea6010502000000",
         ),
@@ -96,18 +97,22 @@ fn messages_that_the_wire_lacks_are_not_encoded() {
 }
 
 #[test]
-fn a_member_keeps_the_form_of_its_address_and_its_metadata() {
+fn member_keeps_the_form_of_its_address() {
     // In this format, the 4-byte and 16-byte forms of an address are different addresses.
-    let mapped = Alive { addr: "[::ffff:127.0.0.1]:7946".parse().unwrap(), ..news() };
+    let mapped = Alive { addr: "[::ffff:127.0.0.1]:7946".parse().unwrap(), ..alive_message() };
     let written = encoded(&Message::Alive(mapped.clone())).unwrap();
     let Ok(Message::Alive(read)) = decode(&written) else { panic!() };
     let member = read.into_member(Instant::now());
     assert_eq!(member.addr, "127.0.0.1:7946".parse().unwrap());
-    assert!(mapped.matches(&member) && news().matches(&member));
+    assert!(mapped.matches(&member) && alive_message().matches(&member));
     assert_eq!(encoded(&Message::Alive(Alive::of(&member))).unwrap(), written);
+}
+
+#[test]
+fn member_keeps_the_bytes_of_its_metadata() {
     // Go writes tags in arbitrary order, and compares metadata byte by byte.
     let meta = bytes("ff82a4726f6c65a3776562a26463a178");
-    let tagged = Alive { meta: meta.clone().into(), ..news() };
+    let tagged = Alive { meta: meta.clone().into(), ..alive_message() };
     let Ok(Message::Alive(read)) = decode(&encoded(&Message::Alive(tagged)).unwrap()) else { panic!() };
     let member = read.into_member(Instant::now());
     assert_eq!((&member.tags["role"][..], &member.tags["dc"][..], &member.meta[..]), ("web", "x", &meta[..]));
@@ -122,7 +127,11 @@ fn tags_use_serf_encoding() {
     for meta in ["", "ff", "6d657461", "ff81a16b", "ff81a16ba17600", "ffdfffffffff"] {
         assert_eq!(tags_of_meta(&bytes(meta)), Tags::new(), "{meta}");
     }
-    // The latest change wins, whether it set the tags or the metadata.
+}
+
+#[test]
+fn latest_change_of_tags_or_metadata_wins() {
+    let tags = Tags::from([("k".into(), "v".into())]);
     let wire = Wire::HashiCorp;
     let said = wire.own_words(Some(tags.clone()), None);
     assert_eq!(said, (Some(tags.clone()), Some(bytes("ff81a16ba176").into())));
@@ -136,11 +145,11 @@ fn tags_use_serf_encoding() {
 fn state_sender_is_found_by_its_address() {
     let wire = Wire::HashiCorp;
     let alive = |name: &str, host: u8, port: u16| Remembered {
-        alive: Alive { id: node(name), addr: ([10, 0, 0, host], port).into(), ..news() },
+        alive: Alive { id: node(name), addr: ([10, 0, 0, host], port).into(), ..alive_message() },
         state: MemberState::Alive,
     };
     let members = [alive("a", 1, 1), alive("b", 2, 1), alive("c", 2, 2)];
-    let mut written = head(4, 4, true);
+    let mut written = encode_state_header(4, 4, true);
     for member in &members {
         append_remembered(member, &mut written);
     }
@@ -169,6 +178,11 @@ fn state_sender_is_found_by_its_address() {
         let Ok(Ok(begun)) = state else { continue };
         assert!(begun.check(usize::MAX, "b").is_err(), "{cut}");
     }
+}
+
+#[test]
+fn refusal_arrives_as_a_veto_with_its_text() {
+    let wire = Wire::HashiCorp;
     let refused = State::refuse_on(wire, crate::wire::state::Refusal::NameTaken);
     let state = State::begin_on(wire, refused, "10.0.0.1:1".parse().unwrap()).unwrap();
     assert_eq!(
@@ -177,23 +191,32 @@ fn state_sender_is_found_by_its_address() {
     );
 }
 
-fn codec(config: &Config, label: &str, keys: &[u8], sealing: EncryptionMode) -> PacketCodec {
-    let keys: Vec<Key> = keys.iter().map(|n| Key::from_bytes(&[*n; 32]).unwrap()).collect();
-    let ring = (!keys.is_empty()).then_some(&keys[..]);
-    PacketCodec::new(config, Labels::new(label), ring, sealing).unwrap().salted(keys.len() as u64 + 7)
+/// Creates a codec with one key for each of `key_bytes`.
+fn codec(config: &Config, label: &str, key_bytes: &[u8], mode: EncryptionMode) -> PacketCodec {
+    let keys: Vec<Key> = key_bytes.iter().map(|byte| Key::from_bytes(&[*byte; 32]).unwrap()).collect();
+    let keyring = if keys.is_empty() { None } else { Some(&keys[..]) };
+    let salt = keys.len() as u64 + 7;
+    PacketCodec::new(config, Labels::new(label), keyring, mode).unwrap().salted(salt)
 }
 
-fn passed(
-    from: &mut PacketCodec,
-    to: &mut PacketCodec,
+/// Sends `messages` in one packet, and returns the messages that the receiver decodes.
+fn transmit(
+    sender: &mut PacketCodec,
+    receiver: &mut PacketCodec,
     messages: &[Message],
 ) -> Result<Vec<Message>, WireError> {
-    let (mut body, mut packet) = (vec![0; 1400], Vec::new());
+    let mut body = vec![0; 1400];
     let mut packer = Packer::body(&mut body).speaking(Wire::HashiCorp);
-    assert!(messages.iter().all(|message| packer.push(message)));
-    from.wrap(1, None, packer.written().unwrap(), &mut packet).unwrap();
-    let taken = to.unwrap(2, &mut packet, |_| {})?;
-    PacketMessages::of(taken.body)?.map(|part| decode(part?)).collect()
+    for message in messages {
+        assert!(packer.push(message));
+    }
+
+    let mut packet = Vec::new();
+    sender.wrap(1, None, packer.written().unwrap(), &mut packet).unwrap();
+
+    let unwrapped = receiver.unwrap(2, &mut packet, |_| {})?;
+    let parts = PacketMessages::of(unwrapped.body)?;
+    parts.map(|part| decode(part?)).collect()
 }
 
 #[test]
@@ -205,15 +228,15 @@ fn packets_pass_with_each_label_key_and_version() {
         for (label, keys) in [("", &[][..]), ("town", &[]), ("", &[1]), ("town", &[1, 2])] {
             let of = |keys: &[u8]| codec(&config, label, keys, EncryptionMode::Required);
             for some in [&messages[..1], &messages[..]] {
-                assert_eq!(passed(&mut of(keys), &mut of(keys), some).as_deref(), Ok(some));
+                assert_eq!(transmit(&mut of(keys), &mut of(keys), some).as_deref(), Ok(some));
             }
             let mut elsewhere = codec(&config, "village", keys, EncryptionMode::Required);
-            assert_eq!(passed(&mut of(keys), &mut elsewhere, &messages), Err(WireError::Label));
+            assert_eq!(transmit(&mut of(keys), &mut elsewhere, &messages), Err(WireError::Label));
             if !keys.is_empty() {
-                assert_eq!(passed(&mut of(keys), &mut of(&[9]), &messages), Err(WireError::Sealed));
+                assert_eq!(transmit(&mut of(keys), &mut of(&[9]), &messages), Err(WireError::Sealed));
                 let mut open = codec(&config, label, keys, EncryptionMode::Outgoing);
-                assert_eq!(passed(&mut of(&[]), &mut open, &messages).as_deref(), Ok(&messages[..]));
-                assert!(passed(&mut of(&[]), &mut of(keys), &messages).is_err());
+                assert_eq!(transmit(&mut of(&[]), &mut open, &messages).as_deref(), Ok(&messages[..]));
+                assert!(transmit(&mut of(&[]), &mut of(keys), &messages).is_err());
             }
         }
     }
@@ -278,9 +301,9 @@ fn largest_encrypted_message_matches_memberlist_limit() {
 
 #[test]
 fn the_end_of_a_message_on_a_stream_is_found_however_it_trickles_in() {
-    let mut state = head(2, 3, false);
+    let mut state = encode_state_header(2, 3, false);
     for name in ["a", "b"] {
-        let alive = Alive { id: node(name), ..news() };
+        let alive = Alive { id: node(name), ..alive_message() };
         append_remembered(&Remembered { alive, state: MemberState::Alive }, &mut state);
     }
     state.extend_from_slice(b"xyz");

@@ -1,4 +1,5 @@
-//! The codec for application-defined types.
+//! The codec for application-defined types: bincode through serde, with limits that make it safe to decode a
+//! peer's bytes.
 
 use bincode::config;
 use bincode::error::{DecodeError, EncodeError};
@@ -15,26 +16,36 @@ mod bounds;
 /// Maximum memory, in bytes, that a payload may require.
 const MAX_MEMORY: usize = 1 << 30;
 
+/// The number of list and map elements that a payload may declare for each of its bytes, before rounding.
+const MAX_ELEMENTS_PER_BYTE: usize = 16;
+
 /// Encodes a value and appends it to `out`.
 ///
 /// # Errors
 /// Returns an error message if `Serialize` fails, or if the encoding could not be decoded again. `out` is
 /// unchanged on error.
 pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), String> {
-    let before = out.len();
-    let encoded = bincode::serde::encode_into_std_write(AllFields::new(value), out, config::standard());
-    encoded.map(drop).map_err(|error| {
-        out.truncate(before);
-        match error {
-            EncodeError::OtherString(text) => text,
-            EncodeError::Other(text) => text.to_owned(),
-            EncodeError::Serde(_) => {
-                "bincode requires the length of a list or map in advance, which serde's `flatten` does not provide; wrap the value in `Json`"
-                    .to_owned()
-            }
-            error => error.to_string(),
+    let start = out.len();
+    match bincode::serde::encode_into_std_write(AllFields::new(value), out, config::standard()) {
+        Ok(_) => Ok(()),
+        Err(error) => {
+            out.truncate(start);
+            Err(describe(error))
         }
-    })
+    }
+}
+
+/// Returns the message that the application sees for an encoding error.
+fn describe(error: EncodeError) -> String {
+    match error {
+        EncodeError::OtherString(text) => text,
+        EncodeError::Other(text) => text.to_owned(),
+        EncodeError::Serde(_) => {
+            "bincode requires the length of a list or map in advance, which serde's `flatten` does not provide; wrap the value in `Json`"
+                .to_owned()
+        }
+        error => error.to_string(),
+    }
 }
 
 /// Decodes a value that occupies all of `bytes`.
@@ -50,21 +61,23 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
 /// # Errors
 /// Returns [`WireError::Malformed`] if the input is invalid or exceeds these limits.
 pub fn decode_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    let (value, used) = read_payload(bytes).map_err(|_| WireError::Malformed)?;
-    if used == bytes.len() { Ok(value) } else { Err(WireError::Malformed) }
+    let (value, consumed) = read_payload(bytes).map_err(|_| WireError::Malformed)?;
+    if consumed == bytes.len() { Ok(value) } else { Err(WireError::Malformed) }
 }
 
+/// Decodes a value within the limits of [`decode_payload`], and returns it with the number of bytes consumed.
 fn read_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeError> {
-    let elements = match bytes.len() * 16 {
+    let max_elements = match bytes.len() * MAX_ELEMENTS_PER_BYTE {
         0..=0x1_0000 => 0x1_0000,
         0x1_0001..=0x10_0000 => 0x10_0000,
         0x10_0001..=0x100_0000 => 0x100_0000,
         _ => MAX_MEMORY,
     };
+
     // bincode's limit is part of the decoder's type, so each further limit would compile `T`'s decoder again.
     // One limit is enough, because strings are borrowed, and a number has at most 16 times its encoded size.
     let config = config::standard().with_limit::<MAX_MEMORY>();
-    bincode::serde::seed_decode_from_slice(Bounded::new(elements), bytes, config)
+    bincode::serde::seed_decode_from_slice(Bounded::new(max_elements), bytes, config)
 }
 
 /// The reason why a type can never be decoded from the bincode payload format, regardless of the input.
@@ -100,8 +113,10 @@ pub fn unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<Unreadable> {
 /// Returns the error message from `Deserialize`, which may quote the value.
 pub fn diagnose<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<Unreadable>, String> {
     match read_payload::<T>(bytes) {
+        Ok((_, consumed)) if consumed == bytes.len() => Ok(None),
         // A type whose `Deserialize` reads no bytes is only meant to be sent, so it is not reported.
-        Ok((_, used)) => Ok((used != 0 && used != bytes.len()).then_some(Unreadable::Uneven)),
+        Ok((_, 0)) => Ok(None),
+        Ok(_) => Ok(Some(Unreadable::Uneven)),
         Err(DecodeError::Serde(_)) => Ok(Some(Unreadable::Undescribed)),
         Err(DecodeError::UnexpectedEnd { .. }) => Ok(Some(Unreadable::Uneven)),
         Err(DecodeError::OtherString(message)) => Err(message),

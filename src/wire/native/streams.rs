@@ -1,10 +1,13 @@
 //! The codec for stream-only messages: payload addresses, key rotation, link handshakes and push/pull
 //! headers.
+//!
+//! Each private `Wire..` type defines the layout of one public type, where its fields are documented. The
+//! order of fields and variants is part of the wire format.
 
 use bincode::{BorrowDecode, Encode};
 use zeroize::Zeroizing;
 
-use super::{WireId, append, exactly, first, kind};
+use super::{WireId, append, decode_exact, decode_prefix, validate_kind};
 use crate::keyring::{EncryptionMode, Key, KeyId};
 use crate::membership::Versions;
 use crate::wire::WireError;
@@ -17,9 +20,9 @@ use crate::wire::refusal::Refusal;
 /// The code and message of a [`Refusal`].
 type WireRefusal<'a> = (u8, &'a str);
 
-/// Encodes a value into a buffer with an initial capacity of `usual` bytes.
-fn written(value: impl Encode, usual: usize) -> Vec<u8> {
-    let mut out = Vec::with_capacity(usual);
+/// Encodes a value into a new buffer with an initial `capacity` in bytes.
+fn encode_with_capacity(value: impl Encode, capacity: usize) -> Vec<u8> {
+    let mut out = Vec::with_capacity(capacity);
     append(value, &mut out);
     out
 }
@@ -40,7 +43,7 @@ pub fn encode_address(address: &PayloadAddress) -> Vec<u8> {
             WirePayloadAddress::Broadcast { origin: origin.into(), id: *id, kind }
         }
     };
-    written(wire, 64)
+    encode_with_capacity(wire, 64)
 }
 
 /// Decodes the address that precedes an application payload, and returns it with the number of bytes
@@ -49,16 +52,16 @@ pub fn encode_address(address: &PayloadAddress) -> Vec<u8> {
 /// # Errors
 /// Returns a [`WireError`] if the address is malformed.
 pub fn decode_address(bytes: &[u8]) -> Result<(PayloadAddress, usize), WireError> {
-    let (wire, used) = first(bytes)?;
+    let (wire, consumed) = decode_prefix(bytes)?;
     let address = match wire {
         WirePayloadAddress::Direct { from, to } => {
-            PayloadAddress::Direct { from: from.checked()?, to: to.checked()? }
+            PayloadAddress::Direct { from: from.validate()?, to: to.validate()? }
         }
-        WirePayloadAddress::Broadcast { origin, id, kind: text } => {
-            PayloadAddress::Broadcast { origin: origin.checked()?, id, kind: kind(text)? }
+        WirePayloadAddress::Broadcast { origin, id, kind } => {
+            PayloadAddress::Broadcast { origin: origin.validate()?, id, kind: validate_kind(kind)? }
         }
     };
-    Ok((address, used))
+    Ok((address, consumed))
 }
 
 #[derive(Encode, BorrowDecode)]
@@ -87,23 +90,26 @@ struct WireStatus<'a> {
     sealing: u8,
     label: &'a str,
     hears: Vec<&'a str>,
+    /// The reason why the command was rejected. Empty if it was accepted.
     refused: &'a str,
 }
 
+/// The encryption modes, indexed by their wire code.
 const ENCRYPTION_MODES: [EncryptionMode; 3] =
     [EncryptionMode::Off, EncryptionMode::Outgoing, EncryptionMode::Required];
 
-fn sealing(byte: u8) -> Result<EncryptionMode, WireError> {
-    ENCRYPTION_MODES.get(usize::from(byte)).copied().ok_or(WireError::Kind)
+fn validate_mode(code: u8) -> Result<EncryptionMode, WireError> {
+    ENCRYPTION_MODES.get(usize::from(code)).copied().ok_or(WireError::Kind)
 }
 
-fn label(text: &str) -> Result<String, WireError> {
-    if text.len() <= MAX_LABEL { Ok(text.to_owned()) } else { Err(WireError::Label) }
+fn validate_label(label: &str) -> Result<String, WireError> {
+    if label.len() <= MAX_LABEL { Ok(label.to_owned()) } else { Err(WireError::Label) }
 }
 
 /// Encodes a key rotation command. The buffer is zeroed when dropped, because it may contain a key.
-pub fn encode_order(ordered: &AddressedCommand) -> Zeroizing<Vec<u8>> {
-    let order = match &ordered.order {
+pub fn encode_order(addressed: &AddressedCommand) -> Zeroizing<Vec<u8>> {
+    let AddressedCommand { from, to, order: command } = addressed;
+    let command = match command {
         RotationCommand::Tell => WireCommand::Tell,
         RotationCommand::Install(key) => WireCommand::Install(key.as_bytes()),
         RotationCommand::Use(id) => WireCommand::Use(id.to_bytes()),
@@ -111,11 +117,12 @@ pub fn encode_order(ordered: &AddressedCommand) -> Zeroizing<Vec<u8>> {
         RotationCommand::Hear(label) => WireCommand::Hear(label),
         RotationCommand::Say(label) => WireCommand::Say(label),
         RotationCommand::HearOnly(label) => WireCommand::HearOnly(label),
-        RotationCommand::Seal(sealing) => WireCommand::Seal(*sealing as u8),
+        RotationCommand::Seal(mode) => WireCommand::Seal(*mode as u8),
     };
+    let wire = WireAddressedCommand { from: from.into(), to: to.into(), order: command };
+
     // Allocate the full capacity, because a reallocation would leave a copy of the key in memory.
-    let wire = WireAddressedCommand { from: (&ordered.from).into(), to: (&ordered.to).into(), order };
-    Zeroizing::new(written(wire, MAX_ORDER))
+    Zeroizing::new(encode_with_capacity(wire, MAX_ORDER))
 }
 
 /// Decodes a key rotation command.
@@ -123,33 +130,35 @@ pub fn encode_order(ordered: &AddressedCommand) -> Zeroizing<Vec<u8>> {
 /// # Errors
 /// Returns a [`WireError`] if the command is malformed.
 pub fn decode_order(bytes: &[u8]) -> Result<AddressedCommand, WireError> {
-    let WireAddressedCommand { from, to, order } = exactly(bytes)?;
-    let order = match order {
+    let WireAddressedCommand { from, to, order: command } = decode_exact(bytes)?;
+
+    let command = match command {
         WireCommand::Tell => RotationCommand::Tell,
         WireCommand::Install(key) => {
-            RotationCommand::Install(Key::from_bytes(key).map_err(|_| WireError::Malformed)?)
+            let key = Key::from_bytes(key).map_err(|_| WireError::Malformed)?;
+            RotationCommand::Install(key)
         }
         WireCommand::Use(id) => RotationCommand::Use(KeyId::from_bytes(id)),
         WireCommand::Keep(id) => RotationCommand::Keep(KeyId::from_bytes(id)),
-        WireCommand::Hear(text) => RotationCommand::Hear(label(text)?),
-        WireCommand::Say(text) => RotationCommand::Say(label(text)?),
-        WireCommand::HearOnly(text) => RotationCommand::HearOnly(label(text)?),
-        WireCommand::Seal(byte) => RotationCommand::Seal(sealing(byte)?),
+        WireCommand::Hear(label) => RotationCommand::Hear(validate_label(label)?),
+        WireCommand::Say(label) => RotationCommand::Say(validate_label(label)?),
+        WireCommand::HearOnly(label) => RotationCommand::HearOnly(validate_label(label)?),
+        WireCommand::Seal(mode) => RotationCommand::Seal(validate_mode(mode)?),
     };
-    Ok(AddressedCommand { from: from.checked()?, to: to.checked()?, order })
+    Ok(AddressedCommand { from: from.validate()?, to: to.validate()?, order: command })
 }
 
 /// Encodes the status of a key rotation.
-pub fn encode_standing(standing: &RotationStatus) -> Vec<u8> {
+pub fn encode_standing(status: &RotationStatus) -> Vec<u8> {
     let wire = WireStatus {
-        id: (&standing.id).into(),
-        keys: standing.keys.iter().map(|id| id.to_bytes()).collect(),
-        sealing: standing.sealing as u8,
-        label: &standing.label,
-        hears: standing.hears.iter().map(String::as_str).collect(),
-        refused: standing.refused.as_deref().unwrap_or_default(),
+        id: WireId::from(&status.id),
+        keys: status.keys.iter().map(|id| id.to_bytes()).collect(),
+        sealing: status.sealing as u8,
+        label: &status.label,
+        hears: status.hears.iter().map(String::as_str).collect(),
+        refused: status.refused.as_deref().unwrap_or_default(),
     };
-    written(wire, 256)
+    encode_with_capacity(wire, 256)
 }
 
 /// Decodes the status of a key rotation.
@@ -157,14 +166,14 @@ pub fn encode_standing(standing: &RotationStatus) -> Vec<u8> {
 /// # Errors
 /// Returns a [`WireError`] if the status is malformed.
 pub fn decode_standing(bytes: &[u8]) -> Result<RotationStatus, WireError> {
-    let wire: WireStatus<'_> = exactly(bytes)?;
+    let wire: WireStatus<'_> = decode_exact(bytes)?;
     Ok(RotationStatus {
-        id: wire.id.checked()?,
+        id: wire.id.validate()?,
         keys: wire.keys.into_iter().map(KeyId::from_bytes).collect(),
-        sealing: sealing(wire.sealing)?,
-        label: label(wire.label)?,
-        hears: wire.hears.into_iter().map(label).collect::<Result<_, _>>()?,
-        refused: (!wire.refused.is_empty()).then(|| wire.refused.to_owned()),
+        sealing: validate_mode(wire.sealing)?,
+        label: validate_label(wire.label)?,
+        hears: wire.hears.into_iter().map(validate_label).collect::<Result<_, _>>()?,
+        refused: if wire.refused.is_empty() { None } else { Some(wire.refused.to_owned()) },
     })
 }
 
@@ -176,6 +185,7 @@ struct WireHello<'a> {
     carrier: u8,
     connection: u64,
     welcomed: u64,
+    /// The `first` and `next` of each [`SentRange`].
     lanes: Vec<(u64, u64)>,
     answers: u64,
     longest_answer: u32,
@@ -184,8 +194,8 @@ struct WireHello<'a> {
 /// Encodes the handshake of a link.
 pub fn encode_hello(hello: &Hello) -> Vec<u8> {
     let wire = WireHello {
-        from: (&hello.from).into(),
-        to: (&hello.to).into(),
+        from: WireId::from(&hello.from),
+        to: WireId::from(&hello.to),
         link: hello.link,
         carrier: hello.carrier as u8,
         connection: hello.connection,
@@ -194,7 +204,7 @@ pub fn encode_hello(hello: &Hello) -> Vec<u8> {
         answers: hello.answers,
         longest_answer: hello.longest_answer,
     };
-    written(wire, 128)
+    encode_with_capacity(wire, 128)
 }
 
 /// Decodes the handshake of a link.
@@ -202,10 +212,10 @@ pub fn encode_hello(hello: &Hello) -> Vec<u8> {
 /// # Errors
 /// Returns a [`WireError`] if the handshake is malformed.
 pub fn decode_hello(bytes: &[u8]) -> Result<Hello, WireError> {
-    let wire: WireHello<'_> = exactly(bytes)?;
+    let wire: WireHello<'_> = decode_exact(bytes)?;
     Ok(Hello {
-        from: wire.from.checked()?,
-        to: wire.to.checked()?,
+        from: wire.from.validate()?,
+        to: wire.to.validate()?,
         carrier: *Carrier::ALL.get(usize::from(wire.carrier)).ok_or(WireError::Kind)?,
         link: wire.link,
         connection: wire.connection,
@@ -216,25 +226,37 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Hello, WireError> {
     })
 }
 
+/// A [`ReceivedRange`]: the next expected sequence number, and the encoded list of rejected messages.
+type WireReceivedRange = (Option<u64>, Vec<u8>);
+
 #[derive(Encode, BorrowDecode)]
 struct WireWelcome {
-    lanes: Vec<(Option<u64>, Vec<u8>)>,
+    lanes: Vec<WireReceivedRange>,
     ordered: u32,
     message: u32,
 }
 
+fn encode_received_range(range: &ReceivedRange) -> WireReceivedRange {
+    let mut rejected = Vec::new();
+    append_refused(&range.refused, &mut rejected);
+    (range.next, rejected)
+}
+
+fn decode_received_range((next, rejected): WireReceivedRange) -> Result<ReceivedRange, WireError> {
+    Ok(ReceivedRange { next, refused: refused(&rejected)? })
+}
+
 /// Encodes the response to a link handshake.
-pub fn encode_welcome(answer: &Result<Welcome, Refusal>) -> Vec<u8> {
-    let wire = answer.as_ref().map_err(Refusal::to_wire).map(|welcome| {
-        let lanes = welcome.lanes.iter().map(|heard| {
-            let mut refused = Vec::new();
-            append_refused(&heard.refused, &mut refused);
-            (heard.next, refused)
-        });
-        let Limits { ordered, message } = welcome.limits;
-        WireWelcome { lanes: lanes.collect(), ordered, message }
-    });
-    written(wire, 128)
+pub fn encode_welcome(response: &Result<Welcome, Refusal>) -> Vec<u8> {
+    let wire = match response {
+        Ok(welcome) => Ok(WireWelcome {
+            lanes: welcome.lanes.iter().map(encode_received_range).collect(),
+            ordered: welcome.limits.ordered,
+            message: welcome.limits.message,
+        }),
+        Err(refusal) => Err(refusal.to_wire()),
+    };
+    encode_with_capacity(wire, 128)
 }
 
 /// Decodes the response to a link handshake.
@@ -242,67 +264,82 @@ pub fn encode_welcome(answer: &Result<Welcome, Refusal>) -> Vec<u8> {
 /// # Errors
 /// Returns a [`WireError`] if the response is malformed.
 pub fn decode_welcome(bytes: &[u8]) -> Result<Result<Welcome, Refusal>, WireError> {
-    Ok(match exactly::<Result<WireWelcome, WireRefusal<'_>>>(bytes)? {
+    let wire: Result<WireWelcome, WireRefusal<'_>> = decode_exact(bytes)?;
+    let response = match wire {
         Ok(WireWelcome { lanes, ordered, message }) => {
-            let heard =
-                |(next, list): (Option<u64>, Vec<u8>)| Ok(ReceivedRange { next, refused: refused(&list)? });
-            let lanes = lanes.into_iter().map(heard).collect::<Result<_, WireError>>()?;
+            let lanes = lanes.into_iter().map(decode_received_range).collect::<Result<_, _>>()?;
             Ok(Welcome { lanes, limits: Limits { ordered, message } })
         }
-        Err((code, text)) => Err(Refusal::from_wire(code, text)),
-    })
+        Err((code, reason)) => Err(Refusal::from_wire(code, reason)),
+    };
+    Ok(response)
 }
 
 #[derive(Encode, BorrowDecode)]
 struct WireStateHeader<'a> {
     from: WireId<'a>,
     versions: [u8; 6],
-    /// The type of exchange:
-    ///
-    /// - 0: a regular push/pull.
-    /// - 1: a join.
-    /// - 2: a tentative join.
-    /// - 3: the sender lists the members it knows, in place of the application state.
-    /// - 4: the sender includes a summary of its member table, in place of the application state.
-    /// - 5: the sender lists the names of the members it wants, with a 4-byte length prefix, before the
-    ///   application state.
+    /// The type of exchange: one of the constants below.
     join: u8,
     members: u32,
     user_len: u32,
 }
 
+/// A regular push/pull.
+const REGULAR: u8 = 0;
+/// A join.
+const JOIN: u8 = 1;
+/// A join that the joining node's application can still reject.
+const TENTATIVE_JOIN: u8 = 2;
+/// The sender lists the members it knows, in place of the application state. A [`StateHeader`] expresses this
+/// as `tentative` without `join`.
+const KNOWN_MEMBERS: u8 = 3;
+/// The sender includes a summary of its member table, in place of the application state.
+const SUMMARY: u8 = 4;
+/// The sender lists the names of the members it wants, with a 4-byte length prefix, before the application
+/// state.
+const WANTED_MEMBERS: u8 = 5;
+
 /// The step of a [differential sync](crate::sync::differences) that a push/pull message belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::wire) enum Step {
-    Summary = 4,
-    Wanted = 5,
+pub(in crate::wire) enum SyncStep {
+    Summary,
+    Wanted,
 }
 
 /// Encodes a push/pull header or a refusal, and appends it to `out`.
 pub fn encode_reply(reply: &Result<StateHeader, Refusal>, out: &mut Vec<u8>) {
-    encode_reply_in(None, reply, out);
+    encode_reply_with_step(reply, None, out);
 }
 
 /// Like [`encode_reply`], but with an optional differential sync step.
-pub(in crate::wire) fn encode_reply_in(
-    step: Option<Step>,
+pub(in crate::wire) fn encode_reply_with_step(
     reply: &Result<StateHeader, Refusal>,
+    step: Option<SyncStep>,
     out: &mut Vec<u8>,
 ) {
-    let wire = reply.as_ref().map_err(Refusal::to_wire).map(|header| WireStateHeader {
-        from: (&header.from).into(),
-        versions: header.versions.to_bytes(),
-        join: match (step, header.join, header.tentative) {
-            (None, false, false) => 0,
-            (None, true, false) => 1,
-            (None, true, true) => 2,
-            (None, false, true) => 3,
-            (Some(step), ..) => step as u8,
-        },
-        members: header.members,
-        user_len: header.user_len,
-    });
+    let wire = match reply {
+        Ok(header) => Ok(WireStateHeader {
+            from: WireId::from(&header.from),
+            versions: header.versions.to_bytes(),
+            join: exchange_type(header, step),
+            members: header.members,
+            user_len: header.user_len,
+        }),
+        Err(refusal) => Err(refusal.to_wire()),
+    };
     append(wire, out);
+}
+
+fn exchange_type(header: &StateHeader, step: Option<SyncStep>) -> u8 {
+    match step {
+        Some(SyncStep::Summary) => SUMMARY,
+        Some(SyncStep::Wanted) => WANTED_MEMBERS,
+        None if header.join && header.tentative => TENTATIVE_JOIN,
+        None if header.join => JOIN,
+        None if header.tentative => KNOWN_MEMBERS,
+        None => REGULAR,
+    }
 }
 
 /// Decodes a push/pull header or a refusal, and returns it with the number of bytes consumed.
@@ -310,37 +347,50 @@ pub(in crate::wire) fn encode_reply_in(
 /// # Errors
 /// Returns a [`WireError`] if the input is malformed.
 pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize), WireError> {
-    match decode_reply_and_step(bytes)? {
-        (reply, None, used) => Ok((reply, used)),
-        (_, Some(_), _) => Err(WireError::Malformed),
+    let DecodedReply { reply, step, consumed } = decode_reply_with_step(bytes)?;
+    if step.is_some() {
+        return Err(WireError::Malformed);
     }
+    Ok((reply, consumed))
 }
 
-/// The result of decoding the start of a push/pull message. The fields are:
-///
-/// 1. The header, or the peer's refusal.
-/// 2. The step of the differential sync, if there is one.
-/// 3. The number of bytes consumed.
-type ReplyAndStep = (Result<StateHeader, Refusal>, Option<Step>, usize);
+/// The result of decoding the start of a push/pull message.
+pub(in crate::wire) struct DecodedReply {
+    /// The header, or the peer's refusal.
+    pub(in crate::wire) reply: Result<StateHeader, Refusal>,
+    /// The step of the differential sync, if there is one.
+    pub(in crate::wire) step: Option<SyncStep>,
+    /// The number of bytes consumed.
+    pub(in crate::wire) consumed: usize,
+}
 
 /// Like [`decode_reply`], but also accepts and returns a differential sync step.
-pub(in crate::wire) fn decode_reply_and_step(bytes: &[u8]) -> Result<ReplyAndStep, WireError> {
-    let (wire, used): (Result<WireStateHeader<'_>, WireRefusal<'_>>, _) = first(bytes)?;
-    let header = match wire {
+pub(in crate::wire) fn decode_reply_with_step(bytes: &[u8]) -> Result<DecodedReply, WireError> {
+    let (wire, consumed) = decode_prefix::<Result<WireStateHeader<'_>, WireRefusal<'_>>>(bytes)?;
+    let wire = match wire {
         Ok(header) => header,
-        Err((code, text)) => return Ok((Err(Refusal::from_wire(code, text)), None, used)),
+        Err((code, reason)) => {
+            let refusal = Refusal::from_wire(code, reason);
+            return Ok(DecodedReply { reply: Err(refusal), step: None, consumed });
+        }
     };
-    let from = header.from.checked()?;
-    let (join, tentative, step) = match header.join {
-        0 => (false, false, None),
-        1 => (true, false, None),
-        2 => (true, true, None),
-        3 => (false, true, None),
-        4 => (false, false, Some(Step::Summary)),
-        5 => (false, false, Some(Step::Wanted)),
+
+    let from = wire.from.validate()?;
+    let exchange_type = wire.join;
+    let step = match exchange_type {
+        REGULAR | JOIN | TENTATIVE_JOIN | KNOWN_MEMBERS => None,
+        SUMMARY => Some(SyncStep::Summary),
+        WANTED_MEMBERS => Some(SyncStep::Wanted),
         _ => return Err(WireError::Malformed),
     };
-    let (versions, members, user_len) =
-        (Versions::from_bytes(header.versions), header.members, header.user_len);
-    Ok((Ok(StateHeader { from, versions, join, tentative, members, user_len }), step, used))
+
+    let header = StateHeader {
+        from,
+        versions: Versions::from_bytes(wire.versions),
+        join: matches!(exchange_type, JOIN | TENTATIVE_JOIN),
+        tentative: matches!(exchange_type, TENTATIVE_JOIN | KNOWN_MEMBERS),
+        members: wire.members,
+        user_len: wire.user_len,
+    };
+    Ok(DecodedReply { reply: Ok(header), step, consumed })
 }

@@ -25,18 +25,21 @@ impl<T> AllFields<T> {
         Self { inner, levels: MAX_DEPTH }
     }
 
+    /// Returns the levels that are left for a value nested in this one. Fails if this one is already too
+    /// deep.
     #[inline]
-    fn deeper<E: Error>(&self) -> Result<u8, E> {
+    fn descend<E: Error>(&self) -> Result<u8, E> {
         self.levels.checked_sub(1).ok_or_else(|| E::custom(TOO_DEEP))
     }
 }
 
 impl<T: Serialize + ?Sized> Serialize for AllFields<&T> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.inner.serialize(AllFields { inner: to, levels: self.levels })
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.inner.serialize(AllFields { inner: serializer, levels: self.levels })
     }
 }
 
+/// Generates serializer methods that call the same method of the inner serializer.
 macro_rules! forward {
     ($($method:ident($($value:ident: $type:ty),*))*) => {
         $(fn $method(self, $($value: $type),*) -> Result<S::Ok, S::Error> {
@@ -45,11 +48,14 @@ macro_rules! forward {
     };
 }
 
-macro_rules! wrap_compound {
-    ($($method:ident($($value:ident: $type:ty),*) $parts:ident)*) => {
-        $(fn $method(self, $($value: $type),*) -> Result<Self::$parts, S::Error> {
-            let levels = self.deeper()?;
-            self.inner.$method($($value),*).map(|inner| AllFields { inner, levels })
+/// Generates serializer methods that begin a value with elements or fields. Each method uses up one nesting
+/// level, and wraps the serializer for the value's content.
+macro_rules! forward_compound {
+    ($($method:ident($($value:ident: $type:ty),*) -> $compound:ident;)*) => {
+        $(fn $method(self, $($value: $type),*) -> Result<Self::$compound, S::Error> {
+            let levels = self.descend()?;
+            let inner = self.inner.$method($($value),*)?;
+            Ok(AllFields { inner, levels })
         })*
     };
 }
@@ -86,8 +92,9 @@ impl<S: Serializer> Serializer for AllFields<S> {
         serialize_unit_struct(name: &'static str)
     }
 
+    // The decoder counts a level for every option and enum, even if it is empty.
     fn serialize_none(self) -> Result<S::Ok, S::Error> {
-        self.deeper()?;
+        self.descend()?;
         self.inner.serialize_none()
     }
 
@@ -97,12 +104,12 @@ impl<S: Serializer> Serializer for AllFields<S> {
         index: u32,
         variant: &'static str,
     ) -> Result<S::Ok, S::Error> {
-        self.deeper()?;
+        self.descend()?;
         self.inner.serialize_unit_variant(name, index, variant)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
-        let levels = self.deeper()?;
+        let levels = self.descend()?;
         self.inner.serialize_some(&AllFields { inner: value, levels })
     }
 
@@ -111,7 +118,7 @@ impl<S: Serializer> Serializer for AllFields<S> {
         name: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        let levels = self.deeper()?;
+        let levels = self.descend()?;
         self.inner.serialize_newtype_struct(name, &AllFields { inner: value, levels })
     }
 
@@ -122,18 +129,20 @@ impl<S: Serializer> Serializer for AllFields<S> {
         variant: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        let levels = self.deeper()?;
+        let levels = self.descend()?;
         self.inner.serialize_newtype_variant(name, index, variant, &AllFields { inner: value, levels })
     }
 
-    wrap_compound! {
-        serialize_seq(len: Option<usize>) SerializeSeq
-        serialize_tuple(len: usize) SerializeTuple
-        serialize_tuple_struct(name: &'static str, len: usize) SerializeTupleStruct
-        serialize_tuple_variant(name: &'static str, index: u32, variant: &'static str, len: usize) SerializeTupleVariant
-        serialize_map(len: Option<usize>) SerializeMap
-        serialize_struct(name: &'static str, len: usize) SerializeStruct
-        serialize_struct_variant(name: &'static str, index: u32, variant: &'static str, len: usize) SerializeStructVariant
+    forward_compound! {
+        serialize_seq(len: Option<usize>) -> SerializeSeq;
+        serialize_tuple(len: usize) -> SerializeTuple;
+        serialize_tuple_struct(name: &'static str, len: usize) -> SerializeTupleStruct;
+        serialize_tuple_variant(name: &'static str, index: u32, variant: &'static str, len: usize)
+            -> SerializeTupleVariant;
+        serialize_map(len: Option<usize>) -> SerializeMap;
+        serialize_struct(name: &'static str, len: usize) -> SerializeStruct;
+        serialize_struct_variant(name: &'static str, index: u32, variant: &'static str, len: usize)
+            -> SerializeStructVariant;
     }
 
     fn is_human_readable(&self) -> bool {
@@ -141,7 +150,8 @@ impl<S: Serializer> Serializer for AllFields<S> {
     }
 }
 
-macro_rules! parts {
+/// Implements the serde traits for content without field names, by wrapping each element.
+macro_rules! impl_unnamed_elements {
     ($($kind:ident: $($method:ident)*;)*) => {
         $(impl<S: $kind> $kind for AllFields<S> {
             type Ok = S::Ok;
@@ -158,7 +168,7 @@ macro_rules! parts {
     };
 }
 
-parts! {
+impl_unnamed_elements! {
     SerializeSeq: serialize_element;
     SerializeTuple: serialize_element;
     SerializeTupleStruct: serialize_field;
@@ -166,7 +176,8 @@ parts! {
     SerializeMap: serialize_key serialize_value;
 }
 
-macro_rules! fields {
+/// Implements the serde traits for named fields, by wrapping each field and rejecting skipped fields.
+macro_rules! impl_named_fields {
     ($($kind:ident)*) => {
         $(impl<S: $kind> $kind for AllFields<S> {
             type Ok = S::Ok;
@@ -177,7 +188,7 @@ macro_rules! fields {
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), S::Error> {
-                Err(left_out(name))
+                Err(skipped_field_error(name))
             }
 
             fn end(self) -> Result<S::Ok, S::Error> {
@@ -187,10 +198,10 @@ macro_rules! fields {
     };
 }
 
-fields! { SerializeStruct SerializeStructVariant }
+impl_named_fields! { SerializeStruct SerializeStructVariant }
 
 #[cold]
-fn left_out<E: Error>(field: &str) -> E {
+fn skipped_field_error<E: Error>(field: &str) -> E {
     E::custom(format_args!(
         "bincode requires the field `{field}`, which skip_serializing_if omits; wrap the value in `Json`"
     ))
@@ -214,9 +225,14 @@ mod tests {
         },
     }
 
+    /// Encodes `value` after an existing byte, and checks that an error leaves the buffer unchanged.
     fn written(value: &impl serde::Serialize) -> Result<Vec<u8>, String> {
         let mut out = vec![9];
-        encode_payload(value, &mut out).map(|()| out[1..].to_vec()).inspect_err(|_| assert_eq!(out, [9]))
+        if let Err(error) = encode_payload(value, &mut out) {
+            assert_eq!(out, [9]);
+            return Err(error);
+        }
+        Ok(out[1..].to_vec())
     }
 
     #[test]

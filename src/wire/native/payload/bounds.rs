@@ -5,7 +5,8 @@
 //! bytes can also declare any number of elements.
 //!
 //! This wrapper sits between the type and the deserializer and enforces both limits. Scalars are forwarded
-//! unchanged.
+//! unchanged. serde passes control back and forth between the type and the deserializer, so every object that
+//! one of them hands to the other is wrapped again, in [`Limited`] or [`Counting`].
 
 use std::cell::Cell;
 use std::fmt;
@@ -26,14 +27,14 @@ const MAX_PREALLOCATED: usize = 64;
 
 /// Decodes a `T` with limits on nesting depth and element count.
 pub(super) struct Bounded<T> {
-    elements: usize,
+    max_elements: usize,
     value: PhantomData<T>,
 }
 
 impl<T> Bounded<T> {
-    /// Allows the lists and maps of the value at most `elements` elements in total.
-    pub(super) fn new(elements: usize) -> Self {
-        Self { elements, value: PhantomData }
+    /// Allows the lists and maps of the value at most `max_elements` elements in total.
+    pub(super) fn new(max_elements: usize) -> Self {
+        Self { max_elements, value: PhantomData }
     }
 }
 
@@ -41,8 +42,9 @@ impl<'de, T: DeserializeOwned> DeserializeSeed<'de> for Bounded<T> {
     type Value = T;
 
     fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<T, D::Error> {
-        let elements = Cell::new(self.elements);
-        T::deserialize(Limited { inner, budget: Budget { levels: MAX_DEPTH, elements: &elements } })
+        let elements = Cell::new(self.max_elements);
+        let budget = Budget { levels: MAX_DEPTH, elements: &elements };
+        T::deserialize(Limited { inner, budget })
     }
 }
 
@@ -50,19 +52,22 @@ impl<'de, T: DeserializeOwned> DeserializeSeed<'de> for Bounded<T> {
 /// allowance.
 #[derive(Clone, Copy)]
 struct Budget<'a> {
+    /// The nesting levels that are left below the current value.
     levels: u8,
+    /// The elements that are left for the whole payload.
     elements: &'a Cell<usize>,
 }
 
 impl Budget<'_> {
-    fn deeper<E: Error>(self) -> Result<Self, E> {
+    /// Returns the budget for a value that is nested one level deeper.
+    fn descend<E: Error>(self) -> Result<Self, E> {
         let levels = self.levels.checked_sub(1).ok_or_else(|| E::custom(TOO_DEEP))?;
         Ok(Self { levels, ..self })
     }
 
-    fn element<E: Error>(self) -> Result<(), E> {
-        let left = self.elements.get().checked_sub(1).ok_or_else(|| E::custom("too many elements"))?;
-        self.elements.set(left);
+    fn spend_element<E: Error>(self) -> Result<(), E> {
+        let remaining = self.elements.get().checked_sub(1).ok_or_else(|| E::custom("too many elements"))?;
+        self.elements.set(remaining);
         Ok(())
     }
 }
@@ -74,13 +79,15 @@ struct Limited<'a, T> {
 }
 
 /// Wraps a visitor, `SeqAccess` or `MapAccess` to enforce the limits on nesting depth and element count.
-/// Elements of lists and maps count towards the element limit, but fields of structs and tuples do not.
-struct Elements<'a, T> {
+struct Counting<'a, T> {
     inner: T,
     budget: Budget<'a>,
-    counted: bool,
+    /// Whether the value is a list or map. Their elements count towards the element limit, but the fields of
+    /// structs and tuples do not.
+    is_collection: bool,
 }
 
+/// Generates deserializer methods that call the same method of the inner deserializer.
 macro_rules! forward {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -89,11 +96,14 @@ macro_rules! forward {
     };
 }
 
-macro_rules! deeper {
-    ($($method:ident($($name:ident: $type:ty),*) $counted:literal)*) => {
+/// Generates deserializer methods for values that contain other values. Each method uses up one nesting
+/// level.
+macro_rules! forward_nested {
+    ($($method:ident($($name:ident: $type:ty),*) is_collection: $is_collection:literal;)*) => {
         $(fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, D::Error> {
-            let budget = self.budget.deeper()?;
-            self.inner.$method($($name,)* Elements { inner: visitor, budget, counted: $counted })
+            let budget = self.budget.descend()?;
+            let visitor = Counting { inner: visitor, budget, is_collection: $is_collection };
+            self.inner.$method($($name,)* visitor)
         })*
     };
 }
@@ -126,15 +136,15 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
         self.inner.deserialize_unit_struct(name, visitor)
     }
 
-    deeper! {
-        deserialize_option() false
-        deserialize_newtype_struct(name: &'static str) false
-        deserialize_seq() true
-        deserialize_map() true
-        deserialize_tuple(len: usize) false
-        deserialize_tuple_struct(name: &'static str, len: usize) false
-        deserialize_struct(name: &'static str, fields: &'static [&'static str]) false
-        deserialize_enum(name: &'static str, variants: &'static [&'static str]) false
+    forward_nested! {
+        deserialize_option() is_collection: false;
+        deserialize_newtype_struct(name: &'static str) is_collection: false;
+        deserialize_seq() is_collection: true;
+        deserialize_map() is_collection: true;
+        deserialize_tuple(len: usize) is_collection: false;
+        deserialize_tuple_struct(name: &'static str, len: usize) is_collection: false;
+        deserialize_struct(name: &'static str, fields: &'static [&'static str]) is_collection: false;
+        deserialize_enum(name: &'static str, variants: &'static [&'static str]) is_collection: false;
     }
 
     fn is_human_readable(&self) -> bool {
@@ -142,11 +152,11 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
     }
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Elements<'_, V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for Counting<'_, V> {
     type Value = V::Value;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.inner.expecting(f)
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(formatter)
     }
 
     fn visit_none<E: Error>(self) -> Result<V::Value, E> {
@@ -162,11 +172,11 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Elements<'_, V> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_seq(Elements { inner, budget: self.budget, counted: self.counted })
+        self.inner.visit_seq(Counting { inner, budget: self.budget, is_collection: self.is_collection })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_map(Elements { inner, budget: self.budget, counted: self.counted })
+        self.inner.visit_map(Counting { inner, budget: self.budget, is_collection: self.is_collection })
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
@@ -182,34 +192,35 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
     }
 }
 
-impl<T> Elements<'_, T> {
-    fn count<E: Error>(&self) -> Result<(), E> {
-        if self.counted { self.budget.element() } else { Ok(()) }
+impl<T> Counting<'_, T> {
+    fn count_element<E: Error>(&self) -> Result<(), E> {
+        if self.is_collection { self.budget.spend_element() } else { Ok(()) }
     }
 
-    fn reserved(&self, hint: Option<usize>) -> Option<usize> {
-        if self.counted { hint.map(|claimed| claimed.min(MAX_PREALLOCATED)) } else { hint }
+    /// Limits the length that a peer has declared, from which a collection would preallocate its memory.
+    fn limit_size_hint(&self, hint: Option<usize>) -> Option<usize> {
+        if self.is_collection { hint.map(|declared| declared.min(MAX_PREALLOCATED)) } else { hint }
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Elements<'_, A> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Counting<'_, A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        self.count()?;
+        self.count_element()?;
         self.inner.next_element_seed(Limited { inner: seed, budget: self.budget })
     }
 
     fn size_hint(&self) -> Option<usize> {
-        self.reserved(self.inner.size_hint())
+        self.limit_size_hint(self.inner.size_hint())
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Elements<'_, A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Counting<'_, A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        self.count()?;
+        self.count_element()?;
         self.inner.next_key_seed(Limited { inner: seed, budget: self.budget })
     }
 
@@ -218,7 +229,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Elements<'_, A> {
     }
 
     fn size_hint(&self) -> Option<usize> {
-        self.reserved(self.inner.size_hint())
+        self.limit_size_hint(self.inner.size_hint())
     }
 }
 
@@ -244,7 +255,8 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<'_, A> {
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, A::Error> {
-        self.inner.tuple_variant(len, Elements { inner: visitor, budget: self.budget, counted: false })
+        let visitor = Counting { inner: visitor, budget: self.budget, is_collection: false };
+        self.inner.tuple_variant(len, visitor)
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -252,7 +264,8 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<'_, A> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, A::Error> {
-        self.inner.struct_variant(fields, Elements { inner: visitor, budget: self.budget, counted: false })
+        let visitor = Counting { inner: visitor, budget: self.budget, is_collection: false };
+        self.inner.struct_variant(fields, visitor)
     }
 }
 
@@ -293,6 +306,7 @@ mod tests {
         out
     }
 
+    /// Returns the encoding of a `Chain` with `levels` links.
     fn chain(levels: usize) -> Vec<u8> {
         [vec![1; levels], vec![0]].concat()
     }
@@ -324,15 +338,18 @@ mod tests {
 
     /// A test list that records the size hint given by the deserializer and the actual number of elements.
     #[derive(Debug, PartialEq)]
-    struct Expected(Option<usize>, usize);
+    struct MeasuredList {
+        size_hint: Option<usize>,
+        len: usize,
+    }
 
-    impl<'de> Deserialize<'de> for Expected {
+    impl<'de> Deserialize<'de> for MeasuredList {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-            deserializer.deserialize_seq(Expected(None, 0))
+            deserializer.deserialize_seq(MeasuredList { size_hint: None, len: 0 })
         }
     }
 
-    impl<'de> Visitor<'de> for Expected {
+    impl<'de> Visitor<'de> for MeasuredList {
         type Value = Self;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -340,12 +357,12 @@ mod tests {
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self, A::Error> {
-            let hint = elements.size_hint();
-            let mut count = 0;
+            let size_hint = elements.size_hint();
+            let mut len = 0;
             while elements.next_element::<u64>()?.is_some() {
-                count += 1;
+                len += 1;
             }
-            Ok(Self(hint, count))
+            Ok(Self { size_hint, len })
         }
     }
 
@@ -354,7 +371,7 @@ mod tests {
         for (elements, expected) in [(3, 3), (MAX_PREALLOCATED, MAX_PREALLOCATED), (10_000, MAX_PREALLOCATED)]
         {
             let read = decode_payload(&encoded(&vec![1_u64; elements]));
-            assert_eq!(read, Ok(Expected(Some(expected), elements)));
+            assert_eq!(read, Ok(MeasuredList { size_hint: Some(expected), len: elements }));
         }
     }
 
