@@ -1,4 +1,5 @@
-//! The two wire formats: native and HashiCorp. Only this module depends on which format a cluster uses.
+//! The two wire formats: this library's native format, and the format of HashiCorp's memberlist. Only this
+//! module depends on which format a cluster uses.
 //!
 //! ```text
 //!   membership, probes, gossip, links  ──►  Message, State  ──►  Wire  ─┬─►  native     ─► packet, encryption, compression
@@ -53,16 +54,17 @@ pub use self::error::WireError;
 old_names!(wire);
 
 impl Wire {
-    /// Encodes a message at the start of `room` and returns the encoded length.
+    /// Encodes a message at the start of `buffer` and returns the encoded length.
     ///
     /// # Errors
-    /// Returns [`DoesNotFit`] if `room` is too small, or if this format cannot express the message.
-    pub fn encode(self, message: &Message, room: &mut [u8]) -> Result<usize, DoesNotFit> {
+    /// Returns [`DoesNotFit`] if `buffer` is too small, or if this format cannot express the message.
+    pub fn encode(self, message: &Message, buffer: &mut [u8]) -> Result<usize, DoesNotFit> {
         match self {
-            Self::Native => native::encode(message, room),
+            Self::Native => native::encode(message, buffer),
             Self::HashiCorp => {
                 let bytes = hashicorp::encoded(message)?;
-                room.get_mut(..bytes.len()).ok_or(DoesNotFit)?.copy_from_slice(&bytes);
+                let destination = buffer.get_mut(..bytes.len()).ok_or(DoesNotFit)?;
+                destination.copy_from_slice(&bytes);
                 Ok(bytes.len())
             }
         }
@@ -71,13 +73,15 @@ impl Wire {
     /// Encodes a message into a new buffer.
     ///
     /// # Errors
-    /// Returns [`DoesNotFit`] if the encoding exceeds `max` bytes, or if this format cannot express the
+    /// Returns [`DoesNotFit`] if the encoding exceeds `max_size` bytes, or if this format cannot express the
     /// message.
-    pub fn encoded(self, message: &Message, max: usize) -> Result<Bytes, DoesNotFit> {
+    pub fn encoded(self, message: &Message, max_size: usize) -> Result<Bytes, DoesNotFit> {
         match self {
-            Self::Native => native::encoded(message, max),
-            Self::HashiCorp => hashicorp::encoded(message)
-                .and_then(|bytes| if bytes.len() <= max { Ok(bytes.into()) } else { Err(DoesNotFit) }),
+            Self::Native => native::encoded(message, max_size),
+            Self::HashiCorp => {
+                let bytes = hashicorp::encoded(message)?;
+                if bytes.len() <= max_size { Ok(bytes.into()) } else { Err(DoesNotFit) }
+            }
         }
     }
 
@@ -108,35 +112,45 @@ impl Wire {
     /// Returns a [`WireError`] if the entry is malformed.
     pub fn decode_remembered(self, bytes: &[u8]) -> Result<(Option<Remembered>, usize), WireError> {
         match self {
-            Self::Native => native::decode_remembered(bytes).map(|(member, used)| (Some(member), used)),
+            Self::Native => {
+                let (member, consumed) = native::decode_remembered(bytes)?;
+                Ok((Some(member), consumed))
+            }
             Self::HashiCorp => hashicorp::decode_remembered(bytes),
         }
     }
 
-    /// Encodes as many application states as fit in `max` bytes. Returns the encoded bytes and the keys of
-    /// the states that were left out. If the wire format does not support [keyed
+    /// Encodes as many application states as fit in `max_size` bytes. Returns the encoded bytes and the keys
+    /// of the states that were left out. If the wire format does not support [keyed
     /// states](Self::has_keyed_states), only the first state is encoded.
-    pub fn encode_shared(self, states: Vec<(&str, Bytes)>, max: usize) -> (Bytes, Vec<&str>) {
+    pub fn encode_shared(self, states: Vec<(&str, Bytes)>, max_size: usize) -> (Bytes, Vec<&str>) {
         match self {
-            Self::Native => shared_state::encode(&states, max),
-            Self::HashiCorp => shared_state::bare(states, max),
+            Self::Native => shared_state::encode(&states, max_size),
+            Self::HashiCorp => shared_state::bare(states, max_size),
         }
     }
 
-    /// Converts a node's new tags and metadata to the values that peers will see in this wire format.
+    /// Converts a node's new tags and metadata to the values that peers will see in this wire format. `None`
+    /// means that the value is not being changed.
     ///
     /// If the format has no separate field for [tags](Self::has_tags), the tags are stored in the metadata.
     /// Setting the tags then replaces the metadata, and vice versa.
     pub fn own_words(self, tags: Option<Tags>, meta: Option<Bytes>) -> (Option<Tags>, Option<Bytes>) {
-        match (self, tags, meta) {
-            (Self::HashiCorp, tags, Some(meta)) if !meta.is_empty() || tags.is_none() => {
-                (Some(hashicorp::tags_of_meta(&meta)), Some(meta))
-            }
-            (Self::HashiCorp, Some(tags), _) => {
-                let meta = hashicorp::tags_as_meta(&tags).into();
+        if self.has_tags() {
+            return (tags, meta);
+        }
+
+        match (tags, meta) {
+            // If both are set, the metadata wins, unless it is empty.
+            (tags, Some(meta)) if !meta.is_empty() || tags.is_none() => {
+                let tags = hashicorp::tags_of_meta(&meta);
                 (Some(tags), Some(meta))
             }
-            (_, tags, meta) => (tags, meta),
+            (Some(tags), _) => {
+                let meta = hashicorp::tags_as_meta(&tags);
+                (Some(tags), Some(meta.into()))
+            }
+            (None, _) => (None, None),
         }
     }
 

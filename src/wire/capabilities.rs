@@ -104,10 +104,11 @@ impl Wire {
     pub fn protocol_versions(self, chosen: u8) -> VersionRange {
         match self {
             Self::Native => Versions::CURRENT.protocol,
-            Self::HashiCorp => {
-                let (min, max) = (*hashicorp::PROTOCOLS.start(), *hashicorp::PROTOCOLS.end());
-                VersionRange { min, max, current: chosen }
-            }
+            Self::HashiCorp => VersionRange {
+                min: *hashicorp::PROTOCOLS.start(),
+                max: *hashicorp::PROTOCOLS.end(),
+                current: chosen,
+            },
         }
     }
 

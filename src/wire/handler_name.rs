@@ -1,5 +1,6 @@
 //! The name that routes a message to its handler. It consists of the `KIND` of the message type, plus a
-//! handler number if several handlers accept that `KIND`.
+//! handler number if several handlers accept that `KIND`. The `KIND` is the string that identifies a message
+//! type on the wire.
 //!
 //! ```text
 //! quote/1                    the default handler for the KIND
@@ -18,6 +19,8 @@ const DELIMITER: char = '\x1f';
 
 /// The number of hexadecimal digits in the highest handler number.
 const MAX_DIGITS: usize = 16;
+
+const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
 
 /// Maximum length of a `KIND` that is combined with a handler number, in bytes. This leaves space in the name
 /// for the number's 16 digits and two delimiters.
@@ -49,50 +52,58 @@ impl<'a> HandlerName<'a> {
         text.strip_prefix(DELIMITER).and_then(Self::read_numbered).unwrap_or(Self::of(text))
     }
 
+    /// Parses the text that follows the first delimiter.
     fn read_numbered(text: &'a str) -> Option<Self> {
         let mut number = 0;
-        let mut digits = 0;
-        for digit in text.bytes().take(MAX_DIGITS).map_while(|byte| char::from(byte).to_digit(16)) {
+        let mut digit_count = 0;
+        for byte in text.bytes().take(MAX_DIGITS) {
+            let Some(digit) = char::from(byte).to_digit(16) else { break };
             number = number << 4 | u64::from(digit);
-            digits += 1;
+            digit_count += 1;
         }
 
-        let kind = text[digits..].strip_prefix(DELIMITER)?;
-        let is_canonical = digits > 0 && !text.starts_with('0');
+        let kind = text[digit_count..].strip_prefix(DELIMITER)?;
+        let is_canonical = digit_count > 0 && !text.starts_with('0');
         is_canonical.then_some(Self { kind, number })
     }
 
-    /// Encodes the handler name, using `room` as the buffer. If the name includes a handler number, the
+    /// Encodes the handler name, using `buffer` if necessary. If the name includes a handler number, the
     /// encoded name is truncated to [`MAX_KIND`] bytes (see [`MAX_NUMBERED_KIND`]).
-    pub fn write<'r>(self, room: &'r mut NameRoom) -> &'r str
+    pub fn write<'r>(self, buffer: &'r mut NameRoom) -> &'r str
     where
         'a: 'r,
     {
         if self.number == 0 {
             return self.kind;
         }
-        std::str::from_utf8(self.write_numbered(room)).unwrap_or_default()
+        let encoded = self.write_numbered(buffer);
+        std::str::from_utf8(encoded).unwrap_or_default()
     }
 
     /// Encodes the handler name like [`write`](Self::write), but saves the conversion to text.
     #[inline]
-    pub fn write_bytes<'r>(self, room: &'r mut NameRoom) -> &'r [u8]
+    pub fn write_bytes<'r>(self, buffer: &'r mut NameRoom) -> &'r [u8]
     where
         'a: 'r,
     {
-        if self.number == 0 { self.kind.as_bytes() } else { self.write_numbered(room) }
+        if self.number == 0 { self.kind.as_bytes() } else { self.write_numbered(buffer) }
     }
 
-    fn write_numbered(self, room: &mut NameRoom) -> &[u8] {
+    fn write_numbered(self, buffer: &mut NameRoom) -> &[u8] {
         // This runs for every message, and `write!` would take several times as long.
-        let digits = self.number.ilog2() as usize / 4 + 1;
-        for (place, digit) in room[1..=digits].iter_mut().rev().enumerate() {
-            *digit = b"0123456789abcdef"[(self.number >> (4 * place)) as usize % 16];
+        let digit_count = self.number.ilog2() as usize / 4 + 1;
+        for (position, digit) in buffer[1..=digit_count].iter_mut().rev().enumerate() {
+            let nibble = (self.number >> (4 * position)) as usize % 16;
+            *digit = HEX_DIGITS[nibble];
         }
-        (room[0], room[digits + 1]) = (DELIMITER as u8, DELIMITER as u8);
-        let (start, len) = (digits + 2, MAX_KIND.min(digits + 2 + self.kind.len()));
-        room[start..len].copy_from_slice(&self.kind.as_bytes()[..len - start]);
-        &room[..len]
+        buffer[0] = DELIMITER as u8;
+        buffer[digit_count + 1] = DELIMITER as u8;
+
+        let kind_start = digit_count + 2;
+        let end = MAX_KIND.min(kind_start + self.kind.len());
+        let truncated_kind = &self.kind.as_bytes()[..end - kind_start];
+        buffer[kind_start..end].copy_from_slice(truncated_kind);
+        &buffer[..end]
     }
 }
 

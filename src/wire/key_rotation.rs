@@ -88,8 +88,8 @@ pub struct RotationStatus {
 
 impl RotationStatus {
     /// Returns whether this status shows that the command has taken effect.
-    pub fn follows(&self, order: &RotationCommand) -> bool {
-        match order {
+    pub fn follows(&self, command: &RotationCommand) -> bool {
+        match command {
             RotationCommand::Tell => true,
             RotationCommand::Install(key) => self.keys.contains(&key.id()),
             RotationCommand::Use(id) => self.keys.first() == Some(id),
@@ -97,7 +97,7 @@ impl RotationStatus {
             RotationCommand::Hear(label) => self.label == *label || self.hears.contains(label),
             RotationCommand::Say(label) => self.label == *label,
             RotationCommand::HearOnly(label) => self.label == *label && self.hears.is_empty(),
-            RotationCommand::Seal(sealing) => self.sealing >= *sealing,
+            RotationCommand::Seal(mode) => self.sealing >= *mode,
         }
     }
 }

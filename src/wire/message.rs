@@ -1,4 +1,8 @@
 //! The messages that nodes exchange, independent of the wire format.
+//!
+//! Two terms recur. An *instance ID* is a random number that distinguishes the restarts of a node. An
+//! *incarnation* is a counter that a member increments to refute a suspicion, so that newer reports about the
+//! member override older ones.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -140,6 +144,13 @@ pub struct Suspect {
     pub evidence: Evidence,
 }
 
+impl Suspect {
+    /// Creates a suspect message for `member`.
+    pub(crate) fn of(member: &Member, from: &Name, evidence: Evidence) -> Self {
+        Self { id: member.id.clone(), incarnation: member.incarnation, from: from.clone(), evidence }
+    }
+}
+
 /// A member's announcement that it is alive, with its address and metadata. Peers spread the announcement by
 /// gossip.
 #[derive(Clone, Debug, PartialEq)]
@@ -174,6 +185,7 @@ impl Alive {
     /// Converts this message into a member that has been alive since `since`.
     pub fn into_member(self, since: Instant) -> Member {
         let mut member = Member::new(self.id, canonical(self.addr), self.incarnation, since);
+        // The addresses differ if the message has an IPv4 address in its 16-byte, IPv6-mapped form.
         member.in_sixteen = self.addr != member.addr;
         member.tags = self.tags.unpack().into();
         member.meta = self.meta.into();
@@ -211,13 +223,6 @@ pub struct Dead {
     pub evidence: Evidence,
 }
 
-impl Suspect {
-    /// Creates a suspect message for `member`.
-    pub(crate) fn of(member: &Member, from: &Name, evidence: Evidence) -> Self {
-        Self { id: member.id.clone(), incarnation: member.incarnation, from: from.clone(), evidence }
-    }
-}
-
 impl Dead {
     /// Maximum number of confirming members that a dead message lists. The limit keeps the message small.
     pub const MAX_CONFIRMATIONS: usize = 2;
@@ -231,8 +236,14 @@ impl Dead {
     /// Creates a message in which `node` declares the member `id` dead, without any confirmations from other
     /// members.
     pub(crate) fn by(node: &Name, id: &NodeId, incarnation: u32, evidence: Evidence) -> Self {
-        let (from, by) = (node.clone(), node.clone());
-        Self { id: id.clone(), incarnation, from, by, confirmed_by: Vec::new(), evidence }
+        Self {
+            id: id.clone(),
+            incarnation,
+            from: node.clone(),
+            by: node.clone(),
+            confirmed_by: Vec::new(),
+            evidence,
+        }
     }
 
     /// Returns whether this is a leave message that originates from the departing member itself.

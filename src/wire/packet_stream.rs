@@ -2,15 +2,15 @@
 //! were added in version 4 of the native protocol.
 //!
 //! A packet stream starts as a [ping stream](super::stream::StreamKind::Ping) whose first frame is a
-//! [`Greeting`] instead of a ping. The acceptor replies with its own greeting. Both nodes then send
-//! [records](Record):
+//! [`Greeting`] instead of a ping. The *dialler* is the node that opens the connection. The other node, the
+//! *acceptor*, replies with its own greeting. Both nodes then send [records](Record):
 //!
 //! ```text
-//! greeting:  FF flags run(8) address(18) source(18) name
+//! greeting:  FF flags instance(8) address(18) source(18) name
 //! record:    length(2) packet  |  00 00 control
 //! ```
 
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use bytes::{Buf, BytesMut};
 
@@ -20,12 +20,19 @@ use crate::membership::{NodeId, canonical, check_name};
 /// The first byte of a greeting. No message starts with this byte.
 const GREETING: u8 = 0xFF;
 
+// The flags of a greeting. A status record has only the first.
 const LACKS_UDP: u8 = 1;
 const PROXIED: u8 = 2;
 const WATCH: u8 = 4;
 
 /// The control byte of [`Record::Goodbye`]. Any other control byte holds the flags of a status record.
 const GOODBYE: u8 = 0x80;
+
+/// Size of a record's length prefix, in bytes.
+const LENGTH_PREFIX: usize = 2;
+
+/// The address that is encoded in place of an unknown source. The decoder recognizes it by port 0.
+const NO_SOURCE: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
 
 /// The first frame in each direction of a packet stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,34 +64,30 @@ impl Greeting {
         frame.first() == Some(&GREETING)
     }
 
-    /// Returns whether the dialler's greeting has passed through a proxy. `seen` is the stream's source
+    /// Returns whether the dialler's greeting has passed through a proxy. `observed` is the stream's source
     /// address at the acceptor.
     ///
     /// A proxy opens a connection of its own, which has another source port. NAT usually keeps the port, and
     /// otherwise maps the dialler to the IP address that it advertises.
-    pub fn passed_a_proxy(&self, seen: SocketAddr) -> bool {
-        let is_advertised = seen.ip() == self.addr.ip();
-        match self.source {
-            Some(source) => source.port() != seen.port() && (!is_advertised || source.ip() == seen.ip()),
-            None => !is_advertised,
-        }
+    pub fn passed_a_proxy(&self, observed: SocketAddr) -> bool {
+        let has_advertised_ip = observed.ip() == self.addr.ip();
+        let Some(source) = self.source else { return !has_advertised_ip };
+
+        let has_same_port = source.port() == observed.port();
+        let is_nat_to_advertised_ip = has_advertised_ip && source.ip() != observed.ip();
+        !has_same_port && !is_nat_to_advertised_ip
     }
 
     /// Encodes the greeting.
     pub fn encode(&self) -> Vec<u8> {
-        let flags = (u8::from(self.lacks_udp) * LACKS_UDP)
-            | (u8::from(self.is_proxied) * PROXIED)
-            | (u8::from(self.is_watch) * WATCH);
+        let flags = flag_if(self.lacks_udp, LACKS_UDP)
+            | flag_if(self.is_proxied, PROXIED)
+            | flag_if(self.is_watch, WATCH);
+
         let mut out = vec![GREETING, flags];
         out.extend(self.from.run().to_le_bytes());
-        for addr in [self.addr, self.source.unwrap_or((Ipv6Addr::UNSPECIFIED, 0).into())] {
-            let ip = match addr {
-                SocketAddr::V4(addr) => addr.ip().to_ipv6_mapped(),
-                SocketAddr::V6(addr) => *addr.ip(),
-            };
-            out.extend(ip.octets());
-            out.extend(addr.port().to_le_bytes());
-        }
+        write_address(self.addr, &mut out);
+        write_address(self.source.unwrap_or(NO_SOURCE), &mut out);
         out.extend(self.from.name().as_bytes());
         out
     }
@@ -94,12 +97,15 @@ impl Greeting {
     /// # Errors
     /// Returns a [`WireError`] if the frame is not a valid greeting.
     pub fn decode(mut frame: &[u8]) -> Result<Self, WireError> {
-        let [GREETING, flags] = array(&mut frame)? else { return Err(WireError::Kind) };
-        let run = u64::from_le_bytes(array(&mut frame)?);
-        let (addr, source) = (address(&mut frame)?, address(&mut frame)?);
-        let name = std::str::from_utf8(frame).ok().filter(|name| check_name(name).is_ok());
+        let [GREETING, flags] = read_array(&mut frame)? else { return Err(WireError::Kind) };
+        let instance = u64::from_le_bytes(read_array(&mut frame)?);
+        let addr = read_address(&mut frame)?;
+        let source = read_address(&mut frame)?;
+        let name = std::str::from_utf8(frame).map_err(|_| WireError::Malformed)?;
+        check_name(name).map_err(|_| WireError::Malformed)?;
+
         Ok(Self {
-            from: NodeId::new(name.ok_or(WireError::Malformed)?, run),
+            from: NodeId::new(name, instance),
             addr,
             lacks_udp: flags & LACKS_UDP != 0,
             source: (source.port() != 0).then_some(source),
@@ -109,13 +115,28 @@ impl Greeting {
     }
 }
 
-fn array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], WireError> {
-    super::take(rest, N)?.try_into().map_err(|_| WireError::Truncated)
+fn flag_if(is_set: bool, flag: u8) -> u8 {
+    if is_set { flag } else { 0 }
 }
 
-fn address(rest: &mut &[u8]) -> Result<SocketAddr, WireError> {
-    let ip = Ipv6Addr::from(array::<16>(rest)?);
-    Ok(canonical((ip, u16::from_le_bytes(array(rest)?)).into()))
+/// Appends an IP address and port. An IPv4 address is written in its 16-byte, IPv6-mapped form.
+fn write_address(addr: SocketAddr, out: &mut Vec<u8>) {
+    let ip = match addr.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    };
+    out.extend(ip.octets());
+    out.extend(addr.port().to_le_bytes());
+}
+
+fn read_address(rest: &mut &[u8]) -> Result<SocketAddr, WireError> {
+    let ip = Ipv6Addr::from(read_array::<16>(rest)?);
+    let port = u16::from_le_bytes(read_array(rest)?);
+    Ok(canonical(SocketAddr::from((ip, port))))
+}
+
+fn read_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], WireError> {
+    super::take(rest, N)?.try_into().map_err(|_| WireError::Truncated)
 }
 
 /// One item on a packet stream. `P` holds the bytes of a packet.
@@ -143,7 +164,7 @@ impl Record<&[u8]> {
                 out.extend(len.to_le_bytes());
                 out.extend_from_slice(packet);
             }
-            Self::Status { lacks_udp } => out.extend([0, 0, u8::from(lacks_udp) * LACKS_UDP]),
+            Self::Status { lacks_udp } => out.extend([0, 0, flag_if(lacks_udp, LACKS_UDP)]),
             Self::Goodbye => out.extend([0, 0, GOODBYE]),
         }
         true
@@ -153,19 +174,22 @@ impl Record<&[u8]> {
 impl Record<BytesMut> {
     /// Removes the first record from `input`. Returns `None` if the record is incomplete.
     pub fn split_from(input: &mut BytesMut) -> Option<Self> {
-        let (len, rest) = input.split_first_chunk()?;
-        let len = usize::from(u16::from_le_bytes(*len));
-        if rest.len() < len.max(1) {
+        let (prefix, rest) = input.split_first_chunk::<LENGTH_PREFIX>()?;
+        let packet_len = usize::from(u16::from_le_bytes(*prefix));
+        // A length of 0 is followed by one control byte.
+        let content_len = packet_len.max(1);
+        if rest.len() < content_len {
             return None;
         }
-        input.advance(2);
-        if len > 0 {
-            return Some(Self::Packet(input.split_to(len)));
+
+        input.advance(LENGTH_PREFIX);
+        if packet_len > 0 {
+            return Some(Self::Packet(input.split_to(packet_len)));
         }
-        Some(match input.get_u8() {
-            GOODBYE => Self::Goodbye,
-            flags => Self::Status { lacks_udp: flags & LACKS_UDP != 0 },
-        })
+        match input.get_u8() {
+            GOODBYE => Some(Self::Goodbye),
+            flags => Some(Self::Status { lacks_udp: flags & LACKS_UDP != 0 }),
+        }
     }
 }
 

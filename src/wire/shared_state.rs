@@ -1,4 +1,5 @@
-//! The encoding of keyed application states in a push/pull.
+//! The encoding of the application's states in a push/pull, the state exchange between two nodes. Each state
+//! is a byte string that is identified by a key.
 //!
 //! ```text
 //! key length (1)  key  length (4)  state
@@ -17,31 +18,42 @@ pub const MAX_KEY: usize = 255;
 /// Overhead per state in bytes, excluding the key.
 pub const OVERHEAD: usize = 5;
 
-/// Encodes as many application states as fit in `max` bytes. Returns the encoded bytes and the keys of the
-/// states that were left out.
-pub fn encode<'a>(states: &[(&'a str, Bytes)], max: usize) -> (Bytes, Vec<&'a str>) {
-    let (mut out, mut left) = (BytesMut::new(), Vec::new());
-    for (count, (key, state)) in states.iter().enumerate() {
-        let len = (u8::try_from(key.len()), u32::try_from(state.len()));
-        let fits = count < MAX_KEYS && out.len() + OVERHEAD + key.len() + state.len() <= max;
-        let (true, (Ok(key_len), Ok(state_len))) = (fits, len) else {
-            left.push(*key);
-            continue;
-        };
-        out.put_u8(key_len);
-        out.put_slice(key.as_bytes());
-        out.put_u32_le(state_len);
-        out.put_slice(state);
+/// Encodes as many application states as fit in `max_size` bytes. Returns the encoded bytes and the keys of
+/// the states that were left out.
+pub fn encode<'a>(states: &[(&'a str, Bytes)], max_size: usize) -> (Bytes, Vec<&'a str>) {
+    let mut out = BytesMut::new();
+    let mut omitted_keys = Vec::new();
+
+    for (index, (key, state)) in states.iter().enumerate() {
+        let fits = index < MAX_KEYS && out.len() + OVERHEAD + key.len() + state.len() <= max_size;
+        if fits
+            && let Ok(key_len) = u8::try_from(key.len())
+            && let Ok(state_len) = u32::try_from(state.len())
+        {
+            out.put_u8(key_len);
+            out.put_slice(key.as_bytes());
+            out.put_u32_le(state_len);
+            out.put_slice(state);
+        } else {
+            omitted_keys.push(*key);
+        }
     }
-    (out.freeze(), left)
+    (out.freeze(), omitted_keys)
 }
 
-/// Encodes only the first application state, without its key, provided that it fits in `max` bytes. Returns
-/// the encoded bytes and the keys of the states that were left out.
-pub fn bare(mut states: Vec<(&str, Bytes)>, max: usize) -> (Bytes, Vec<&str>) {
-    let fits = states.first().is_some_and(|(_, state)| state.len() <= max);
-    let (_, first) = if fits { states.remove(0) } else { Default::default() };
-    (first, states.into_iter().map(|(key, _)| key).collect())
+/// Encodes only the first application state, without its key, provided that it fits in `max_size` bytes.
+/// Returns the encoded bytes and the keys of the states that were left out.
+pub fn bare(mut states: Vec<(&str, Bytes)>, max_size: usize) -> (Bytes, Vec<&str>) {
+    let first_fits = states.first().is_some_and(|(_, state)| state.len() <= max_size);
+    let encoded = if first_fits {
+        let (_key, state) = states.remove(0);
+        state
+    } else {
+        Bytes::new()
+    };
+
+    let omitted_keys = states.into_iter().map(|(key, _)| key).collect();
+    (encoded, omitted_keys)
 }
 
 /// Decodes states without copying their bytes.
@@ -55,16 +67,21 @@ pub fn decode(mut bytes: Bytes) -> Result<Vec<(String, Bytes)>, WireError> {
         if states.len() == MAX_KEYS {
             return Err(WireError::Claim);
         }
+
         let key_len = usize::from(bytes.get_u8());
-        if bytes.remaining() < key_len + 4 {
+        // The state's length must be present too.
+        if bytes.remaining() < key_len + size_of::<u32>() {
             return Err(WireError::Truncated);
         }
-        let key = String::from_utf8(bytes.split_to(key_len).to_vec()).map_err(|_| WireError::Name)?;
-        let len = bytes.get_u32_le() as usize;
-        if bytes.remaining() < len {
+        let key = bytes.split_to(key_len).to_vec();
+        let key = String::from_utf8(key).map_err(|_| WireError::Name)?;
+
+        let state_len = bytes.get_u32_le() as usize;
+        if bytes.remaining() < state_len {
             return Err(WireError::Truncated);
         }
-        states.push((key, bytes.split_to(len)));
+        let state = bytes.split_to(state_len);
+        states.push((key, state));
     }
     Ok(states)
 }

@@ -1,4 +1,5 @@
-//! Stream kinds, and the responses to streams that are rejected before their content is read.
+//! The kinds of TCP streams, and the responses to streams that are rejected before their content is read. The
+//! kind follows the [header](super::packet::header) that streams share with packets:
 //!
 //! ```text
 //! B1 [F4 length label] flags  [encryption header]  kind  (length bytes)*
@@ -24,8 +25,10 @@ pub const REFUSED: [u8; 4] = [0xFE, 0xFF, 0xFF, 0xFF];
 ///
 /// The same four bytes could also be a valid length prefix. Reading further distinguishes the two cases,
 /// because a TLS alert is only seven bytes long in total.
-pub fn may_be_alert(answer: [u8; 4]) -> bool {
-    matches!(answer, [0x15, 3, _, 0])
+pub fn may_be_alert(response: [u8; 4]) -> bool {
+    // A TLS record starts with its type (alert), the major and minor version, and the high byte of its
+    // length.
+    matches!(response, [0x15, 3, _, 0])
 }
 
 /// The purpose of a stream.
@@ -73,9 +76,9 @@ impl StreamKind {
 impl Envelope {
     /// Returns the first bytes of an unencrypted stream of this kind.
     pub fn open_stream(&self, kind: StreamKind) -> SmallVec<[u8; 16]> {
-        let mut head = SmallVec::from_slice(self.as_bytes());
-        head.push(kind.byte());
-        head
+        let mut preamble = SmallVec::from_slice(self.as_bytes());
+        preamble.push(kind.byte());
+        preamble
     }
 }
 
@@ -101,8 +104,7 @@ impl StreamRejection {
 
     /// Encodes the response.
     pub fn answer(self) -> [u8; 5] {
-        let [a, b, c, d] = REFUSED;
-        [a, b, c, d, self as u8]
+        [REFUSED[0], REFUSED[1], REFUSED[2], REFUSED[3], self as u8]
     }
 
     /// Decodes the byte that follows [`REFUSED`].
@@ -110,17 +112,18 @@ impl StreamRejection {
     /// # Errors
     /// Returns [`WireError::Kind`] for an unknown reason.
     pub fn read(byte: u8) -> Result<Self, WireError> {
-        [Self::Label, Self::Key].into_iter().find(|why| *why as u8 == byte).ok_or(WireError::Kind)
+        [Self::Label, Self::Key].into_iter().find(|reason| *reason as u8 == byte).ok_or(WireError::Kind)
     }
 }
 
 /// Returns whether a response starts like [`OTHER_WIRE`].
-pub fn is_other_wire(answer: [u8; 4]) -> bool {
-    OTHER_WIRE.starts_with(&answer)
+pub fn is_other_wire(response: [u8; 4]) -> bool {
+    OTHER_WIRE.starts_with(&response)
 }
 
 /// Returns whether a response starts like the error that HashiCorp's memberlist sends for an unrecognized
 /// stream.
-pub fn is_memberlist(answer: [u8; 4]) -> bool {
-    answer == [kind::ERROR, 0x81, 0xa5, b'E']
+pub fn is_memberlist(response: [u8; 4]) -> bool {
+    // In MessagePack: a map with one entry (0x81), whose key is a string of five bytes (0xa5), "Error".
+    response == [kind::ERROR, 0x81, 0xa5, b'E']
 }

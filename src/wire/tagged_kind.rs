@@ -1,4 +1,5 @@
-//! The `KIND` of a datagram or broadcast, tagged with a fingerprint of the type's fields.
+//! The `KIND` of a datagram or broadcast, tagged with a fingerprint of the type's fields. The `KIND` is the
+//! string that identifies a message type on the wire.
 //!
 //! These messages have no connection on which a [schema](super::schema) could be sent first. The fingerprint
 //! lets the receiver verify that the sender has the same fields. If the fingerprints differ, the receiver
@@ -13,28 +14,42 @@
 use super::message::MAX_KIND;
 use super::schema::{Schema, Shape};
 
+/// The byte that separates a `KIND` from its fingerprint.
 const MARK: u8 = 0x1e;
 
-/// Length of the suffix that is appended to a `KIND`, in bytes. The suffix consists of a marker and the
-/// fingerprint.
-const TAG: usize = 6;
+/// The number of characters in a fingerprint.
+const DIGITS: usize = 5;
+
+/// The number of checksum bits in each character of a fingerprint.
+const BITS_PER_DIGIT: usize = 6;
+
+/// Length of the suffix that is appended to a `KIND`, in bytes: the mark and the fingerprint.
+const SUFFIX_LEN: usize = 1 + DIGITS;
 
 /// Appends a fingerprint of the message's shape to `kind`, and returns the result. Returns `None` if the
 /// result would exceed the maximum length of a `KIND`.
 pub fn tag(kind: &str, message: &Shape) -> Option<String> {
-    if kind.len() + TAG > MAX_KIND {
+    if kind.len() + SUFFIX_LEN > MAX_KIND {
         return None;
     }
+
     // The name of the type and its result do not affect how a message is read.
-    let fields = Schema { name: "".into(), message: message.clone(), result: Shape::Unknown };
-    let checksum = crc32fast::hash(&fields.to_bytes());
-    let digits = (0..TAG - 1).map(|at| b'0' + (checksum >> (6 * at) & 63) as u8);
-    Some(kind.chars().chain([MARK].into_iter().chain(digits).map(char::from)).collect())
+    let schema = Schema { name: "".into(), message: message.clone(), result: Shape::Unknown };
+    let checksum = crc32fast::hash(&schema.to_bytes());
+
+    let mut tagged = String::with_capacity(kind.len() + SUFFIX_LEN);
+    tagged.push_str(kind);
+    tagged.push(char::from(MARK));
+    for position in 0..DIGITS {
+        let digit = (checksum >> (BITS_PER_DIGIT * position)) % (1 << BITS_PER_DIGIT);
+        tagged.push(char::from(b'0' + digit as u8));
+    }
+    Some(tagged)
 }
 
 /// Returns `kind` with its fingerprint removed. Returns `kind` unchanged if it has no fingerprint.
 pub fn untag(kind: &str) -> &str {
-    match kind.len().checked_sub(TAG) {
+    match kind.len().checked_sub(SUFFIX_LEN) {
         Some(end @ 1..) if kind.as_bytes()[end] == MARK => &kind[..end],
         _ => kind,
     }
