@@ -9,7 +9,7 @@ mod lease;
 mod names;
 mod server;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -30,6 +30,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a compare-and-swap is attempted while other programs edit the Lease, such as its labels.
 const MAX_ATTEMPTS: usize = 3;
+
+/// The maximum number of characters that an error quotes from a message of the API server.
+const MAX_QUOTED_CHARS: usize = 400;
 
 /// A [`LeaseStore`] backed by the Kubernetes API, with one Lease object per name. Requires the feature
 /// `kubernetes`.
@@ -72,7 +75,7 @@ impl KubernetesLeaseStore {
     /// Also returns an error if `application` is not a DNS label: at most 63 lowercase letters, digits and
     /// inner hyphens.
     pub fn new(application: &str) -> io::Result<Self> {
-        let url = server::in_cluster_url(|name| std::env::var(name).ok()).map_err(invalid)?;
+        let url = server::in_cluster_url(|name| std::env::var(name).ok()).map_err(config_error)?;
         Self::with_server(application, &url, SERVICE_ACCOUNT)
     }
 
@@ -88,11 +91,19 @@ impl KubernetesLeaseStore {
     /// Returns an error if the URL is not of the form `https://HOST[:PORT]`, a file cannot be used, or
     /// `application` is invalid as in [`KubernetesLeaseStore::new`]. The error never contains the token.
     pub fn with_server(application: &str, url: &str, credentials: impl AsRef<Path>) -> io::Result<Self> {
-        names::check_label("application name", application).map_err(invalid)?;
-        let server = Server::new(url, PathBuf::from(credentials.as_ref())).map_err(invalid)?;
-        let namespace = server.namespace().map_err(invalid)?;
-        names::check_label("namespace", &namespace).map_err(invalid)?;
-        server.authorization().and(server.tls()).map_err(invalid)?;
+        Self::from_settings(application, url, credentials.as_ref()).map_err(config_error)
+    }
+
+    fn from_settings(application: &str, url: &str, credentials: &Path) -> Result<Self, String> {
+        names::check_label("application name", application)?;
+        let server = Server::new(url, credentials.to_owned())?;
+        let namespace = server.read_namespace()?;
+        names::check_label("namespace", &namespace)?;
+
+        // Read the other files once, so that a mistake is reported at startup.
+        server.read_authorization()?;
+        server.read_tls_connector()?;
+
         Ok(Self {
             application: application.into(),
             namespace: namespace.into(),
@@ -117,62 +128,103 @@ impl KubernetesLeaseStore {
     /// # Errors
     /// Returns an error if the API server is unreachable or refuses the request.
     pub async fn create(&self, name: &str) -> Result<bool, LeaseStoreError> {
-        let lease = self.lease_name(name);
-        call(async {
-            let response = self.client.send(Method::POST, &self.leases(), Some(lease::empty(&lease))).await?;
-            if response.status == StatusCode::CONFLICT {
-                return Ok(false);
-            }
-            self.check(response, "create", &lease).map(|_| true)
-        })
-        .await
+        let lease_name = self.lease_name(name);
+        with_call_timeout(self.create_lease(&lease_name)).await
     }
 
-    fn leases(&self) -> String {
-        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", self.namespace)
+    async fn create_lease(&self, lease_name: &str) -> Result<bool, Failure> {
+        let manifest = lease::manifest(lease_name);
+        let response = self.client.send(Method::POST, &self.leases_path(), Some(manifest)).await?;
+        if response.status == StatusCode::CONFLICT {
+            return Ok(false);
+        }
+
+        self.body_or_failure(response, "create", lease_name)?;
+        Ok(true)
     }
 
     /// A request without a `resourceVersion` is a quorum read, which the server's cache cannot make stale.
-    async fn get(&self, lease: &str) -> Result<Lease, Failure> {
-        let response = self.client.send(Method::GET, &format!("{}/{lease}", self.leases()), None).await?;
-        Lease::parse(&self.check(response, "get", lease)?)
-            .map_err(|why| format!("the Lease {}/{lease} cannot be used: {why}", self.namespace).into())
+    async fn get_lease(&self, lease_name: &str) -> Result<Lease, Failure> {
+        let response = self.client.send(Method::GET, &self.lease_path(lease_name), None).await?;
+        let object = self.body_or_failure(response, "get", lease_name)?;
+        Lease::parse(&object).map_err(|reason| {
+            format!("the Lease {}/{lease_name} cannot be used: {reason}", self.namespace).into()
+        })
     }
 
-    /// Returns the body of a successful response, or an error that tells the operator what to do.
-    fn check(&self, response: Response, verb: &str, lease: &str) -> Result<Value, Failure> {
+    /// Stores `value` in the Lease of `name`, if that Lease has the version number `number`.
+    async fn swap_value(&self, name: &str, number: u64, value: &[u8]) -> Result<bool, Failure> {
+        let lease_name = self.lease_name(name);
+        let path = self.lease_path(&lease_name);
+
+        for _ in 0..MAX_ATTEMPTS {
+            let current = self.get_lease(&lease_name).await?;
+            if current.number != number {
+                return Ok(false);
+            }
+
+            let patch = current.patch_for(name, value)?;
+            sleep(MIN_WRITE_INTERVAL).await;
+            // Unlike a PUT, a PATCH cannot create a Lease that was deleted after the read.
+            let response = self.client.send(Method::PATCH, &path, Some(patch)).await?;
+
+            // After a conflict, the next read shows whether the version number has changed.
+            if response.status != StatusCode::CONFLICT {
+                self.body_or_failure(response, "patch", &lease_name)?;
+                return Ok(true);
+            }
+        }
+
+        Err(format!("another program keeps changing the Lease {}/{lease_name}", self.namespace).into())
+    }
+
+    fn leases_path(&self) -> String {
+        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", self.namespace)
+    }
+
+    fn lease_path(&self, lease_name: &str) -> String {
+        format!("{}/{lease_name}", self.leases_path())
+    }
+
+    /// Returns the body of a successful response, or an error that tells the operator what to do. `verb` is the
+    /// permission that the request needs.
+    fn body_or_failure(&self, response: Response, verb: &str, lease_name: &str) -> Result<Value, Failure> {
         let Response { status, body, retry_after } = response;
         if status.is_success() {
             return Ok(body);
         }
+
         let namespace = &self.namespace;
-        let message: String = body["message"].as_str().unwrap_or_default().chars().take(400).collect();
-        let why = match status {
+        let full_message = body["message"].as_str().unwrap_or_default();
+        let message: String = full_message.chars().take(MAX_QUOTED_CHARS).collect();
+
+        let reason = match status {
             StatusCode::NOT_FOUND if verb != "create" => format!(
-                "the Lease {namespace}/{lease} does not exist. If it was deleted, wait for one lease duration, so \
-                 that all of its actors have stopped. Then create it with: echo '{}' | kubectl create \
-                 --namespace {namespace} -f -",
-                lease::empty(lease)
+                "the Lease {namespace}/{lease_name} does not exist. If it was deleted, wait for one lease \
+                 duration, so that all of its actors have stopped. Then create it with: echo '{}' | kubectl \
+                 create --namespace {namespace} -f -",
+                lease::manifest(lease_name)
             ),
             StatusCode::FORBIDDEN => format!(
                 "permission denied: the service account needs a Role with the verb `{verb}` on \
-                 `leases.coordination.k8s.io` in the namespace {namespace}, for the Lease {lease}. The API \
-                 server responded: {message:?}"
+                 `leases.coordination.k8s.io` in the namespace {namespace}, for the Lease {lease_name}. The \
+                 API server responded: {message:?}"
             ),
             StatusCode::UNAUTHORIZED => format!(
                 "the API server rejected the token in {}; it may have expired or been revoked",
                 self.client.server.token_file().display()
             ),
-            _ => format!("failed to {verb} the Lease {namespace}/{lease}: {status}: {message:?}"),
+            _ => format!("failed to {verb} the Lease {namespace}/{lease_name}: {status}: {message:?}"),
         };
-        Err(Failure { why, retry_after })
+        Err(Failure { reason, retry_after })
     }
 }
 
 impl LeaseStore for KubernetesLeaseStore {
     async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
-        let Lease { number, value, .. } = call(self.get(&self.lease_name(name))).await?;
-        Ok((number, value))
+        let lease_name = self.lease_name(name);
+        let lease = with_call_timeout(self.get_lease(&lease_name)).await?;
+        Ok((lease.number, lease.value))
     }
 
     async fn compare_and_swap(
@@ -181,25 +233,7 @@ impl LeaseStore for KubernetesLeaseStore {
         number: u64,
         value: Vec<u8>,
     ) -> Result<bool, LeaseStoreError> {
-        let lease = self.lease_name(name);
-        let path = format!("{}/{lease}", self.leases());
-        call(async {
-            for _ in 0..MAX_ATTEMPTS {
-                let current = self.get(&lease).await?;
-                if current.number != number {
-                    return Ok(false);
-                }
-                let patch = current.next(name, &value)?;
-                sleep(MIN_WRITE_INTERVAL).await;
-                // Unlike a PUT, a PATCH cannot create a Lease that was deleted after the read.
-                let response = self.client.send(Method::PATCH, &path, Some(patch)).await?;
-                if response.status != StatusCode::CONFLICT {
-                    return self.check(response, "patch", &lease).map(|_| true);
-                }
-            }
-            Err(format!("another program keeps changing the Lease {}/{lease}", self.namespace).into())
-        })
-        .await
+        with_call_timeout(self.swap_value(name, number, &value)).await
     }
 }
 
@@ -214,29 +248,39 @@ impl fmt::Debug for KubernetesLeaseStore {
 
 /// A failed request, and the pause that the server has asked for.
 struct Failure {
-    why: String,
+    reason: String,
     retry_after: Option<Duration>,
 }
 
 impl From<String> for Failure {
-    fn from(why: String) -> Self {
-        Self { why, retry_after: None }
+    fn from(reason: String) -> Self {
+        Self { reason, retry_after: None }
     }
 }
 
-async fn call<T>(requests: impl Future<Output = Result<T, Failure>>) -> Result<T, LeaseStoreError> {
-    let result = timeout(CALL_TIMEOUT, requests).await;
-    let result =
-        result.unwrap_or_else(|_| Err(format!("no response from the API server in {CALL_TIMEOUT:?}").into()));
-    result.map_err(|Failure { why, retry_after }| {
-        let message = format!("Kubernetes: {why}");
-        match retry_after {
+impl Failure {
+    fn into_store_error(self) -> LeaseStoreError {
+        let message = format!("Kubernetes: {}", self.reason);
+        match self.retry_after {
             Some(retry_after) => Throttled { message, retry_after }.into(),
             None => message.into(),
         }
-    })
+    }
 }
 
-fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("cannot configure the Kubernetes lease store: {why}"))
+/// Runs the requests of one call, and converts their failure to the lease store's error.
+async fn with_call_timeout<T>(
+    requests: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, LeaseStoreError> {
+    let failure = match timeout(CALL_TIMEOUT, requests).await {
+        Ok(Ok(output)) => return Ok(output),
+        Ok(Err(failure)) => failure,
+        Err(_) => Failure::from(format!("no response from the API server in {CALL_TIMEOUT:?}")),
+    };
+    Err(failure.into_store_error())
+}
+
+fn config_error(reason: String) -> io::Error {
+    let message = format!("cannot configure the Kubernetes lease store: {reason}");
+    io::Error::new(io::ErrorKind::InvalidInput, message)
 }

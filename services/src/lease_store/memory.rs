@@ -28,11 +28,13 @@ impl LeaseStore for MemoryLeaseStore {
         value: Vec<u8>,
     ) -> Result<bool, LeaseStoreError> {
         let mut rows = lock(&self.0);
-        let row = rows.entry(name.to_owned()).or_default();
-        let is_expected = row.0 == number;
-        if is_expected {
-            *row = (number + 1, value);
+        let (stored_number, stored_value) = rows.entry(name.to_owned()).or_default();
+        if *stored_number != number {
+            return Ok(false);
         }
-        Ok(is_expected)
+
+        *stored_number = number + 1;
+        *stored_value = value;
+        Ok(true)
     }
 }

@@ -23,7 +23,10 @@ use self::pool::{Failure, OnProgress, Pool};
 use self::reads::Reads;
 use super::{LeaseStore, LeaseStoreError};
 
-const CREATE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
+/// The environment variables with which libpq chooses a server. The lease store does not read their values.
+const SERVER_VARIABLES: [&str; 4] = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGSERVICE"];
+
+const CREATE_TABLE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
                       (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)";
 
 /// A [`LeaseStore`] backed by PostgreSQL, with one row per name in the table `memberlist_register`. Requires
@@ -99,9 +102,11 @@ impl PostgresLeaseStore {
     ///   `UnsupportedCertVersion`. Issue the certificate again with a subject alternative name.
     pub fn new(connection_string: &str) -> io::Result<Self> {
         let options = read_options(connection_string)?;
-        options.tls.check().map_err(invalid)?;
+        options.tls.check().map_err(invalid_string)?;
+
         let tls = Arc::new(options.tls.clone());
-        Ok(Self::from_connector(Connector::new(options, move |config| tls.clone().connect(config).boxed())))
+        let connector = Connector::new(options, move |config| tls.clone().connect(config).boxed());
+        Ok(Self::from_connector(connector))
     }
 
     /// Creates a lease store that uses your own TLS connector, from a crate such as `postgres-native-tls`.
@@ -119,15 +124,17 @@ impl PostgresLeaseStore {
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
         let options = read_options(connection_string)?;
-        if let Some(option) = options.tls.connector_option() {
-            return Err(invalid(format!(
+        if let Some(option) = options.tls.option_for_built_in_connector() {
+            return Err(invalid_string(format!(
                 "`with_tls` cannot apply `{option}` to your connector; remove the option, or use `new`"
             )));
         }
-        Ok(Self::from_connector(Connector::new(options, move |config| {
+
+        let connector = Connector::new(options, move |config| {
             let tls = tls.clone();
             async move { Connection::open(&config, tls).await.map_err(|error| describe(&error)) }.boxed()
-        })))
+        });
+        Ok(Self::from_connector(connector))
     }
 
     /// Gets the password from a function, for passwords that expire, such as IAM tokens.
@@ -156,11 +163,12 @@ impl PostgresLeaseStore {
         F: Future<Output = Result<String, E>> + Send + 'static,
         E: Into<LeaseStoreError>,
     {
-        let password = move || {
-            let password = password();
-            async move { password.await.map_err(Into::into) }.boxed()
+        let fetch_password = move || {
+            let future = password();
+            async move { future.await.map_err(Into::into) }.boxed()
         };
-        Self::from_connector(self.pool.connector.with_password(Arc::new(password)))
+        let connector = self.pool.connector.with_password(Arc::new(fetch_password));
+        Self::from_connector(connector)
     }
 
     fn from_connector(connector: Connector) -> Self {
@@ -170,11 +178,12 @@ impl PostgresLeaseStore {
 
 impl LeaseStore for PostgresLeaseStore {
     async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
-        let (pool, row) = (self.pool.clone(), name.to_owned());
+        let pool = self.pool.clone();
+        let row_name = name.to_owned();
         let read = self.reads.join_or_start(name, move |mut on_progress| {
-            async move { read_row(&pool, &row, &mut *on_progress).await }.boxed()
+            async move { read_row(&pool, &row_name, &mut *on_progress).await }.boxed()
         });
-        read.await.map_err(failure)
+        read.await.map_err(store_error)
     }
 
     async fn compare_and_swap(
@@ -185,24 +194,14 @@ impl LeaseStore for PostgresLeaseStore {
     ) -> Result<bool, LeaseStoreError> {
         // No row can have a number that exceeds a `bigint`.
         let Ok(number) = i64::try_from(number) else { return Ok(false) };
-        let name = literal(name).map_err(failure)?;
-        let value = format!("decode('{}', 'hex')", HEXLOWER.encode(&value));
-        let statement = if number == 0 {
-            format!(
-                "INSERT INTO memberlist_register (name, number, value) VALUES ({name}, 1, {value}) \
-                 ON CONFLICT (name) DO NOTHING RETURNING number"
-            )
-        } else {
-            format!(
-                "UPDATE memberlist_register SET number = number + 1, value = {value} \
-                 WHERE name = {name} AND number = {number} RETURNING number"
-            )
-        };
-        match run_or_create(&self.pool, &statement, &mut |_| {}).await {
+        let statement = swap_statement(name, number, &value).map_err(store_error)?;
+
+        let mut ignore_progress = |_| {};
+        match run_or_create(&self.pool, &statement, &mut ignore_progress).await {
             Ok(row) => Ok(row.is_some()),
             // The transaction has lost a race and was rolled back, so the outcome is known.
             Err(error) if error.code == Some(SqlState::T_R_SERIALIZATION_FAILURE) => Ok(false),
-            Err(error) => Err(failure(error.message)),
+            Err(error) => Err(store_error(error.message)),
         }
     }
 }
@@ -215,6 +214,25 @@ impl fmt::Debug for PostgresLeaseStore {
     }
 }
 
+/// Returns the statement for a compare-and-swap, which returns a row only if it has stored the value.
+fn swap_statement(name: &str, number: i64, value: &[u8]) -> Result<String, String> {
+    let name = literal(name)?;
+    let value = format!("decode('{}', 'hex')", HEXLOWER.encode(value));
+
+    let statement = if number == 0 {
+        format!(
+            "INSERT INTO memberlist_register (name, number, value) VALUES ({name}, 1, {value}) \
+             ON CONFLICT (name) DO NOTHING RETURNING number"
+        )
+    } else {
+        format!(
+            "UPDATE memberlist_register SET number = number + 1, value = {value} \
+             WHERE name = {name} AND number = {number} RETURNING number"
+        )
+    };
+    Ok(statement)
+}
+
 async fn read_row(pool: &Pool, name: &str, on_progress: &mut OnProgress) -> reads::Outcome {
     let statement = format!(
         "SELECT coalesce(number, 0), encode(coalesce(value, ''), 'hex') FROM memberlist_register \
@@ -223,12 +241,22 @@ async fn read_row(pool: &Pool, name: &str, on_progress: &mut OnProgress) -> read
     );
     let row = run_or_create(pool, &statement, on_progress).await.map_err(|error| error.message)?;
     let Some(row) = row else { return Ok((0, Vec::new())) };
-    let column = |index: usize| row.try_get(index).ok().flatten().ok_or("the response lacks a column");
-    let (number, value) = (column(0)?, column(1)?);
-    let number = number.parse().map_err(|_| format!("{name} has the invalid version number {number}"))?;
-    let value =
-        HEXLOWER.decode(value.as_bytes()).map_err(|error| format!("{name} has an invalid value: {error}"))?;
+
+    let number_text = column(&row, 0)?;
+    let value_hex = column(&row, 1)?;
+    let number =
+        number_text.parse().map_err(|_| format!("{name} has the invalid version number {number_text}"))?;
+    let value = HEXLOWER
+        .decode(value_hex.as_bytes())
+        .map_err(|error| format!("{name} has an invalid value: {error}"))?;
     Ok((number, value))
+}
+
+fn column(row: &SimpleQueryRow, index: usize) -> Result<&str, String> {
+    match row.try_get(index) {
+        Ok(Some(text)) => Ok(text),
+        Ok(None) | Err(_) => Err("the response lacks a column".into()),
+    }
 }
 
 /// Runs a statement. If the table is missing, creates it and runs the statement again.
@@ -237,16 +265,20 @@ async fn run_or_create(
     statement: &str,
     on_progress: &mut OnProgress,
 ) -> Result<Option<SimpleQueryRow>, Failure> {
-    let is_missing = |error: &Failure| error.code == Some(SqlState::UNDEFINED_TABLE);
+    let is_table_missing = |error: &Failure| error.code == Some(SqlState::UNDEFINED_TABLE);
     match pool.run(statement, on_progress).await {
-        Err(error) if is_missing(&error) => {}
+        Err(error) if is_table_missing(&error) => {}
         result => return result,
     }
+
     // `IF NOT EXISTS` fails if another node creates the table concurrently. The table then exists anyway, so
-    // retry the statement.
-    let created = pool.run(CREATE, on_progress).await;
+    // an error of the creation counts only if the table is still missing.
+    let creation = pool.run(CREATE_TABLE, on_progress).await;
     match pool.run(statement, on_progress).await {
-        Err(error) if is_missing(&error) => created.and(Err(error)),
+        Err(error) if is_table_missing(&error) => {
+            creation?;
+            Err(error)
+        }
         result => result,
     }
 }
@@ -257,21 +289,24 @@ fn literal(text: &str) -> Result<String, String> {
     if text.contains('\0') {
         return Err(format!("the name {text:?} contains a NUL character, which a text column cannot store"));
     }
-    Ok(format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''")))
+
+    let escaped = text.replace('\\', r"\\").replace('\'', "''");
+    Ok(format!("E'{escaped}'"))
 }
 
 fn read_options(connection_string: &str) -> io::Result<Options> {
-    let options = Options::parse(connection_string).map_err(invalid)?;
-    let is_set = |variable: &&str| std::env::var_os(variable).is_some_and(|value| !value.is_empty());
-    // The local server would not be the one that the application's other clients use.
+    let options = Options::parse(connection_string).map_err(invalid_string)?;
+
+    // With such a variable, the application's other clients would use another server than the local one.
     if options.has_default_host
-        && let Some(variable) = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGSERVICE"].into_iter().find(is_set)
+        && let Some(variable) = SERVER_VARIABLES.into_iter().find(|variable| is_variable_set(variable))
     {
-        return Err(invalid(format!(
+        return Err(invalid_string(format!(
             "it names no host, and the lease store does not read {variable}; set `host`"
         )));
     }
-    // The order cannot change, because the replicas of two releases must use the same server.
+
+    // The order of the hosts cannot change, because the replicas of two releases must use the same server.
     if options.repeats_host {
         tracing::warn!(
             "the PostgreSQL connection string sets the host twice; the lease store tries the first host \
@@ -281,12 +316,16 @@ fn read_options(connection_string: &str) -> io::Result<Options> {
     Ok(options)
 }
 
-fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("invalid PostgreSQL connection string: {why}"))
+fn is_variable_set(name: &str) -> bool {
+    std::env::var_os(name).is_some_and(|value| !value.is_empty())
 }
 
-fn failure(why: String) -> LeaseStoreError {
-    format!("PostgreSQL: {why}").into()
+fn invalid_string(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, format!("invalid PostgreSQL connection string: {reason}"))
+}
+
+fn store_error(reason: String) -> LeaseStoreError {
+    format!("PostgreSQL: {reason}").into()
 }
 
 #[cfg(test)]
@@ -294,7 +333,7 @@ mod released {
     #[test]
     fn table_is_that_of_each_release() {
         let mut catalog = memberlist_catalog::Catalog::default();
-        catalog.entry("table of the lease store").constant("definition", super::CREATE);
+        catalog.entry("table of the lease store").constant("definition", super::CREATE_TABLE);
         catalog.assert_compatible("postgres");
     }
 }

@@ -1,7 +1,11 @@
-//! The meaning of the options in a connection string.
+//! The meaning of the options in a PostgreSQL connection string. They follow libpq, PostgreSQL's own client
+//! library.
+//!
+//! An error never quotes a value, because an unescaped password can end up in any of them.
 
 use std::error::Error;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio_postgres::Config;
@@ -58,11 +62,10 @@ impl Options {
         for pair in syntax::split(text)? {
             parsed.add(pair)?;
         }
+
         let mut servers = parsed.servers()?;
-        let mut config = parsed.delegated.parse::<Config>().map_err(|error| {
-            // All keys are known and all values are quoted, so the cause names only an option.
-            error.source().map_or_else(|| error.to_string(), ToString::to_string)
-        })?;
+        let config = parsed.config()?;
+
         let has_default_host = servers.is_empty();
         if has_default_host {
             // A string that names no database or user either is probably an unset variable.
@@ -72,24 +75,7 @@ impl Options {
             let port = parsed.ports.last().copied().unwrap_or(DEFAULT_PORT);
             servers.push(Server { host: default_host(), address: None, port });
         }
-        config.target_session_attrs(TargetSessionAttrs::ReadWrite);
-        if let Some(user) = &parsed.user {
-            config.user(user);
-        }
-        if let Some(password) = &parsed.password {
-            config.password(password);
-        }
-        if config.get_application_name().is_none() {
-            config.application_name(parsed.fallback_name.as_deref().unwrap_or(APPLICATION_NAME));
-        }
-        match parsed.tls.mode() {
-            Mode::Disable => config.ssl_mode(SslMode::Disable),
-            // Direct negotiation cannot fall back to plaintext.
-            Mode::Allow | Mode::Prefer => {
-                config.ssl_mode(SslMode::Prefer).ssl_negotiation(SslNegotiation::Postgres)
-            }
-            Mode::Require | Mode::VerifyCa | Mode::VerifyFull => config.ssl_mode(SslMode::Require),
-        };
+
         let Parsed { connect_timeout, tls, repeats_host, .. } = parsed;
         Ok(Self { config, servers, connect_timeout, tls, has_default_host, repeats_host })
     }
@@ -98,8 +84,8 @@ impl Options {
 /// Returns libpq's default host: the socket directory of Linux distributions, or else that of PostgreSQL.
 #[cfg(unix)]
 fn default_host() -> Host {
-    let packaged = std::path::Path::new("/var/run/postgresql");
-    Host::Unix(if packaged.is_dir() { packaged.into() } else { "/tmp".into() })
+    let linux_directory = std::path::Path::new("/var/run/postgresql");
+    if linux_directory.is_dir() { Host::Unix(linux_directory.into()) } else { Host::Unix("/tmp".into()) }
 }
 
 #[cfg(not(unix))]
@@ -131,7 +117,7 @@ struct Parsed {
     /// `None` stands for the user of the process.
     user: Option<String>,
     password: Option<Vec<u8>>,
-    fallback_name: Option<String>,
+    fallback_application_name: Option<String>,
     connect_timeout: Option<Duration>,
     tls: TlsOptions,
 }
@@ -139,92 +125,209 @@ struct Parsed {
 impl Parsed {
     fn add(&mut self, pair: Pair) -> Result<(), String> {
         let key = canonical_key(&pair.key);
-        let invalid = |expected: &str| format!("invalid value for option `{key}`: expected {expected}");
-        let text = || str::from_utf8(&pair.value).map_err(|_| invalid("UTF-8"));
-        let path = || text().map(|path| (!path.is_empty()).then(|| path.into()));
-        let version = || Version::parse(text()?).ok_or_else(|| invalid("TLSv1.2 or TLSv1.3"));
-        if key == "host" && !pair.continues_list {
-            self.repeats_host |= self.hosts.iter().any(|host| *host != Host::Tcp(String::new()));
-        }
+        let value = Value { key, bytes: &pair.value };
+
         match key {
-            "user" => self.user = Some(text()?.to_owned()).filter(|user| !user.is_empty()),
-            "password" => self.password = Some(pair.value.clone()),
-            #[cfg(unix)]
-            "host" if pair.value.starts_with(b"/") => {
-                use std::os::unix::ffi::OsStrExt;
-                self.hosts.push(Host::Unix(std::ffi::OsStr::from_bytes(&pair.value).into()));
+            "host" => self.add_host(value, pair.continues_list)?,
+            "hostaddr" => self.add_addresses(value)?,
+            "port" => self.add_ports(value)?,
+            "connect_timeout" => self.connect_timeout = value.timeout()?,
+
+            "user" => self.user = value.non_empty_text()?.map(str::to_owned),
+            "password" => self.password = Some(value.bytes.to_vec()),
+            "fallback_application_name" => self.fallback_application_name = Some(value.text()?.into()),
+
+            "sslmode" => self.tls.mode = Some(value.tls_mode()?),
+            "ssl" => {
+                value.require_one_of(&["true"], "true; use `sslmode` for other modes")?;
+                self.tls.mode = self.tls.mode.max(Some(Mode::Require));
             }
-            "host" => self.hosts.push(Host::Tcp(text()?.into())),
-            "hostaddr" if pair.value.is_empty() => {}
-            "hostaddr" => {
-                self.repeats_host |= !self.addresses.is_empty();
-                for address in text()?.split(',') {
-                    let address = (!address.is_empty()).then(|| address.parse()).transpose();
-                    self.addresses.push(address.map_err(|_| invalid("an IP address"))?);
-                }
+            "sslrootcert" => self.tls.roots = value.path()?,
+            "sslcert" => self.tls.certificate = value.path()?,
+            "sslkey" => self.tls.key = value.path()?,
+            "sslsni" => {
+                value.require_one_of(&["0", "1"], "0 or 1")?;
+                self.tls.omits_sni = value.text()? == "0";
             }
-            "port" => {
-                for port in text()?.split(',') {
-                    let port = if port.is_empty() { Ok(DEFAULT_PORT) } else { port.parse() };
-                    self.ports.push(port.map_err(|_| invalid("a number up to 65535"))?);
-                }
+            "ssl_min_protocol_version" => self.tls.min_version = Some(value.tls_version()?),
+            "ssl_max_protocol_version" => self.tls.max_version = Some(value.tls_version()?),
+
+            "gssencmode" => {
+                let expected = "disable or prefer, because GSSAPI is not supported";
+                value.require_one_of(&["disable", "prefer"], expected)?;
             }
-            "connect_timeout" => {
-                let seconds: i64 = text()?.parse().map_err(|_| invalid("a number of seconds"))?;
-                self.connect_timeout = (seconds > 0).then(|| Duration::from_secs(seconds.unsigned_abs()));
-            }
-            "fallback_application_name" => self.fallback_name = Some(text()?.into()),
-            "sslmode" => {
-                let expected = "disable, allow, prefer, require, verify-ca or verify-full";
-                self.tls.mode = Some(Mode::parse(text()?).ok_or_else(|| invalid(expected))?);
-            }
-            "ssl" if text()? == "true" => self.tls.mode = self.tls.mode.max(Some(Mode::Require)),
-            "ssl" => return Err(invalid("true; use `sslmode` for other modes")),
-            "sslrootcert" => self.tls.roots = path()?,
-            "sslcert" => self.tls.certificate = path()?,
-            "sslkey" => self.tls.key = path()?,
-            "sslsni" if matches!(text()?, "0" | "1") => self.tls.omits_sni = text()? == "0",
-            "sslsni" => return Err(invalid("0 or 1")),
-            "ssl_min_protocol_version" => self.tls.min_version = Some(version()?),
-            "ssl_max_protocol_version" => self.tls.max_version = Some(version()?),
-            "gssencmode" if matches!(text()?, "disable" | "prefer") => {}
-            "gssencmode" => return Err(invalid("disable or prefer, because GSSAPI is not supported")),
             // Prisma prints this default. Another schema would select another table than on nodes that omit
             // the option, and each table would issue its own leases.
-            "schema" if text()? == "public" => {}
-            "schema" => return Err(invalid("public; for another schema, set the role's `search_path`")),
+            "schema" => {
+                let expected = "public; for another schema, set the role's `search_path`";
+                value.require_one_of(&["public"], expected)?;
+            }
+
             _ if has_word(DELEGATED, key) => {
-                let value = text()?.replace('\\', r"\\").replace('\'', r"\'");
-                self.delegated.push_str(&format!("{key}='{value}' "));
+                let escaped = value.text()?.replace('\\', r"\\").replace('\'', r"\'");
+                self.delegated.push_str(&format!("{key}='{escaped}' "));
             }
             _ if has_word(IGNORED, key) => {}
-            _ => return Err(unsupported(key, pair.may_be_secret)),
+            _ => return Err(unsupported_option_error(key, pair.may_be_secret)),
         }
         Ok(())
     }
 
-    fn servers(&self) -> Result<Vec<Server>, String> {
-        let (hosts, addresses, ports) = (self.hosts.len(), self.addresses.len(), self.ports.len());
-        let count = hosts.max(addresses);
-        if hosts > 0 && addresses > 0 && hosts != addresses {
-            return Err(format!("it has {hosts} values for `host`, but {addresses} for `hostaddr`"));
+    fn add_host(&mut self, value: Value<'_>, continues_list: bool) -> Result<(), String> {
+        // A URL such as `postgres://:5433` leaves an empty host, which does not count.
+        let has_earlier_host = self.hosts.iter().any(|host| *host != Host::Tcp(String::new()));
+        if has_earlier_host && !continues_list {
+            self.repeats_host = true;
         }
-        if count > 1 && ports > 1 && ports != count {
-            return Err(format!("it has {count} hosts, but {ports} values for `port`"));
+
+        self.hosts.push(value.host()?);
+        Ok(())
+    }
+
+    fn add_addresses(&mut self, value: Value<'_>) -> Result<(), String> {
+        let Some(list) = value.non_empty_text()? else { return Ok(()) };
+        if !self.addresses.is_empty() {
+            self.repeats_host = true;
         }
-        let server = |index: usize| {
-            let address = self.addresses.get(index).copied().flatten();
-            let host = match self.hosts.get(index) {
-                Some(Host::Tcp(name)) if !name.is_empty() => Host::Tcp(name.clone()),
-                #[cfg(unix)]
-                Some(directory @ Host::Unix(_)) if address.is_none() => directory.clone(),
-                _ => Host::Tcp(address?.to_string()),
+
+        for text in list.split(',') {
+            let address = match text {
+                "" => None,
+                _ => Some(text.parse().map_err(|_| value.invalid("an IP address"))?),
             };
-            // `?port=` overrides the port of a URL's only host.
-            let port = if ports == count { self.ports.get(index) } else { self.ports.last() };
-            Some(Server { host, address, port: port.copied().unwrap_or(DEFAULT_PORT) })
+            self.addresses.push(address);
+        }
+        Ok(())
+    }
+
+    fn add_ports(&mut self, value: Value<'_>) -> Result<(), String> {
+        for text in value.text()?.split(',') {
+            let port = match text {
+                "" => DEFAULT_PORT,
+                _ => text.parse().map_err(|_| value.invalid("a number up to 65535"))?,
+            };
+            self.ports.push(port);
+        }
+        Ok(())
+    }
+
+    /// Combines the lists of hosts, addresses and ports by position.
+    fn servers(&self) -> Result<Vec<Server>, String> {
+        let host_count = self.hosts.len();
+        let address_count = self.addresses.len();
+        if host_count > 0 && address_count > 0 && host_count != address_count {
+            return Err(format!("it has {host_count} values for `host`, but {address_count} for `hostaddr`"));
+        }
+
+        let server_count = host_count.max(address_count);
+        let port_count = self.ports.len();
+        if server_count > 1 && port_count > 1 && port_count != server_count {
+            return Err(format!("it has {server_count} hosts, but {port_count} values for `port`"));
+        }
+
+        Ok((0..server_count).filter_map(|index| self.server(index, server_count)).collect())
+    }
+
+    /// Returns `None` if the position has neither a host nor an address.
+    fn server(&self, index: usize, server_count: usize) -> Option<Server> {
+        let address = self.addresses.get(index).copied().flatten();
+        let host = match self.hosts.get(index) {
+            Some(Host::Tcp(name)) if !name.is_empty() => Host::Tcp(name.clone()),
+            #[cfg(unix)]
+            Some(directory @ Host::Unix(_)) if address.is_none() => directory.clone(),
+            _ => Host::Tcp(address?.to_string()),
         };
-        Ok((0..count).filter_map(server).collect())
+
+        // Otherwise the last port applies, so that `?port=` overrides the port of a URL's only host.
+        let has_port_per_server = self.ports.len() == server_count;
+        let port = if has_port_per_server { self.ports.get(index) } else { self.ports.last() };
+        Some(Server { host, address, port: port.copied().unwrap_or(DEFAULT_PORT) })
+    }
+
+    /// Returns the settings that all servers share.
+    fn config(&self) -> Result<Config, String> {
+        let mut config = self.delegated.parse::<Config>().map_err(|error| match error.source() {
+            // All keys are known and all values are quoted, so the cause names only an option.
+            Some(cause) => cause.to_string(),
+            None => error.to_string(),
+        })?;
+        config.target_session_attrs(TargetSessionAttrs::ReadWrite);
+
+        if let Some(user) = &self.user {
+            config.user(user);
+        }
+        if let Some(password) = &self.password {
+            config.password(password);
+        }
+        if config.get_application_name().is_none() {
+            config.application_name(self.fallback_application_name.as_deref().unwrap_or(APPLICATION_NAME));
+        }
+
+        match self.tls.mode() {
+            Mode::Disable => config.ssl_mode(SslMode::Disable),
+            // Direct negotiation cannot fall back to plaintext.
+            Mode::Allow | Mode::Prefer => {
+                config.ssl_mode(SslMode::Prefer).ssl_negotiation(SslNegotiation::Postgres)
+            }
+            Mode::Require | Mode::VerifyCa | Mode::VerifyFull => config.ssl_mode(SslMode::Require),
+        };
+        Ok(config)
+    }
+}
+
+/// The value of an option, with its key for error messages.
+#[derive(Clone, Copy)]
+struct Value<'a> {
+    key: &'a str,
+    bytes: &'a [u8],
+}
+
+impl<'a> Value<'a> {
+    fn invalid(self, expected: &str) -> String {
+        format!("invalid value for option `{}`: expected {expected}", self.key)
+    }
+
+    fn text(self) -> Result<&'a str, String> {
+        str::from_utf8(self.bytes).map_err(|_| self.invalid("UTF-8"))
+    }
+
+    fn non_empty_text(self) -> Result<Option<&'a str>, String> {
+        let text = self.text()?;
+        Ok(if text.is_empty() { None } else { Some(text) })
+    }
+
+    fn require_one_of(self, allowed: &[&str], expected: &str) -> Result<(), String> {
+        if allowed.contains(&self.text()?) { Ok(()) } else { Err(self.invalid(expected)) }
+    }
+
+    fn path(self) -> Result<Option<PathBuf>, String> {
+        Ok(self.non_empty_text()?.map(PathBuf::from))
+    }
+
+    /// A host that starts with a slash is the directory of a Unix socket.
+    fn host(self) -> Result<Host, String> {
+        #[cfg(unix)]
+        if self.bytes.starts_with(b"/") {
+            use std::os::unix::ffi::OsStrExt;
+            let directory = std::ffi::OsStr::from_bytes(self.bytes);
+            return Ok(Host::Unix(directory.into()));
+        }
+        Ok(Host::Tcp(self.text()?.into()))
+    }
+
+    /// Returns `None` for a number of seconds that is zero or negative.
+    fn timeout(self) -> Result<Option<Duration>, String> {
+        let seconds: i64 = self.text()?.parse().map_err(|_| self.invalid("a number of seconds"))?;
+        Ok((seconds > 0).then(|| Duration::from_secs(seconds.unsigned_abs())))
+    }
+
+    fn tls_mode(self) -> Result<Mode, String> {
+        let expected = "disable, allow, prefer, require, verify-ca or verify-full";
+        Mode::parse(self.text()?).ok_or_else(|| self.invalid(expected))
+    }
+
+    fn tls_version(self) -> Result<Version, String> {
+        Version::parse(self.text()?).ok_or_else(|| self.invalid("TLSv1.2 or TLSv1.3"))
     }
 }
 
@@ -232,18 +335,23 @@ fn has_word(list: &str, word: &str) -> bool {
     list.split(' ').any(|listed| listed == word)
 }
 
-fn unsupported(key: &str, may_be_secret: bool) -> String {
+fn unsupported_option_error(key: &str, may_be_secret: bool) -> String {
     if has_word(KNOWN, key) {
         return format!("the lease store does not support the option `{key}`; remove it");
     }
-    let mut known = [DELEGATED, IGNORED, KNOWN].into_iter().flat_map(|list| list.split(' '));
-    let advice = match known.find(|known| strsim::osa_distance(known, key) == 1) {
+
+    let mut known_keys = [DELEGATED, IGNORED, KNOWN].into_iter().flat_map(|list| list.split(' '));
+    let similar_key = known_keys.find(|known| strsim::osa_distance(known, key) == 1);
+    let advice = match similar_key {
         Some(known) => format!("did you mean `{known}`?"),
         None if may_be_secret => "remove the option, or escape the password".into(),
         None => "remove it".into(),
     };
+
     // A key with other characters is a piece of a string in another format, and may hold anything.
-    if may_be_secret || !key.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c)) {
+    let is_identifier =
+        key.chars().all(|character| character.is_ascii_alphanumeric() || "_-.".contains(character));
+    if may_be_secret || !is_identifier {
         format!("the lease store does not support an option whose name may be part of the password; {advice}")
     } else {
         format!("the lease store does not support the option `{key}`; {advice}")

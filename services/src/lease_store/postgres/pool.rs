@@ -1,4 +1,7 @@
-//! Runs statements on a bounded number of server connections.
+//! Runs statements on a bounded number of PostgreSQL connections.
+//!
+//! Each connection has a process on the server, its *backend*. A call needs one of the pool's *slots*, each of
+//! which is the right to have one backend.
 //!
 //! A backend that waits for a lock does not notice that its client has closed the socket. Each statement
 //! therefore carries a timeout that the server enforces, and an abandoned statement occupies its slot until
@@ -49,6 +52,10 @@ pub(super) enum Progress {
 
 pub(super) type OnProgress = dyn FnMut(Progress) + Send;
 
+/// The first row that a statement has returned, if any.
+type FirstRow = Option<SimpleQueryRow>;
+type Response = Result<Vec<SimpleQueryMessage>, tokio_postgres::Error>;
+
 pub(super) struct Failure {
     pub(super) message: String,
     pub(super) code: Option<SqlState>,
@@ -62,28 +69,45 @@ impl From<String> for Failure {
 
 pub(super) struct Pool {
     pub(super) connector: Connector,
-    free: Mutex<Vec<Slot>>,
-    /// Locked by the call that is next in line for a slot. Only that call waits for `returned`.
+    free_slots: Mutex<Vec<Slot>>,
+    /// Locked by the call that is next in line for a slot. Only that call waits for `slot_returned`.
     queue: tokio::sync::Mutex<()>,
-    returned: Notify,
+    slot_returned: Notify,
     /// Lets one overdue statement give up its slot, so that two dead connections do not block all calls.
     spare: Semaphore,
 }
 
-/// The right to have one backend on the server.
+/// A slot that no call is using.
 enum Slot {
     Idle(Connection),
     /// The slot's previous backend may exist until this time.
     Empty(Instant),
 }
 
+impl Slot {
+    /// Returns the time until which the slot must stay unused, if there is one.
+    fn blocked_until(&self) -> Option<Instant> {
+        match self {
+            Self::Idle(_) => None,
+            Self::Empty(until) => Some(*until),
+        }
+    }
+}
+
+/// The reason why a call cannot take a slot now.
+enum NoSlot {
+    AllInUse,
+    BlockedUntil(Instant),
+}
+
 impl Pool {
     pub(super) fn new(connector: Connector) -> Self {
+        let slots = (0..SLOTS).map(|_| Slot::Empty(Instant::now())).collect();
         Self {
             connector,
-            free: Mutex::new((0..SLOTS).map(|_| Slot::Empty(Instant::now())).collect()),
+            free_slots: Mutex::new(slots),
             queue: tokio::sync::Mutex::new(()),
-            returned: Notify::new(),
+            slot_returned: Notify::new(),
             spare: Semaphore::new(1),
         }
     }
@@ -93,34 +117,21 @@ impl Pool {
         &self,
         statement: &str,
         on_progress: &mut OnProgress,
-    ) -> Result<Option<SimpleQueryRow>, Failure> {
-        let (mut slot, idle) = self.take().await;
-        let mut connection = match idle {
+    ) -> Result<FirstRow, Failure> {
+        let (mut slot, idle_connection) = self.take_slot().await;
+        let mut connection = match idle_connection {
             Some(connection) => connection,
             None => self.connector.connect().await?,
         };
 
         on_progress(Progress::Sending);
         let message = format!("{PREAMBLE}; {statement}");
-        let sent = Instant::now();
-        slot.state = SlotState::Running { until: sent + OVERDUE_AFTER };
+        let sent_at = Instant::now();
+        slot.state = SlotState::Running { until: sent_at + OVERDUE_AFTER };
+
         let mut slot = Some(slot);
-        let response = {
-            let mut response = pin!(connection.query(&message));
-            match timeout_at(sent + OVERDUE_AFTER, &mut response).await {
-                Ok(response) => response,
-                Err(_) => {
-                    self.close_idle();
-                    let spare = self.spare.try_acquire();
-                    if spare.is_ok() {
-                        slot = None;
-                    }
-                    on_progress(Progress::Overdue);
-                    let response = timeout_at(sent + RESPONSE_TIMEOUT, response).await;
-                    response.map_err(|_| format!("the server did not respond within {RESPONSE_TIMEOUT:?}"))?
-                }
-            }
-        };
+        let query = connection.query(&message);
+        let response = self.await_response(query, sent_at, &mut slot, on_progress).await?;
 
         let (result, is_reusable) = interpret(response);
         if let Some(slot) = &mut slot {
@@ -129,31 +140,60 @@ impl Pool {
         result
     }
 
+    /// Waits for the response to a query. If the response is overdue, this may return `slot` to the pool early.
+    async fn await_response(
+        &self,
+        query: impl Future<Output = Response>,
+        sent_at: Instant,
+        slot: &mut Option<TakenSlot<'_>>,
+        on_progress: &mut OnProgress,
+    ) -> Result<Response, String> {
+        let mut query = pin!(query);
+        if let Ok(response) = timeout_at(sent_at + OVERDUE_AFTER, &mut query).await {
+            return Ok(response);
+        }
+
+        self.close_idle();
+        // The permit is held until this function returns.
+        let spare_permit = self.spare.try_acquire();
+        if spare_permit.is_ok() {
+            *slot = None;
+        }
+        on_progress(Progress::Overdue);
+
+        let response = timeout_at(sent_at + RESPONSE_TIMEOUT, query).await;
+        response.map_err(|_| format!("the server did not respond within {RESPONSE_TIMEOUT:?}"))
+    }
+
     /// Waits for a slot, in order of arrival. Returns the slot's connection too, if it is still open.
-    async fn take(&self) -> (TakenSlot<'_>, Option<Connection>) {
+    async fn take_slot(&self) -> (TakenSlot<'_>, Option<Connection>) {
         let _first_in_line = self.queue.lock().await;
         loop {
-            match self.try_take() {
-                Ok(idle) => return (TakenSlot { pool: self, state: SlotState::Connecting }, idle),
-                Err(Some(usable_at)) => drop(timeout_at(usable_at, self.returned.notified()).await),
-                Err(None) => self.returned.notified().await,
+            match self.try_take_slot() {
+                Ok(connection) => {
+                    return (TakenSlot { pool: self, state: SlotState::Connecting }, connection);
+                }
+                Err(NoSlot::BlockedUntil(until)) => {
+                    let _ = timeout_at(until, self.slot_returned.notified()).await;
+                }
+                Err(NoSlot::AllInUse) => self.slot_returned.notified().await,
             }
         }
     }
 
-    /// Takes a usable slot, preferably one with a connection. Fails with the time at which a free slot
-    /// becomes usable, or with `None` if no slot is free.
-    fn try_take(&self) -> Result<Option<Connection>, Option<Instant>> {
-        let mut free = self.free();
-        let usable_at = free.iter().map(|slot| match slot {
-            Slot::Idle(_) => None,
-            Slot::Empty(at) => Some(*at),
-        });
-        let (usable_at, index) = usable_at.zip(0..).min().ok_or(None)?;
-        if usable_at.is_some_and(|at| at > Instant::now()) {
-            return Err(usable_at);
+    /// Takes a usable slot, and returns its connection if that is still open.
+    fn try_take_slot(&self) -> Result<Option<Connection>, NoSlot> {
+        let mut free_slots = self.free_slots();
+        // `None` sorts first, so a slot with a connection is preferred.
+        let best_slot = free_slots.iter().enumerate().min_by_key(|(_, slot)| slot.blocked_until());
+        let (index, slot) = best_slot.ok_or(NoSlot::AllInUse)?;
+        if let Some(until) = slot.blocked_until()
+            && until > Instant::now()
+        {
+            return Err(NoSlot::BlockedUntil(until));
         }
-        match free.remove(index) {
+
+        match free_slots.remove(index) {
             Slot::Idle(mut connection) => Ok(connection.is_open().then_some(connection)),
             Slot::Empty(_) => Ok(None),
         }
@@ -162,13 +202,13 @@ impl Pool {
     /// Closes the idle connections. They lead to the same server as a connection that has just failed, so
     /// each of them could make a later call fail.
     fn close_idle(&self) {
-        for slot in self.free().iter_mut().filter(|slot| matches!(slot, Slot::Idle(_))) {
+        for slot in self.free_slots().iter_mut().filter(|slot| matches!(slot, Slot::Idle(_))) {
             *slot = Slot::Empty(Instant::now());
         }
     }
 
-    fn free(&self) -> MutexGuard<'_, Vec<Slot>> {
-        lock(&self.free)
+    fn free_slots(&self) -> MutexGuard<'_, Vec<Slot>> {
+        lock(&self.free_slots)
     }
 }
 
@@ -180,7 +220,10 @@ struct TakenSlot<'a> {
 
 enum SlotState {
     Connecting,
-    Running { until: Instant },
+    /// A statement has been sent, and its backend may be busy until this time.
+    Running {
+        until: Instant,
+    },
     Done(Connection),
     Broken,
 }
@@ -190,41 +233,65 @@ impl Drop for TakenSlot<'_> {
         if matches!(self.state, SlotState::Running { .. } | SlotState::Broken) {
             self.pool.close_idle();
         }
+
         let slot = match std::mem::replace(&mut self.state, SlotState::Broken) {
             SlotState::Connecting => Slot::Empty(Instant::now() + CONNECT_BACKOFF),
             SlotState::Running { until } => Slot::Empty(until),
             SlotState::Done(connection) => Slot::Idle(connection),
             SlotState::Broken => Slot::Empty(Instant::now()),
         };
-        self.pool.free().push(slot);
-        self.pool.returned.notify_one();
+        self.pool.free_slots().push(slot);
+        self.pool.slot_returned.notify_one();
     }
 }
 
 /// Returns the statement's result, and whether the connection can be used again.
-fn interpret(
-    response: Result<Vec<SimpleQueryMessage>, tokio_postgres::Error>,
-) -> (Result<Option<SimpleQueryRow>, Failure>, bool) {
-    let read_only = || (Err(READ_ONLY.to_owned().into()), false);
+fn interpret(response: Response) -> (Result<FirstRow, Failure>, bool) {
     match response {
         Ok(messages) => {
-            let mut rows = messages.into_iter().filter_map(|message| match message {
-                SimpleQueryMessage::Row(row) => Some(row),
-                _ => None,
-            });
-            let is_writable =
-                rows.next().is_some_and(|preamble| matches!(preamble.try_get(0), Ok(Some("f"))));
-            if is_writable { (Ok(rows.next()), true) } else { read_only() }
+            let result = first_row(messages);
+            let is_reusable = result.is_ok();
+            (result, is_reusable)
         }
-        Err(error) if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) => read_only(),
-        Err(error) => {
-            let (mut message, code) = (describe(&error), error.code().cloned());
-            if code == Some(SqlState::LOCK_NOT_AVAILABLE) {
-                message.push_str(": another session has locked memberlist_register; find it in pg_locks");
-            }
-            // The session survives an error, but not a fatal error.
-            let severity = error.as_db_error().and_then(|error| error.parsed_severity());
-            (Err(Failure { message, code }), severity == Some(Severity::Error))
-        }
+        Err(error) => (Err(failure_of(&error)), is_reusable_after(&error)),
     }
+}
+
+/// Returns the first row after that of the [`PREAMBLE`]. Fails if the preamble has found the server read-only.
+fn first_row(messages: Vec<SimpleQueryMessage>) -> Result<FirstRow, Failure> {
+    let mut rows = messages.into_iter().filter_map(|message| match message {
+        SimpleQueryMessage::Row(row) => Some(row),
+        _ => None,
+    });
+
+    // The preamble's first column is "f", for false, unless the server is a standby or read-only.
+    let preamble_row = rows.next();
+    let is_writable = preamble_row.is_some_and(|row| matches!(row.try_get(0), Ok(Some("f"))));
+    if !is_writable {
+        return Err(Failure::from(READ_ONLY.to_owned()));
+    }
+    Ok(rows.next())
+}
+
+fn failure_of(error: &tokio_postgres::Error) -> Failure {
+    if is_read_only(error) {
+        return Failure::from(READ_ONLY.to_owned());
+    }
+
+    let code = error.code().cloned();
+    let mut message = describe(error);
+    if code == Some(SqlState::LOCK_NOT_AVAILABLE) {
+        message.push_str(": another session has locked memberlist_register; find it in pg_locks");
+    }
+    Failure { message, code }
+}
+
+fn is_reusable_after(error: &tokio_postgres::Error) -> bool {
+    // The session survives an error, but not a fatal error.
+    let severity = error.as_db_error().and_then(|error| error.parsed_severity());
+    severity == Some(Severity::Error) && !is_read_only(error)
+}
+
+fn is_read_only(error: &tokio_postgres::Error) -> bool {
+    error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION)
 }

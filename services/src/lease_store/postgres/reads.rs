@@ -15,21 +15,35 @@ use std::sync::{Arc, Mutex, Weak};
 use actix_memberlist::internal::lock;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
+use tokio::sync::Mutex as AsyncMutex;
 
 use super::pool::{OnProgress, Progress};
 
+/// The version number and the value of a name, or an error message.
 pub(super) type Outcome = Result<(u64, Vec<u8>), String>;
 type Read = BoxFuture<'static, Outcome>;
 
-/// The newest read of each name.
 #[derive(Default)]
-pub(super) struct Reads(Mutex<HashMap<String, NewestRead>>);
+pub(super) struct Reads {
+    newest_by_name: Mutex<HashMap<String, NewestRead>>,
+}
 
 struct NewestRead {
     read: Option<WeakShared<Read>>,
+    /// True until the read is sent, or has failed.
     is_joinable: Arc<AtomicBool>,
-    /// Locked by the name's read that is in flight.
-    turn: Weak<tokio::sync::Mutex<()>>,
+    /// Locked by the name's read that is in flight. It exists for as long as the name has a read.
+    turn: Weak<AsyncMutex<()>>,
+}
+
+impl NewestRead {
+    /// Returns the read, unless it has been sent or cancelled.
+    fn join(&self) -> Option<Shared<Read>> {
+        if !self.is_joinable.load(SeqCst) {
+            return None;
+        }
+        self.read.as_ref()?.upgrade()
+    }
 }
 
 impl Reads {
@@ -40,34 +54,48 @@ impl Reads {
         name: &str,
         start: impl FnOnce(Box<OnProgress>) -> Read + Send + 'static,
     ) -> Shared<Read> {
-        let mut names = lock(&self.0);
-        names.retain(|_, newest| newest.turn.strong_count() > 0);
-        let newest = names.get(name);
-        let joinable = newest.filter(|newest| newest.is_joinable.load(SeqCst));
-        if let Some(read) = joinable.and_then(|newest| newest.read.as_ref()?.upgrade()) {
+        let mut newest_by_name = lock(&self.newest_by_name);
+        newest_by_name.retain(|_, newest| newest.turn.strong_count() > 0);
+
+        let previous = newest_by_name.get(name);
+        if let Some(read) = previous.and_then(NewestRead::join) {
             return read;
         }
 
-        let turn = newest.and_then(|newest| newest.turn.upgrade()).unwrap_or_default();
+        let turn = previous.and_then(|previous| previous.turn.upgrade()).unwrap_or_default();
+        let weak_turn = Arc::downgrade(&turn);
         let is_joinable = Arc::new(AtomicBool::new(true));
-        let mut newest =
-            NewestRead { read: None, is_joinable: is_joinable.clone(), turn: Arc::downgrade(&turn) };
-        let read = async move {
-            let (mut turn, is_unsent) = (Some(turn.lock_owned().await), is_joinable.clone());
-            let read = start(Box::new(move |progress| match progress {
-                Progress::Sending => is_unsent.store(false, SeqCst),
-                // The connection may be dead, so let the next read try another.
-                Progress::Overdue => drop(turn.take()),
-            }));
-            // The password function and the TLS connector are application code. Their panic would otherwise
-            // poison the read for all callers that join it later.
-            let outcome = AssertUnwindSafe(read).catch_unwind().await;
-            is_joinable.store(false, SeqCst);
-            outcome.unwrap_or_else(|_| Err("the read panicked; see the process's standard error".into()))
-        };
-        let read = read.boxed().shared();
-        newest.read = read.downgrade();
-        names.insert(name.to_owned(), newest);
+        let read = read_in_turn(turn, is_joinable.clone(), start).boxed().shared();
+
+        let newest = NewestRead { read: read.downgrade(), is_joinable, turn: weak_turn };
+        newest_by_name.insert(name.to_owned(), newest);
         read
     }
+}
+
+/// Waits until the previous read has finished or is overdue, and then runs the read that `start` returns.
+async fn read_in_turn(
+    turn: Arc<AsyncMutex<()>>,
+    is_joinable: Arc<AtomicBool>,
+    start: impl FnOnce(Box<OnProgress>) -> Read,
+) -> Outcome {
+    let mut turn_guard = Some(turn.lock_owned().await);
+
+    let on_progress = {
+        let is_joinable = is_joinable.clone();
+        move |progress| match progress {
+            Progress::Sending => is_joinable.store(false, SeqCst),
+            // The connection may be dead, so release the turn and let the next read try another connection.
+            Progress::Overdue => {
+                turn_guard.take();
+            }
+        }
+    };
+    let read = start(Box::new(on_progress));
+
+    // The password function and the TLS connector are application code. Their panic would otherwise poison the
+    // read for all callers that join it later.
+    let outcome = AssertUnwindSafe(read).catch_unwind().await;
+    is_joinable.store(false, SeqCst);
+    outcome.unwrap_or_else(|_| Err("the read panicked; see the process's standard error".into()))
 }

@@ -1,4 +1,5 @@
-//! Splits a connection string into its options.
+//! Splits a PostgreSQL connection string into its options. The string is either a URL, or a list of
+//! `key=value` pairs.
 //!
 //! tokio-postgres has a parser, but it fails on the first option that it lacks, such as `sslrootcert`. This
 //! parser accepts every string that tokio-postgres accepts, because version 0.1.2 did. Its errors never quote
@@ -6,7 +7,7 @@
 
 use percent_encoding::percent_decode_str;
 
-const FORMATS: &str = "write it as postgres://USER:PASSWORD@HOST/DATABASE or as host=HOST user=USER ..";
+const FORMAT_ADVICE: &str = "write it as postgres://USER:PASSWORD@HOST/DATABASE or as host=HOST user=USER ..";
 
 /// One option. A list of hosts is split into one option for each host.
 pub(super) struct Pair {
@@ -24,94 +25,79 @@ impl Pair {
         Self { key: key.into(), value: value.into(), may_be_secret: false, continues_list: false }
     }
 
-    /// Returns the options for `key=value`. `decode` is applied after a list of hosts has been split.
-    fn all(key: &str, value: &str, may_be_secret: bool, decode: fn(&str) -> Vec<u8>) -> Vec<Self> {
+    /// Returns one option for `key=value`, or one for each host in a list. `decode` is applied after the list
+    /// has been split.
+    fn expand(key: &str, value: &str, may_be_secret: bool, decode: fn(&str) -> Vec<u8>) -> Vec<Self> {
         let values = if key == "host" { value.split(',').collect() } else { vec![value] };
-        let pair = |(index, value)| Self {
-            may_be_secret,
-            continues_list: index > 0,
-            ..Self::new(key, decode(value))
-        };
-        values.into_iter().enumerate().map(pair).collect()
+
+        let mut pairs = Vec::new();
+        for (index, value) in values.into_iter().enumerate() {
+            let continues_list = index > 0;
+            pairs.push(Self { key: key.into(), value: decode(value), may_be_secret, continues_list });
+        }
+        pairs
     }
 }
 
 pub(super) fn split(text: &str) -> Result<Vec<Pair>, String> {
-    let text = unwrap(text);
-    let mut pairs = match ["postgres://", "postgresql://"].iter().find_map(|scheme| text.strip_prefix(scheme))
-    {
-        Some(url) => split_url(url)?,
-        None => reject_semicolons(split_keywords(text)?)?,
+    let text = strip_wrapping(text);
+    let after_scheme = text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"));
+    let mut pairs = if let Some(url) = after_scheme {
+        split_url(url)?
+    } else {
+        let pairs = split_keywords(text)?;
+        reject_semicolons(&pairs)?;
+        pairs
     };
-    for pair in pairs.iter_mut().skip_while(|pair| pair.key != "password" || !pair.may_be_secret) {
-        pair.may_be_secret = true;
+
+    // If the password is not escaped, its rest can look like further options.
+    let password_index = pairs.iter().position(|pair| pair.key == "password" && pair.may_be_secret);
+    if let Some(index) = password_index {
+        for pair in &mut pairs[index..] {
+            pair.may_be_secret = true;
+        }
     }
     Ok(pairs)
 }
 
-/// Rejects the format of ADO.NET and ODBC, whose first option would swallow the rest, including the
-/// password.
-fn reject_semicolons(pairs: Vec<Pair>) -> Result<Vec<Pair>, String> {
-    let has_host = pairs.iter().any(|pair| matches!(&*pair.key, "host" | "hostaddr"));
-    let has_swallowed = |Pair { key, value, .. }: &Pair| match &**key {
-        _ if !value.contains(&b';') => false,
-        "host" => !value.starts_with(b"/") || value.contains(&b'='),
-        "hostaddr" | "port" => true,
-        "password" => false,
-        _ => !has_host,
-    };
-    if !pairs.iter().any(has_swallowed) {
-        return Ok(pairs);
-    }
-    Err(format!("its options are separated by semicolons, as in ADO.NET and ODBC; {FORMATS}"))
-}
-
-/// Removes what consoles and environment files put around a connection string.
-fn unwrap(text: &str) -> &str {
+/// Removes what consoles and environment files put around a connection string: the command `psql`, and quotes.
+fn strip_wrapping(text: &str) -> &str {
     let text = text.trim();
     let text = text.strip_prefix("psql ").unwrap_or(text).trim_start();
-    let unquoted = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
+    let unquoted = ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote));
     unquoted.unwrap_or(text).trim()
-}
-
-fn decode(text: &str) -> Vec<u8> {
-    percent_decode_str(text).collect()
 }
 
 /// Splits `user:password@host:port,host:port/database?key=value&key=value`.
 fn split_url(url: &str) -> Result<Vec<Pair>, String> {
-    let mut pairs = Vec::new();
     let (credentials, rest) = split_credentials(url);
-    if let Some(credentials) = credentials {
-        let (user, password) = split_optional(credentials, ':');
-        pairs.push(Pair::new("user", decode(user)));
-        pairs.extend(password.map(|password| Pair::new("password", decode(password))));
-    }
     let (location, query) = split_optional(rest, '?');
     let (hosts, database) = split_optional(location, '/');
-    for (index, host) in hosts.split(',').filter(|_| !hosts.is_empty()).enumerate() {
-        let (host, port) = match host.strip_prefix('[') {
-            None => split_optional(host, ':'),
-            Some(bracketed) => match bracketed.split_once(']') {
-                Some((host, "")) => (host, None),
-                Some((host, port)) if port.starts_with(':') => (host, Some(&port[1..])),
-                _ => return Err("invalid value for option `host`".into()),
-            },
-        };
-        pairs.push(Pair { continues_list: index > 0, ..Pair::new("host", decode(host)) });
-        pairs.push(Pair::new("port", decode(port.unwrap_or_default())));
-    }
-    pairs.extend(database.filter(|name| !name.is_empty()).map(|name| Pair::new("dbname", decode(name))));
 
-    let query = query.unwrap_or_default();
-    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        let (key, value) = parameter.split_once('=').ok_or(
-            "a URL parameter has no `=`; if the password contains special characters, percent-encode them",
-        )?;
-        let key = percent_decode_str(key).decode_utf8_lossy();
-        // An `@` in the query may be the real end of the password.
-        let may_be_secret = key == "password" || query.contains('@');
-        pairs.extend(Pair::all(&key, value, may_be_secret, decode));
+    let mut pairs = Vec::new();
+    if let Some(credentials) = credentials {
+        let (user, password) = split_optional(credentials, ':');
+        pairs.push(Pair::new("user", percent_decode(user)));
+        if let Some(password) = password {
+            pairs.push(Pair::new("password", percent_decode(password)));
+        }
+    }
+
+    if !hosts.is_empty() {
+        for (index, host_and_port) in hosts.split(',').enumerate() {
+            let (host, port) = split_port(host_and_port)?;
+            pairs.push(Pair { continues_list: index > 0, ..Pair::new("host", percent_decode(host)) });
+            pairs.push(Pair::new("port", percent_decode(port.unwrap_or_default())));
+        }
+    }
+
+    if let Some(database) = database
+        && !database.is_empty()
+    {
+        pairs.push(Pair::new("dbname", percent_decode(database)));
+    }
+    if let Some(query) = query {
+        pairs.extend(split_query(query)?);
     }
     Ok(pairs)
 }
@@ -119,55 +105,139 @@ fn split_url(url: &str) -> Result<Vec<Pair>, String> {
 /// Splits a URL at the `@` that ends the credentials. Consoles do not always escape the credentials, so these
 /// may contain `/`, `?` and `@`.
 fn split_credentials(url: &str) -> (Option<&str>, &str) {
-    let Some(first) = url.find('@') else { return (None, url) };
-    let (_, query) = split_optional(&url[..first], '?');
+    let Some(first_at_sign) = url.find('@') else { return (None, url) };
+
+    // In `host/database?user=name@server`, the `@` belongs to a parameter.
+    let (_, query) = split_optional(&url[..first_at_sign], '?');
     let mut parameters = query.unwrap_or_default().split('&');
     if parameters.any(|parameter| parameter.starts_with("user=") || parameter.starts_with("password=")) {
         return (None, url);
     }
-    let hosts_end = url[first..].find(['/', '?']).map_or(url.len(), |length| first + length);
-    let last = url[..hosts_end].rfind('@').unwrap_or(first);
-    (Some(&url[..last]), &url[last + 1..])
+
+    let hosts_end = match url[first_at_sign..].find(['/', '?']) {
+        Some(offset) => first_at_sign + offset,
+        None => url.len(),
+    };
+    let last_at_sign = url[..hosts_end].rfind('@').unwrap_or(first_at_sign);
+    (Some(&url[..last_at_sign]), &url[last_at_sign + 1..])
+}
+
+/// Splits `host:port` or `[IPv6 address]:port`. The port is optional.
+fn split_port(host_and_port: &str) -> Result<(&str, Option<&str>), String> {
+    let Some(bracketed) = host_and_port.strip_prefix('[') else {
+        return Ok(split_optional(host_and_port, ':'));
+    };
+
+    match bracketed.split_once(']') {
+        Some((host, "")) => Ok((host, None)),
+        Some((host, rest)) if rest.starts_with(':') => Ok((host, Some(&rest[1..]))),
+        _ => Err("invalid value for option `host`".into()),
+    }
+}
+
+/// Splits `key=value&key=value`.
+fn split_query(query: &str) -> Result<Vec<Pair>, String> {
+    let mut pairs = Vec::new();
+    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+        let (key, value) = parameter.split_once('=').ok_or(
+            "a URL parameter has no `=`; if the password contains special characters, percent-encode them",
+        )?;
+        let key = percent_decode_str(key).decode_utf8_lossy();
+
+        // An `@` in the query may be the real end of the password.
+        let may_be_secret = key == "password" || query.contains('@');
+        pairs.extend(Pair::expand(&key, value, may_be_secret, percent_decode));
+    }
+    Ok(pairs)
 }
 
 fn split_optional(text: &str, separator: char) -> (&str, Option<&str>) {
-    text.split_once(separator).map_or((text, None), |(before, after)| (before, Some(after)))
+    match text.split_once(separator) {
+        Some((before, after)) => (before, Some(after)),
+        None => (text, None),
+    }
+}
+
+fn percent_decode(text: &str) -> Vec<u8> {
+    percent_decode_str(text).collect()
 }
 
 /// Splits `key=value key = 'quoted value'`.
 fn split_keywords(mut text: &str) -> Result<Vec<Pair>, String> {
     let mut pairs = Vec::new();
     loop {
-        text = text.trim_start();
-        let (key, rest) =
-            text.split_at(text.find(|c: char| c == '=' || c.is_whitespace()).unwrap_or(text.len()));
+        let (key, after_key) = take_key(text.trim_start());
         if key.is_empty() {
             return Ok(pairs);
         }
         if key.contains("://") {
-            return Err(format!("the lease store does not support this URL scheme; {FORMATS}"));
+            return Err(format!("the lease store does not support this URL scheme; {FORMAT_ADVICE}"));
         }
-        let rest = rest.trim_start().strip_prefix('=').ok_or(FORMATS)?;
-        let (value, rest) = take_value(rest.trim_start()).ok_or(FORMATS)?;
-        pairs.extend(Pair::all(key, &value, key == "password", |value| value.into()));
-        text = rest;
+
+        let after_equals_sign = after_key.trim_start().strip_prefix('=').ok_or(FORMAT_ADVICE)?;
+        let (value, after_value) = take_value(after_equals_sign.trim_start()).ok_or(FORMAT_ADVICE)?;
+        text = after_value;
+
+        let may_be_secret = key == "password";
+        pairs.extend(Pair::expand(key, &value, may_be_secret, |value| value.as_bytes().to_vec()));
     }
+}
+
+/// Returns the key at the start of `text`, and the text after it.
+fn take_key(text: &str) -> (&str, &str) {
+    let key_end = text.find(|character: char| character == '=' || character.is_whitespace());
+    text.split_at(key_end.unwrap_or(text.len()))
 }
 
 /// Returns the value at the start of `text`, and the text after it. Fails if a quote is not closed.
 fn take_value(text: &str) -> Option<(String, &str)> {
-    let quoted = text.strip_prefix('\'');
-    let mut characters = quoted.unwrap_or(text).chars();
+    let after_quote = text.strip_prefix('\'');
+    let is_quoted = after_quote.is_some();
+    let mut characters = after_quote.unwrap_or(text).chars();
+
     let mut value = String::new();
     loop {
         match characters.next() {
-            None if quoted.is_some() => return None,
+            None if is_quoted => return None,
             None => break,
-            Some('\\') => value.extend(characters.next()),
-            Some('\'') if quoted.is_some() => break,
-            Some(c) if c.is_whitespace() && quoted.is_none() => break,
-            Some(c) => value.push(c),
+            Some('\\') => {
+                if let Some(escaped) = characters.next() {
+                    value.push(escaped);
+                }
+            }
+            Some('\'') if is_quoted => break,
+            Some(character) if character.is_whitespace() && !is_quoted => break,
+            Some(character) => value.push(character),
         }
     }
     Some((value, characters.as_str()))
+}
+
+/// Rejects the format of ADO.NET and ODBC, `key=value;key=value`. Its first value would swallow the other
+/// options, including the password.
+fn reject_semicolons(pairs: &[Pair]) -> Result<(), String> {
+    let has_host = pairs.iter().any(|pair| matches!(pair.key.as_str(), "host" | "hostaddr"));
+    if pairs.iter().any(|pair| has_swallowed_options(pair, has_host)) {
+        return Err(format!(
+            "its options are separated by semicolons, as in ADO.NET and ODBC; {FORMAT_ADVICE}"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns whether a value has a semicolon that is probably meant to separate options.
+fn has_swallowed_options(pair: &Pair, has_host: bool) -> bool {
+    if !pair.value.contains(&b';') {
+        return false;
+    }
+
+    match pair.key.as_str() {
+        "host" => {
+            let is_socket_directory = pair.value.starts_with(b"/") && !pair.value.contains(&b'=');
+            !is_socket_directory
+        }
+        "hostaddr" | "port" => true,
+        "password" => false,
+        _ => !has_host,
+    }
 }

@@ -1,5 +1,5 @@
 //! The built-in TLS connector, which gives `sslmode` and its related options the meaning that they have in
-//! libpq.
+//! libpq, PostgreSQL's own client library.
 
 use std::error::Error as _;
 use std::io;
@@ -14,8 +14,8 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{self, ClientConfig, InconsistentKeys};
+use tokio_rustls::rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
+use tokio_rustls::rustls::{self, ClientConfig, InconsistentKeys, SupportedProtocolVersion};
 
 use super::connect::{Connection, describe};
 use super::verifier::{Trust, Verifier};
@@ -24,7 +24,9 @@ use super::verifier::{Trust, Verifier};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mode {
     Disable,
+    /// Tries plaintext first, and TLS if the server refuses the login.
     Allow,
+    /// Tries TLS first, and then plaintext.
     Prefer,
     Require,
     VerifyCa,
@@ -79,7 +81,8 @@ pub(super) struct TlsOptions {
 
 impl TlsOptions {
     pub(super) fn mode(&self) -> Mode {
-        self.mode.unwrap_or(if self.has_system_roots() { Mode::VerifyFull } else { Mode::Prefer })
+        let default = if self.has_system_roots() { Mode::VerifyFull } else { Mode::Prefer };
+        self.mode.unwrap_or(default)
     }
 
     fn has_system_roots(&self) -> bool {
@@ -87,7 +90,7 @@ impl TlsOptions {
     }
 
     /// Returns an option that only the built-in connector can apply, if there is one.
-    pub(super) fn connector_option(&self) -> Option<&'static str> {
+    pub(super) fn option_for_built_in_connector(&self) -> Option<&'static str> {
         let options = [
             ("sslrootcert", self.roots.is_some()),
             ("sslmode=verify-ca", self.mode() == Mode::VerifyCa),
@@ -106,72 +109,79 @@ impl TlsOptions {
         if self.has_system_roots() && self.mode() != Mode::VerifyFull {
             return Err("`sslrootcert=system` requires `sslmode=verify-full`".into());
         }
-        if self.mode() == Mode::Disable { Ok(()) } else { self.load().map(drop) }
+        if self.mode() != Mode::Disable {
+            self.load_config()?;
+        }
+        Ok(())
     }
 
-    /// Connects to the single address in `config`.
+    /// Connects to the single address in `config`, with or without TLS as the mode prescribes.
     pub(super) async fn connect(self: Arc<Self>, mut config: Config) -> Result<Connection, String> {
         if config.get_ssl_mode() == SslMode::Disable {
             return Connection::open(&config, NoTls).await.map_err(|error| describe(&error));
         }
+
         let mode = self.mode();
-        let mut plaintext = config.clone();
-        plaintext.ssl_mode(SslMode::Disable);
         let mut plaintext_error = None;
         if mode == Mode::Allow {
-            match Connection::open(&plaintext, NoTls).await {
+            match connect_without_tls(&config).await {
+                Ok(connection) => return Ok(connection),
                 Err(error) if error.as_db_error().is_some() => plaintext_error = Some(describe(&error)),
-                result => return result.map_err(|error| describe(&error)),
+                Err(error) => return Err(describe(&error)),
             }
             config.ssl_mode(SslMode::Require);
         }
 
-        // The files are read for each connection, because certificates are renewed.
-        let loaded = tokio::task::spawn_blocking(move || self.load()).await;
-        let connector = MakeRustlsConnect::new(loaded.map_err(|error| error.to_string())??);
-        let has_started = Arc::new(AtomicBool::new(false));
-        let connector = Observed { inner: connector, has_started: has_started.clone() };
-        let error = match Connection::open(&config, connector).await {
+        let has_handshake_started = Arc::new(AtomicBool::new(false));
+        let rustls_connector = self.load_connector().await?;
+        let connector =
+            Observed { inner: rustls_connector, has_handshake_started: has_handshake_started.clone() };
+        let tls_error = match Connection::open(&config, connector).await {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
 
         // A server may offer TLS, and then fail the handshake or admit this user only without TLS.
-        if mode == Mode::Prefer && has_started.load(Relaxed) && !is_read_only(&error) {
-            match Connection::open(&plaintext, NoTls).await {
+        if mode == Mode::Prefer && has_handshake_started.load(Relaxed) && !is_read_only(&tls_error) {
+            match connect_without_tls(&config).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => plaintext_error = Some(describe(&error)),
             }
         }
-        let error = describe(&error);
-        Err(match plaintext_error {
-            Some(plaintext) if plaintext != error => format!("{error} (without TLS: {plaintext})"),
-            _ => error,
-        })
+
+        let message = describe(&tls_error);
+        match plaintext_error {
+            Some(plaintext) if plaintext != message => Err(format!("{message} (without TLS: {plaintext})")),
+            _ => Err(message),
+        }
     }
 
-    /// Reads the certificate files. Blocks.
-    fn load(&self) -> Result<ClientConfig, String> {
+    /// The files are read for each connection, because certificates are renewed.
+    async fn load_connector(self: Arc<Self>) -> Result<MakeRustlsConnect, String> {
+        match tokio::task::spawn_blocking(move || self.load_config()).await {
+            Ok(config) => Ok(MakeRustlsConnect::new(config?)),
+            Err(join_error) => Err(join_error.to_string()),
+        }
+    }
+
+    /// Reads the certificate files, which blocks the thread.
+    fn load_config(&self) -> Result<ClientConfig, String> {
         // The node uses ring too, because the other provider takes much longer to build.
         #[allow(deprecated)]
         let provider = Arc::new(ring::default_provider());
+
         let verifier = Verifier {
-            trust: self.trust()?,
+            trust: self.load_trust()?,
             checks_name: self.mode() == Mode::VerifyFull,
             algorithms: provider.signature_verification_algorithms,
         };
-        let allowed = self.min_version.unwrap_or(Version::Tls12)..=self.max_version.unwrap_or(Version::Tls13);
-        let versions = [(Version::Tls13, &rustls::version::TLS13), (Version::Tls12, &rustls::version::TLS12)];
-        let versions: Vec<_> = versions
-            .into_iter()
-            .filter_map(|(name, version)| allowed.contains(&name).then_some(version))
-            .collect();
         let builder = ClientConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&versions)
+            .with_protocol_versions(&self.protocol_versions())
             .map_err(|_| "`ssl_max_protocol_version` excludes every version that is allowed and supported")?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match self.identity(&provider)? {
+
+        let mut config = match self.load_identity(&provider)? {
             Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
             None => builder.with_no_client_auth(),
         };
@@ -181,72 +191,113 @@ impl TlsOptions {
         Ok(config)
     }
 
+    fn protocol_versions(&self) -> Vec<&'static SupportedProtocolVersion> {
+        let min_version = self.min_version.unwrap_or(Version::Tls12);
+        let max_version = self.max_version.unwrap_or(Version::Tls13);
+        let allowed = min_version..=max_version;
+
+        let mut versions = Vec::new();
+        if allowed.contains(&Version::Tls13) {
+            versions.push(&rustls::version::TLS13);
+        }
+        if allowed.contains(&Version::Tls12) {
+            versions.push(&rustls::version::TLS12);
+        }
+        versions
+    }
+
     /// Returns the certificates to verify the server with. If there is a root file, even the weaker modes
     /// verify the server, as in libpq.
-    fn trust(&self) -> Result<Option<Trust>, String> {
+    fn load_trust(&self) -> Result<Option<Trust>, String> {
         if self.has_system_roots() {
-            return system_roots().map(Some);
+            return load_system_roots().map(Some);
         }
-        let default_file = || {
-            let home = std::env::home_dir().filter(|_| self.mode() >= Mode::Require)?;
-            Some(home.join(".postgresql/root.crt")).filter(|file| file.exists())
-        };
-        match (self.roots.clone().or_else(default_file), self.mode()) {
-            (Some(file), _) => {
-                let trust = Trust::new(certificates("sslrootcert", &file)?);
-                trust.map(Some).ok_or_else(|| unusable("sslrootcert", &file, "it has no valid certificate"))
-            }
-            (None, Mode::VerifyFull) => system_roots().map(Some),
+
+        if let Some(file) = self.roots.clone().or_else(|| self.default_root_file()) {
+            let certificates = load_certificates("sslrootcert", &file)?;
+            let trust = Trust::new(certificates)
+                .ok_or_else(|| file_error("sslrootcert", &file, "it has no valid certificate"))?;
+            return Ok(Some(trust));
+        }
+
+        match self.mode() {
+            Mode::VerifyFull => load_system_roots().map(Some),
             // Anyone can get a certificate from a public authority, so its signature alone proves nothing.
-            (None, Mode::VerifyCa) => Err("`sslmode=verify-ca` requires a file in `sslrootcert`".into()),
-            (None, _) => Ok(None),
+            Mode::VerifyCa => Err("`sslmode=verify-ca` requires a file in `sslrootcert`".into()),
+            Mode::Disable | Mode::Allow | Mode::Prefer | Mode::Require => Ok(None),
         }
     }
 
-    fn identity(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, String> {
-        let (certificate, key_file) = match (&self.certificate, &self.key) {
-            (Some(certificate), Some(key)) => (certificate, key),
+    /// Returns libpq's default root file, if it exists and the mode requires TLS.
+    fn default_root_file(&self) -> Option<PathBuf> {
+        if self.mode() < Mode::Require {
+            return None;
+        }
+
+        let file = std::env::home_dir()?.join(".postgresql/root.crt");
+        file.exists().then_some(file)
+    }
+
+    /// Returns the client's certificate with its key, if the options name them.
+    fn load_identity(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, String> {
+        let (certificate_file, key_file) = match (&self.certificate, &self.key) {
+            (Some(certificate_file), Some(key_file)) => (certificate_file, key_file),
             (None, None) => return Ok(None),
             _ => return Err("`sslcert` and `sslkey` must be set together".into()),
         };
-        let chain = certificates("sslcert", certificate)?;
-        let pem = std::fs::read(key_file).map_err(|error| unusable("sslkey", key_file, error))?;
-        // The parser's errors can quote the key.
-        let key = PrivateKeyDer::from_pem_slice(&pem).ok();
-        let key = key.and_then(|key| provider.key_provider.load_private_key(key).ok());
-        let key =
-            key.ok_or_else(|| unusable("sslkey", key_file, "expected an unencrypted PEM private key"))?;
+
+        let chain = load_certificates("sslcert", certificate_file)?;
+        let key = load_key(key_file, provider)?;
         let identity = CertifiedKey::new(chain, key);
+
         // Other errors mean that rustls cannot parse the certificate, which the server may still accept.
         if identity.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
-            return Err(unusable("sslkey", key_file, "the key does not belong to `sslcert`"));
+            return Err(file_error("sslkey", key_file, "the key does not belong to `sslcert`"));
         }
         Ok(Some(identity))
     }
 }
 
-fn system_roots() -> Result<Trust, String> {
-    let found = rustls_native_certs::load_native_certs();
-    Trust::new(found.certs).ok_or_else(|| {
-        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+async fn connect_without_tls(config: &Config) -> Result<Connection, tokio_postgres::Error> {
+    let mut config = config.clone();
+    config.ssl_mode(SslMode::Disable);
+    Connection::open(&config, NoTls).await
+}
+
+fn load_system_roots() -> Result<Trust, String> {
+    let loaded = rustls_native_certs::load_native_certs();
+    Trust::new(loaded.certs).ok_or_else(|| {
+        let cause = loaded.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
         format!("the system has no root certificates{cause}; install them, or name a file in `sslrootcert`")
     })
 }
 
-fn certificates(option: &str, file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let pem = std::fs::read(file).map_err(|error| unusable(option, file, error))?;
-    let certificates = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
-    let certificates = certificates.ok().filter(|certificates| !certificates.is_empty());
-    certificates.ok_or_else(|| unusable(option, file, "expected PEM certificates"))
+/// Reads at least one certificate from the file that `option` names.
+fn load_certificates(option: &str, file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let pem = std::fs::read(file).map_err(|error| file_error(option, file, error))?;
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    match parsed {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        _ => Err(file_error(option, file, "expected PEM certificates")),
+    }
+}
+
+fn load_key(file: &Path, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, String> {
+    let pem = std::fs::read(file).map_err(|error| file_error("sslkey", file, error))?;
+
+    // The parser's errors are dropped, because they can quote the key.
+    let invalid_key = || file_error("sslkey", file, "expected an unencrypted PEM private key");
+    let der = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| invalid_key())?;
+    provider.key_provider.load_private_key(der).map_err(|_| invalid_key())
 }
 
 /// Describes a problem with a file. The path is omitted if it looks like the file's contents, which some
 /// clients accept in these options.
-fn unusable(option: &str, file: &Path, why: impl std::fmt::Display) -> String {
+fn file_error(option: &str, file: &Path, reason: impl std::fmt::Display) -> String {
     if file.to_string_lossy().contains("-----") {
         return format!("`{option}` must be the path of a file, not its contents");
     }
-    format!("cannot use the `{option}` file {}: {why}", file.display())
+    format!("cannot use the `{option}` file {}: {reason}", file.display())
 }
 
 /// Whether tokio-postgres has logged in, and then rejected the server because of `target_session_attrs`.
@@ -258,7 +309,7 @@ fn is_read_only(error: &tokio_postgres::Error) -> bool {
 /// A connector that records whether the server has agreed to TLS, which tokio-postgres does not report.
 struct Observed<T> {
     inner: T,
-    has_started: Arc<AtomicBool>,
+    has_handshake_started: Arc<AtomicBool>,
 }
 
 impl<T: MakeTlsConnect<Socket>> MakeTlsConnect<Socket> for Observed<T> {
@@ -267,7 +318,8 @@ impl<T: MakeTlsConnect<Socket>> MakeTlsConnect<Socket> for Observed<T> {
     type Error = T::Error;
 
     fn make_tls_connect(&mut self, host: &str) -> Result<Self::TlsConnect, Self::Error> {
-        Ok(Observed { inner: self.inner.make_tls_connect(host)?, has_started: self.has_started.clone() })
+        let inner = self.inner.make_tls_connect(host)?;
+        Ok(Observed { inner, has_handshake_started: self.has_handshake_started.clone() })
     }
 }
 
@@ -277,7 +329,7 @@ impl<T: TlsConnect<Socket>> TlsConnect<Socket> for Observed<T> {
     type Future = T::Future;
 
     fn connect(self, stream: Socket) -> Self::Future {
-        self.has_started.store(true, Relaxed);
+        self.has_handshake_started.store(true, Relaxed);
         self.inner.connect(stream)
     }
 }

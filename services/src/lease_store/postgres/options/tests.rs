@@ -1,21 +1,24 @@
+//! Tests of the parsing of PostgreSQL connection strings.
+
 use super::*;
 
 /// Describes the servers, the user, the password, the database and the TLS mode.
 fn summary(text: &str) -> String {
     let options = Options::parse(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-    let server = |server: &Server| match &server.host {
+    let servers: Vec<String> = options.servers.iter().map(host_and_port).collect();
+
+    let user = options.config.get_user().unwrap_or("-");
+    let password = String::from_utf8_lossy(options.config.get_password().unwrap_or(b"-"));
+    let database = options.config.get_dbname().unwrap_or("-");
+    format!("{} {user} {password} {database} {:?}", servers.join(","), options.tls.mode())
+}
+
+fn host_and_port(server: &Server) -> String {
+    match &server.host {
         Host::Tcp(name) => format!("{name}:{}", server.port),
         #[cfg(unix)]
         Host::Unix(directory) => format!("{}:{}", directory.display(), server.port),
-    };
-    format!(
-        "{} {} {} {} {:?}",
-        options.servers.iter().map(server).collect::<Vec<_>>().join(","),
-        options.config.get_user().unwrap_or("-"),
-        String::from_utf8_lossy(options.config.get_password().unwrap_or(b"-")),
-        options.config.get_dbname().unwrap_or("-"),
-        options.tls.mode()
-    )
+    }
 }
 
 #[test]
@@ -88,11 +91,14 @@ fn strings_that_tokio_postgres_accepts_keep_their_meaning() {
         "host=h hostaddr=::1 keepalives_retries=3 tcp_user_timeout=4 sslmode=disable =rest",
         "host=h password=postgres://x target_session_attrs=read-only",
     ] {
-        let (mut released, options) = (text.parse::<Config>().unwrap(), Options::parse(text).unwrap());
+        let mut released = text.parse::<Config>().unwrap();
         released.target_session_attrs(TargetSessionAttrs::ReadWrite);
         if released.get_application_name().is_none() {
             released.application_name(APPLICATION_NAME);
         }
+
+        // The lease store keeps the servers apart from the config, so add them before the comparison.
+        let options = Options::parse(text).unwrap();
         let mut config = options.config;
         for (index, server) in options.servers.iter().enumerate() {
             match &server.host {
