@@ -1,4 +1,8 @@
 //! The methods of the `SessionStore` trait of `actix-session`, for all versions of that crate.
+//!
+//! `actix-session` *renews* a session with a `delete` that a `save` follows. The store's [`Caller`] decides how
+//! the adapter tells such a renewal from a logout. A session is *missing* if this replica lacks it, although it
+//! may be valid on another replica.
 
 use std::time::Duration;
 
@@ -23,81 +27,107 @@ impl Key for &str {
         hash(self)
     }
 
-    fn id(&self, _: &Sessions) -> Option<Id> {
+    fn encoded_id(&self, _: &Sessions) -> Option<Id> {
         Some(KeyPrefix::of(self)?.id())
     }
 }
 
 /// A negative TTL counts as zero.
-fn duration(ttl: &Ttl) -> Duration {
+fn to_duration(ttl: &Ttl) -> Duration {
     Duration::try_from(*ttl).unwrap_or_default()
 }
 
 /// A clone of the store, as `actix-session` uses it.
-pub(super) struct Adapter<'s>(Calls<'s>);
+pub(super) struct Adapter<'s> {
+    calls: Calls<'s>,
+}
 
 impl<'s> Adapter<'s> {
     pub(super) fn of(store: &'s ClusterSessionStore) -> Self {
-        match store.caller {
-            Caller::Middleware => Self(Calls::new(store)),
-            Caller::Builder(..) | Caller::Layer { .. } | Caller::Unknown => {
-                Self(Calls::without_request(store))
+        let calls = match store.caller {
+            Caller::ClusterMiddleware => Calls::new(store),
+            Caller::PlainMiddleware { .. } | Caller::CompleteLayer { .. } | Caller::Unknown => {
+                Calls::without_request(store)
             }
-        }
+        };
+        Self { calls }
     }
 
     pub(super) fn report(&self, error: SessionError) -> anyhow::Error {
-        self.0.report(error).into()
+        self.calls.report(error).into()
     }
 
     pub(super) async fn load(&self, key: &str) -> Result<Option<State>, SessionError> {
-        let Calls { store, sessions, .. } = self.0;
-        if let Caller::Builder(deletion, _) = &store.caller {
-            deletion.finish_logout();
+        // A load does not continue a renewal, so a deletion that is still pending was a logout.
+        if let Caller::PlainMiddleware { pending_deletion, .. } = &self.calls.store.caller {
+            pending_deletion.finish_logout();
         }
 
-        let (status, stored) = self.0.load(&key).await?;
-        let keeps_key = match (status, &store.caller) {
-            // A write through the plain middleware continues the session's lifetime, so the session must be young.
-            (Status::Missing(session), Caller::Builder(..)) => {
-                sessions.now().saturating_sub(session.id.created) < microseconds(sessions.options.ttl)
-            }
-            // Without a key, version 0.11 would not remove the cookie at a logout.
-            (Status::Missing(_) | Status::Replaced, Caller::Middleware) => true,
-            _ => false,
-        };
-        Ok(stored.map(|stored| stored.record.state).or_else(|| keeps_key.then(State::new)))
+        let (status, stored) = self.calls.load(&key).await?;
+        match stored {
+            Some(stored) => Ok(Some(stored.record.state)),
+            // With an empty state, unlike with `None`, the middleware keeps the key.
+            None if self.should_keep_key(status) => Ok(Some(State::new())),
+            None => Ok(None),
+        }
     }
 
-    pub(super) async fn save(&self, state: State, ttl: &Ttl) -> Result<String, SessionError> {
-        let Calls { store, sessions, .. } = self.0;
-        let mut plan = self.0.plan_for(&state);
-        let mut old_prefix = self.0.request(|request| request.cookie.prefix.take()).flatten();
-        if let Caller::Builder(deletion, _) = &store.caller
-            && let Some((prefix, renewal)) = deletion.take_renewal()
-        {
-            plan = Plan::Renew(Box::new(renewal));
-            old_prefix = Some(prefix);
+    /// Returns whether the middleware should keep a key for which this replica has no valid session.
+    fn should_keep_key(&self, status: Status) -> bool {
+        let sessions = self.calls.sessions;
+        match (status, &self.calls.store.caller) {
+            // A write through the plain middleware continues the session's lifetime, so the session must be young.
+            (Status::Missing(session), Caller::PlainMiddleware { .. }) => {
+                let age = sessions.now().saturating_sub(session.id.created);
+                age < microseconds(sessions.options.ttl)
+            }
+            // Without a key, version 0.11 would not remove the cookie at a logout.
+            (Status::Missing(_) | Status::Replaced, Caller::ClusterMiddleware) => true,
+            _ => false,
         }
+    }
 
-        self.0.synced().await?;
+    /// Stores a state under a new key, and returns that key.
+    pub(super) async fn save(&self, state: State, ttl: &Ttl) -> Result<String, SessionError> {
+        let (plan, deleted_prefix) = self.plan_save(&state);
+        self.calls.ensure_synced().await?;
         self.check_cookie_key()?;
-        let issue = |parent: Option<&Session>| {
-            let prefix = match parent.and(old_prefix) {
-                Some(prefix) => prefix.renewed(sessions.now()),
-                None => KeyPrefix::random(&sessions.random, sessions.now()),
+
+        let sessions = self.calls.sessions;
+        let issue_key = |parent: Option<&Session>| {
+            let now = sessions.now();
+            let prefix = match deleted_prefix {
+                Some(prefix) if parent.is_some() => prefix.renewed(now),
+                _ => KeyPrefix::random(&sessions.random, now),
             };
             prefix.issue_key(&sessions.random)
         };
-        self.0.create(plan, state, duration(ttl), issue).await
+        self.calls.create(plan, state, to_duration(ttl), issue_key).await
+    }
+
+    /// Returns what to do with a saved state, and the prefix of the key that the middleware has just deleted.
+    fn plan_save(&self, state: &State) -> (Plan, Option<KeyPrefix>) {
+        if let Caller::PlainMiddleware { pending_deletion, .. } = &self.calls.store.caller
+            && let Some(deleted) = pending_deletion.take_renewal()
+        {
+            return (Plan::Renew(Box::new(deleted.renewal)), Some(deleted.prefix));
+        }
+
+        let plan = self.calls.plan_for(state);
+        let deleted_prefix =
+            self.calls.with_request(|request| request.cookie.deleted_prefix.take()).flatten();
+        (plan, deleted_prefix)
     }
 
     /// Fails if the caller would issue a cookie that the other replicas cannot decrypt.
     fn check_cookie_key(&self) -> Result<(), SessionError> {
-        let key = &self.0.sessions.cookie_key;
-        let is_usable = match &self.0.store.caller {
-            Caller::Builder(_, Some(secret)) => key.current() == Some(**secret),
-            _ => self.0.request(|request| request.cookie.secret).flatten().is_none_or(|own| key.accepts(own)),
+        let cookie_key = &self.calls.sessions.cookie_key;
+        let is_usable = if let Caller::PlainMiddleware { secret: Some(secret), .. } = &self.calls.store.caller
+        {
+            cookie_key.current_or_propose() == Some(**secret)
+        } else {
+            let secret = self.calls.with_request(|request| request.cookie.secret).flatten();
+            secret.is_none_or(|secret| cookie_key.accepts(secret))
         };
         if is_usable { Ok(()) } else { Err(SessionError::CookieKey) }
     }
@@ -108,53 +138,63 @@ impl<'s> Adapter<'s> {
     /// - If the session is missing or has expired, a new key is issued.
     /// - If the session may have ended, nothing is written, and `key` is returned.
     pub(super) async fn update(&self, key: String, state: State, ttl: &Ttl) -> Result<String, SessionError> {
-        let Some(prefix) = KeyPrefix::of(&key).filter(|_| !self.0.is_missing(&&*key)) else {
-            return self.save(state, ttl).await;
+        let prefix = match KeyPrefix::of(&key) {
+            Some(prefix) if !self.calls.is_missing(&key.as_str()) => prefix,
+            _ => return self.save(state, ttl).await,
         };
-        let sessions = self.0.sessions;
+        let sessions = self.calls.sessions;
         sessions.check_size(&state)?;
 
-        if let Some((session, old)) = self.0.find(&&*key).await? {
-            sessions.update(&session, old, self.0.base(session.key), state, duration(ttl)).await?;
+        if let Some((session, current)) = self.calls.find_valid(&key.as_str()).await? {
+            let base = self.calls.base(session.key);
+            sessions.update(&session, current, base, state, to_duration(ttl)).await?;
             return Ok(key);
         }
 
         // The new key keeps the ID, so that a revocation that has not arrived yet applies to it too.
-        let old = prefix.session(&key);
-        let (new_key, new) = prefix.issue_key(&sessions.random);
-        let base = self.0.base(old.key).or_else(|| sessions.record(old.key));
-        let is_stored = !sessions.has_ended(&old)
-            && sessions.may_recreate(&old)
-            && sessions.create(&new, base.as_ref(), state, duration(ttl), Origin::KnownClient).await?;
+        let old_session = prefix.session(&key);
+        let (new_key, new_session) = prefix.issue_key(&sessions.random);
+        let base = self.calls.base(old_session.key).or_else(|| sessions.record(old_session.key));
 
-        self.0.request(|request| request.has_new_key = Some(is_stored));
-        if is_stored {
-            return Ok(new_key);
+        let may_recreate = !sessions.has_ended(&old_session) && sessions.may_recreate(&old_session);
+        let is_stored = if may_recreate {
+            sessions.create(&new_session, base.as_ref(), state, to_duration(ttl), Origin::KnownClient).await?
+        } else {
+            false
+        };
+
+        self.calls.with_request(|request| request.record_new_key(is_stored));
+        if !is_stored {
+            log_discarded_write();
+            return Ok(key);
         }
-        log_discarded_write();
-        Ok(key)
+        Ok(new_key)
     }
 
     pub(super) async fn update_ttl(&self, key: &str, ttl: &Ttl) -> Result<(), SessionError> {
-        let Some((session, old)) = self.0.find(&key).await? else {
-            self.0.record_loss(&key);
+        let Some((session, current)) = self.calls.find_valid(&key).await? else {
+            self.calls.invalidate_saved_key(&key);
             return Ok(());
         };
-        self.0.sessions.extend(&session, old, duration(ttl)).await
+        self.calls.sessions.extend(&session, current, to_duration(ttl)).await
     }
 
     pub(super) async fn delete(&self, key: &str) -> Result<(), SessionError> {
         // No replica can have a session under a key of another format.
         let Some(prefix) = KeyPrefix::of(key) else { return Ok(()) };
-        let Calls { store, sessions, .. } = self.0;
-        match &store.caller {
-            Caller::Middleware => {
-                self.0.request(|request| request.cookie.prefix = Some(prefix));
-                self.0.delete(&key).await
+
+        match &self.calls.store.caller {
+            Caller::ClusterMiddleware => {
+                self.calls.with_request(|request| request.cookie.deleted_prefix = Some(prefix));
+                self.calls.delete(&key).await
             }
-            Caller::Builder(deletion, _) => deletion.delete(prefix.session(key), prefix).await,
-            Caller::Layer { .. } | Caller::Unknown => {
-                sessions.tolerate(sessions.end(&prefix.session(key), Ending::Logout).await)
+            Caller::PlainMiddleware { pending_deletion, .. } => {
+                pending_deletion.delete(prefix.session(key), prefix).await
+            }
+            Caller::CompleteLayer { .. } | Caller::Unknown => {
+                let sessions = self.calls.sessions;
+                let result = sessions.end(&prefix.session(key), Ending::Logout).await;
+                sessions.tolerate_non_final(result)
             }
         }
     }

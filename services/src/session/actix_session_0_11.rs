@@ -21,28 +21,40 @@ mod adapter;
 type SessionState = HashMap<String, String>;
 
 fn into_state(state: SessionState) -> State {
-    let parse = |text: String| match serde_json::from_str(&text) {
-        Ok(value) if raw_text(&value).is_none() && is_exact(&value, &text) => value,
-        _ => json!({ RAW: text }),
-    };
-    state.into_iter().map(|(field, text)| (field, parse(text))).collect()
+    state.into_iter().map(|(field, text)| (field, into_value(text))).collect()
 }
 
 fn from_state(state: State) -> SessionState {
-    let print = |value: Value| raw_text(&value).map_or_else(|| value.to_string(), str::to_owned);
-    state.into_iter().map(|(field, value)| (field, print(value))).collect()
+    state.into_iter().map(|(field, value)| (field, to_text(&value))).collect()
 }
 
-/// Returns whether parsing `text` has lost nothing. A 128-bit integer becomes a rounded float.
-fn is_exact(value: &Value, text: &str) -> bool {
-    fn may_be_rounded(value: &Value) -> bool {
-        match value {
-            Value::Array(items) => items.iter().any(may_be_rounded),
-            Value::Object(fields) => fields.values().any(may_be_rounded),
-            value => value.is_f64() && value.as_f64().is_some_and(|float| float.abs() >= i64::MAX as f64),
-        }
+/// Parses a JSON text. If [`to_text`] could not restore it, the text is kept instead, as `{"$raw": "TEXT"}`.
+fn into_value(text: String) -> Value {
+    match serde_json::from_str(&text) {
+        Ok(value) if raw_text(&value).is_none() && is_exact(&value, &text) => value,
+        _ => json!({ RAW: text }),
     }
+}
+
+fn to_text(value: &Value) -> String {
+    match raw_text(value) {
+        Some(text) => text.to_owned(),
+        None => value.to_string(),
+    }
+}
+
+/// Returns whether parsing `text` as `value` has lost nothing.
+fn is_exact(value: &Value, text: &str) -> bool {
     !may_be_rounded(value) || serde_json::to_string(value).is_ok_and(|printed| printed == text)
+}
+
+/// An integer beyond 64 bits is parsed as a float, which rounds it.
+fn may_be_rounded(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(may_be_rounded),
+        Value::Object(fields) => fields.values().any(may_be_rounded),
+        value => value.is_f64() && value.as_f64().is_some_and(|float| float.abs() >= i64::MAX as f64),
+    }
 }
 
 #[cfg(test)]
@@ -50,12 +62,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_text_is_restored_and_usual_values_are_stored_as_json() {
+    fn every_text_is_restored() {
         let large = u128::MAX.to_string();
         for text in [r#""ann""#, "7", "0.5", r#"{"a":[1,null]}"#, &large, "not JSON", "", r#"{"$raw":"x"}"#] {
             let state = SessionState::from([("field".to_owned(), text.to_owned())]);
             assert_eq!(from_state(into_state(state.clone())), state);
         }
+    }
+
+    #[test]
+    fn usual_values_are_stored_as_json() {
         let state = SessionState::from([("user".to_owned(), r#""ann""#.to_owned())]);
         assert_eq!(into_state(state)["user"], "ann");
     }

@@ -54,7 +54,7 @@ impl ClusterSessionStore {
     /// - The store treats a `save` as a renewal if it directly follows a `delete` in the same task. A logout therefore
     ///   revokes the keys of concurrent renewals only just after it has returned.
     pub fn middleware(&self) -> SessionMiddlewareBuilder<Self> {
-        let secret = self.sessions.cookie_key.fix();
+        let secret = self.sessions.cookie_key.pin_secret();
         self.builder(Key::derive_from(&*secret), Some(secret))
     }
 
@@ -67,7 +67,8 @@ impl ClusterSessionStore {
     }
 
     fn builder(&self, key: Key, secret: Option<Arc<Secret>>) -> SessionMiddlewareBuilder<Self> {
-        let deletion = PendingDeletion::new(self.sessions.clone());
-        adapter::builder(self.with_caller(Caller::Builder(deletion, secret)), key)
+        let pending_deletion = PendingDeletion::new(self.sessions.clone());
+        let store = self.with_caller(Caller::PlainMiddleware { pending_deletion, secret });
+        adapter::builder(store, key)
     }
 }

@@ -1,8 +1,14 @@
-//! The calls that every framework makes to its store. An adapter converts only keys, states and errors.
+//! The calls that every web framework makes to its store: load, create and delete. An adapter for a framework
+//! converts only keys, states and errors.
+//!
+//! If one of this library's middlewares serves the current task, each call also reads and updates the
+//! [`Request`]. The request's *own* session is that of its cookie. A session is *missing* if this replica lacks
+//! it, although it may be valid on another replica.
+//!
+//! A *renewal* moves a session to a new key. All keys of a session form its *lineage*, which a logout ends as
+//! a whole.
 
 use std::time::Duration;
-
-use tokio::time::Instant;
 
 use super::ending::Ending;
 use super::error::SessionError;
@@ -10,12 +16,13 @@ use super::id::{Hash, Session};
 use super::lookup::{Key, Status};
 use super::other_tasks::Deletion;
 use super::record::Record;
-use super::request::{Intent, Plan, Request};
+use super::request::{Intent, Plan, Request, SavedKey};
 use super::sessions::{Origin, Sessions};
 use super::state::State;
 use super::store::ClusterSessionStore;
 use super::stored::Stored;
 
+/// A store, as the adapters of the frameworks use it.
 pub(super) struct Calls<'s> {
     pub(super) store: &'s ClusterSessionStore,
     pub(super) sessions: &'s Sessions,
@@ -32,31 +39,43 @@ impl<'s> Calls<'s> {
         Self { follows_request: false, ..Self::new(store) }
     }
 
-    pub(super) fn request<R>(&self, change: impl FnOnce(&mut Request) -> R) -> Option<R> {
-        if self.follows_request { Request::with(self.sessions, change) } else { None }
+    /// Calls `access` with the current request. Outside a request, does nothing and returns `None`.
+    pub(super) fn with_request<R>(&self, access: impl FnOnce(&mut Request) -> R) -> Option<R> {
+        if self.follows_request { Request::with(self.sessions, access) } else { None }
+    }
+
+    /// Returns whether there is a current request, and it satisfies `condition`.
+    pub(super) fn request_satisfies(&self, condition: impl FnOnce(&Request) -> bool) -> bool {
+        self.with_request(|request| condition(request)).unwrap_or(false)
     }
 
     pub(super) fn is_in_request(&self) -> bool {
-        self.request(|_| ()).is_some()
+        self.request_satisfies(|_| true)
+    }
+
+    /// Returns the status of the request's own session, if that has been loaded.
+    fn own_status(&self) -> Option<Status> {
+        self.with_request(|request| request.status).flatten()
     }
 
     /// Logs an error. If another replica could serve the request, the middleware responds with status 503.
     pub(super) fn report(&self, error: SessionError) -> SessionError {
         let error = self.store.report(error);
         if error.is_local() {
-            self.request(|request| request.failure = Some(error.clone()));
+            self.with_request(|request| request.failure = Some(error.clone()));
         }
         error
     }
 
-    /// This library's middlewares respond immediately, because another replica can serve the request.
-    pub(super) async fn synced(&self) -> Result<(), SessionError> {
+    /// Fails unless this replica is synced. Within a request, this does not wait for the sync, because another
+    /// replica can serve the request.
+    pub(super) async fn ensure_synced(&self) -> Result<(), SessionError> {
         if self.is_in_request() { self.store.check_synced() } else { self.store.wait_until_synced().await }
     }
 
-    /// Returns a session unless it is invalid or missing.
-    pub(super) async fn find(&self, key: &impl Key) -> Result<Option<(Session, Record)>, SessionError> {
-        self.synced().await?;
+    /// Returns the session of a key with its record, if the session is valid.
+    pub(super) async fn find_valid(&self, key: &impl Key) -> Result<Option<(Session, Record)>, SessionError> {
+        self.ensure_synced().await?;
         match self.sessions.look_up(key).await? {
             (Status::Valid(session), Some(stored)) => Ok(Some((session, stored.record))),
             _ => Ok(None),
@@ -65,133 +84,138 @@ impl<'s> Calls<'s> {
 
     /// Reads a session for the application. The first session that a request loads counts as its own.
     pub(super) async fn load(&self, key: &impl Key) -> Result<(Status, Option<Stored>), SessionError> {
-        if self.request(|request| request.own.is_none()) == Some(true) {
-            self.load_own(key).await
-        } else {
-            self.load_other(key).await
-        }
+        let is_first_load = self.request_satisfies(|request| request.status.is_none());
+        if is_first_load { self.load_own(key).await } else { self.load_any(key).await }
     }
 
-    pub(super) async fn load_other(&self, key: &impl Key) -> Result<(Status, Option<Stored>), SessionError> {
-        self.synced().await?;
+    /// Reads a session and marks it as used, without recording the load in the request.
+    pub(super) async fn load_any(&self, key: &impl Key) -> Result<(Status, Option<Stored>), SessionError> {
+        self.ensure_synced().await?;
         let found = self.sessions.look_up(key).await?;
         if let (Status::Valid(session), Some(stored)) = &found {
-            self.sessions.mark(session, stored);
+            self.sessions.mark_used(session, stored);
         }
         Ok(found)
     }
 
     /// Reads the session of a request's cookie, which must not be replaced or removed while it may be valid.
     pub(super) async fn load_own(&self, key: &impl Key) -> Result<(Status, Option<Stored>), SessionError> {
-        let mut found = self.load_other(key).await?;
+        let mut found = self.load_any(key).await?;
         if let (Status::Missing(session), _) = found {
-            found = Box::pin(self.fetch(key, session)).await?;
+            found = Box::pin(self.fetch_and_load(key, session)).await?;
         }
-
         let (status, stored) = found;
-        let is_late = || self.request(|request| request.is_slow()) == Some(true);
-        let status = match status {
-            // The other side of a partition may have extended the session.
-            Status::Expired(session) if self.store.has_unreachable_peers() => Status::Missing(session),
-            // The key may have been valid when the request began.
-            Status::Invalid(id) if is_late() && self.sessions.revocations.was_renewed(&id) => {
-                Status::Replaced
-            }
-            status => status,
-        };
+        let status = self.status_for_cookie(status);
 
-        let recorded = self.request(|request| request.record_load(status, stored.as_ref()));
-        if recorded.is_none()
-            && let Status::Valid(session) = status
-        {
+        let is_recorded = self.with_request(|request| request.record_load(status, stored.as_ref())).is_some();
+        if !is_recorded && let Status::Valid(session) = status {
             self.sessions.other_tasks.record_load(session);
         }
         Ok((status, stored))
     }
 
-    /// Looks a missing session up again after asking the peers for it.
-    async fn fetch(
+    /// Asks the peers for a missing session, and then looks it up again.
+    async fn fetch_and_load(
         &self,
         key: &impl Key,
         session: Session,
     ) -> Result<(Status, Option<Stored>), SessionError> {
         let sessions = self.sessions;
         let has_arrived = || sessions.has_entries(session.key);
-        sessions.catch_up.fetch(&sessions.copy, session.id.created, has_arrived).await;
-        self.load_other(key).await
+        sessions.catch_up.fetch(&sessions.local_copy, session.id.created, has_arrived).await;
+        self.load_any(key).await
     }
 
-    /// Returns whether the request has loaded this key, and this replica lacked its session. The application then has
-    /// an empty state. Without a state, the framework would forget the key, and would not pass a logout on.
+    /// Corrects the status of an expired or invalid session whose client may still have a valid cookie.
+    fn status_for_cookie(&self, status: Status) -> Status {
+        match status {
+            // The other side of a partition may have extended the session.
+            Status::Expired(session) if self.store.has_unreachable_peers() => Status::Missing(session),
+            // The key may have been valid when the request began.
+            Status::Invalid(id)
+                if self.request_satisfies(Request::is_slow) && self.sessions.revocations.was_renewed(&id) =>
+            {
+                Status::Replaced
+            }
+            status => status,
+        }
+    }
+
+    /// Returns whether the request has loaded this key, and has found its session missing.
+    ///
+    /// The application then has an empty state. Without any state, the framework would forget the key, and
+    /// would not pass a logout on to the store.
     pub(super) fn is_missing(&self, key: &impl Key) -> bool {
-        let own = self.request(|request| request.own).flatten();
-        matches!(own, Some(Status::Missing(own)) if own.key == key.hash())
+        matches!(self.own_status(), Some(Status::Missing(session)) if session.key == key.hash())
     }
 
-    /// Returns the record from which the application has derived its state of a session.
+    /// Returns the record that the application has received for `key`, if that is the request's own key.
     pub(super) fn base(&self, key: Hash) -> Option<Record> {
-        self.request(|request| request.session().filter(|own| own.key == key).and_then(|_| request.base()))?
+        self.with_request(|request| if request.owns(key) { request.base() } else { None }).flatten()
     }
 
-    /// Keeps the response from setting the request's key again, because its session has expired or ended since.
-    pub(super) fn record_loss(&self, key: &impl Key) {
-        self.request(|request| {
-            if request.session().is_some_and(|own| own.key == key.hash()) {
-                request.has_new_key = Some(false);
+    /// Keeps the response from setting the request's key again, because its session has expired or ended since
+    /// the load.
+    pub(super) fn invalidate_saved_key(&self, key: &impl Key) {
+        self.with_request(|request| {
+            if request.session().is_some_and(|session| session.key == key.hash()) {
+                request.saved_key = SavedKey::Invalid;
             }
         });
     }
 
+    /// Decides what to do with a state that the framework saves under a new key.
     pub(super) fn plan(&self) -> Plan {
-        self.request(|request| request.plan()).unwrap_or(Plan::Create(Origin::FirstVisit))
+        self.with_request(|request| request.plan()).unwrap_or(Plan::Create(Origin::FirstVisit))
     }
 
-    /// Like [`plan`](Self::plan), but an empty state is not worth the cookie of a missing or replaced session.
+    /// Like [`plan`](Self::plan), but discards an empty state that would replace the cookie of a missing or
+    /// replaced session.
     pub(super) fn plan_for(&self, state: &State) -> Plan {
-        let own = self.request(|request| request.own).flatten();
-        if state.is_empty() && matches!(own, Some(Status::Missing(_) | Status::Replaced)) {
-            Plan::Discard
-        } else {
-            self.plan()
-        }
+        let may_have_valid_cookie = matches!(self.own_status(), Some(Status::Missing(_) | Status::Replaced));
+        if state.is_empty() && may_have_valid_cookie { Plan::Discard } else { self.plan() }
     }
 
-    /// Stores a state under a new key. `issue` creates that key, in the lineage of the session that it gets.
+    /// Stores a state under a new key, and returns that key, even if the state was discarded.
+    ///
+    /// `issue_key` creates the key. It receives the session whose lineage the key must continue, if any.
     pub(super) async fn create<K>(
         &self,
         plan: Plan,
         state: State,
         ttl: Duration,
-        issue: impl FnOnce(Option<&Session>) -> (K, Session),
+        issue_key: impl FnOnce(Option<&Session>) -> (K, Session),
     ) -> Result<K, SessionError> {
         let sessions = self.sessions;
         sessions.check_size(&state)?;
-        self.synced().await?;
+        self.ensure_synced().await?;
 
-        let (key, session) = match &plan {
-            Plan::Renew(renewal) if !renewal.is_new_lineage => issue(Some(&renewal.old)),
-            _ => issue(None),
+        let parent = match &plan {
+            Plan::Renew(renewal) if !renewal.is_new_lineage => Some(&renewal.old),
+            _ => None,
         };
+        let (key, session) = issue_key(parent);
+
         let is_stored = match &plan {
             Plan::Create(origin) => sessions.create(&session, None, state, ttl, *origin).await?,
             Plan::Renew(renewal) => renewal.store(sessions, &session, state, ttl).await?,
             Plan::Replace(old) => {
-                sessions.tolerate(sessions.end(old, Ending::Renewal).await)?;
+                let ended = sessions.end(old, Ending::Renewal).await;
+                sessions.tolerate_non_final(ended)?;
                 sessions.create(&session, None, state, ttl, Origin::KnownClient).await?
             }
             Plan::Discard => false,
         };
 
-        // A request can also log out between `end_where` and its login.
-        let ended = self.request(|request| request.followed.filter(|_| request.has_ended_itself)).flatten();
+        // A request that logs out between `end_where` and its login creates a session instead of renewing it.
         if matches!(plan, Plan::Create(_))
-            && let Some(old) = ended
+            && let Some(old) = self.with_request(|request| request.ended_own_session()).flatten()
         {
             sessions.announce_new_key(&old).await?;
         }
 
-        self.request(|request| {
-            request.has_new_key = Some(is_stored);
+        self.with_request(|request| {
+            request.record_new_key(is_stored);
             if is_stored && request.intent == Intent::Renew {
                 request.record_renewal(session);
             }
@@ -202,108 +226,129 @@ impl<'s> Calls<'s> {
         Ok(key)
     }
 
+    /// Deletes a key, which may be a logout or the first step of a renewal.
     pub(super) async fn delete(&self, key: &impl Key) -> Result<(), SessionError> {
-        let hash = key.hash();
-        let Some((own, intent)) = self.request(|request| (request.own, request.intent)) else {
-            return self.sessions.tolerate(self.delete_detached(key).await);
+        let key_hash = key.hash();
+        let Some((status, intent)) = self.with_request(|request| (request.status, request.intent)) else {
+            let result = self.delete_outside_request(key).await;
+            return self.sessions.tolerate_non_final(result);
         };
 
-        let result = match own {
-            Some(Status::Valid(own)) if own.key == hash => self.delete_own(own, intent).await,
+        let result = match status {
+            Some(Status::Valid(session)) if session.key == key_hash => self.delete_own(session, intent).await,
             // The application may also delete the sessions of other clients.
-            Some(Status::Valid(_)) => return self.sessions.tolerate(self.log_out(key).await),
+            Some(Status::Valid(_)) => {
+                let result = self.log_out(key).await;
+                return self.sessions.tolerate_non_final(result);
+            }
             // The key ends only if the renewal turns out to have a state.
             Some(Status::Missing(_)) if intent == Intent::Renew => Ok(()),
-            Some(Status::Missing(own)) if own.key == hash => self.delete_own(own, Intent::LogOut).await,
+            Some(Status::Missing(session)) if session.key == key_hash => {
+                self.delete_own(session, Intent::LogOut).await
+            }
             _ => {
-                self.request(|request| request.deleted = Some((hash, Instant::now())));
+                self.with_request(|request| request.record_deletion(key_hash));
                 self.log_out(key).await
             }
         };
 
         match result {
+            // The request fails later, after its handler has run.
             Err(error) if error.leaves_session_ended() => {
-                self.request(|request| request.fail(error));
+                self.with_request(|request| request.fail(error));
                 Ok(())
             }
             result => result,
         }
     }
 
-    async fn delete_own(&self, own: Session, intent: Intent) -> Result<(), SessionError> {
-        let earlier = self.request(|request| request.deleted.replace((own.key, Instant::now()))).flatten();
-        // A renewal changes the key, so only a logout can precede a second deletion.
-        if intent == Intent::LogOut || earlier.is_some() {
-            self.request(|request| request.own = Some(Status::Invalid(own.id)));
-            return self.sessions.end(&own, Ending::Logout).await;
+    async fn delete_own(&self, session: Session, intent: Intent) -> Result<(), SessionError> {
+        let deleted_before = self.with_request(|request| request.record_deletion(session.key));
+        // A renewal changes the key, so a second deletion of the same key is a logout.
+        let is_logout = intent == Intent::LogOut || deleted_before == Some(true);
+        if is_logout {
+            self.with_request(|request| request.status = Some(Status::Invalid(session.id)));
+            return self.sessions.end(&session, Ending::Logout).await;
         }
 
-        // If no new key follows, the request completes the logout.
-        self.sessions.tolerate(self.sessions.end(&own, Ending::Renewal).await)
+        // If no new key follows, the request completes the logout when it finishes.
+        let result = self.sessions.end(&session, Ending::Renewal).await;
+        self.sessions.tolerate_non_final(result)
     }
 
-    /// Ends a session outside a request. The task may work for a request, which then looks for this deletion.
-    async fn delete_detached(&self, key: &impl Key) -> Result<(), SessionError> {
+    /// The current task may work for a request in another task, which then looks for this deletion.
+    async fn delete_outside_request(&self, key: &impl Key) -> Result<(), SessionError> {
         let other_tasks = &self.sessions.other_tasks;
-        if let Some((session, _)) = self.find(key).await?
-            && other_tasks.record_deletion(session.key, Deletion::Pending)
-        {
-            return self.sessions.end(&session, Ending::Renewal).await;
+        if let Some((session, _)) = self.find_valid(key).await? {
+            let is_loaded_by_request = other_tasks.record_deletion(session.key, Deletion::Pending);
+            if is_loaded_by_request {
+                return self.sessions.end(&session, Ending::Renewal).await;
+            }
         }
 
         other_tasks.record_cycle(key.hash());
         self.log_out(key).await
     }
 
-    /// Ends a key for `cycle_id`. Its concurrent renewals stay valid even if no new key follows.
+    /// Ends a key for `cycle_id`, the renewal of `tower-sessions`. Concurrent renewals of the key stay valid
+    /// even if no new key follows.
     pub(super) async fn cycle(&self, key: &impl Key) -> Result<(), SessionError> {
-        if self.request(|request| request.own.is_some()) == Some(true) {
-            self.request(|request| request.is_cycled = true);
+        if self.own_status().is_some() {
+            self.with_request(|request| request.is_cycled = true);
             return self.delete(key).await;
         }
 
-        self.synced().await?;
+        self.ensure_synced().await?;
         let sessions = self.sessions;
         sessions.other_tasks.record_cycle(key.hash());
-        match sessions.look_up(key).await?.0 {
+
+        let (status, _) = sessions.look_up(key).await?;
+        match status {
             Status::Valid(session) | Status::Missing(session) | Status::Expired(session) => {
-                sessions.tolerate(sessions.end(&session, Ending::Renewal).await)
+                let result = sessions.end(&session, Ending::Renewal).await;
+                sessions.tolerate_non_final(result)
             }
             Status::Replaced | Status::Invalid(_) => Ok(()),
         }
     }
 
-    /// Ends a session for `flush`, including the renewals that are in progress or have followed its load.
+    /// Ends a session for `flush`, the logout of `tower-sessions`. This includes the renewals that are in
+    /// progress, or have followed the load of the session.
     pub(super) async fn flush(&self, key: &impl Key) -> Result<(), SessionError> {
-        if self.request(|request| request.session()).flatten().is_some() {
+        if self.request_satisfies(|request| request.session().is_some()) {
             return self.delete(key).await;
         }
 
-        self.synced().await?;
+        self.ensure_synced().await?;
         let sessions = self.sessions;
-        let hash = key.hash();
-        let loaded = || sessions.other_tasks.loaded_session(hash);
-        // The entries of a replaced key remain until the new key exists.
-        let renewing = || {
-            let id = sessions.record(hash)?.id?;
-            sessions.revocations.may_be_renewing(&id).then_some(Session { key: hash, id })
-        };
+        let key_hash = key.hash();
 
         if self.is_in_request() {
-            if let Some(session) = renewing() {
+            if let Some(session) = self.session_in_renewal(key_hash) {
                 sessions.end(&session, Ending::Logout).await?;
             }
             return self.delete(key).await;
         }
 
-        let Some(session) = loaded().or_else(renewing) else { return self.log_out(key).await };
+        let loaded = sessions.other_tasks.loaded_session(key_hash);
+        let Some(session) = loaded.or_else(|| self.session_in_renewal(key_hash)) else {
+            return self.log_out(key).await;
+        };
         sessions.other_tasks.record_logout();
         sessions.end(&session, Ending::Logout).await
     }
 
+    /// Returns the session of `key`, if a renewal has revoked that key and may not have stored the new key yet.
+    fn session_in_renewal(&self, key: Hash) -> Option<Session> {
+        // The entries of a replaced key remain until the new key exists.
+        let id = self.sessions.record(key)?.id?;
+        self.sessions.revocations.may_be_renewing(&id).then_some(Session { key, id })
+    }
+
     async fn log_out(&self, key: &impl Key) -> Result<(), SessionError> {
-        self.synced().await?;
+        self.ensure_synced().await?;
         let sessions = self.sessions;
+
         let (status, _) = sessions.look_up(key).await?;
         if !self.is_in_request() && !matches!(status, Status::Invalid(_)) {
             sessions.other_tasks.record_logout();

@@ -23,11 +23,13 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Tries to fetch a session that was `created` at this time, in microseconds since 1970.
-    pub(super) async fn fetch(&self, copy: &LocalCopy, created: u64, has_arrived: impl Fn() -> bool) {
-        // The peers have probably dropped an older session too.
-        let oldest = copy.now().saturating_sub(MAX_CLOCK_SKEW).max(copy.cutoffs().unprotected);
-        if created < oldest {
+    /// Tries to fetch a session that was `created` at this time, in microseconds since 1970. `has_arrived`
+    /// reports whether `local_copy` has the session.
+    pub(super) async fn fetch(&self, local_copy: &LocalCopy, created: u64, has_arrived: impl Fn() -> bool) {
+        // The peers have probably dropped a session that is older than these times too.
+        let recent_since = local_copy.now().saturating_sub(MAX_CLOCK_SKEW);
+        let evicted_before = local_copy.cutoffs().unprotected;
+        if created < recent_since.max(evicted_before) {
             return;
         }
 
@@ -36,8 +38,10 @@ impl CatchUp {
             return;
         }
 
-        // The request may be cancelled. A refresh waits for all peers, although one is enough.
+        // The attempt counts as failed until it succeeds, because the request may be cancelled.
         *last_failure = Some(Instant::now());
+
+        // A refresh waits for all peers, but one peer that has the session is enough.
         let arrival = async {
             while !has_arrived() {
                 sleep(POLL_INTERVAL).await;
@@ -45,9 +49,12 @@ impl CatchUp {
         };
         tokio::select! {
             biased;
-            _ = copy.refresh(TIMEOUT) => {}
+            _ = local_copy.refresh(TIMEOUT) => {}
             () = arrival => {}
         }
-        last_failure.take_if(|_| has_arrived());
+
+        if has_arrived() {
+            *last_failure = None;
+        }
     }
 }

@@ -7,22 +7,36 @@ use tokio::time::Instant;
 
 use super::error::SessionError;
 
-/// Awaits a `flush` that has the given timeout, and returns an error if a replica has refused the writes or the timeout
-/// has elapsed. Otherwise returns the error of saving the writes on this replica, if any.
+/// Awaits the `flush` of a shared map or set, which must have the given timeout.
 ///
 /// A flush ends early without a replica that is suspect or has stalled. Such a replica counts as unreachable,
 /// because it would otherwise fail every login on the healthy replicas.
+///
+/// # Errors
+/// - [`SessionError::Unconfirmed`] if a replica has refused the writes, or the timeout has elapsed.
+/// - [`SessionError::Unsynced`] if this replica is not synced.
+/// - [`SessionError::Unsaved`] if the only fault is that this replica could not save the writes.
 pub(super) async fn confirm(
     timeout: Duration,
     flush: impl Future<Output = FlushReport>,
-) -> Result<Option<String>, SessionError> {
+) -> Result<(), SessionError> {
     let deadline = Instant::now() + timeout;
     let report = flush.await;
-    // A slow local disk is not the fault of a replica that has stalled.
-    let is_late = Instant::now() >= deadline && report.save_error.is_none();
-    match report.missing.into_iter().find(|(_, reason)| is_late || *reason != MissingReason::Timeout) {
-        Some((replica, reason)) => Err(SessionError::Unconfirmed { replica, reason }),
-        None if report.sync_state.is_synced() => Ok(report.save_error),
-        None => Err(SessionError::Unsynced),
+
+    // If the local disk has used up the time, that is not the fault of a replica that has stalled.
+    let has_timed_out = Instant::now() >= deadline && report.save_error.is_none();
+    for (replica, reason) in report.missing {
+        let is_unreachable = reason == MissingReason::Timeout && !has_timed_out;
+        if !is_unreachable {
+            return Err(SessionError::Unconfirmed { replica, reason });
+        }
+    }
+
+    if !report.sync_state.is_synced() {
+        return Err(SessionError::Unsynced);
+    }
+    match report.save_error {
+        Some(error) => Err(SessionError::Unsaved(error)),
+        None => Ok(()),
     }
 }

@@ -1,4 +1,9 @@
-//! Tells logouts apart from renewals, for a middleware that reports neither to the store.
+//! Tells logouts apart from renewals, for the plain middleware of `actix-session`.
+//!
+//! That middleware calls `delete` both for a logout and for a *renewal*, which moves a session to a new key. It
+//! does not tell the store which of the two it is doing. For a renewal, however, it calls `save` in the same
+//! poll in which `delete` returns. If anything else happens first, the deletion was a logout. The session's
+//! original key and all its renewed keys are then revoked.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,26 +18,28 @@ use super::key::KeyPrefix;
 use super::renewal::Renewal;
 use super::sessions::Sessions;
 
-/// The prefix of a key that was deleted, and the renewal that may follow.
-type DeletedKey = (KeyPrefix, Renewal);
-
-/// The session that a middleware deleted most recently. A deletion is either a logout or part of a renewal,
-/// and it stays pending until that is known.
-///
-/// To renew a session, the middleware calls `save` in the same poll in which `delete` returns. If anything
-/// else happens first, the deletion was a logout. The session's original key and all its renewed keys are
-/// then revoked. Only one deletion can be pending, because a middleware runs on one thread.
+/// Holds a middleware's latest deletion until it is known to be a logout or a renewal. Only one deletion can be
+/// pending, because a middleware runs on one thread.
 pub(super) struct PendingDeletion {
     sessions: Arc<Sessions>,
-    /// The deleted session and the ID of the task that deleted it. The task ID is `None` inside `block_on`.
-    slot: Mutex<Option<(Option<task::Id>, DeletedKey)>>,
+    pending: Mutex<Option<DeletedSession>>,
+}
+
+pub(super) struct DeletedSession {
+    /// The task that has deleted the session, or `None` inside `block_on`.
+    task: Option<task::Id>,
+    /// The prefix of the deleted key, which a renewal continues.
+    pub(super) prefix: KeyPrefix,
+    /// The renewal that may follow.
+    pub(super) renewal: Renewal,
 }
 
 impl PendingDeletion {
     pub(super) fn new(sessions: Arc<Sessions>) -> Arc<Self> {
-        Arc::new(Self { sessions, slot: Mutex::default() })
+        Arc::new(Self { sessions, pending: Mutex::default() })
     }
 
+    /// Ends the session's key as for a renewal, and leaves the deletion pending.
     pub(super) async fn delete(
         self: &Arc<Self>,
         session: Session,
@@ -40,21 +47,29 @@ impl PendingDeletion {
     ) -> Result<(), SessionError> {
         let sessions = &self.sessions;
         let renewal = if sessions.other_tasks.was_ended_by_this_task(session.key) {
-            Renewal::after_ending(session)
+            Renewal::as_new_login(session)
         } else {
             Renewal::of(session, sessions.record(session.key))
         };
 
-        let result = sessions.tolerate(sessions.end(&session, Ending::Renewal).await);
-        self.set((prefix, renewal));
-        result.inspect_err(|_| self.finish_logout())
+        let ended = sessions.end(&session, Ending::Renewal).await;
+        let result = sessions.tolerate_non_final(ended);
+
+        self.leave_pending(DeletedSession { task: task::try_id(), prefix, renewal });
+        if result.is_err() {
+            // The middleware calls no `save` after an error.
+            self.finish_logout();
+        }
+        result
     }
 
-    /// Records that the current task has deleted `session`. Called just before `delete` returns.
-    fn set(self: &Arc<Self>, session: DeletedKey) {
+    /// Keeps a deletion pending until the current task yields.
+    fn leave_pending(self: &Arc<Self>, deleted: DeletedSession) {
+        // No `save` has followed an earlier deletion that is still pending.
         self.finish_logout();
-        *lock(&self.slot) = Some((task::try_id(), session));
-        let guard = LogoutGuard(self.clone());
+        *lock(&self.pending) = Some(deleted);
+
+        let guard = LogoutGuard { deletion: self.clone() };
         // The workers of actix-web are single-threaded, so this task runs only after the caller has yielded.
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(async move { drop(guard) });
@@ -62,15 +77,14 @@ impl PendingDeletion {
     }
 
     /// Returns the session that the current task is renewing, if any.
-    pub(super) fn take_renewal(&self) -> Option<DeletedKey> {
-        let mut slot = lock(&self.slot);
-        slot.take_if(|(task, _)| *task == task::try_id()).map(|(_, session)| session)
+    pub(super) fn take_renewal(&self) -> Option<DeletedSession> {
+        lock(&self.pending).take_if(|deleted| deleted.task == task::try_id())
     }
 
-    /// Treats the pending deletion as a logout.
+    /// Treats the pending deletion, if there is one, as a logout.
     pub(super) fn finish_logout(&self) {
-        let Some((_, (_, renewal))) = lock(&self.slot).take() else { return };
-        if let Err(error) = self.sessions.complete_logout(&renewal.old) {
+        let Some(deleted) = lock(&self.pending).take() else { return };
+        if let Err(error) = self.sessions.complete_logout(&deleted.renewal.old) {
             self.sessions.errors.log(&error);
         }
     }
@@ -78,10 +92,12 @@ impl PendingDeletion {
 
 /// A guard that treats the pending deletion as a logout when dropped. This works even if the runtime stops
 /// before the guard's task runs.
-struct LogoutGuard(Arc<PendingDeletion>);
+struct LogoutGuard {
+    deletion: Arc<PendingDeletion>,
+}
 
 impl Drop for LogoutGuard {
     fn drop(&mut self) {
-        self.0.finish_logout();
+        self.deletion.finish_logout();
     }
 }

@@ -1,4 +1,8 @@
 //! Ends single sessions, for a logout or a renewal.
+//!
+//! A session ends through a [`Revocation`], which also applies to the writes that arrive later. A *renewal*
+//! moves a session to a new key, and revokes only the old key. A logout revokes the session's *lineage*, which
+//! consists of all its keys, including those of concurrent renewals.
 
 use actix_memberlist::internal::Write;
 use actix_memberlist::{MissingReason, ShareError};
@@ -21,74 +25,91 @@ pub(super) enum Ending {
 impl Sessions {
     /// Ends a session on all reachable replicas.
     ///
-    /// After [`SessionError::Revoke`] and [`SessionError::Unsaved`], the session has ended too, but not for certain
-    /// for good. Pass the result to [`tolerate`](Self::tolerate) unless the request is known to be a logout.
+    /// After [`SessionError::Revoke`] and [`SessionError::Unsaved`], the session has ended too, but it could
+    /// come back. Pass the result to [`tolerate_non_final`](Self::tolerate_non_final) unless the request is
+    /// known to be a logout.
     pub(super) async fn end(&self, session: &Session, ending: Ending) -> Result<(), SessionError> {
-        let mut revoked = match ending {
-            Ending::Renewal => self.revoke(Revocation::Session(session.id.session)),
-            Ending::Logout => self.revoke_lineage(session),
-        };
-        // An entry of version 0.1.3 has no ID, so only this revocation identifies it if it comes back.
-        let lacks_id =
-            |write: Write| write.value().and_then(Summary::of).is_some_and(|summary| summary.id.is_none());
-        if self.entries(session.key).any(lacks_id) {
-            revoked = revoked.and(self.revoke(Revocation::Session(session.key)));
-        }
+        let revoked = self.add_revocations(session, ending);
         // A renewal keeps the old entries until the new entry exists, so that a search always finds the session.
         if ending == Ending::Logout {
-            self.remove(session.key, false);
+            self.remove_entries(session.key);
         }
+
         let result = match revoked {
             Ok(()) => self.confirm_revocations().await,
             Err(error) => Err(error),
         };
-        if let Err(SessionError::Revoke(_) | SessionError::Unconfirmed { reason: MissingReason::Full, .. }) =
-            result
-        {
-            self.remove(session.key, true);
+
+        // If a replica has no room for the revocation, only tombstones can end the session there.
+        let is_budget_full = matches!(
+            result,
+            Err(SessionError::Revoke(_) | SessionError::Unconfirmed { reason: MissingReason::Full, .. })
+        );
+        if is_budget_full {
+            self.write_tombstones(session.key);
             self.confirm_records().await?;
         }
         result
     }
 
-    pub(super) fn revoke_lineage(&self, Session { key, id }: &Session) -> Result<(), SessionError> {
-        self.revoke(Revocation::Lineage(id.lineage))?;
-
-        // Only the entries of a session of `tower-sessions` show its lineage. Without them, it is taken to be the key.
-        if *key != id.session {
-            Ok(())
-        } else if !self.has_entries(*key) {
-            self.revoke(Revocation::Session(*key))
-        } else if *key != id.lineage {
-            self.revoke(Revocation::Lineage(*key))
-        } else {
-            Ok(())
+    fn add_revocations(&self, session: &Session, ending: Ending) -> Result<(), SessionError> {
+        let revoked = match ending {
+            Ending::Renewal => self.revoke(Revocation::Session(session.id.session)),
+            Ending::Logout => self.revoke_lineage(session),
+        };
+        if !self.entries(session.key).any(|write| lacks_id(&write)) {
+            return revoked;
         }
+
+        // An entry of version 0.1.3 has no ID, so only a revocation of its key identifies it if it comes back.
+        let key_revoked = self.revoke(Revocation::Session(session.key));
+        revoked.and(key_revoked)
+    }
+
+    /// Revokes a session and all its renewals.
+    pub(super) fn revoke_lineage(&self, session: &Session) -> Result<(), SessionError> {
+        let Session { key, id } = *session;
+        self.revoke(Revocation::Lineage(id.lineage))?;
+        if session.has_lineage_in_key() {
+            return Ok(());
+        }
+
+        // Only the session's entries show its lineage. A replica without them takes the key for the lineage.
+        if !self.has_entries(key) {
+            // `id.lineage` may be such a guess, which would not match the entries on other replicas.
+            self.revoke(Revocation::Session(key))?;
+        } else if key != id.lineage {
+            self.revoke(Revocation::Lineage(key))?;
+        }
+        Ok(())
     }
 
     /// Turns an [`Ending::Renewal`] that no new key has followed into a logout, without waiting for the replicas.
-    pub(super) fn complete_logout(&self, Session { key, id }: &Session) -> Result<(), SessionError> {
-        self.remove(*key, false);
+    pub(super) fn complete_logout(&self, session: &Session) -> Result<(), SessionError> {
+        let Session { key, id } = *session;
+        self.remove_entries(key);
         self.revoke(Revocation::Lineage(id.lineage))?;
 
-        if *key == id.session && *key != id.lineage {
-            // The lineage is unknown once the entries are gone, so the key would look as if it had been renewed.
-            let _ = self.revocations.set.remove(&Revocation::Session(*key));
+        if !session.has_lineage_in_key() && key != id.lineage {
+            // The lineage is unknown once the entries are gone, so the key's own revocation would look like a
+            // renewal. A tombstone in its place still ends the key.
+            let _ = self.revocations.set.remove(&Revocation::Session(key));
         }
         Ok(())
     }
 
     /// Keeps requests with the `old` key from touching the client's new cookie.
     pub(super) async fn announce_new_key(&self, old: &Session) -> Result<(), SessionError> {
-        let announced = async {
-            self.revoke(Revocation::notice_of_new_key(&old.id))?;
-            self.confirm_revocations().await
+        let result = match self.revoke(Revocation::notice_of_new_key(&old.id)) {
+            Ok(()) => self.confirm_revocations().await,
+            Err(error) => Err(error),
         };
-        self.tolerate(announced.await)
+        self.tolerate_non_final(result)
     }
 
-    /// Turns the errors of [`end`](Self::end) that must not fail a login into a log line.
-    pub(super) fn tolerate(&self, result: Result<(), SessionError>) -> Result<(), SessionError> {
+    /// Logs and drops an error of [`end`](Self::end) after which the session has ended, but could come back.
+    /// Such an error must not fail a login.
+    pub(super) fn tolerate_non_final(&self, result: Result<(), SessionError>) -> Result<(), SessionError> {
         match result {
             Err(error) if error.leaves_session_ended() => {
                 self.errors.log(&error);
@@ -98,6 +119,7 @@ impl Sessions {
         }
     }
 
+    /// Adds a revocation, without waiting for the replicas.
     pub(super) fn revoke(&self, revocation: Revocation) -> Result<(), SessionError> {
         self.revocations.set.insert(revocation).map_err(|error| match error {
             ShareError::Full { .. } => SessionError::Revoke(error),
@@ -105,19 +127,31 @@ impl Sessions {
         })
     }
 
+    /// Waits until the reachable replicas have this replica's revocations.
     pub(super) async fn confirm_revocations(&self) -> Result<(), SessionError> {
-        let save_error =
-            confirm(self.options.timeout, self.revocations.set.flush(self.options.timeout)).await?;
-        save_error.map_or(Ok(()), |error| Err(SessionError::Unsaved(error)))
+        let timeout = self.options.timeout;
+        confirm(timeout, self.revocations.set.flush(timeout)).await
     }
 
-    /// Removes the entries of a session. With `even_absent`, this also overrides entries that have not arrived yet.
-    pub(super) fn remove(&self, key: Hash, even_absent: bool) {
-        for entry in SLOTS.map(|slot| (key, slot)) {
-            if even_absent || self.records.contains_key(&entry) {
+    /// Removes those entries of a session that this replica has.
+    pub(super) fn remove_entries(&self, key: Hash) {
+        for slot in SLOTS {
+            if self.records.contains_key(&(key, slot)) {
                 // This fails only if the node is stopping, which the caller learns from its other writes.
-                let _ = self.records.remove(&entry);
+                let _ = self.records.remove(&(key, slot));
             }
         }
     }
+
+    /// Like [`remove_entries`](Self::remove_entries), but also overrides the entries that have not arrived yet.
+    pub(super) fn write_tombstones(&self, key: Hash) {
+        for slot in SLOTS {
+            let _ = self.records.remove(&(key, slot));
+        }
+    }
+}
+
+fn lacks_id(write: &Write) -> bool {
+    let summary = write.value().and_then(Summary::of);
+    summary.is_some_and(|summary| summary.id.is_none())
 }

@@ -83,11 +83,17 @@ pub enum SessionError {
 }
 
 impl SessionError {
+    /// Converts the error of a write to one of the store's shared values.
     pub(super) fn of_write(error: ShareError) -> Self {
         match error {
             ShareError::Send(SendError::Leaving | SendError::Stopped) => Self::Stopped,
             _ => Self::Write(error),
         }
+    }
+
+    pub(super) fn of_encoding(error: serde_json::Error) -> Self {
+        let error = SendError::Encode(error.to_string());
+        Self::Write(error.into())
     }
 
     /// Returns whether another replica could serve the request.
@@ -107,18 +113,20 @@ impl SessionError {
 actix_memberlist::debug_as_display!(SessionError);
 
 /// Logs failed calls to the session store, because the middleware reports them only as an HTTP status.
-pub(super) struct ErrorLog(LogLimiter);
+pub(super) struct ErrorLog {
+    limiter: LogLimiter,
+}
 
 impl Default for ErrorLog {
     fn default() -> Self {
-        Self(LogLimiter::new(1, LOG_INTERVAL))
+        Self { limiter: LogLimiter::new(1, LOG_INTERVAL) }
     }
 }
 
 impl ErrorLog {
     pub(super) fn log(&self, error: &SessionError) {
-        if let Some(left_out) = self.0.allow("failure", now()) {
-            tracing::warn!(%error, failures = left_out + 1, "a call to the session store has failed");
+        if let Some(suppressed) = self.limiter.allow("failure", now()) {
+            tracing::warn!(%error, failures = suppressed + 1, "a call to the session store has failed");
         }
     }
 }

@@ -1,4 +1,7 @@
 //! Decides which entries a full map of sessions drops first.
+//!
+//! A session whose cookie has never come back, such as that of a crawler, is *unprotected*, and is dropped
+//! before the *protected* sessions.
 
 use actix_memberlist::internal::{Policy, Rank};
 
@@ -8,6 +11,7 @@ use super::record::Summary;
 /// The order of eviction. Replicas compare their copies by these rules, so the rules must not change.
 pub(super) static EVICTION: Policy = Policy::new(rank, other_entry_key);
 
+/// Ranks the encoded record of an entry.
 fn rank(value: &[u8]) -> Rank {
     let (is_unused, expires) = if let Some(record) = RawRecord::of(value) {
         (record.is_unused, record.last_expiry())
@@ -15,13 +19,18 @@ fn rank(value: &[u8]) -> Rank {
         (summary.is_unused, summary.expires.max(summary.keep_until))
     } else {
         // A later release may be able to read the entry.
-        (false, u64::MAX)
+        return Rank::Protected { expires: u64::MAX };
     };
+
     if is_unused { Rank::Unprotected { expires } } else { Rank::Protected { expires } }
 }
 
+/// Each session has two entries. Given the map key of one entry, returns the map key of the other.
 fn other_entry_key(key: &[u8]) -> Vec<u8> {
-    let mut other = key.to_vec();
-    other.last_mut().into_iter().for_each(|slot| *slot ^= 1);
-    other
+    let mut other_key = key.to_vec();
+    // The last byte is the entry's `Slot`, which is 0 or 1.
+    if let Some(slot) = other_key.last_mut() {
+        *slot ^= 1;
+    }
+    other_key
 }

@@ -1,4 +1,7 @@
 //! The hashes by which replicas refer to a session. None of them grants access to the session.
+//!
+//! The client's cookie holds a secret *key*. A *renewal* moves the session to a new key, and all keys of one
+//! session form its *lineage*.
 
 use std::fmt;
 
@@ -15,7 +18,10 @@ pub(super) fn hash(bytes: impl AsRef<[u8]>) -> Hash {
     std::array::from_fn(|index| digest[index])
 }
 
-/// Identifies a session in revocations.
+/// The size of an [`Id`] before its conversion to Base64: two hashes and a time.
+const ID_LEN: usize = 2 * size_of::<Hash>() + size_of::<u64>();
+
+/// Identifies a session in revocations, the records of ended sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "String")]
 pub(super) struct Id {
@@ -34,25 +40,23 @@ impl Id {
     }
 
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let mut bytes = [0; 40];
-        if BASE64_NOPAD.decode_len(text.len()) != Ok(bytes.len()) {
+        let mut bytes = [0; ID_LEN];
+        if BASE64_NOPAD.decode_len(text.len()) != Ok(ID_LEN) {
             return None;
         }
         BASE64_NOPAD.decode_mut(text.as_bytes(), &mut bytes).ok()?;
 
         let (session, rest) = bytes.split_first_chunk()?;
         let (lineage, created) = rest.split_first_chunk()?;
-        Some(Self {
-            session: *session,
-            lineage: *lineage,
-            created: u64::from_le_bytes(created.try_into().ok()?),
-        })
+        let created = u64::from_le_bytes(created.try_into().ok()?);
+        Some(Self { session: *session, lineage: *lineage, created })
     }
 }
 
 impl From<Id> for String {
     fn from(id: Id) -> Self {
-        BASE64_NOPAD.encode(&[&id.session, &id.lineage, &id.created.to_le_bytes()[..]].concat())
+        let parts: [&[u8]; 3] = [&id.session, &id.lineage, &id.created.to_le_bytes()];
+        BASE64_NOPAD.encode(&parts.concat())
     }
 }
 
@@ -67,8 +71,8 @@ struct IdVisitor;
 impl Visitor<'_> for IdVisitor {
     type Value = Id;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a session ID")
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a session ID")
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Id, E> {
@@ -82,4 +86,12 @@ pub(super) struct Session {
     /// The hash of the secret that the client holds.
     pub(super) key: Hash,
     pub(super) id: Id,
+}
+
+impl Session {
+    /// Returns whether the client's key reveals the lineage, as a key of `actix-session` does. A key of
+    /// `tower-sessions` has no parts, so its hash also serves as [`Id::session`].
+    pub(super) fn has_lineage_in_key(&self) -> bool {
+        self.key != self.id.session
+    }
 }

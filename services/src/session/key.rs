@@ -26,6 +26,9 @@ const CREATED: Range<usize> = LINEAGE_LEN..LINEAGE_LEN + 14;
 
 const SECRET_LEN: usize = 30;
 
+/// The number of random bytes that are drawn at a time. One batch is almost always enough for a secret.
+const RANDOM_BATCH_LEN: usize = 48;
+
 const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
 /// The non-secret part of a session key, which identifies the session.
@@ -37,7 +40,8 @@ pub(super) struct KeyPrefix {
 
 impl KeyPrefix {
     pub(super) fn random(random: &Random, now: u64) -> Self {
-        Self { lineage: MARKER.to_owned() + &random_text(random, LINEAGE_LEN - MARKER.len()), created: now }
+        let random_part = random_text(random, LINEAGE_LEN - MARKER.len());
+        Self { lineage: MARKER.to_owned() + &random_part, created: now }
     }
 
     /// Returns the prefix of a key, or `None` if the key does not have this store's format.
@@ -78,10 +82,14 @@ impl KeyPrefix {
 fn random_text(random: &Random, len: usize) -> String {
     let mut text = String::with_capacity(len);
     while text.len() < len {
-        let bytes = random.bytes::<48>();
+        let bytes = random.bytes::<RANDOM_BATCH_LEN>();
+        let missing_len = len - text.len();
+
         // Skipping the two values beyond the alphabet keeps all characters equally likely.
         let characters = bytes.iter().filter_map(|byte| ALPHABET.get(usize::from(byte % 64)));
-        text.extend(characters.take(len - text.len()).map(|character| char::from(*character)));
+        for &character in characters.take(missing_len) {
+            text.push(char::from(character));
+        }
     }
     text
 }

@@ -11,8 +11,8 @@ use super::stored::Stored;
 pub(super) trait Key {
     fn hash(&self) -> Hash;
 
-    /// Returns what the key itself says about its session, or `None` if this store has not issued the key.
-    fn id(&self, sessions: &Sessions) -> Option<Id>;
+    /// Returns the ID that the key itself encodes, or `None` if this store has not issued the key.
+    fn encoded_id(&self, sessions: &Sessions) -> Option<Id>;
 
     /// Returns whether the key shows that its session has expired unless it was extended.
     fn is_past_first_ttl(&self, _: &Sessions) -> bool {
@@ -20,6 +20,7 @@ pub(super) trait Key {
     }
 }
 
+/// What this replica knows about the session of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Status {
     Valid(Session),
@@ -36,35 +37,52 @@ pub(super) enum Status {
 impl Sessions {
     /// Returns the status of a key, with the entries of its session if that is valid.
     pub(super) async fn look_up(&self, key: &impl Key) -> Result<(Status, Option<Stored>), SessionError> {
-        let hash = key.hash();
-        let found = self.find(hash).await;
-        let stored_id = found.as_ref().ok().and_then(|stored| stored.as_ref()?.record.id);
-        let expired_id = || self.record(hash)?.id;
-        let Some(id) = stored_id.or_else(expired_id).or_else(|| key.id(self)) else {
-            return found.map(|_| (self.status_of_ended(&Id::first(hash, 0)), None));
+        let key_hash = key.hash();
+        // An error of this search is ignored if the session is known to have ended.
+        let found = self.find(key_hash).await;
+
+        let stored_id = match &found {
+            Ok(Some(stored)) => stored.record.id,
+            _ => None,
+        };
+        let Some(id) = stored_id.or_else(|| self.id_of_absent(key, key_hash)) else {
+            found?;
+            let placeholder_id = Id::first(key_hash, 0);
+            return Ok((self.status_of_ended(&placeholder_id), None));
         };
 
-        let session = Session { key: hash, id };
+        let session = Session { key: key_hash, id };
         if self.has_ended(&session) {
             return Ok((self.status_of_ended(&id), None));
         }
 
-        Ok(match found? {
-            Some(stored) if !self.rules.have_ended(&stored.record) => (Status::Valid(session), Some(stored)),
-            Some(_) => (self.status_of_ended(&id), None),
-            None if self.was_removed(hash) => (self.status_of_ended(&id), None),
-            None if self.has_entries(hash) || !self.may_recreate(&session) || key.is_past_first_ttl(self) => {
-                (Status::Expired(session), None)
-            }
-            None => (Status::Missing(session), None),
-        })
+        match found? {
+            Some(stored) if self.rules.have_ended(&stored.record) => Ok((self.status_of_ended(&id), None)),
+            Some(stored) => Ok((Status::Valid(session), Some(stored))),
+            None => Ok((self.status_of_absent(key, session), None)),
+        }
+    }
+
+    /// Returns the ID of a session from its expired record, or else from its key.
+    fn id_of_absent(&self, key: &impl Key, key_hash: Hash) -> Option<Id> {
+        let expired_id = self.record(key_hash).and_then(|record| record.id);
+        expired_id.or_else(|| key.encoded_id(self))
+    }
+
+    /// Returns the status of a session for which this replica has no unexpired record.
+    fn status_of_absent(&self, key: &impl Key, session: Session) -> Status {
+        let was_removed =
+            self.has_tombstone(session.key) || self.revocations.of_session(session.key).is_some();
+        if was_removed {
+            return self.status_of_ended(&session.id);
+        }
+
+        let has_expired =
+            self.has_entries(session.key) || !self.may_recreate(&session) || key.is_past_first_ttl(self);
+        if has_expired { Status::Expired(session) } else { Status::Missing(session) }
     }
 
     fn status_of_ended(&self, id: &Id) -> Status {
         if self.revocations.was_just_renewed(id) { Status::Replaced } else { Status::Invalid(*id) }
-    }
-
-    fn was_removed(&self, key: Hash) -> bool {
-        self.entries(key).any(|write| write.value().is_none()) || self.revocations.of_session(key).is_some()
     }
 }

@@ -8,7 +8,6 @@ use actix_memberlist::internal::{confirming_when_saved, evicting, expiring_early
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{MapOptions, ShareError};
 
-use super::error::SessionError;
 use super::eviction::EVICTION;
 use super::files::{Files, Place};
 
@@ -185,28 +184,35 @@ impl SessionOptions {
         Self { has_readiness_check: true, ..self }
     }
 
-    pub(super) fn check_description(&self) -> String {
+    /// Returns the description of the store's readiness check.
+    pub(super) fn readiness_description(&self) -> String {
         format!("the session store {:?}", self.name)
     }
 
-    pub(super) fn check(&self) -> Result<(), SessionError> {
-        let Self { name, ttl, max_lifetime, timeout, .. } = self;
-        let problem = if !(1..=MAX_NAME_LEN).contains(&name.len()) {
-            format!("the name has {} bytes (allowed: 1 to {MAX_NAME_LEN})", name.len())
-        } else if *ttl < Duration::from_secs(1) {
-            format!("ttl is {ttl:?} (min 1s)")
-        } else if ttl > max_lifetime {
-            format!("ttl ({ttl:?}) exceeds max_lifetime ({max_lifetime:?}); raise max_lifetime")
-        } else if *max_lifetime > LONGEST_DURATION {
-            format!("max_lifetime is {max_lifetime:?} (max 3650 days)")
-        } else if timeout.is_zero() || *timeout > HOUR {
-            format!("timeout is {timeout:?} (allowed: above zero, up to one hour)")
-        } else if self.place == Place::Directory(PathBuf::new()) {
-            "the path of the directory is empty".to_owned()
-        } else {
-            return Ok(());
-        };
-        Err(SessionError::Options(problem))
+    /// Returns a description of the first invalid option.
+    pub(super) fn validate(&self) -> Result<(), String> {
+        let Self { name, ttl, max_lifetime, timeout, place, .. } = self;
+        if !(1..=MAX_NAME_LEN).contains(&name.len()) {
+            return Err(format!("the name has {} bytes (allowed: 1 to {MAX_NAME_LEN})", name.len()));
+        }
+
+        if *ttl < Duration::from_secs(1) {
+            return Err(format!("ttl is {ttl:?} (min 1s)"));
+        }
+        if ttl > max_lifetime {
+            return Err(format!("ttl ({ttl:?}) exceeds max_lifetime ({max_lifetime:?}); raise max_lifetime"));
+        }
+        if *max_lifetime > LONGEST_DURATION {
+            return Err(format!("max_lifetime is {max_lifetime:?} (max 3650 days)"));
+        }
+        if timeout.is_zero() || *timeout > HOUR {
+            return Err(format!("timeout is {timeout:?} (allowed: above zero, up to one hour)"));
+        }
+
+        if *place == Place::Directory(PathBuf::new()) {
+            return Err("the path of the directory is empty".to_owned());
+        }
+        Ok(())
     }
 
     pub(super) fn prepare_files(&self) -> Result<Files<'_>, ShareError> {
@@ -215,22 +221,25 @@ impl SessionOptions {
 
     /// Returns the options for the shared map of sessions. Its entries expire with their sessions, before its TTL.
     pub(super) fn for_sessions(&self, files: &Files<'_>) -> MapOptions {
-        evicting(files.map("sessions").ttl(self.entry_retention()).max_bytes(self.max_bytes), &EVICTION)
+        let options = files.map_options("sessions").ttl(self.entry_retention()).max_bytes(self.max_bytes);
+        evicting(options, &EVICTION)
     }
 
     pub(super) fn for_revocations(&self, files: &Files<'_>) -> MapOptions {
-        let options = files.map("revoked").ttl(self.revocation_retention());
-        confirming_when_saved(expiring_early(options.max_bytes(self.max_revocation_bytes)))
+        let budget = self.max_revocation_bytes;
+        let options = files.map_options("revoked").ttl(self.revocation_retention()).max_bytes(budget);
+        confirming_when_saved(expiring_early(options))
     }
 
     pub(super) fn for_allow_lists(&self, files: &Files<'_>) -> MapOptions {
-        let options = files.map("allowed").ttl(self.revocation_retention());
-        options.max_bytes((self.max_bytes / 4).max(MIN_ALLOW_LIST_BYTES))
+        let budget = (self.max_bytes / 4).max(MIN_ALLOW_LIST_BYTES);
+        files.map_options("allowed").ttl(self.revocation_retention()).max_bytes(budget)
     }
 
     pub(super) fn for_rules(&self, files: &Files<'_>) -> MapOptions {
-        let options = files.map("rules").ttl(self.revocation_retention());
-        confirming_when_saved(options.max_bytes((self.max_revocation_bytes / 4).max(MIN_RULE_BYTES)))
+        let budget = (self.max_revocation_bytes / 4).max(MIN_RULE_BYTES);
+        let options = files.map_options("rules").ttl(self.revocation_retention()).max_bytes(budget);
+        confirming_when_saved(options)
     }
 
     /// Returns the TTL of the shared map of sessions.

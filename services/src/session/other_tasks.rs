@@ -1,4 +1,11 @@
-//! Connects a request to the calls that another task makes for it. Such a task does not have the request's state.
+//! Connects a request to the calls that another task makes for it.
+//!
+//! A handler can move its session into a spawned task. The request's state is task-local, so the store cannot
+//! tell which request that task works for. It therefore records here which sessions the requests in flight have
+//! loaded, and what other tasks have recently done with those sessions.
+//!
+//! A *renewal* (`cycle_id` in `tower-sessions`) moves a session to a new key. All keys of one session form its
+//! *lineage*. A `key` here is the hash of the client's key.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -26,8 +33,9 @@ pub(super) struct TaskId(u64);
 
 impl TaskId {
     pub(super) fn current() -> Option<Self> {
+        let tokio_id = task::try_id()?;
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        Some(Self(hasher.hash_one(task::try_id()?)))
+        Some(Self(hasher.hash_one(tokio_id)))
     }
 }
 
@@ -40,9 +48,10 @@ pub(super) enum Deletion {
     AfterEnding,
 }
 
+/// A session that requests in flight have loaded.
 struct Loaded {
     id: Id,
-    requests: usize,
+    request_count: usize,
     deletion: Option<Deletion>,
 }
 
@@ -59,6 +68,7 @@ pub(super) struct OtherTasks {
     cycled: Recent<(TaskId, Hash)>,
     /// The sessions that were saved outside a request, each with the task that has loaded it.
     pub(super) saved: Recent<(Option<TaskId>, Hash)>,
+    /// When a session was last logged out outside a request.
     last_logout: Mutex<Option<Instant>>,
 }
 
@@ -74,48 +84,66 @@ impl OtherTasks {
         }
     }
 
-    fn shard(&self, key: Hash) -> MutexGuard<'_, BTreeMap<Hash, Loaded>> {
-        lock(&self.loaded[usize::from(key[0]) % SHARDS])
+    fn lock_shard(&self, key: Hash) -> MutexGuard<'_, BTreeMap<Hash, Loaded>> {
+        let index = usize::from(key[0]) % SHARDS;
+        lock(&self.loaded[index])
     }
 
+    /// Records that a request has loaded a session.
     pub(super) fn add_request(&self, Session { key, id }: Session) {
-        let mut shard = self.shard(key);
-        let loaded = shard.entry(key).or_insert(Loaded { id, requests: 0, deletion: None });
-        loaded.requests += 1;
+        let mut shard = self.lock_shard(key);
+        let loaded = shard.entry(key).or_insert(Loaded { id, request_count: 0, deletion: None });
+        loaded.request_count += 1;
     }
 
+    /// Records that such a request has finished. If it was the last request of its session, returns the deletion
+    /// that no request has taken.
+    pub(super) fn remove_request(&self, key: Hash) -> Option<Deletion> {
+        let mut shard = self.lock_shard(key);
+        let loaded = shard.get_mut(&key)?;
+        loaded.request_count -= 1;
+        if loaded.request_count > 0 {
+            return None;
+        }
+        shard.remove(&key)?.deletion
+    }
+
+    /// Records that this task has loaded a session outside a request.
     pub(super) fn record_load(&self, Session { key, id }: Session) {
         if let Some(task) = TaskId::current() {
             self.loaded_by_task.insert_with((task, key), id);
         }
     }
 
-    /// Returns the session that this task or a request in flight has loaded. Its key may have been replaced since.
+    /// Returns the session that a request in flight or this task has loaded. Its key may have been replaced since.
     pub(super) fn loaded_session(&self, key: Hash) -> Option<Session> {
-        let by_request = self.shard(key).get(&key).map(|loaded| loaded.id);
-        let id = by_request.or_else(|| self.loaded_by_task.get((TaskId::current()?, key)))?;
+        let loaded_by_request = self.lock_shard(key).get(&key).map(|loaded| loaded.id);
+        if let Some(id) = loaded_by_request {
+            return Some(Session { key, id });
+        }
+
+        let task = TaskId::current()?;
+        let id = self.loaded_by_task.get((task, key))?;
         Some(Session { key, id })
     }
 
-    /// Returns the deletion that no request has taken, if this was the last request of the session.
-    pub(super) fn remove_request(&self, key: Hash) -> Option<Deletion> {
-        let mut shard = self.shard(key);
-        let loaded = shard.get_mut(&key)?;
-        loaded.requests -= 1;
-        if loaded.requests == 0 { shard.remove(&key)?.deletion } else { None }
-    }
-
-    /// Returns false if no request has loaded the session.
+    /// Leaves a deletion for the requests that have loaded the session. Returns false if there is no such request.
     pub(super) fn record_deletion(&self, key: Hash, deletion: Deletion) -> bool {
-        self.shard(key).get_mut(&key).map(|loaded| loaded.deletion = Some(deletion)).is_some()
+        let mut shard = self.lock_shard(key);
+        let Some(loaded) = shard.get_mut(&key) else { return false };
+        loaded.deletion = Some(deletion);
+        true
     }
 
-    pub(super) fn take_deletion(
+    /// Removes and returns the deletion of a session, if that deletion satisfies `condition`.
+    pub(super) fn take_deletion_if(
         &self,
         key: Hash,
-        is_wanted: impl FnOnce(Deletion) -> bool,
+        condition: impl FnOnce(Deletion) -> bool,
     ) -> Option<Deletion> {
-        self.shard(key).get_mut(&key)?.deletion.take_if(|deletion| is_wanted(*deletion))
+        let mut shard = self.lock_shard(key);
+        let loaded = shard.get_mut(&key)?;
+        loaded.deletion.take_if(|deletion| condition(*deletion))
     }
 
     /// Records that this task has ended a session with `end_where` or `end_matching`.
@@ -135,12 +163,15 @@ impl OtherTasks {
     pub(super) fn record_cycle(&self, key: Hash) {
         let Some(task) = TaskId::current() else { return };
         self.cycled.insert((task, key));
-        if self.loaded_session(key).is_some_and(|session| self.was_ended_by(task, session)) {
+
+        let was_ended = self.loaded_session(key).is_some_and(|session| self.was_ended_by(task, session));
+        if was_ended {
             self.record_deletion(key, Deletion::AfterEnding);
         }
     }
 
-    /// The task may have found the session under a newer key, which a concurrent renewal has issued.
+    /// Returns whether `task` has ended a session with `end_where` or `end_matching`. The lineage counts too,
+    /// because the task may have found the session under a newer key, which a concurrent renewal has issued.
     pub(super) fn was_ended_by(&self, task: TaskId, session: Session) -> bool {
         self.ended.contains((task, session.key)) || self.ended.contains((task, session.id.lineage))
     }
@@ -149,6 +180,7 @@ impl OtherTasks {
         TaskId::current().is_some_and(|task| self.ended.contains((task, key)))
     }
 
+    /// Records that a session has been logged out outside a request.
     pub(super) fn record_logout(&self) {
         *lock(&self.last_logout) = Some(Instant::now());
     }

@@ -1,4 +1,4 @@
-//! The source of session keys and cookie keys.
+//! The source of randomness for session keys and cookie keys.
 
 use std::sync::Mutex;
 
@@ -8,22 +8,25 @@ use rand::Rng;
 use rand::rand_core::UnwrapErr;
 use rand::rngs::{SysRng, Xoshiro256PlusPlus};
 
-/// The operating system's random generator. Only a simulation replaces it, so that its runs are reproducible.
-pub(super) struct Random(Option<Mutex<Xoshiro256PlusPlus>>);
+/// The operating system's random generator, unless the node runs in a simulation.
+pub(super) struct Random {
+    /// The seeded generator of a simulation, which makes its runs reproducible.
+    simulated: Option<Mutex<Xoshiro256PlusPlus>>,
+}
 
 impl Random {
     pub(super) fn of(node: &Cluster) -> Self {
-        Self(simulation_rng(node).map(Mutex::new))
+        Self { simulated: simulation_rng(node).map(Mutex::new) }
     }
 
     pub(super) fn is_simulated(&self) -> bool {
-        self.0.is_some()
+        self.simulated.is_some()
     }
 
     pub(super) fn bytes<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
-        match &self.0 {
-            Some(simulated) => lock(simulated).fill_bytes(&mut bytes),
+        match &self.simulated {
+            Some(generator) => lock(generator).fill_bytes(&mut bytes),
             None => UnwrapErr(SysRng).fill_bytes(&mut bytes),
         }
         bytes

@@ -12,27 +12,30 @@ use tokio::time::Instant;
 /// events a second.
 const MAX_EVENTS: usize = 1 << 14;
 
-/// The events of type `T`, each with details of type `D`.
+/// The events of type `T` that have happened within the last `period`, each with details of type `D`.
 pub(super) struct Recent<T, D = ()> {
     period: Duration,
     events: Mutex<Events<T, D>>,
 }
 
 struct Events<T, D> {
-    all: HashMap<T, D>,
+    details: HashMap<T, D>,
+    /// When each event first happened, oldest first.
     by_age: VecDeque<(Instant, T)>,
 }
 
 impl<T: Copy + Eq + Hash, D: Copy> Recent<T, D> {
     pub(super) fn new(period: Duration) -> Self {
-        let events = Events { all: HashMap::new(), by_age: VecDeque::new() };
+        let events = Events { details: HashMap::new(), by_age: VecDeque::new() };
         Self { period, events: Mutex::new(events) }
     }
 
     pub(super) fn insert_with(&self, event: T, details: D) {
         let mut events = lock(&self.events);
         events.forget_old(self.period);
-        if events.all.insert(event, details).is_none() {
+
+        let is_new = events.details.insert(event, details).is_none();
+        if is_new {
             events.by_age.push_back((Instant::now(), event));
         }
     }
@@ -40,7 +43,7 @@ impl<T: Copy + Eq + Hash, D: Copy> Recent<T, D> {
     pub(super) fn get(&self, event: T) -> Option<D> {
         let mut events = lock(&self.events);
         events.forget_old(self.period);
-        events.all.get(&event).copied()
+        events.details.get(&event).copied()
     }
 }
 
@@ -60,7 +63,7 @@ impl<T: Copy + Eq + Hash, D> Events<T, D> {
             && (time.elapsed() >= period || self.by_age.len() > MAX_EVENTS)
         {
             self.by_age.pop_front();
-            self.all.remove(&event);
+            self.details.remove(&event);
         }
     }
 }
@@ -72,7 +75,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_event_is_forgotten_after_the_period_or_beyond_the_limit() {
         let recent = Recent::new(Duration::from_secs(10));
-        (0..MAX_EVENTS).for_each(|event| recent.insert(event));
+        for event in 0..MAX_EVENTS {
+            recent.insert(event);
+        }
         assert!(recent.contains(0));
         recent.insert(MAX_EVENTS);
         assert!(!recent.contains(0));

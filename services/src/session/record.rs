@@ -1,4 +1,7 @@
 //! The entries of a session in the shared map. All times are microseconds since 1970.
+//!
+//! A session has up to two entries, one for each [`Slot`]. Each entry holds a whole [`Record`], and a read
+//! merges the two records.
 
 use actix_memberlist::internal::decode_value;
 use actix_memberlist::{Json, SharedMap};
@@ -20,13 +23,18 @@ pub(super) enum Slot {
 
 pub(super) const SLOTS: [Slot; 2] = [Slot::Update, Slot::Extension];
 
-/// Returns the encoded map key of an entry.
+/// Returns the encoded map key of an entry: the hash of the session's key, followed by the slot.
 pub(super) fn entry_key(key: Hash, slot: Slot) -> [u8; 17] {
-    std::array::from_fn(|index| key.get(index).copied().unwrap_or(slot as u8))
+    let mut encoded = [0; 17];
+    encoded[..16].copy_from_slice(&key);
+    encoded[16] = slot as u8;
+    encoded
 }
 
 /// The stored state and expiry of a session. Later releases may add fields, provided that they have a
 /// default. Version 0.1.3 writes only the first four. New fields go last, because of the [layout](super::layout).
+///
+/// The parameters are the types of the state, the ID and the stamp, which a `RawRecord` leaves unparsed.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Record<S = State, I = Id, T = String> {
     pub(super) state: S,
@@ -65,31 +73,35 @@ pub(super) struct Summary {
 }
 
 impl Summary {
+    /// Decodes the value of a map entry.
     pub(super) fn of(value: &[u8]) -> Option<Self> {
         decode_value(value).ok().map(Json::into_inner)
     }
 }
 
 impl<S, I: Copy, T> Record<S, I, T> {
-    pub(super) fn overrides(&self, other: &Self) -> bool {
+    pub(super) fn has_newer_state_than(&self, other: &Self) -> bool {
         self.changed > other.changed
     }
 
+    /// Combines the state that was changed last with the expiry that was written last.
     pub(super) fn merge(self, other: Self) -> Self {
-        let (written, expires) = (self.written, self.expires).max((other.written, other.expires));
-        let (last_expiry, id) = (self.last_expiry().max(other.last_expiry()), self.id.or(other.id));
+        // If both records were written at the same time, the later expiry wins.
+        let is_other_expiry_newer = (other.written, other.expires) > (self.written, self.expires);
+        let expiry_source = if is_other_expiry_newer { &other } else { &self };
+        let written = expiry_source.written;
+        let expires = expiry_source.expires;
+
+        let last_expiry = self.last_expiry().max(other.last_expiry());
+        let keep_until = if last_expiry > expires { last_expiry } else { 0 };
+        let id = self.id.or(other.id);
         let is_unused = self.is_unused && other.is_unused;
-        let latest = if other.overrides(&self) { other } else { self };
-        Self {
-            written,
-            expires,
-            keep_until: if last_expiry > expires { last_expiry } else { 0 },
-            id,
-            is_unused,
-            ..latest
-        }
+
+        let state_source = if other.has_newer_state_than(&self) { other } else { self };
+        Self { written, expires, keep_until, id, is_unused, ..state_source }
     }
 
+    /// Returns the time until which the record must be kept.
     pub(super) fn last_expiry(&self) -> u64 {
         self.expires.max(self.keep_until)
     }
@@ -110,13 +122,14 @@ impl Record {
     }
 
     /// Returns the record of a session that is in use.
-    pub(super) fn used(self, id: Id) -> Self {
+    pub(super) fn into_used(self, id: Id) -> Self {
         Self { id: Some(id), is_unused: false, ..self }
     }
 
     /// Sets the expiry, with a timestamp that is later than this record's even if the local clock is behind.
-    pub(super) fn expiring(self, expires: u64, now: u64) -> Self {
+    pub(super) fn with_expiry(self, expires: u64, now: u64) -> Self {
+        let written = now.max(self.written.saturating_add(1));
         let keep_until = if self.last_expiry() > expires { self.last_expiry() } else { 0 };
-        Self { written: now.max(self.written.saturating_add(1)), expires, keep_until, ..self }
+        Self { written, expires, keep_until, ..self }
     }
 }

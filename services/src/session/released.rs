@@ -1,4 +1,5 @@
-//! The entries of the session store's shared values, compared with those of each release.
+//! Checks that the entries of the session store's shared values are compatible with those of each release,
+//! because replicas of different releases share them. A `Catalog` collects the current formats and constants.
 
 use memberlist_catalog::Catalog;
 use serde_json::json;
@@ -10,6 +11,7 @@ use super::revocations::Revocation;
 use super::rules::{ANY_FIELD, ANY_VALUE, Rule, hash_of};
 use super::stamp::{AFTER_0_1_5, Stamp};
 
+/// A record in which every field is set.
 const RECORD: &str = r#"{"state":{"user":"ann"},"changed":1,"written":2,"expires":3,"keep_until":4,
     "id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","stamp":"AQAA","unused":true}"#;
 
@@ -19,11 +21,13 @@ fn session_entries_are_compatible_with_each_release() {
     catalog.entry("session").value::<(Hash, Slot)>("key").json::<Record>("value", &[RECORD]);
     catalog.entry("revocation").value::<Revocation>("key");
     catalog.entry("allow list").constant("token of the key abc", token(hash("abc"))).value::<Part>("value");
-    let hashes = [json!("ann"), json!(7)].map(|value| u128::from_le_bytes(hash_of(&value)));
+
+    let string_hash = u128::from_le_bytes(hash_of(&json!("ann")));
+    let number_hash = u128::from_le_bytes(hash_of(&json!(7)));
     catalog
         .entry("rule")
-        .constant("hash of ann", hashes[0])
-        .constant("hash of 7", hashes[1])
+        .constant("hash of ann", string_hash)
+        .constant("hash of 7", number_hash)
         .value::<Rule>("key");
     catalog.entry("stamp").value::<Stamp>("value");
     catalog

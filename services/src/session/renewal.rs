@@ -1,4 +1,7 @@
-//! Moves a session to a new key.
+//! Moves a session to a new key, as `renew` and `cycle_id` do.
+//!
+//! The framework first deletes the old key, which the store revokes. It then saves the state, which the store
+//! writes under a new key. The new key stays in the session's *lineage*, so that a concurrent logout ends it too.
 
 use std::time::Duration;
 
@@ -11,7 +14,8 @@ use super::sessions::Sessions;
 use super::stamp::RuleVersion;
 use super::state::State;
 
-/// After this time, the revocation of the old key no longer shows when the client gets the new key.
+/// If a renewal takes longer than this, the time of the old key's revocation no longer shows when the client
+/// gets the new key.
 const SLOW_RENEWAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Renewal {
@@ -20,19 +24,19 @@ pub(super) struct Renewal {
     pub(super) base: Option<Record>,
     /// Whether the same request has ended the old lineage, and now logs its client in again.
     pub(super) is_new_lineage: bool,
-    /// The rules that the same request has added.
+    /// The rules that the same request has added with `end_where` or `end_all`. They do not end the new key.
     pub(super) exemptions: Vec<RuleVersion>,
-    /// When the old key was revoked.
-    pub(super) began: Option<Instant>,
+    /// When the old key was revoked, if that is known.
+    pub(super) revoked_at: Option<Instant>,
 }
 
 impl Renewal {
     pub(super) fn of(old: Session, base: Option<Record>) -> Self {
-        Self { old, base, is_new_lineage: false, exemptions: Vec::new(), began: None }
+        Self { old, base, is_new_lineage: false, exemptions: Vec::new(), revoked_at: None }
     }
 
-    /// Returns a renewal that counts as a new login.
-    pub(super) fn after_ending(old: Session) -> Self {
+    /// Returns the renewal for a caller that has ended the `old` session, and now logs its client in again.
+    pub(super) fn as_new_login(old: Session) -> Self {
         Self { is_new_lineage: true, ..Self::of(old, None) }
     }
 
@@ -48,6 +52,7 @@ impl Renewal {
         for rule in &self.exemptions {
             stamp.exempt(*rule);
         }
+
         let record = sessions.new_record(new, state, ttl, &stamp);
         if sessions.has_ended(new) || sessions.rules.have_ended(&record) {
             return Ok(false);
@@ -55,22 +60,31 @@ impl Renewal {
 
         // In this order, a search always finds the session.
         sessions.insert(new, record)?;
-        sessions.remove(self.old.key, false);
+        sessions.remove_entries(self.old.key);
 
-        let (stored, announced) = tokio::join!(sessions.confirm_records(), self.announce(sessions));
-        stored.and(announced).map(|()| true)
+        let (confirmed, announced) = tokio::join!(sessions.confirm_records(), self.announce(sessions));
+        confirmed?;
+        announced?;
+        Ok(true)
     }
 
     /// Tells the replicas that the client is getting a new key, unless the old key's revocation shows that.
     async fn announce(&self, sessions: &Sessions) -> Result<(), SessionError> {
-        // If another task has revoked the key, only the revocation shows when.
-        let age = self.began.map(|time| time.elapsed()).or_else(|| {
-            let revocation = sessions.revocations.of_session(self.old.id.session)?;
-            Some(Duration::from_micros(sessions.now().abs_diff(revocation.time())))
-        });
-        if self.is_new_lineage || age > Some(SLOW_RENEWAL) {
+        let is_slow = self.time_since_revocation(sessions).is_some_and(|elapsed| elapsed > SLOW_RENEWAL);
+        if self.is_new_lineage || is_slow {
             sessions.announce_new_key(&self.old).await?;
         }
         Ok(())
+    }
+
+    fn time_since_revocation(&self, sessions: &Sessions) -> Option<Duration> {
+        if let Some(revoked_at) = self.revoked_at {
+            return Some(revoked_at.elapsed());
+        }
+
+        // If another task has revoked the key, only the revocation shows when.
+        let revocation = sessions.revocations.of_session(self.old.id.session)?;
+        let age = sessions.now().abs_diff(revocation.time());
+        Some(Duration::from_micros(age))
     }
 }

@@ -1,5 +1,15 @@
-//! The state of the current request, which this library's middlewares share with the store. The state is task-local,
-//! because the framework's middleware runs between the two and passes no request to the store.
+//! The state of the current request, which this library's middlewares share with the store. The state is
+//! task-local, because the framework's middleware runs between the two and passes no request to the store.
+//!
+//! A framework deletes a session's key both for a *logout* and for a *renewal*, which moves the session to a
+//! new key. A [`Request`] collects the framework's calls, so that the store can decide:
+//!
+//! - what to do with a state that the framework saves under a new key (a [`Plan`]),
+//! - whether a deletion was a logout, and
+//! - whether the response may set or remove the cookie, which a concurrent request may have replaced.
+//!
+//! The *complete layer* is the axum layer that `ClusterSessionStore::layer` returns. A *rule* is the record of
+//! a call of `end_where` or `end_all`.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -20,7 +30,7 @@ use super::rules::KnownRules;
 use super::sessions::{Origin, Sessions};
 use super::stored::Stored;
 
-/// The duration of a request from which its browser may have logged in again in the meantime.
+/// If a request takes longer than this, its browser may have logged in again in the meantime.
 const SLOW_REQUEST: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
@@ -38,11 +48,31 @@ pub(super) enum Intent {
 
 /// The action for a state that the framework saves under a new key.
 pub(super) enum Plan {
+    /// Start a new session.
     Create(Origin),
+    /// Move the request's session to the new key.
     Renew(Box<Renewal>),
-    /// The client logs in with the key of a session that is missing here.
+    /// End this session, which is missing on this replica, and start a new session.
     Replace(Session),
+    /// Store nothing, so that the client keeps its cookie.
     Discard,
+}
+
+/// The validity of the key that the framework has saved last. That key goes into the cookie.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SavedKey {
+    /// No key has been issued, and no write has been discarded.
+    Unchanged,
+    Valid,
+    /// The store has discarded the write.
+    Invalid,
+}
+
+/// A key that the request has deleted, for a renewal or a logout.
+#[derive(Clone, Copy)]
+pub(super) struct DeletedKey {
+    key: Hash,
+    time: Instant,
 }
 
 /// The data that the adapters need to write the session's cookie.
@@ -51,14 +81,20 @@ pub(super) struct Cookie {
     /// The secret that encrypts the cookie, unless the application has its own key.
     pub(super) secret: Option<Secret>,
     /// The number of cookies that the application has set. The session's cookie follows them.
-    pub(super) position: usize,
+    pub(super) application_cookies: usize,
     /// The prefix of the deleted key, which a renewal continues.
-    pub(super) prefix: Option<KeyPrefix>,
-    /// The ID that `tower-sessions` puts into the cookie, and the ID that the client must get instead.
-    pub(super) substitution: Option<(i128, i128)>,
+    pub(super) deleted_prefix: Option<KeyPrefix>,
+    pub(super) substitution: Option<Substitution>,
 }
 
-/// The source of the state that the application has received.
+/// Tells the layer to replace the session ID that `tower-sessions` puts into the cookie.
+#[derive(Clone, Copy)]
+pub(super) struct Substitution {
+    pub(super) old_id: i128,
+    pub(super) new_id: i128,
+}
+
+/// The stored record whose state the application has received.
 enum Base {
     /// The entry stays encoded, because only a write needs its record.
     Entry(Write),
@@ -67,41 +103,50 @@ enum Base {
 
 pub(super) struct Request {
     sessions: Arc<Sessions>,
-    /// Whether `ClusterSessionStore::layer` serves the request, so that the store recognizes the framework's calls.
+    pub(super) began: Instant,
+    /// Whether the complete layer serves the request, so that the store recognizes the framework's calls.
     pub(super) has_complete_layer: bool,
-    /// The session of the request's cookie. If the cookie is unknown, this is the first session that was loaded.
-    pub(super) own: Option<Status>,
+
+    /// The status of the request's own session, once that has been loaded. The own session is that of the
+    /// cookie. If the cookie is unknown, it is the first session that was loaded.
+    pub(super) status: Option<Status>,
     base: Option<Base>,
     /// The session for which the request follows the deletions of other tasks.
-    pub(super) followed: Option<Session>,
+    followed: Option<Session>,
+    pub(super) known_rules: KnownRules,
+
     pub(super) intent: Intent,
-    /// The key that the request has deleted for a renewal or a logout, and when.
-    pub(super) deleted: Option<(Hash, Instant)>,
-    /// Whether that deletion is known to come from `cycle_id`.
+    pub(super) deleted: Option<DeletedKey>,
+    /// Whether the deletion is known to come from `cycle_id`, the renewal of `tower-sessions`.
     pub(super) is_cycled: bool,
-    pub(super) began: Instant,
-    pub(super) rules: KnownRules,
     /// Whether the request has ended its own session with `end_where` or `end_matching`.
-    pub(super) has_ended_itself: bool,
+    pub(super) has_ended_own_session: bool,
+    /// Whether the request's own session has been saved since its load.
     pub(super) has_saved: bool,
-    is_complete: bool,
-    /// Whether the key that the framework has saved last is valid. That key goes into the cookie.
-    pub(super) has_new_key: Option<bool>,
+    pub(super) saved_key: SavedKey,
+
+    /// Whether [`finish`](Self::finish) has run.
+    is_finished: bool,
     /// An error that fails the request after its handler has run.
     pub(super) failure: Option<SessionError>,
     pub(super) cookie: Cookie,
 }
 
 impl Request {
-    /// Runs the framework's middleware for one request, and completes a logout.
-    pub(super) async fn serve<T>(sessions: &Arc<Sessions>, inner: impl Future<Output = T>) -> (T, Self) {
-        let served = async { (inner.await, CURRENT.with(RefCell::take)) };
-        let (output, request) = CURRENT.scope(RefCell::new(Some(Self::new(sessions))), served).await;
+    /// Runs the framework's middleware for one request, and completes a logout. Returns the middleware's
+    /// output, and the final state of the request.
+    pub(super) async fn serve<T>(sessions: &Arc<Sessions>, middleware: impl Future<Output = T>) -> (T, Self) {
+        let run_middleware = async {
+            let output = middleware.await;
+            let request = CURRENT.with(RefCell::take);
+            (output, request)
+        };
+        let current = RefCell::new(Some(Self::new(sessions)));
+        let (output, request) = CURRENT.scope(current, run_middleware).await;
         let mut request = request.unwrap_or_else(|| Self::new(sessions));
 
-        if request.complete_logout()
-            && let Err(error) = Box::pin(sessions.confirm_revocations()).await
-        {
+        let has_new_revocation = request.finish();
+        if has_new_revocation && let Err(error) = Box::pin(sessions.confirm_revocations()).await {
             request.fail(error);
         }
         (output, request)
@@ -110,44 +155,62 @@ impl Request {
     fn new(sessions: &Arc<Sessions>) -> Self {
         Self {
             sessions: sessions.clone(),
+            began: Instant::now(),
             has_complete_layer: false,
-            own: None,
+            status: None,
             base: None,
             followed: None,
+            known_rules: sessions.rules.known(),
             intent: Intent::Keep,
             deleted: None,
             is_cycled: false,
-            began: Instant::now(),
-            rules: sessions.rules.known(),
-            has_ended_itself: false,
+            has_ended_own_session: false,
             has_saved: false,
-            is_complete: false,
-            has_new_key: None,
+            saved_key: SavedKey::Unchanged,
+            is_finished: false,
             failure: None,
             cookie: Cookie::default(),
         }
     }
 
-    /// Calls `change` with the current request, if a middleware of this store is serving one in this task.
-    pub(super) fn with<R>(sessions: &Sessions, change: impl FnOnce(&mut Self) -> R) -> Option<R> {
-        Self::with_any(|request| (request.sessions.copy.id() == sessions.copy.id()).then(|| change(request)))?
+    /// Calls `access` with the current request, if a middleware of this store is serving one in this task.
+    pub(super) fn with<R>(sessions: &Sessions, access: impl FnOnce(&mut Self) -> R) -> Option<R> {
+        let result = Self::with_innermost(|request| {
+            let is_same_store = request.sessions.local_copy.id() == sessions.local_copy.id();
+            if is_same_store { Some(access(request)) } else { None }
+        });
+        result.flatten()
     }
 
-    /// Calls `change` with the request of the innermost middleware.
-    pub(super) fn with_any<R>(change: impl FnOnce(&mut Self) -> R) -> Option<R> {
-        CURRENT.try_with(|request| request.borrow_mut().as_mut().map(change)).ok()?
+    /// Calls `access` with the request of the innermost middleware in this task, whichever store it has.
+    pub(super) fn with_innermost<R>(access: impl FnOnce(&mut Self) -> R) -> Option<R> {
+        let result = CURRENT.try_with(|current| {
+            let mut current = current.borrow_mut();
+            let request = current.as_mut()?;
+            Some(access(request))
+        });
+        result.ok().flatten()
     }
 
-    /// Returns the request's session, if it was valid when it was loaded.
+    /// Returns the request's own session, if it was valid when it was loaded.
     pub(super) fn session(&self) -> Option<Session> {
-        if let Some(Status::Valid(session)) = self.own { Some(session) } else { None }
+        match self.status {
+            Some(Status::Valid(session)) => Some(session),
+            _ => None,
+        }
+    }
+
+    /// Returns whether `key` belongs to the request's own [`session`](Self::session).
+    pub(super) fn owns(&self, key: Hash) -> bool {
+        self.session().is_some_and(|session| session.key == key)
     }
 
     /// Returns the record that the application has received. Other requests may have changed the session since.
     pub(super) fn base(&self) -> Option<Record> {
         match self.base.as_ref()? {
             Base::Entry(write) => {
-                Stored::merge(&self.sessions.copy, [write.clone()]).map(|stored| stored.record)
+                let stored = Stored::merge(&self.sessions.local_copy, [write.clone()])?;
+                Some(stored.record)
             }
             Base::Record(record) => Some(Record::clone(record)),
         }
@@ -157,29 +220,25 @@ impl Request {
         self.began.elapsed() > SLOW_REQUEST
     }
 
-    /// Takes over a load that the complete layer has made for this request in another task.
-    pub(super) fn adopt(&mut self, status: Status, base: Option<Record>) {
-        self.has_complete_layer = true;
-        if self.own.is_none() {
-            self.own = Some(status);
-            self.base = base.map(|record| Base::Record(Box::new(record)));
-        }
+    /// Returns the session that the request has loaded, and has then ended with `end_where` or `end_matching`.
+    pub(super) fn ended_own_session(&self) -> Option<Session> {
+        if self.has_ended_own_session { self.followed } else { None }
     }
 
-    /// Returns whether only the request's own rules have ended the session that it has loaded.
-    pub(super) fn has_ended_base(&self) -> bool {
+    /// Returns whether the request's own rules, and no others, have ended the session that it has loaded.
+    pub(super) fn is_ended_by_own_rules(&self) -> bool {
+        let Some(base) = self.base() else { return false };
         let rules = &self.sessions.rules;
-        self.base()
-            .is_some_and(|base| rules.have_ended(&base) && !rules.have_ended_except(&base, &self.rules.own))
+        rules.have_ended(&base) && !rules.have_ended_except(&base, &self.known_rules.added)
     }
 
     pub(super) fn record_load(&mut self, status: Status, stored: Option<&Stored>) {
-        // After a reload, the request must still know the lineage of a session that has ended since the first load.
+        // If a reload finds that the session has ended, the request must still know the session's lineage.
         if self.session().is_some() && stored.is_none() {
             return;
         }
 
-        self.own = Some(status);
+        self.status = Some(status);
         self.base = stored.map(|stored| Base::Entry(stored.source.clone()));
 
         if self.followed.is_none()
@@ -190,140 +249,203 @@ impl Request {
         }
     }
 
+    /// Takes over a load that the complete layer has made for this request in another task.
+    pub(super) fn adopt_load(&mut self, status: Status, base: Option<Record>) {
+        self.has_complete_layer = true;
+        if self.status.is_none() {
+            self.status = Some(status);
+            self.base = base.map(|record| Base::Record(Box::new(record)));
+        }
+    }
+
+    /// Returns whether the request had already deleted a key.
+    pub(super) fn record_deletion(&mut self, key: Hash) -> bool {
+        let earlier = self.deleted.replace(DeletedKey { key, time: Instant::now() });
+        earlier.is_some()
+    }
+
+    /// Records whether a state was stored under the new key that the framework has received.
+    pub(super) fn record_new_key(&mut self, is_stored: bool) {
+        self.saved_key = if is_stored { SavedKey::Valid } else { SavedKey::Invalid };
+    }
+
     /// Makes a new session the request's own, because the application may save or delete it again.
     pub(super) fn record_renewal(&mut self, session: Session) {
-        let stored = Stored::merge(&self.sessions.copy, self.sessions.entries(session.key));
+        let stored = self.sessions.stored(session.key);
         self.record_load(Status::Valid(session), stored.as_ref());
+
         self.intent = Intent::Keep;
         self.deleted = None;
-        self.has_ended_itself = false;
+        self.has_ended_own_session = false;
         self.is_cycled = false;
     }
 
     /// Returns whether this is the first write to the session that the request has loaded.
     pub(super) fn record_save(&mut self, session: Session, is_for_cookie: bool) -> bool {
-        let own = self.session();
-        if own == Some(session) {
-            return !std::mem::replace(&mut self.has_saved, true);
+        let own_session = self.session();
+        if own_session == Some(session) {
+            let is_first_save = !self.has_saved;
+            self.has_saved = true;
+            return is_first_save;
         }
 
-        // Another task has renewed and saved the session for this request.
-        if is_for_cookie || own.is_some_and(|own| self.sessions.has_ended(&own)) {
-            self.has_new_key = Some(true);
+        let is_renewed_by_other_task =
+            is_for_cookie || own_session.is_some_and(|loaded| self.sessions.has_ended(&loaded));
+        if is_renewed_by_other_task {
+            self.saved_key = SavedKey::Valid;
         }
         false
     }
 
-    /// Records that the complete layer removes the cookie. If the framework had a record, only a logout leads to that.
-    pub(super) fn record_removal(&mut self) {
-        if matches!(self.own, Some(Status::Valid(_) | Status::Missing(_) | Status::Replaced)) {
+    /// Records that the complete layer removes the cookie. If the framework had a record, only a logout leads
+    /// to that.
+    pub(super) fn record_cookie_removal(&mut self) {
+        let had_record =
+            matches!(self.status, Some(Status::Valid(_) | Status::Missing(_) | Status::Replaced));
+        if had_record {
             self.intent = Intent::LogOut;
         }
     }
 
+    /// Logs an error, and makes the request fail with its first error.
     pub(super) fn fail(&mut self, error: SessionError) {
         self.sessions.errors.log(&error);
         self.failure.get_or_insert(error);
     }
 
-    /// Derives the intent for a framework that reports none. `key` is that of a record that needs a new key. A
-    /// renewal has changed it, whereas a logout leaves the deleted key.
-    pub(super) fn infer_intent(&mut self, key: Hash) {
-        // The request sees no deletion that another task has made for it.
-        let ended = || self.session().filter(|own| self.sessions.has_ended(own)).map(|own| own.key);
-        if let Some(deleted) = self.deleted.map(|(key, _)| key).or_else(ended) {
-            self.intent = if deleted == key { Intent::LogOut } else { Intent::Renew };
-        }
+    /// Derives the intent for a framework that reports none, from the current key of a record that needs a new
+    /// key. A renewal has already changed the record's key, whereas a logout leaves the deleted key.
+    pub(super) fn infer_intent(&mut self, record_key: Hash) {
+        let deleted_key = match (self.deleted, self.session()) {
+            (Some(deleted), _) => deleted.key,
+            // The request sees no deletion that another task has made for it.
+            (None, Some(session)) if self.sessions.has_ended(&session) => session.key,
+            (None, _) => return,
+        };
+        self.intent = if deleted_key == record_key { Intent::LogOut } else { Intent::Renew };
     }
 
+    /// Decides what to do with a state that the framework saves under a new key.
     pub(super) fn plan(&self) -> Plan {
-        match (self.own, self.intent) {
-            (Some(Status::Valid(own)), Intent::Renew) => Plan::Renew(Box::new(self.renewal(own))),
+        match (self.status, self.intent) {
+            (Some(Status::Valid(session)), Intent::Renew) => Plan::Renew(Box::new(self.renewal(session))),
+            (Some(Status::Missing(session)), Intent::Renew) => Plan::Replace(session),
 
-            (Some(Status::Missing(own)), Intent::Renew) => Plan::Replace(own),
-            (Some(Status::Missing(own)), Intent::Keep) if self.sessions.has_arrived(own.key) => Plan::Discard,
-            (_, Intent::Keep) if self.has_old_key() => Plan::Discard,
+            // In these two cases, a new key would overwrite a valid cookie.
+            (Some(Status::Missing(session)), Intent::Keep) if self.sessions.has_arrived(session.key) => {
+                Plan::Discard
+            }
+            (_, Intent::Keep) if self.has_replaced_key() => Plan::Discard,
+
             (Some(Status::Missing(_)), _) | (_, Intent::Renew) => Plan::Create(Origin::KnownClient),
             _ => Plan::Create(Origin::FirstVisit),
         }
     }
 
     fn renewal(&self, old: Session) -> Renewal {
-        // With the complete layer, `cycle_id` leaves no pending deletion, so that would be a logout.
-        let is_own = |deletion| deletion == Deletion::AfterEnding || !self.has_complete_layer;
-        if self.deleted.is_none()
-            && self.sessions.other_tasks.take_deletion(old.key, is_own) == Some(Deletion::AfterEnding)
-        {
-            return Renewal::after_ending(old);
+        // If the request has not deleted the old key, then another task may have done so for the request.
+        if self.deleted.is_none() {
+            // With the complete layer, `cycle_id` leaves no pending deletion, so such a deletion is a logout.
+            let is_for_renewal = |deletion| deletion == Deletion::AfterEnding || !self.has_complete_layer;
+            let deletion = self.sessions.other_tasks.take_deletion_if(old.key, is_for_renewal);
+            if deletion == Some(Deletion::AfterEnding) {
+                return Renewal::as_new_login(old);
+            }
         }
 
         Renewal {
             old,
             base: self.base(),
-            is_new_lineage: self.has_ended_itself,
-            exemptions: self.rules.own.clone(),
-            began: self.deleted.map(|(_, time)| time),
+            is_new_lineage: self.has_ended_own_session,
+            exemptions: self.known_rules.added.clone(),
+            revoked_at: self.deleted.map(|deleted| deleted.time),
         }
     }
 
-    /// Completes a deletion that no renewal has followed, so that it also ends the session's concurrent renewals.
-    /// Returns whether there is a new revocation to confirm.
-    fn complete_logout(&mut self) -> bool {
-        if std::mem::replace(&mut self.is_complete, true) {
+    /// Treats a deletion that no renewal has followed as a logout, which also ends the session's concurrent
+    /// renewals. Returns whether there is a new revocation to confirm.
+    fn finish(&mut self) -> bool {
+        if self.is_finished {
             return false;
         }
+        self.is_finished = true;
 
-        let other_tasks = &self.sessions.other_tasks;
-        let by_other_task =
-            self.followed.take().filter(|own| other_tasks.remove_request(own.key) == Some(Deletion::Pending));
-        let is_logout = match self.intent {
+        let deleted_by_other_task = self.stop_following();
+        let result = match (self.status, deleted_by_other_task) {
+            (Some(Status::Valid(session)), _) if self.is_logout() => self.sessions.complete_logout(&session),
+            (Some(Status::Missing(session)), _) if self.intent == Intent::LogOut => {
+                self.sessions.revoke_lineage(&session)
+            }
+            (_, Some(session)) => self.sessions.complete_logout(&session),
+            (_, None) => return false,
+        };
+
+        if let Err(error) = result {
+            self.fail(error);
+            return false;
+        }
+        true
+    }
+
+    /// Returns the followed session if another task has deleted it, and no request is left to renew it.
+    fn stop_following(&mut self) -> Option<Session> {
+        let session = self.followed.take()?;
+        let deletion = self.sessions.other_tasks.remove_request(session.key);
+        (deletion == Some(Deletion::Pending)).then_some(session)
+    }
+
+    fn is_logout(&self) -> bool {
+        match self.intent {
             Intent::LogOut => true,
             Intent::Renew => false,
             Intent::Keep => self.deleted.is_some() && !self.is_cycled,
-        };
-
-        let result = match (self.own, by_other_task) {
-            (Some(Status::Valid(own)), _) if is_logout => self.sessions.complete_logout(&own),
-            (Some(Status::Missing(own)), _) if self.intent == Intent::LogOut => {
-                self.sessions.revoke_lineage(&own)
-            }
-            (_, Some(own)) => self.sessions.complete_logout(&own),
-            _ => return false,
-        };
-        result.map_err(|error| self.fail(error)).is_ok()
+        }
     }
 
-    /// Returns whether the request had an invalid cookie, and has taken so long that the browser may have a new one.
+    /// Returns whether the request had an invalid cookie, and has taken so long that the browser may have a
+    /// new cookie.
     pub(super) fn may_have_missed_login(&self) -> bool {
         if !self.is_slow() || self.deleted.is_some() {
             return false;
         }
 
-        match self.own {
+        match self.status {
             Some(Status::Invalid(_) | Status::Expired(_)) => true,
+            Some(Status::Valid(_) | Status::Missing(_) | Status::Replaced) => false,
             // Another task has made all calls, and may have logged the browser out.
             None => !self.sessions.other_tasks.has_logout_since(self.began),
-            _ => false,
         }
     }
 
-    /// Returns whether the response may set the session's cookie. It must not overwrite a better cookie.
+    /// Returns whether the response may set the session's cookie. An invalid key must not overwrite a cookie
+    /// that may be valid.
     pub(super) fn may_set_cookie(&self) -> bool {
-        match self.own {
-            Some(Status::Valid(own)) => self.has_new_key.unwrap_or_else(|| !self.sessions.has_ended(&own)),
-            Some(Status::Missing(_)) => self.has_new_key == Some(true),
-            Some(Status::Replaced) => self.has_new_key.unwrap_or(self.intent == Intent::LogOut),
-            _ => self.has_new_key != Some(false) && self.may_remove_cookie(),
+        if self.saved_key == SavedKey::Invalid {
+            return false;
+        }
+
+        let has_valid_key = self.saved_key == SavedKey::Valid;
+        match self.status {
+            Some(Status::Valid(session)) => has_valid_key || !self.sessions.has_ended(&session),
+            Some(Status::Missing(_)) => has_valid_key,
+            Some(Status::Replaced) => has_valid_key || self.intent == Intent::LogOut,
+            Some(Status::Invalid(_) | Status::Expired(_)) | None => self.may_remove_cookie(),
         }
     }
 
+    /// Returns whether the response may remove the session's cookie.
     pub(super) fn may_remove_cookie(&self) -> bool {
-        self.intent == Intent::LogOut || !(matches!(self.own, Some(Status::Missing(_))) || self.has_old_key())
+        if self.intent == Intent::LogOut {
+            return true;
+        }
+
+        let is_missing = matches!(self.status, Some(Status::Missing(_)));
+        !is_missing && !self.has_replaced_key()
     }
 
     /// Returns whether another request has replaced a key that was invalid when this request loaded it.
-    fn has_old_key(&self) -> bool {
-        match self.own {
+    fn has_replaced_key(&self) -> bool {
+        match self.status {
             Some(Status::Replaced) => true,
             // A password change ends the session some time before it issues the new key.
             Some(Status::Invalid(id)) => {
@@ -334,9 +456,9 @@ impl Request {
     }
 }
 
-/// A request is cancelled if its client disconnects.
+/// Completes the logout of a request that is cancelled because its client has disconnected.
 impl Drop for Request {
     fn drop(&mut self) {
-        self.complete_logout();
+        self.finish();
     }
 }

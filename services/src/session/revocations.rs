@@ -1,4 +1,8 @@
-//! The records of ended sessions. All times are microseconds since 1970.
+//! The revocations: the records of ended sessions, in a shared set. All times are microseconds since 1970.
+//!
+//! A *renewal* moves a session to a new key, and revokes only the old key. A logout revokes the session's
+//! *lineage*, which consists of all its keys. A revoked key whose lineage is not revoked has therefore been
+//! renewed.
 
 use std::time::Duration;
 
@@ -25,24 +29,33 @@ pub(super) enum Revocation {
 impl Revocation {
     /// Returns a revocation that ends nothing, and announces that the client of `id` is getting a new key.
     pub(super) fn notice_of_new_key(id: &Id) -> Self {
-        Self::Session(hash(id.session))
+        Self::Session(notice_hash(id))
     }
 
-    /// Returns the key that the set encodes. Each read of a session needs up to three, for which serde is too slow.
-    pub(super) fn key(&self) -> [u8; 17] {
+    /// Encodes the revocation as the set does. Each read of a session needs up to three such keys, for which
+    /// serde is too slow.
+    pub(super) fn encode(&self) -> [u8; 17] {
         let (variant, hash) = match self {
             Self::Session(hash) => (0, hash),
             Self::Lineage(hash) => (1, hash),
         };
-        let mut key = [variant; 17];
-        key[1..].copy_from_slice(hash);
-        key
+
+        let mut encoded = [0; 17];
+        encoded[0] = variant;
+        encoded[1..].copy_from_slice(hash);
+        encoded
     }
+}
+
+/// Returns the hash in a [notice of a new key](Revocation::notice_of_new_key), which no session has.
+fn notice_hash(id: &Id) -> Hash {
+    hash(id.session)
 }
 
 pub(super) struct Revocations {
     pub(super) set: SharedSet<Revocation>,
-    pub(super) copy: LocalCopy,
+    /// This replica's copy of `set`, with encoded keys.
+    pub(super) local_copy: LocalCopy,
     pub(super) allow_lists: AllowLists,
     /// The revocations of single sessions that have just reached this replica.
     arrivals: Recent<Hash>,
@@ -50,54 +63,62 @@ pub(super) struct Revocations {
 
 impl Revocations {
     pub(super) fn new(set: SharedSet<Revocation>, allow_lists: AllowLists) -> Self {
-        Self { copy: LocalCopy::of_set(&set), set, allow_lists, arrivals: Recent::new(IN_FLIGHT_TIME) }
+        Self { local_copy: LocalCopy::of_set(&set), set, allow_lists, arrivals: Recent::new(IN_FLIGHT_TIME) }
     }
 
-    /// Returns whether the session with this key was ended. Version 0.1.3 stores no `id` in its records.
-    pub(super) fn has_ended(&self, key: Hash, id: Option<&Id>) -> bool {
-        let of_key = Revocation::Session(key).key();
-        let Some(id) = id else { return self.copy.contains_any(&[of_key]) };
+    /// Returns whether a revocation or an allow list has ended the session with this key. The records of version
+    /// 0.1.3 have no `id`.
+    pub(super) fn have_ended(&self, key: Hash, id: Option<&Id>) -> bool {
+        let by_key = Revocation::Session(key).encode();
+        let Some(id) = id else { return self.local_copy.contains_any(&[by_key]) };
 
-        let keys = [of_key, Revocation::Lineage(id.lineage).key(), Revocation::Session(id.session).key()];
-        let distinct = if id.session == key { &keys[..2] } else { &keys };
-        self.copy.contains_any(distinct) || self.allow_lists.excludes(key, id.created)
+        let by_lineage = Revocation::Lineage(id.lineage).encode();
+        let by_id = Revocation::Session(id.session).encode();
+        let candidates: &[_] =
+            if id.session == key { &[by_key, by_lineage] } else { &[by_key, by_lineage, by_id] };
+        self.local_copy.contains_any(candidates) || self.allow_lists.excludes(key, id.created)
     }
 
-    pub(super) fn has_lineage(&self, id: &Id) -> bool {
+    fn is_lineage_revoked(&self, id: &Id) -> bool {
         self.set.contains(&Revocation::Lineage(id.lineage))
     }
 
     /// Returns the revocation of a single session, or the tombstone that remains if a logout has replaced it.
     pub(super) fn of_session(&self, session: Hash) -> Option<Write> {
-        self.copy.get(&Revocation::Session(session).key())
+        self.local_copy.get(&Revocation::Session(session).encode())
     }
 
     /// Returns whether a request may still be about to issue a new key for this session.
     pub(super) fn may_be_renewing(&self, id: &Id) -> bool {
-        self.recent_time(id.session).is_some() && !self.has_lineage(id)
+        self.recent_revocation_time(id.session).is_some() && !self.is_lineage_revoked(id)
     }
 
     /// Returns whether a session was renewed a moment ago, so that its client may already have the new key.
     pub(super) fn was_just_renewed(&self, id: &Id) -> bool {
-        self.is_new(id.session) && !self.has_lineage(id) || self.is_new(hash(id.session))
+        let was_just_replaced = self.was_just_revoked(id.session) && !self.is_lineage_revoked(id);
+        was_just_replaced || self.was_just_revoked(notice_hash(id))
     }
 
     /// Like [`was_just_renewed`](Self::was_just_renewed), but for the last hour.
     pub(super) fn was_renewed(&self, id: &Id) -> bool {
-        self.may_be_renewing(id) || self.recent_time(hash(id.session)).is_some()
+        self.may_be_renewing(id) || self.recent_revocation_time(notice_hash(id)).is_some()
     }
 
-    fn is_new(&self, session: Hash) -> bool {
-        let Some(time) = self.recent_time(session) else { return false };
+    /// Returns whether a session's revocation was written, or has arrived, within the last [`IN_FLIGHT_TIME`].
+    fn was_just_revoked(&self, session: Hash) -> bool {
+        let Some(time) = self.recent_revocation_time(session) else { return false };
+
         // The timestamp covers a revocation whose arrival is not recorded, as on a replica that has just started.
-        let age = self.copy.now().checked_sub(time);
-        age.is_some_and(|age| age < microseconds(IN_FLIGHT_TIME)) || self.arrivals.contains(session)
+        let age = self.local_copy.now().checked_sub(time);
+        let was_just_written = age.is_some_and(|age| age < microseconds(IN_FLIGHT_TIME));
+        was_just_written || self.arrivals.contains(session)
     }
 
     /// Returns the timestamp of a session's revocation, unless it is too old to be the current time of any replica.
-    fn recent_time(&self, session: Hash) -> Option<u64> {
-        let time = self.of_session(session).filter(|write| write.value().is_some())?.time();
-        (self.copy.now().saturating_sub(time) < MAX_CLOCK_SKEW).then_some(time)
+    fn recent_revocation_time(&self, session: Hash) -> Option<u64> {
+        let revocation = self.of_session(session).filter(|write| write.value().is_some())?;
+        let age = self.local_copy.now().saturating_sub(revocation.time());
+        (age < MAX_CLOCK_SKEW).then_some(revocation.time())
     }
 
     /// Records when each revocation arrives, because its timestamp comes from another clock. Runs until the node stops.

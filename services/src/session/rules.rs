@@ -1,9 +1,12 @@
-//! The rules that make `end_where` and `end_all` final. A rule ends the matching sessions that the call could not see,
-//! unless their [`Stamp`] shows a later login. All times are microseconds since 1970.
+//! The rules that make `end_where` and `end_all` final. All times are microseconds since 1970.
 //!
-//! A rule holds the name of the field and a hash of the value. It is kept for `max_lifetime`, plus the
-//! store's TTL and an hour. Each session has a *stamp*, which records when its fields got their values, and
-//! which rules the replica knew when that request began. Renewals inherit the stamp.
+//! Each such call adds a *rule* to a shared map. The rule holds the name of a field and a hash of a value, and
+//! ends the matching sessions that the call could not see. It is kept for `max_lifetime`, plus the store's TTL
+//! and an hour.
+//!
+//! The user must be able to log in again, so a later login is *exempt* from the rule. Each session therefore
+//! has a [`Stamp`], which records when its fields got their values, and which rules the replica knew when that
+//! request began. Renewals inherit the stamp. A *login* here is any write that makes a session match a rule.
 
 use std::collections::BTreeMap;
 use std::sync::{RwLock, RwLockReadGuard};
@@ -30,8 +33,13 @@ pub(super) const ANY_VALUE: Hash = [0; 16];
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The keys of [`hash_of`], which keep a string apart from the JSON text of another value.
+const STRING_HASH_KEY: u64 = 0;
+const JSON_HASH_KEY: u64 = 1;
+
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Rule {
+    /// The name of a field, or a JSON pointer.
     field: String,
     value: Hash,
     /// Differs between replicas, so that a rule from a fast clock cannot overwrite a later one.
@@ -41,7 +49,7 @@ pub(super) struct Rule {
 pub(super) struct Rules {
     /// The time of each rule.
     pub(super) map: SharedMap<Rule, u64>,
-    copy: LocalCopy,
+    local_copy: LocalCopy,
     index: RwLock<Index>,
     warnings: LogLimiter,
 }
@@ -49,19 +57,19 @@ pub(super) struct Rules {
 /// The rules from which a request's login is exempt. The request may have checked a password before any other rule.
 pub(super) struct KnownRules {
     /// The number of rules that had reached this replica when the request began.
-    arrivals: u64,
+    arrival_count: u64,
     /// The rules that the request has added, unless another call came first.
-    pub(super) own: Vec<RuleVersion>,
+    pub(super) added: Vec<RuleVersion>,
 }
 
 impl KnownRules {
-    /// Applies if the beginning of the request, or its own rules, are unknown.
+    /// Treats every rule as known. This applies if the beginning of the request, or its own rules, are unknown.
     pub(super) fn all() -> Self {
-        Self { arrivals: u64::MAX, own: Vec::new() }
+        Self { arrival_count: u64::MAX, added: Vec::new() }
     }
 
-    fn contains(&self, entry: Entry) -> bool {
-        entry.arrival <= self.arrivals || self.own.contains(&entry.rule)
+    fn contains(&self, rule: IndexedRule) -> bool {
+        rule.arrival <= self.arrival_count || self.added.contains(&rule.version)
     }
 }
 
@@ -77,72 +85,88 @@ pub(super) enum Spared<'r> {
 /// Finds the rules for a session without reading all of them.
 struct Index {
     /// The rules by their field, and then by their value and ID.
-    fields: BTreeMap<String, BTreeMap<(Hash, u64), Entry>>,
-    arrivals: u64,
+    fields: BTreeMap<String, BTreeMap<(Hash, u64), IndexedRule>>,
+    /// The number of rules that have reached this replica.
+    arrival_count: u64,
     /// The revision of the map that `fields` reflects.
     revision: u64,
     changes: MapEvents<Rule>,
 }
 
 #[derive(Clone, Copy)]
-struct Entry {
-    rule: RuleVersion,
+struct IndexedRule {
+    version: RuleVersion,
     /// The position in the order in which the rules have reached this replica, from 1.
     arrival: u64,
-    /// Set while the rule can spare a [first login](Spared::FirstLogin), whose request must know this number of arrivals.
-    spares_from: Option<u64>,
+    /// Set while the rule can spare a [first login](Spared::FirstLogin). That login's request must have begun
+    /// after this number of rules had arrived.
+    spares_login_after: Option<u64>,
 }
 
 /// A rule whose value a session has.
 struct Match {
-    /// Empty if the rule matches every session.
+    /// The JSON pointer of the matching field, or an empty string if the rule matches every session.
     pointer: String,
-    value: Hash,
-    entry: Entry,
+    value_hash: Hash,
+    rule: IndexedRule,
+    /// Version 0.1.5 sees neither a rule for every session nor a field within raw JSON text.
     is_hidden_from_0_1_5: bool,
 }
 
 impl Rules {
     pub(super) fn new(map: SharedMap<Rule, u64>) -> Self {
         let warnings = LogLimiter::new(1, LOG_INTERVAL);
-        Self { copy: LocalCopy::of_map(&map), index: RwLock::new(Index::of(&map)), map, warnings }
+        let local_copy = LocalCopy::of_map(&map);
+        let index = RwLock::new(Index::of(&map));
+        Self { map, local_copy, index, warnings }
     }
 
+    /// Returns the rules that a request knows if it begins now.
     pub(super) fn known(&self) -> KnownRules {
-        KnownRules { arrivals: self.index().arrivals, own: Vec::new() }
+        KnownRules { arrival_count: self.index().arrival_count, added: Vec::new() }
     }
 
+    /// Adds a rule, which replaces this replica's earlier rule for the same field and value.
     pub(super) fn add(
         &self,
         field: &str,
-        value: Hash,
+        value_hash: Hash,
         spared: Spared<'_>,
     ) -> Result<RuleVersion, ShareError> {
-        let id = SipHasher24::new_with_key(&value).hash(field.as_bytes()).h1 ^ self.copy.id();
-        let rule = Rule { field: field.to_owned(), value, id };
+        let condition_hash = SipHasher24::new_with_key(&value_hash).hash(field.as_bytes());
+        let id = condition_hash.h1 ^ self.local_copy.id();
+        let rule = Rule { field: field.to_owned(), value: value_hash, id };
 
         // The lock gives concurrent calls increasing times.
         let mut index = ignore_poison(self.index.write());
-        index.update(&self.map, self.copy.revision());
+        index.update(&self.map, self.local_copy.revision());
         let replaced = index.get(&rule);
-        let earliest = self.map.get(&rule).map_or(0, |time| time.saturating_add(1));
-        let time = self.copy.now().max(earliest);
+
+        let earliest_time = self.map.get(&rule).map_or(0, |time| time.saturating_add(1));
+        let time = self.local_copy.now().max(earliest_time);
         self.map.insert(rule.clone(), time)?;
         index.insert(rule.clone(), time);
 
-        // An exemption from this rule also covers the rule that it replaces, so the request must know that one too.
-        let added = RuleVersion { id, time };
-        match (spared, index.get_mut(&rule)) {
-            (Spared::OwnLogin(known), _) if replaced.is_none_or(|replaced| known.contains(replaced)) => {
-                known.own.push(added);
+        // An exemption from the new rule also covers the replaced rule, so the spared request must know that too.
+        let version = RuleVersion { id, time };
+        match spared {
+            Spared::None => {}
+            Spared::OwnLogin(known) => {
+                if replaced.is_none_or(|replaced| known.contains(replaced)) {
+                    known.added.push(version);
+                }
             }
-            (Spared::FirstLogin, Some(entry)) => {
-                let required = replaced.map(|replaced| replaced.spares_from.unwrap_or(replaced.arrival));
-                entry.spares_from = Some(required.unwrap_or(0));
+            Spared::FirstLogin => {
+                let required_arrivals = match replaced {
+                    Some(replaced) => replaced.spares_login_after.unwrap_or(replaced.arrival),
+                    None => 0,
+                };
+                if let Some(indexed) = index.get_mut(&rule) {
+                    indexed.spares_login_after = Some(required_arrivals);
+                }
             }
-            _ => {}
         }
-        Ok(added)
+        Ok(version)
     }
 
     /// Returns whether a rule has ended the session that has this record.
@@ -152,16 +176,17 @@ impl Rules {
 
     pub(super) fn have_ended_except(&self, record: &Record, ignored: &[RuleVersion]) -> bool {
         let mut matches = self.matches(&record.state);
-        matches.retain(|found| !ignored.contains(&found.entry.rule));
+        matches.retain(|matched| !ignored.contains(&matched.rule.version));
         if matches.is_empty() {
             return false;
         }
 
         let stamp = stamp_of(record, &matches);
-        matches.iter().any(|found| !stamp.is_exempt(&found.pointer, found.entry.rule))
+        matches.iter().any(|matched| !stamp.is_exempt(&matched.pointer, matched.rule.version))
     }
 
-    /// Returns the stamp for a state that the application has derived from the record `base`, or from nothing.
+    /// Returns the stamp for a state that the application has derived at `time`, from the record `base` or from
+    /// nothing.
     pub(super) fn stamp(
         &self,
         base: Option<&Record>,
@@ -171,41 +196,57 @@ impl Rules {
     ) -> Stamp {
         // In this order, a rule that arrives in between cannot make an unchanged value look like a login.
         let matches = self.matches(state);
-        let inherited = base.map(|base| self.matches(&base.state)).unwrap_or_default();
-        let mut stamp = Stamp::new(time);
-        if let Some(base) = base {
-            stamp = stamp_of(base, &inherited);
-            let [old, new] = [&base.state, state].map(unpack);
-            stamp.record_changes(old.as_ref().unwrap_or(&base.state), new.as_ref().unwrap_or(state), time);
-        } else {
-            stamp.exempt(AFTER_0_1_5);
-        }
+        let base_matches = base.map(|base| self.matches(&base.state)).unwrap_or_default();
 
-        for Match { pointer, value, entry, .. } in matches {
-            let is_login = !inherited.iter().any(|old| old.entry.rule.id == entry.rule.id);
-            if !is_login || stamp.is_exempt(&pointer, entry.rule) {
-                continue;
-            }
+        let mut stamp = match base {
+            Some(base) => inherited_stamp(base, &base_matches, state, time),
+            None => first_stamp(time),
+        };
 
-            if !known.contains(entry) && self.spare_first_login(value, entry, known) {
-                known.own.push(entry.rule);
-            }
-            if known.contains(entry) {
-                stamp.exempt(entry.rule);
-            } else if let Some(left_out) = self.warnings.allow("login", now()) {
-                tracing::warn!(logins = left_out + 1, "end_where or end_all has ended a login in progress");
+        for matched in matches {
+            let version = matched.rule.version;
+            let was_matching = base_matches.iter().any(|old| old.rule.version.id == version.id);
+            if !was_matching && !stamp.is_exempt(&matched.pointer, version) {
+                self.exempt_login(&mut stamp, &matched, known);
             }
         }
         stamp
     }
 
-    /// Returns whether a login may be that of the request for which another task has added the rule of `found`.
-    fn spare_first_login(&self, value: Hash, found: Entry, known: &KnownRules) -> bool {
-        let mut index = ignore_poison(self.index.write());
-        let entry = index.fields.values_mut().find_map(|rules| rules.get_mut(&(value, found.rule.id)));
-        entry.and_then(|entry| entry.spares_from.take_if(|arrivals| known.arrivals >= *arrivals)).is_some()
+    /// Exempts a login from a rule that its request knows, or that spares it. Otherwise, the rule ends the login.
+    fn exempt_login(&self, stamp: &mut Stamp, matched: &Match, known: &mut KnownRules) {
+        let rule = matched.rule;
+        if known.contains(rule) {
+            stamp.exempt(rule.version);
+            return;
+        }
+
+        let is_spared = self.claim_first_login(matched, known);
+        if is_spared {
+            known.added.push(rule.version);
+            stamp.exempt(rule.version);
+        } else if let Some(suppressed) = self.warnings.allow("login", now()) {
+            tracing::warn!(logins = suppressed + 1, "end_where or end_all has ended a login in progress");
+        }
     }
 
+    /// Returns whether a login may be that of the request for which another task has added the matched rule. If
+    /// so, the rule spares no further login.
+    fn claim_first_login(&self, matched: &Match, known: &KnownRules) -> bool {
+        let mut index = ignore_poison(self.index.write());
+        let key = (matched.value_hash, matched.rule.version.id);
+        let Some(rule) = index.fields.values_mut().find_map(|rules| rules.get_mut(&key)) else {
+            return false;
+        };
+
+        let is_spared = rule.spares_login_after.is_some_and(|required| known.arrival_count >= required);
+        if is_spared {
+            rule.spares_login_after = None;
+        }
+        is_spared
+    }
+
+    /// Returns the rules whose value `state` has, including those from which the session is exempt.
     fn matches(&self, state: &State) -> Vec<Match> {
         let mut matches = Vec::new();
         let index = self.index();
@@ -215,28 +256,28 @@ impl Rules {
 
         let unpacked = unpack(state);
         for (field, rules) in &index.fields {
-            let stored = field_of(state, field).map(hash_of);
-            let packed = unpacked.as_ref().and_then(|state| field_of(state, field)).map(hash_of);
-            let any = (field == ANY_FIELD).then_some(ANY_VALUE);
+            // A rule can match the stored value, a different value within raw JSON text, or every session.
+            let stored_hash = field_of(state, field).map(hash_of);
+            let unpacked_value = unpacked.as_ref().and_then(|unpacked| field_of(unpacked, field));
+            let unpacked_hash = unpacked_value.map(hash_of).filter(|hash| Some(*hash) != stored_hash);
+            let any_hash = (field == ANY_FIELD).then_some(ANY_VALUE);
 
-            for value in [stored, packed.filter(|_| packed != stored), any].into_iter().flatten() {
-                for (_, &entry) in rules.range((value, 0)..=(value, u64::MAX)) {
-                    let is_name = value != ANY_VALUE && state.contains_key(field);
-                    let pointer = if is_name { pointer_to("", field) } else { field.clone() };
-                    matches.push(Match {
-                        pointer,
-                        value,
-                        entry,
-                        is_hidden_from_0_1_5: Some(value) != stored,
-                    });
+            for value_hash in [stored_hash, unpacked_hash, any_hash].into_iter().flatten() {
+                let all_ids = (value_hash, 0)..=(value_hash, u64::MAX);
+                for (_, &rule) in rules.range(all_ids) {
+                    let is_plain_name = value_hash != ANY_VALUE && state.contains_key(field);
+                    let pointer = if is_plain_name { pointer_to("", field) } else { field.clone() };
+                    let is_hidden_from_0_1_5 = Some(value_hash) != stored_hash;
+                    matches.push(Match { pointer, value_hash, rule, is_hidden_from_0_1_5 });
                 }
             }
         }
         matches
     }
 
+    /// Returns the index, after updating it if the map has changed.
     fn index(&self) -> RwLockReadGuard<'_, Index> {
-        let revision = self.copy.revision();
+        let revision = self.local_copy.revision();
         let index = ignore_poison(self.index.read());
         if index.revision >= revision {
             return index;
@@ -251,7 +292,7 @@ impl Rules {
 impl Index {
     fn of(map: &SharedMap<Rule, u64>) -> Self {
         let changes = tolerating_lag(map.events());
-        let mut index = Self { fields: BTreeMap::new(), arrivals: 0, revision: 0, changes };
+        let mut index = Self { fields: BTreeMap::new(), arrival_count: 0, revision: 0, changes };
         index.reload(map);
         index
     }
@@ -262,18 +303,23 @@ impl Index {
             rules.retain(|&(value, id), _| map.contains_key(&Rule { field: field.clone(), value, id }));
             !rules.is_empty()
         });
+
         for (rule, time) in map.to_vec() {
             self.insert(rule, time);
         }
     }
 
+    /// Applies the changes of the map that are waiting, which must include all changes up to `revision`.
     fn update(&mut self, map: &SharedMap<Rule, u64>, revision: u64) {
-        while let Some(Some(event)) = unconstrained(self.changes.recv()).now_or_never() {
+        // Without `unconstrained`, Tokio's task budget could make a waiting event look absent.
+        while let Some(event) = unconstrained(self.changes.recv()).now_or_never().flatten() {
             let (MapEvent::Written(rule) | MapEvent::Removed(rule) | MapEvent::Expired(rule)) = event else {
+                // Changes may have been lost, so start over.
                 self.changes = tolerating_lag(map.events());
                 self.reload(map);
                 break;
             };
+
             match map.get(&rule) {
                 Some(time) => self.insert(rule, time),
                 None => self.remove(&rule),
@@ -282,23 +328,25 @@ impl Index {
         self.revision = self.revision.max(revision);
     }
 
-    fn get(&self, rule: &Rule) -> Option<Entry> {
+    fn get(&self, rule: &Rule) -> Option<IndexedRule> {
         self.fields.get(&rule.field)?.get(&(rule.value, rule.id)).copied()
     }
 
-    fn get_mut(&mut self, rule: &Rule) -> Option<&mut Entry> {
+    fn get_mut(&mut self, rule: &Rule) -> Option<&mut IndexedRule> {
         self.fields.get_mut(&rule.field)?.get_mut(&(rule.value, rule.id))
     }
 
     fn insert(&mut self, rule: Rule, time: u64) {
-        if self.get(&rule).is_some_and(|entry| entry.rule.time == time) {
+        let is_unchanged = self.get(&rule).is_some_and(|indexed| indexed.version.time == time);
+        if is_unchanged {
             return;
         }
 
-        self.arrivals += 1;
-        let entry =
-            Entry { rule: RuleVersion { id: rule.id, time }, arrival: self.arrivals, spares_from: None };
-        self.fields.entry(rule.field).or_default().insert((rule.value, rule.id), entry);
+        self.arrival_count += 1;
+        let version = RuleVersion { id: rule.id, time };
+        let indexed = IndexedRule { version, arrival: self.arrival_count, spares_login_after: None };
+        let rules = self.fields.entry(rule.field).or_default();
+        rules.insert((rule.value, rule.id), indexed);
     }
 
     fn remove(&mut self, rule: &Rule) {
@@ -310,35 +358,58 @@ impl Index {
     }
 }
 
+/// Returns the stamp of a session's first state.
+fn first_stamp(time: u64) -> Stamp {
+    let mut stamp = Stamp::new(time);
+    stamp.exempt(AFTER_0_1_5);
+    stamp
+}
+
+/// Returns the stamp of `base`, in which the fields that `state` changes have the given `time`.
+fn inherited_stamp(base: &Record, base_matches: &[Match], state: &State, time: u64) -> Stamp {
+    let mut stamp = stamp_of(base, base_matches);
+
+    let old_unpacked = unpack(&base.state);
+    let old_state = old_unpacked.as_ref().unwrap_or(&base.state);
+    let new_unpacked = unpack(state);
+    let new_state = new_unpacked.as_ref().unwrap_or(state);
+    stamp.record_changes(old_state, new_state, time);
+    stamp
+}
+
 /// Returns the stamp of a record, with the exemptions from its `matches` that an older version could not record.
 fn stamp_of(record: &Record, matches: &[Match]) -> Stamp {
     let stored = record.stamp.as_deref().and_then(Stamp::decode);
     let is_erased = stored.is_none();
     let mut stamp = stored.unwrap_or_else(|| Stamp::new(record.changed));
 
-    for Match { pointer, entry, is_hidden_from_0_1_5, .. } in matches {
-        let is_later = if is_erased {
+    for matched in matches {
+        let version = matched.rule.version;
+        let is_later_login = if is_erased {
             // Version 0.1.4 erases stamps. Its records are exempt unless they are certainly older than the rule.
-            record.changed.saturating_add(MAX_CLOCK_SKEW) >= entry.rule.time
+            record.changed.saturating_add(MAX_CLOCK_SKEW) >= version.time
         } else {
-            *is_hidden_from_0_1_5 && stamp.is_later_login_on_0_1_5(pointer, entry.rule)
+            matched.is_hidden_from_0_1_5 && stamp.is_later_login_on_0_1_5(&matched.pointer, version)
         };
-        if is_later && !stamp.is_exempt(pointer, entry.rule) {
-            stamp.exempt(entry.rule);
+        if is_later_login && !stamp.is_exempt(&matched.pointer, version) {
+            stamp.exempt(version);
         }
     }
     stamp
 }
 
-/// Each read of a session hashes a value, for which SHA-256 would be too slow.
+/// Hashes the value of a field. Each read of a session can get here, so SHA-256 would be too slow.
 pub(super) fn hash_of(value: &Value) -> Hash {
-    let hash = |kind, text: &str| SipHasher24::new_with_keys(kind, 0).hash(text.as_bytes()).as_bytes();
     if let Value::String(text) = value {
-        return hash(0, text);
+        return sip_hash(STRING_HASH_KEY, text);
     }
 
     // Equal objects can have their fields in different orders.
     let mut sorted = value.clone();
     sorted.sort_all_objects();
-    hash(1, &sorted.to_string())
+    sip_hash(JSON_HASH_KEY, &sorted.to_string())
+}
+
+fn sip_hash(key: u64, text: &str) -> Hash {
+    SipHasher24::new_with_keys(key, 0).hash(text.as_bytes()).as_bytes()
 }

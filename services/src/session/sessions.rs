@@ -1,11 +1,15 @@
 //! The core of the store: the state and expiry of sessions, without a web framework. All times are
 //! microseconds since 1970.
+//!
+//! Each session has up to two *entries* in a shared map, which merge into one [`Record`]. The first entry holds
+//! the last change of the state. The second holds the last extension of the TTL, or the last *mark*: a write
+//! that only shows that the session is in use, so that a full map evicts other sessions first.
 
 use std::sync::Once;
 use std::time::Duration;
 
 use actix_memberlist::internal::{LocalCopy, Write};
-use actix_memberlist::{Cluster, Json, MissingReason, SendError, ShareError, SyncState};
+use actix_memberlist::{Cluster, Json, MissingReason, ShareError, SyncState};
 
 use super::allow_lists::AllowLists;
 use super::catch_up::CatchUp;
@@ -31,6 +35,9 @@ const MARK_INTERVAL: u64 = 3600 * 1_000_000;
 /// Replaces [`MARK_INTERVAL`] once half of the budget is used, because a bot can fill the rest within minutes.
 const CROWDED_MARK_INTERVAL: u64 = 30 * 1_000_000;
 
+/// While the map evicts sessions that were used, a session is marked this often before it would be evicted.
+const MARKS_BEFORE_EVICTION: u64 = 4;
+
 /// The reason for a new key, which decides the eviction order of its session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
@@ -44,7 +51,8 @@ pub(super) enum Origin {
 pub(super) struct Sessions {
     pub(super) options: SessionOptions,
     pub(super) records: Records,
-    pub(super) copy: LocalCopy,
+    /// This replica's copy of `records`, with encoded keys and values.
+    pub(super) local_copy: LocalCopy,
     pub(super) revocations: Revocations,
     pub(super) cookie_key: CookieKey,
     pub(super) random: Random,
@@ -61,18 +69,21 @@ impl Sessions {
     pub(super) async fn open(node: &Cluster, options: SessionOptions) -> Result<Self, ShareError> {
         let name = &options.name;
         let files = options.prepare_files()?;
-        let [revoked, allowed, rules] = ["revoked", "allowed", "rules"].map(|part| format!("{name}.{part}"));
+        let revoked_name = format!("{name}.revoked");
+        let allowed_name = format!("{name}.allowed");
+        let rules_name = format!("{name}.rules");
+
         let (records, revoked, allow_lists, rules, cookie_key) = tokio::try_join!(
             node.shared_map_with(name, options.for_sessions(&files)),
-            node.shared_set_with(&revoked, options.for_revocations(&files)),
-            AllowLists::open(node, &allowed, options.for_allow_lists(&files)),
-            node.shared_map_with(&rules, options.for_rules(&files)),
-            CookieKey::open(node, name, files.map("cookie-key")),
+            node.shared_set_with(&revoked_name, options.for_revocations(&files)),
+            AllowLists::open(node, &allowed_name, options.for_allow_lists(&files)),
+            node.shared_map_with(&rules_name, options.for_rules(&files)),
+            CookieKey::open(node, name, files.map_options("cookie-key")),
         )?;
 
         Ok(Self {
             options,
-            copy: LocalCopy::of_map(&records),
+            local_copy: LocalCopy::of_map(&records),
             records,
             revocations: Revocations::new(revoked, allow_lists),
             cookie_key,
@@ -87,41 +98,46 @@ impl Sessions {
     }
 
     pub(super) fn now(&self) -> u64 {
-        self.copy.now()
+        self.local_copy.now()
     }
 
+    /// Combines the sync states of the store's five shared values.
     pub(super) fn sync_state(&self) -> SyncState {
-        let states = [
+        let original_values = [
             self.records.sync_state(),
             self.revocations.set.sync_state(),
             self.cookie_key.proposals.sync_state(),
         ];
         // Older versions lack these values, so a replica can be the first to have them in an existing cluster.
-        let newer = [self.revocations.allow_lists.map.sync_state(), self.rules.map.sync_state()];
-        if states.contains(&SyncState::Unsynced) || newer.contains(&SyncState::Unsynced) {
+        let newer_values = [self.revocations.allow_lists.map.sync_state(), self.rules.map.sync_state()];
+
+        if original_values.contains(&SyncState::Unsynced) || newer_values.contains(&SyncState::Unsynced) {
             SyncState::Unsynced
-        } else if states.contains(&SyncState::First) {
+        } else if original_values.contains(&SyncState::First) {
             SyncState::First
         } else {
             SyncState::Synced
         }
     }
 
+    /// Waits until all shared values are synced.
     pub(super) async fn synced(&self) -> Result<(), SessionError> {
-        let (revoked, allowed) = (&self.revocations.set, &self.revocations.allow_lists.map);
-        let synced = tokio::try_join!(
+        let result = tokio::try_join!(
             self.records.synced(),
-            revoked.synced(),
-            allowed.synced(),
+            self.revocations.set.synced(),
+            self.revocations.allow_lists.map.synced(),
             self.rules.map.synced(),
             self.cookie_key.proposals.synced()
         );
-        synced.map(drop).map_err(|_| SessionError::Stopped)
+        match result {
+            Ok(_) => Ok(()),
+            Err(_) => Err(SessionError::Stopped),
+        }
     }
 
-    /// Returns whether a session was ended, or has reached its maximum lifetime.
+    /// Returns whether a session was revoked, or has reached its maximum lifetime.
     pub(super) fn has_ended(&self, Session { key, id }: &Session) -> bool {
-        self.now() >= self.end_of_life(id) || self.revocations.has_ended(*key, Some(id))
+        self.now() >= self.end_of_life(id) || self.revocations.have_ended(*key, Some(id))
     }
 
     fn end_of_life(&self, id: &Id) -> u64 {
@@ -131,7 +147,7 @@ impl Sessions {
     /// Returns the latest writes to the entries of a session, including tombstones.
     pub(super) fn entries(&self, key: Hash) -> impl Iterator<Item = Write> {
         let [update, extension] = SLOTS.map(|slot| entry_key(key, slot));
-        self.copy.get_each([&update, &extension]).into_iter().flatten()
+        self.local_copy.get_each([&update, &extension]).into_iter().flatten()
     }
 
     pub(super) fn has_entries(&self, key: Hash) -> bool {
@@ -143,57 +159,88 @@ impl Sessions {
         self.record(key).is_some_and(|record| self.now() < record.expires)
     }
 
-    /// Returns this replica's record of a session, which may have expired or ended.
+    /// Returns this replica's merged entries of a session, which may have expired or ended.
+    pub(super) fn stored(&self, key: Hash) -> Option<Stored> {
+        Stored::merge(&self.local_copy, self.entries(key))
+    }
+
+    /// Like [`stored`](Self::stored), but returns only the record.
     pub(super) fn record(&self, key: Hash) -> Option<Record> {
-        Stored::merge(&self.copy, self.entries(key)).map(|stored| stored.record)
+        self.stored(key).map(|stored| stored.record)
     }
 
     /// Returns the session with this key unless it has expired. The session may have ended.
+    ///
+    /// If this replica may have evicted the session, this asks a replica that keeps more sessions.
     pub(super) async fn find(&self, key: Hash) -> Result<Option<Stored>, SessionError> {
-        let mut stored = Stored::merge(&self.copy, self.entries(key));
-        if stored.is_none() && self.copy.may_lack_entries(false) {
-            let keys = SLOTS.map(|slot| entry_key(key, slot).to_vec()).into();
-            stored = Stored::merge(
-                &self.copy,
-                Box::pin(self.copy.look_up(keys)).await.ok_or(SessionError::Incomplete)?,
-            );
+        let mut stored = self.stored(key);
+
+        let protected_only = false;
+        if stored.is_none() && self.local_copy.may_lack_entries(protected_only) {
+            let entry_keys = SLOTS.map(|slot| entry_key(key, slot).to_vec());
+            let response = Box::pin(self.local_copy.look_up(entry_keys.into())).await;
+            let writes = response.ok_or(SessionError::Incomplete)?;
+            stored = Stored::merge(&self.local_copy, writes);
         }
+
         Ok(stored.filter(|stored| self.now() < stored.record.expires))
     }
 
     /// Returns whether a write may bring back a session that [`find`](Self::find) has not found. That is ruled out
     /// if the session may have ended without a revocation that this replica still has.
     pub(super) fn may_recreate(&self, session: &Session) -> bool {
-        session.id.created >= self.revocations.copy.expired_before()
-            && self.entries(session.key).all(|write| write.value().is_some())
+        let may_have_lost_revocation = session.id.created < self.revocations.local_copy.expired_before();
+        !may_have_lost_revocation && !self.has_tombstone(session.key)
+    }
+
+    /// Returns whether an entry of the session has been removed.
+    pub(super) fn has_tombstone(&self, key: Hash) -> bool {
+        self.entries(key).any(|write| write.value().is_none())
     }
 
     /// Records that a session is in use, unless a recent write shows that already.
-    pub(super) fn mark(&self, session: &Session, Stored { record, last_write, .. }: &Stored) {
+    pub(super) fn mark_used(&self, session: &Session, stored: &Stored) {
         let now = self.now();
-        // A write from a faster clock has an unknown age, and counts as old.
-        let age = now.abs_diff(*last_write);
-        // Beyond the capacity, even sessions that were used within these intervals may be evicted.
-        let is_due = age >= MARK_INTERVAL
-            || age >= CROWDED_MARK_INTERVAL && self.copy.memory() > self.options.max_bytes / 2
-            || age >= now.saturating_sub(self.copy.cutoffs().protected) / 4;
-
-        if record.is_unused || is_due && !self.marked_ahead.contains(session.key) {
-            if *last_write > now {
-                self.marked_ahead.insert(session.key);
-            }
-            // Without the mark, the session is only evicted earlier.
-            let _ = self.write(session.key, Slot::Extension, record.clone().used(session.id));
+        let is_due = self.is_mark_due(stored.last_write, now);
+        let needs_mark = stored.record.is_unused || (is_due && !self.marked_ahead.contains(session.key));
+        if !needs_mark {
+            return;
         }
+
+        if stored.last_write > now {
+            self.marked_ahead.insert(session.key);
+        }
+
+        let record = stored.record.clone().into_used(session.id);
+        // If the write fails, the session is only evicted earlier.
+        let _ = self.write(session.key, Slot::Extension, record);
+    }
+
+    fn is_mark_due(&self, last_write: u64, now: u64) -> bool {
+        // A write from a faster clock has an unknown age, and counts as old.
+        let age = now.abs_diff(last_write);
+        if age >= MARK_INTERVAL {
+            return true;
+        }
+        if age >= CROWDED_MARK_INTERVAL && self.local_copy.memory() > self.options.max_bytes / 2 {
+            return true;
+        }
+
+        // Beyond the capacity, even sessions that were used within these intervals may be evicted.
+        let eviction_age = now.saturating_sub(self.local_copy.cutoffs().protected);
+        age >= eviction_age / MARKS_BEFORE_EVICTION
     }
 
     pub(super) fn check_size(&self, state: &State) -> Result<(), SessionError> {
-        let json = serde_json::to_vec(state);
-        let json = json.map_err(|error| SessionError::Write(SendError::Encode(error.to_string()).into()))?;
-        let (len, max) = (json.len(), self.options.max_session_bytes);
-        if len > max { Err(SessionError::TooLarge { len, max }) } else { Ok(()) }
+        let json = serde_json::to_vec(state).map_err(SessionError::of_encoding)?;
+        let max = self.options.max_session_bytes;
+        if json.len() > max {
+            return Err(SessionError::TooLarge { len: json.len(), max });
+        }
+        Ok(())
     }
 
+    /// Returns when a session expires if it gets this TTL now.
     fn expiry(&self, id: &Id, ttl: Duration) -> u64 {
         // Use time 0 rather than the current time, so that the session also expires on a replica whose clock
         // is behind.
@@ -212,9 +259,10 @@ impl Sessions {
             });
         }
 
+        let end_of_ttl = self.now().saturating_add(microseconds(ttl));
         // The expiry is capped at the maximum lifetime here, because a deploy may raise that lifetime after a
         // revocation has expired.
-        self.now().saturating_add(microseconds(ttl)).min(self.end_of_life(id))
+        end_of_ttl.min(self.end_of_life(id))
     }
 
     fn write(&self, key: Hash, slot: Slot, record: Record) -> Result<(), SessionError> {
@@ -229,29 +277,38 @@ impl Sessions {
             report.missing.retain(|(_, reason)| *reason != MissingReason::Full);
             report
         };
-        confirm(self.options.timeout, flush).await.map(drop)
+        match confirm(self.options.timeout, flush).await {
+            Err(SessionError::Unsaved(_)) => Ok(()),
+            result => result,
+        }
     }
 
-    /// Returns the stamp for a state that comes from the record `base`. A login dates from the beginning of its request.
+    /// Returns the [`Stamp`] for a state that the application has derived from the record `base`. A login dates
+    /// from the beginning of its request.
     pub(super) fn stamp(&self, base: Option<&Record>, state: &State, now: u64) -> Stamp {
-        let stamp = Request::with(self, |request| {
-            let began = now.saturating_sub(microseconds(request.began.elapsed()));
-            self.rules.stamp(base, state, began, &mut request.rules)
+        let stamp_in_request = Request::with(self, |request| {
+            let elapsed = microseconds(request.began.elapsed());
+            let began = now.saturating_sub(elapsed);
+            self.rules.stamp(base, state, began, &mut request.known_rules)
         });
-        stamp.unwrap_or_else(|| self.rules.stamp(base, state, now, &mut KnownRules::all()))
+        stamp_in_request.unwrap_or_else(|| self.rules.stamp(base, state, now, &mut KnownRules::all()))
     }
 
     pub(super) fn new_record(&self, session: &Session, state: State, ttl: Duration, stamp: &Stamp) -> Record {
-        let record = Record::new(session.id, state, self.now(), self.expiry(&session.id, ttl));
+        let now = self.now();
+        let expires = self.expiry(&session.id, ttl);
+        let record = Record::new(session.id, state, now, expires);
         Record { stamp: stamp.encode(), ..record }
     }
 
+    /// Writes a record with a new state, without waiting for the replicas.
     pub(super) fn insert(&self, session: &Session, record: Record) -> Result<(), SessionError> {
         self.write(session.key, Slot::Update, record)
     }
 
-    /// Stores a session under a new key. Returns false, and stores nothing, if a rule has ended the state, which comes
-    /// from the record `base`.
+    /// Stores a session under a new key. `base` is the record from which the application has derived the state.
+    ///
+    /// Returns false, and stores nothing, if a rule of `end_where` or `end_all` applies to the state.
     pub(super) async fn create(
         &self,
         session: &Session,
@@ -266,39 +323,52 @@ impl Sessions {
             return Ok(false);
         }
 
-        self.insert(session, Record { is_unused: origin == Origin::FirstVisit, ..record })?;
-        self.confirm_records().await.map(|()| true)
+        let is_unused = origin == Origin::FirstVisit;
+        self.insert(session, Record { is_unused, ..record })?;
+        self.confirm_records().await?;
+        Ok(true)
     }
 
-    /// Replaces the state of the record `old`. The new state comes from `base`, if that is known.
+    /// Replaces the state of the session's `current` record. `base` is the record from which the application has
+    /// derived the new state, if that is known.
     pub(super) async fn update(
         &self,
         session: &Session,
-        old: Record,
+        current: Record,
         base: Option<Record>,
         state: State,
         ttl: Duration,
     ) -> Result<(), SessionError> {
         let now = self.now();
-        let stamp = self.stamp(base.as_ref().or(Some(&old)), &state, now).encode();
-        let record = old.used(session.id).expiring(self.expiry(&session.id, ttl), now);
+        let base = base.as_ref().unwrap_or(&current);
+        let stamp = self.stamp(Some(base), &state, now).encode();
 
+        let expires = self.expiry(&session.id, ttl);
+        let record = current.into_used(session.id).with_expiry(expires, now);
         self.insert(session, Record { state, stamp, changed: record.written, ..record })?;
         self.confirm_records().await
     }
 
+    /// Gives the session's `current` record a new TTL.
     pub(super) async fn extend(
         &self,
         session: &Session,
-        old: Record,
+        current: Record,
         ttl: Duration,
     ) -> Result<(), SessionError> {
-        let (now, expires) = (self.now(), self.expiry(&session.id, ttl));
+        let now = self.now();
+        let expires = self.expiry(&session.id, ttl);
+        let is_shortened = expires < current.expires;
+        let is_about_to_expire = current.expires.saturating_sub(now) < microseconds(self.options.timeout);
+
+        let record = current.into_used(session.id).with_expiry(expires, now);
+        self.write(session.key, Slot::Extension, record)?;
+
         // Most requests need not wait, because the session stays valid on all replicas while the extension is
         // being replicated.
-        let is_urgent =
-            expires < old.expires || old.expires.saturating_sub(now) < microseconds(self.options.timeout);
-        self.write(session.key, Slot::Extension, old.used(session.id).expiring(expires, now))?;
-        if is_urgent { self.confirm_records().await } else { Ok(()) }
+        if is_shortened || is_about_to_expire {
+            self.confirm_records().await?;
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,11 @@
-//! The evidence that a session's login came after a [rule](super::rules). Times are microseconds since 1970.
+//! The evidence that a session's login came after a call of `end_where` or `end_all`. Times are microseconds
+//! since 1970, unless a comment says otherwise.
+//!
+//! Such a call leaves a [rule](super::rules), which ends every session that has a certain value in a certain
+//! field. A session is *exempt* from the rule if its [`Stamp`] shows one of two things:
+//!
+//! - The field got its value so long after the rule that clock skew cannot explain the difference.
+//! - The replica already knew the rule when the login began. The stamp then lists the rule as an *exemption*.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +34,8 @@ pub(super) struct RuleVersion {
     pub(super) time: u64,
 }
 
-/// An exemption from no rule, which marks the stamps that a version after 0.1.5 has begun. Version 0.1.5 preserves it.
+/// A marker among the exemptions, which shows that a version after 0.1.5 has created the stamp. It matches no
+/// rule, and version 0.1.5 preserves it.
 pub(super) const AFTER_0_1_5: RuleVersion = RuleVersion { id: 0, time: 0 };
 
 /// Each change and each renewal of a session inherits its stamp.
@@ -37,7 +45,7 @@ pub(super) struct Stamp {
     began: u64,
     /// The fields that got their value later, by JSON pointer, with the seconds since `began`.
     fields: BTreeMap<String, u64>,
-    /// The rules that a replica knew when the request began that gave their field the matching value, oldest first.
+    /// The matching rules that the replica already knew when the login began, oldest first.
     exemptions: Vec<RuleVersion>,
 }
 
@@ -48,66 +56,91 @@ impl Stamp {
 
     /// A record holds its stamp as text, which a read decodes only if a rule matches.
     pub(super) fn decode(text: &str) -> Option<Self> {
-        decode_value(&BASE64_NOPAD.decode(text.as_bytes()).ok()?).ok()
+        let bytes = BASE64_NOPAD.decode(text.as_bytes()).ok()?;
+        decode_value(&bytes).ok()
     }
 
     pub(super) fn encode(&self) -> Option<String> {
         let mut text = None;
-        encode_value(self, &mut |bytes| text = Some(BASE64_NOPAD.encode(bytes))).ok()?;
+        let mut store_as_text = |bytes: &[u8]| text = Some(BASE64_NOPAD.encode(bytes));
+        encode_value(self, &mut store_as_text).ok()?;
         text
     }
 
     /// Returns whether the field at `pointer` certainly got its value after a rule.
     pub(super) fn is_exempt(&self, pointer: &str, rule: RuleVersion) -> bool {
-        self.time_of(pointer) > rule.time.saturating_add(MAX_CLOCK_SKEW)
-            || self.exemptions.iter().any(|known| known.id == rule.id && known.time >= rule.time)
+        let is_later_on_any_clock = self.time_of(pointer) > rule.time.saturating_add(MAX_CLOCK_SKEW);
+        is_later_on_any_clock
+            || self.exemptions.iter().any(|exemption| exemption.id == rule.id && exemption.time >= rule.time)
     }
 
-    /// Returns whether version 0.1.5 has begun the stamp, and the clocks put the field at `pointer` after a rule.
+    /// Returns whether version 0.1.5 has created the stamp, and the field at `pointer` got its value no earlier
+    /// than a rule, if the clocks are right.
     pub(super) fn is_later_login_on_0_1_5(&self, pointer: &str, rule: RuleVersion) -> bool {
-        !self.exemptions.contains(&AFTER_0_1_5) && self.time_of(pointer) / SECOND >= rule.time / SECOND
+        let is_from_0_1_5 = !self.exemptions.contains(&AFTER_0_1_5);
+        is_from_0_1_5 && self.time_of(pointer) / SECOND >= rule.time / SECOND
     }
 
     /// Returns the earliest time at which the field at `pointer` can have got its value.
     fn time_of(&self, pointer: &str) -> u64 {
-        let is_within = |parent: &str| {
-            pointer.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        };
-        let delays = self.fields.iter().filter(|(field, _)| is_within(field)).map(|(_, delay)| *delay);
-        self.began.saturating_add(delays.max().unwrap_or(0)).saturating_mul(SECOND)
+        let enclosing_fields = self.fields.iter().filter(|(field, _)| is_within(pointer, field));
+        let latest_delay = enclosing_fields.map(|(_, delay)| *delay).max().unwrap_or(0);
+        self.began.saturating_add(latest_delay).saturating_mul(SECOND)
     }
 
+    /// Adds an exemption, which replaces that for an earlier version of the rule.
     pub(super) fn exempt(&mut self, rule: RuleVersion) {
-        self.exemptions.retain(|known| known.id != rule.id);
+        self.exemptions.retain(|exemption| exemption.id != rule.id);
         if self.exemptions.len() >= MAX_EXEMPTIONS {
             self.exemptions.remove(0);
         }
         self.exemptions.push(rule);
     }
 
+    /// Records `now` as the time of each field that differs between two states, and forgets the removed fields.
     pub(super) fn record_changes(&mut self, old: &State, new: &State, now: u64) {
         self.fields.retain(|pointer, _| value_at(new, pointer).is_some());
+
         let delay = (now / SECOND).saturating_sub(self.began);
         if delay > 0 {
             self.record_changes_within("", old, new, delay);
         }
     }
 
+    /// Compares two versions of the object at the JSON pointer `parent`.
     fn record_changes_within(&mut self, parent: &str, old: &State, new: &State, delay: u64) {
-        for (name, value) in new.iter().filter(|(name, value)| old.get(*name) != Some(value)) {
+        for (name, new_value) in new {
+            let old_value = old.get(name);
+            if old_value == Some(new_value) {
+                continue;
+            }
             let pointer = pointer_to(parent, name);
-            match (old.get(name), value) {
-                _ if pointer.len() > MAX_POINTER_LEN => {}
-                (Some(Value::Object(old)), Value::Object(new)) => {
-                    self.record_changes_within(&pointer, old, new, delay);
+            if pointer.len() > MAX_POINTER_LEN {
+                continue;
+            }
+
+            match (old_value, new_value) {
+                (Some(Value::Object(old_object)), Value::Object(new_object)) => {
+                    self.record_changes_within(&pointer, old_object, new_object, delay);
                 }
-                // A rule may name an element that has not changed.
+                // The field keeps its time, because a rule may name an element that has not changed.
                 (Some(Value::Array(_) | Value::Object(_)), _) => {}
-                _ if self.fields.len() >= MAX_FIELDS && !self.fields.contains_key(&pointer) => {}
-                _ => _ = self.fields.insert(pointer, delay),
+                _ => self.record_change(pointer, delay),
             }
         }
     }
+
+    fn record_change(&mut self, pointer: String, delay: u64) {
+        let has_room = self.fields.len() < MAX_FIELDS || self.fields.contains_key(&pointer);
+        if has_room {
+            self.fields.insert(pointer, delay);
+        }
+    }
+}
+
+/// Returns whether a JSON pointer names the field `parent`, or a field within it.
+fn is_within(pointer: &str, parent: &str) -> bool {
+    pointer.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 #[cfg(test)]
@@ -119,6 +152,7 @@ mod tests {
     const RULE: RuleVersion = RuleVersion { id: 0, time: 100 * SECOND };
     const LATE: u64 = RULE.time + MAX_CLOCK_SKEW + SECOND;
 
+    /// Returns the stamp of a session whose state changes at `now`, after a round trip through its encoding.
     fn changed(old: Value, new: Value, now: u64) -> Stamp {
         let mut stamp = Stamp::new(SECOND);
         stamp.record_changes(old.as_object().unwrap(), new.as_object().unwrap(), now);
@@ -141,16 +175,26 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_is_bounded() {
+    fn a_stamp_ignores_a_field_with_a_long_pointer() {
         let name = |len: usize| "x".repeat(len);
-        let long = json!({ name(MAX_POINTER_LEN - 1): 1, name(MAX_POINTER_LEN): 1 });
-        assert_eq!(changed(json!({}), long, LATE).fields.len(), 1);
+        let state = json!({ name(MAX_POINTER_LEN - 1): 1, name(MAX_POINTER_LEN): 1 });
+        assert_eq!(changed(json!({}), state, LATE).fields.len(), 1);
+    }
 
-        let mut stamp = changed(json!({}), (0..=MAX_FIELDS).map(|len| (name(len), 1)).collect(), LATE);
-        assert_eq!(stamp.fields.len(), MAX_FIELDS);
+    #[test]
+    fn a_stamp_has_a_bounded_number_of_fields() {
+        let state = (0..=MAX_FIELDS).map(|len| ("x".repeat(len), 1)).collect();
+        assert_eq!(changed(json!({}), state, LATE).fields.len(), MAX_FIELDS);
+    }
 
-        (0..MAX_EXEMPTIONS as u64).for_each(|id| stamp.exempt(RuleVersion { id, ..RULE }));
+    #[test]
+    fn a_full_stamp_forgets_its_oldest_exemption() {
+        let mut stamp = Stamp::new(SECOND);
+        for id in 0..MAX_EXEMPTIONS as u64 {
+            stamp.exempt(RuleVersion { id, ..RULE });
+        }
         assert!(stamp.is_exempt("/user", RULE));
+
         stamp.exempt(RuleVersion { id: u64::MAX, ..RULE });
         assert!(!stamp.is_exempt("/user", RULE));
     }

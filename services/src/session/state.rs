@@ -1,36 +1,48 @@
-//! The state of a session, and the names of its fields.
+//! The state of a session, which is a JSON object, and the ways to address its fields.
+//!
+//! `actix-session` 0.11 keeps each value as JSON text. If a `Value` cannot represent such a text exactly, the
+//! state holds the *raw* text, as `{"$raw": "TEXT"}`.
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Number, Value};
 
 pub(super) type State = Map<String, Value>;
 
-/// The only key of an object that holds a JSON text of `actix-session` 0.11, which a `Value` cannot represent.
+/// The only key of an object that holds a raw text.
 pub(super) const RAW: &str = "$raw";
 
+/// Returns the raw text that `value` holds, if any.
 pub(super) fn raw_text(value: &Value) -> Option<&str> {
-    value.as_object().filter(|object| object.len() == 1)?.get(RAW)?.as_str()
+    let object = value.as_object()?;
+    if object.len() != 1 {
+        return None;
+    }
+    object.get(RAW)?.as_str()
 }
 
-/// Returns a copy in which the fields within [`RAW`] texts are visible, or `None` if there are no such fields.
+/// Returns a copy of the state in which the raw texts of objects and arrays are parsed, so that their fields
+/// are visible. Returns `None` if there are no such texts.
 pub(super) fn unpack(state: &State) -> Option<State> {
     let mut unpacked = None;
     for (field, value) in state {
-        if let Some(text) = raw_text(value).filter(|text| text.starts_with(['{', '[']))
-            && let Ok(value) = serde_json::from_str(text)
+        if let Some(text) = raw_text(value)
+            && text.starts_with(['{', '['])
+            && let Ok(parsed) = serde_json::from_str(text)
         {
-            unpacked.get_or_insert_with(|| state.clone()).insert(field.clone(), value);
+            let copy = unpacked.get_or_insert_with(|| state.clone());
+            copy.insert(field.clone(), parsed);
         }
     }
     unpacked
 }
 
-/// Returns the text of an integer, or the integer of such a text. Libraries store a numeric ID in either form.
-pub(super) fn other_form(value: &Value) -> Option<Value> {
+/// Converts `7` to `"7"`, and `"7"` to `7`. Libraries store a numeric ID in either form.
+pub(super) fn other_integer_form(value: &Value) -> Option<Value> {
     match value {
-        Value::Number(number) if !number.is_f64() => Some(number.to_string().into()),
+        Value::Number(number) if !number.is_f64() => Some(Value::String(number.to_string())),
         Value::String(text) => {
-            let number = Value::Number(text.parse().ok()?);
-            (other_form(&number)? == *value).then_some(number)
+            let number: Number = text.parse().ok()?;
+            let is_exact_integer = !number.is_f64() && number.to_string() == *text;
+            is_exact_integer.then_some(Value::Number(number))
         }
         _ => None,
     }
@@ -41,17 +53,22 @@ pub(crate) fn field_of<'s>(state: &'s State, field: &str) -> Option<&'s Value> {
     state.get(field).or_else(|| value_at(state, field))
 }
 
+/// Returns the value at a JSON pointer. In a pointer, `~0` stands for `~`, and `~1` stands for `/`.
 pub(super) fn value_at<'s>(state: &'s State, pointer: &str) -> Option<&'s Value> {
     let path = pointer.strip_prefix('/')?;
-    let (first, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
+    let name_len = path.find('/').unwrap_or(path.len());
+    let (name, inner_pointer) = path.split_at(name_len);
     if path.contains('~') {
-        return state.get(&first.replace("~1", "/").replace("~0", "~"))?.pointer(rest);
+        let unescaped = name.replace("~1", "/").replace("~0", "~");
+        return state.get(&unescaped)?.pointer(inner_pointer);
     }
 
-    // `Value::pointer` allocates for each name, and each read of a session can get here.
-    let value = state.get(first)?;
-    let within_objects = rest.split('/').skip(1).try_fold(value, |value, name| value.get(name));
-    within_objects.or_else(|| value.pointer(rest))
+    // `Value::pointer` allocates for each name, and each read of a session can get here. It is therefore only
+    // the fallback, which also handles the indices of arrays.
+    let field = state.get(name)?;
+    let mut inner_names = inner_pointer.split('/').skip(1);
+    let within_objects = inner_names.try_fold(field, |object, name| object.get(name));
+    within_objects.or_else(|| field.pointer(inner_pointer))
 }
 
 /// Returns the JSON pointer of the field `name` in the object at `parent`.
@@ -59,5 +76,7 @@ pub(super) fn pointer_to(parent: &str, name: &str) -> String {
     if !name.contains(['~', '/']) {
         return [parent, "/", name].concat();
     }
-    [parent, "/", &name.replace('~', "~0").replace('/', "~1")].concat()
+
+    let escaped = name.replace('~', "~0").replace('/', "~1");
+    [parent, "/", &escaped].concat()
 }

@@ -40,17 +40,21 @@ pub struct ClusterSessionStore {
 }
 
 /// The middleware that uses a clone of the store. `actix-session` passes no request to its store, so each middleware
-/// needs its own way to recognize a renewal.
+/// needs its own way to tell a logout from a renewal, which is a `delete` that a `save` follows.
 #[derive(Clone)]
 pub(super) enum Caller {
-    /// A `save` after a `delete` is an unrelated login.
+    /// The application has passed the store to a framework itself. A `save` after a `delete` is an unrelated login.
     Unknown,
-    /// A middleware from `ClusterSessionStore::middleware`, with its secret unless it has the application's key.
-    Builder(Arc<PendingDeletion>, Option<Arc<Secret>>),
-    /// A `ClusterSessionMiddleware`, which describes the request.
-    Middleware,
+    /// The plain middleware of `actix-session`, from `ClusterSessionStore::middleware`.
+    PlainMiddleware {
+        pending_deletion: Arc<PendingDeletion>,
+        /// The secret of the middleware's cookie key, unless the application has its own key.
+        secret: Option<Arc<Secret>>,
+    },
+    /// A `ClusterSessionMiddleware`, which shares the state of each request with the store.
+    ClusterMiddleware,
     /// The framework within a `CompleteSessionLayer`, which watches whether this clone still exists.
-    Layer { _presence: Arc<()> },
+    CompleteLayer { _presence: Arc<()> },
 }
 
 impl ClusterSessionStore {
@@ -74,21 +78,28 @@ impl ClusterSessionStore {
     /// - [`SessionError::Open`] if the node has stopped, the name is in use with other types or options, or the
     ///   store's [files](SessionOptions::persist) are unusable.
     pub async fn open_with(node: &Cluster, options: SessionOptions) -> Result<Self, SessionError> {
-        options.check()?;
+        options.validate().map_err(SessionError::Options)?;
         if !options.has_readiness_check {
             return Self::start(node, options).await;
         }
 
-        let description = options.check_description();
-        open_with_check(node, &description, Box::pin(Self::start(node, options)), |store| store.into()).await
+        let description = options.readiness_description();
+        let start = Box::pin(Self::start(node, options));
+        open_with_check(node, &description, start, |store| store.into()).await
     }
 
     async fn start(node: &Cluster, options: SessionOptions) -> Result<Self, SessionError> {
-        let sessions = Arc::new(Sessions::open(node, options).await.map_err(SessionError::Open)?);
+        let sessions = Sessions::open(node, options).await.map_err(SessionError::Open)?;
+        let sessions = Arc::new(sessions);
+
         // The first replica proposes its cookie key now, and saves that key before it issues a cookie.
-        if sessions.sync_state() == SyncState::First && sessions.cookie_key.current().is_some() {
-            sessions.cookie_key.proposals.flush(sessions.options.timeout).await;
+        if sessions.sync_state() == SyncState::First {
+            let has_secret = sessions.cookie_key.current_or_propose().is_some();
+            if has_secret {
+                sessions.cookie_key.proposals.flush(sessions.options.timeout).await;
+            }
         }
+
         upkeep::start(node, &sessions).map_err(|_| SessionError::Open(SendError::Stopped.into()))?;
         Ok(Self { node: node.clone(), sessions, caller: Caller::Unknown })
     }
@@ -154,10 +165,7 @@ impl ClusterSessionStore {
         field: &str,
         value: &T,
     ) -> Result<usize, SessionError> {
-        let value = serde_json::to_value(value);
-        let value =
-            value.map_err(|error| SessionError::Write(SendError::Encode(error.to_string()).into()))?;
-
+        let value = serde_json::to_value(value).map_err(SessionError::of_encoding)?;
         let task = if TaskId::current().is_some() { OtherTask::MayLogIn } else { OtherTask::Unrelated };
         self.end_where_as(task, field, &value).await
     }
@@ -173,7 +181,7 @@ impl ClusterSessionStore {
 
     async fn end_where_as(&self, task: OtherTask, field: &str, value: &Value) -> Result<usize, SessionError> {
         self.wait_until_synced().await?;
-        self.sessions.end_where(field, value, task).await.map_err(|error| self.explain(error))
+        self.sessions.end_where(field, value, task).await.map_err(|error| self.correct_if_stopped(error))
     }
 
     /// Ends every session, for example after a leak. Returns the number of ended sessions that this replica had.
@@ -190,7 +198,7 @@ impl ClusterSessionStore {
     #[doc(alias = "clear", alias = "FLUSHDB")]
     pub async fn end_all(&self) -> Result<usize, SessionError> {
         self.wait_until_synced().await?;
-        self.sessions.end_all().await.map_err(|error| self.explain(error))
+        self.sessions.end_all().await.map_err(|error| self.correct_if_stopped(error))
     }
 
     /// Ends all sessions whose state matches, as if each had been logged out. Returns their number.
@@ -210,7 +218,7 @@ impl ClusterSessionStore {
         matches: impl FnMut(&Map<String, Value>) -> bool,
     ) -> Result<usize, SessionError> {
         self.wait_until_synced().await?;
-        self.sessions.end_matching(&[], matches).await.map_err(|error| self.explain(error))
+        self.sessions.end_matching(&[], matches).await.map_err(|error| self.correct_if_stopped(error))
     }
 
     /// Replaces the key that encrypts the cookies of `actix-session` with a random key, on all replicas. Existing
@@ -226,14 +234,17 @@ impl ClusterSessionStore {
     /// - [`SessionError::Unsynced`] or [`SessionError::Stopped`].
     pub async fn replace_cookie_key(&self) -> Result<(), SessionError> {
         self.wait_until_synced().await?;
-        let (key, timeout) = (&self.sessions.cookie_key, self.sessions.options.timeout);
-        if key.is_fixed() {
+        let cookie_key = &self.sessions.cookie_key;
+        if cookie_key.is_pinned() {
             return Err(SessionError::CookieKey);
         }
-        key.replace(self.sessions.random.bytes()).map_err(SessionError::of_write)?;
-        let save_error =
-            confirm(timeout, key.proposals.flush(timeout)).await.map_err(|error| self.explain(error))?;
-        save_error.map_or(Ok(()), |error| Err(SessionError::Unsaved(error)))
+
+        let secret = self.sessions.random.bytes();
+        cookie_key.replace(secret).map_err(SessionError::of_write)?;
+
+        let timeout = self.sessions.options.timeout;
+        let confirmed = confirm(timeout, cookie_key.proposals.flush(timeout)).await;
+        confirmed.map_err(|error| self.correct_if_stopped(error))
     }
 
     pub(super) fn has_unreachable_peers(&self) -> bool {
@@ -247,7 +258,8 @@ impl ClusterSessionStore {
     /// Fails unless the local copy of the sessions is synced with the peers. With an incomplete copy, the store could
     /// accept a session that was logged out. It could also cause the middleware to replace a valid cookie.
     pub(super) fn check_synced(&self) -> Result<(), SessionError> {
-        if !self.node.is_running() || self.node.with_view(|view| view.local().state.is_gone()) {
+        let has_stopped = !self.node.is_running() || self.node.with_view(|view| view.local().state.is_gone());
+        if has_stopped {
             Err(SessionError::Stopped)
         } else if self.sessions.sync_state().is_synced() {
             Ok(())
@@ -268,13 +280,13 @@ impl ClusterSessionStore {
     }
 
     /// Corrects the error of a call during which the node has stopped.
-    fn explain(&self, error: SessionError) -> SessionError {
+    fn correct_if_stopped(&self, error: SessionError) -> SessionError {
         if error == SessionError::Unsynced && !self.node.is_running() { SessionError::Stopped } else { error }
     }
 
     /// Logs the error of a call from a middleware, which reports only an HTTP status.
     pub(super) fn report(&self, error: SessionError) -> SessionError {
-        let error = self.explain(error);
+        let error = self.correct_if_stopped(error);
         self.sessions.errors.log(&error);
         error
     }
@@ -284,9 +296,9 @@ impl ClusterSessionStore {
 impl From<&ClusterSessionStore> for ReadinessCheck {
     fn from(store: &ClusterSessionStore) -> Self {
         let sessions = store.sessions.clone();
-        Self::new(sessions.options.check_description(), move || {
-            sessions.sync_state().is_synced() && !sessions.cookie_key.has_conflict()
-        })
+        let description = sessions.options.readiness_description();
+        let is_ready = move || sessions.sync_state().is_synced() && !sessions.cookie_key.has_conflict();
+        Self::new(description, is_ready)
     }
 }
 

@@ -11,9 +11,17 @@ use super::layout::RawRecord;
 use super::record::{Record, SLOTS, entry_key};
 use super::revocations::Revocation;
 
+/// Encodes a key or a value as a shared map does.
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    encode_value(value, &mut |bytes| encoded = bytes.to_vec()).unwrap();
+    encoded
+}
+
 #[test]
 fn keys_and_their_hashes_have_the_released_format() {
-    let (lineage, created) = ("m1ABCDEFGHIJKLMNOPQR", "0665f0c2a1b3c4");
+    let lineage = "m1ABCDEFGHIJKLMNOPQR";
+    let created = "0665f0c2a1b3c4";
     let id = KeyPrefix::of(&format!("{lineage}{created}{}", "s".repeat(30))).unwrap().id();
     assert_eq!(id.created, 0x0006_65f0_c2a1_b3c4);
     assert_eq!((id.lineage, id.session), (hash(lineage), hash(format!("{lineage}{created}"))));
@@ -32,7 +40,7 @@ fn record_has_the_released_fields() {
 #[test]
 fn record_has_the_added_fields_only_if_they_are_set() {
     let id = Id { session: [0; 16], lineage: [255; 16], created: 1 };
-    let record = Record { is_unused: true, ..Record::new(id, Default::default(), 2, 9).expiring(3, 0) };
+    let record = Record { is_unused: true, ..Record::new(id, Default::default(), 2, 9).with_expiry(3, 0) };
     let text = serde_json::to_string(&record).unwrap();
     let added =
         r#""keep_until":9,"id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","unused":true"#;
@@ -43,8 +51,7 @@ fn record_has_the_added_fields_only_if_they_are_set() {
 #[test]
 fn entry_keys_are_what_the_map_encodes() {
     for slot in SLOTS {
-        let mut encoded = Vec::new();
-        encode_value(&(hash("key"), slot), &mut |bytes| encoded = bytes.to_vec()).unwrap();
+        let encoded = encode(&(hash("key"), slot));
         assert_eq!(encoded, entry_key(hash("key"), slot));
     }
 }
@@ -52,14 +59,8 @@ fn entry_keys_are_what_the_map_encodes() {
 #[test]
 fn revocation_keys_are_what_the_set_encodes() {
     for revocation in [Revocation::Session(hash("key")), Revocation::Lineage([255; 16])] {
-        assert_eq!(encode(&revocation), revocation.key());
+        assert_eq!(encode(&revocation), revocation.encode());
     }
-}
-
-fn encode(value: &impl Serialize) -> Vec<u8> {
-    let mut encoded = Vec::new();
-    encode_value(value, &mut |bytes| encoded = bytes.to_vec()).unwrap();
-    encoded
 }
 
 #[test]

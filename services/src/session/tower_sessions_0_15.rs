@@ -5,8 +5,9 @@
 //! [`ClusterSessionStore`] to `SessionManagerLayer::new`, and add a [`ClusterSessionLayer`] around that layer.
 //!
 //! - `create` always chooses a new ID.
-//! - `load` returns `None` for a session that this replica does not have. A [`ClusterSessionLayer`] that you add yourself
-//!   has an exception.
+//! - `load` returns `None` for a session that this replica does not have. Within a [`ClusterSessionLayer`] that
+//!   you add yourself, the first load of a request returns an empty record instead, if the session may be valid
+//!   on another replica.
 //! - `save` changes only a valid session. As with Redis, it ignores an ID that is unknown, expired or deleted.
 //! - A `save` with an unchanged state, as with `with_always_save`, only extends the session. It neither waits for the
 //!   other replicas nor undoes a concurrent change.

@@ -1,10 +1,17 @@
 //! The store and the middleware for one version of `actix-session`. The module of each version includes this
 //! file, and provides the crate as `upstream` and the conversions of its `SessionState`.
+//!
+//! A request passes through three services:
+//!
+//! 1. `SessionService` chooses the cookie key, and shares the state of the request with the store.
+//! 2. The middleware of `actix-session` for that key loads and saves the session.
+//! 3. `Application` calls the application, and records whether it has renewed or purged the session.
 
 use std::cell::RefCell;
 use std::fmt;
 use std::future::{Ready, ready};
 use std::rc::Rc;
+use std::task::{Context, Poll};
 
 use actix_web::body::MessageBody;
 use actix_web::cookie::Key;
@@ -19,7 +26,7 @@ use super::upstream::storage::{LoadError, SaveError, SessionKey, SessionStore, U
 use super::upstream::{SessionExt, SessionMiddleware, SessionStatus};
 use super::{SessionState, from_state, into_state};
 use crate::session::actix::Adapter;
-use crate::session::actix::cookies::{correct, record_response, session_created, unavailable};
+use crate::session::actix::cookies::{correct_response, record_response, session_created, unavailable};
 use crate::session::cookie_key::Secret;
 use crate::session::request::{Intent, Request};
 use crate::session::store::{Caller, ClusterSessionStore};
@@ -31,16 +38,17 @@ type Response<B> = actix_web::Result<ServiceResponse<B>>;
 // The writes are boxed, because the middleware allocates and copies the largest of these futures for every request.
 impl SessionStore for ClusterSessionStore {
     async fn load(&self, key: &SessionKey) -> Result<Option<SessionState>, LoadError> {
-        let state = Adapter::of(self).load(key.as_ref()).await;
-        let state = state.map_err(|error| LoadError::Other(Adapter::of(self).report(error)))?;
+        let adapter = Adapter::of(self);
+        let result = adapter.load(key.as_ref()).await;
+        let state = result.map_err(|error| LoadError::Other(adapter.report(error)))?;
         Ok(state.map(from_state))
     }
 
     async fn save(&self, state: SessionState, ttl: &Ttl) -> Result<SessionKey, SaveError> {
-        let key = Box::pin(Adapter::of(self).save(into_state(state), ttl))
-            .await
-            .map_err(|error| Adapter::of(self).report(error));
-        key.and_then(|key| Ok(key.try_into()?)).map_err(SaveError::Other)
+        let adapter = Adapter::of(self);
+        let result = Box::pin(adapter.save(into_state(state), ttl)).await;
+        let new_key = result.map_err(|error| SaveError::Other(adapter.report(error)))?;
+        SessionKey::try_from(new_key).map_err(|error| SaveError::Other(error.into()))
     }
 
     async fn update(
@@ -49,22 +57,22 @@ impl SessionStore for ClusterSessionStore {
         state: SessionState,
         ttl: &Ttl,
     ) -> Result<SessionKey, UpdateError> {
-        let key = Box::pin(Adapter::of(self).update(key.into(), into_state(state), ttl))
-            .await
-            .map_err(|error| Adapter::of(self).report(error));
-        key.and_then(|key| Ok(key.try_into()?)).map_err(UpdateError::Other)
+        let adapter = Adapter::of(self);
+        let result = Box::pin(adapter.update(key.into(), into_state(state), ttl)).await;
+        let new_key = result.map_err(|error| UpdateError::Other(adapter.report(error)))?;
+        SessionKey::try_from(new_key).map_err(|error| UpdateError::Other(error.into()))
     }
 
     async fn update_ttl(&self, key: &SessionKey, ttl: &Ttl) -> anyhow::Result<()> {
-        Box::pin(Adapter::of(self).update_ttl(key.as_ref(), ttl))
-            .await
-            .map_err(|error| Adapter::of(self).report(error))
+        let adapter = Adapter::of(self);
+        let result = Box::pin(adapter.update_ttl(key.as_ref(), ttl)).await;
+        result.map_err(|error| adapter.report(error))
     }
 
     async fn delete(&self, key: &SessionKey) -> anyhow::Result<()> {
-        Box::pin(Adapter::of(self).delete(key.as_ref()))
-            .await
-            .map_err(|error| Adapter::of(self).report(error))
+        let adapter = Adapter::of(self);
+        let result = Box::pin(adapter.delete(key.as_ref())).await;
+        result.map_err(|error| adapter.report(error))
     }
 }
 
@@ -86,7 +94,8 @@ pub(super) fn builder(store: ClusterSessionStore, key: Key) -> Builder {
 #[must_use]
 pub struct ClusterSessionMiddleware {
     store: ClusterSessionStore,
-    own_key: Option<Key>,
+    /// The application's cookie key, which replaces that of the cluster.
+    custom_key: Option<Key>,
     configure: Rc<dyn Fn(Builder) -> Builder>,
 }
 
@@ -95,8 +104,8 @@ impl ClusterSessionMiddleware {
     /// defaults of `actix-session`, so browsers send the cookie only over HTTPS.
     pub fn new(store: &ClusterSessionStore) -> Self {
         Self {
-            store: store.with_caller(Caller::Middleware),
-            own_key: None,
+            store: store.with_caller(Caller::ClusterMiddleware),
+            custom_key: None,
             configure: Rc::new(|builder| builder),
         }
     }
@@ -121,7 +130,7 @@ impl ClusterSessionMiddleware {
     /// derived another key. The cookies of up to eight such keys keep working. Without a cluster key, the
     /// cookie key is not secret, but sessions still cannot be forged.
     pub fn cookie_key(self, key: Key) -> Self {
-        Self { own_key: Some(key), ..self }
+        Self { custom_key: Some(key), ..self }
     }
 }
 
@@ -146,7 +155,7 @@ where
         ready(Ok(SessionService {
             settings: self.clone(),
             application: Rc::new(service),
-            by_key: RefCell::new(None),
+            middlewares: RefCell::new(None),
         }))
     }
 }
@@ -156,30 +165,39 @@ where
 pub struct SessionService<S, B> {
     settings: ClusterSessionMiddleware,
     application: Rc<S>,
-    by_key: RefCell<Option<Rc<ByKey<B>>>>,
+    /// Built at the first request, and again whenever the cookie keys change.
+    middlewares: RefCell<Option<Rc<Middlewares<B>>>>,
 }
 
 /// One middleware for each cookie key that is in use.
-struct ByKey<B> {
-    current: Inner<B>,
-    /// The keys of replicas that started apart, each with the creation time from which it accepts sessions.
-    others: Vec<(u64, Inner<B>)>,
-    /// The revision of the cookie key at the time of the creation.
+struct Middlewares<B> {
+    /// The middleware for the cluster's key.
+    current: Middleware<B>,
+    /// The middlewares for the keys of replicas that started apart. Each comes with the creation time from which
+    /// it accepts sessions.
+    others: Vec<(u64, Middleware<B>)>,
+    /// The revision of the cookie keys for which the middlewares were built.
     revision: u64,
 }
 
-impl<B> ByKey<B> {
-    fn select(&self, request: &ServiceRequest) -> &Inner<B> {
-        let other =
-            self.others.iter().find(|(since, inner)| session_created(request, &inner.key) >= Some(*since));
-        other.map_or(&self.current, |(_, inner)| inner)
+impl<B> Middlewares<B> {
+    /// Returns the middleware whose key protects the request's cookie, or else that for the cluster's key.
+    fn select(&self, request: &ServiceRequest) -> &Middleware<B> {
+        for (sessions_since, middleware) in &self.others {
+            let created = session_created(request, &middleware.key);
+            if created.is_some_and(|created| created >= *sessions_since) {
+                return middleware;
+            }
+        }
+        &self.current
     }
 }
 
 /// The middleware of `actix-session` for one cookie key, around the application.
-struct Inner<B> {
+struct Middleware<B> {
     call: Box<dyn Fn(ServiceRequest) -> LocalBoxFuture<'static, Response<B>>>,
     key: Key,
+    /// The secret from which `key` is derived, unless the application has its own key.
     secret: Option<Secret>,
 }
 
@@ -189,27 +207,47 @@ where
     B: MessageBody + 'static,
 {
     /// Returns the middlewares for the current cookie keys. While those are unknown, the store rejects all calls.
-    fn by_key(&self) -> Option<Rc<ByKey<B>>> {
-        let cookie_key = &self.settings.store.sessions.cookie_key;
-        let revision = cookie_key.revision();
-        let mut by_key = self.by_key.borrow_mut();
-        if by_key.as_ref().is_none_or(|by_key| by_key.revision != revision) {
-            let current = self.build(cookie_key.likely())?;
-            let others = if self.settings.own_key.is_none() { cookie_key.others() } else { Vec::new() };
-            let others = others.into_iter().map(|(since, secret)| Some((since, self.build(secret)?)));
-            *by_key = Some(Rc::new(ByKey { current, others: others.collect::<Option<_>>()?, revision }));
+    fn middlewares(&self) -> Option<Rc<Middlewares<B>>> {
+        let revision = self.settings.store.sessions.cookie_key.revision();
+        let mut cached = self.middlewares.borrow_mut();
+
+        let is_up_to_date = cached.as_ref().is_some_and(|middlewares| middlewares.revision == revision);
+        if !is_up_to_date {
+            let middlewares = self.build_middlewares(revision)?;
+            *cached = Some(Rc::new(middlewares));
         }
-        by_key.clone()
+        cached.clone()
     }
 
-    fn build(&self, secret: Secret) -> Option<Inner<B>> {
-        let ClusterSessionMiddleware { store, own_key, configure } = &self.settings;
-        let key = own_key.clone().unwrap_or_else(|| Key::derive_from(&secret));
-        let middleware = configure(builder(store.clone(), key.clone())).build();
-        let service = middleware.new_transform(Application(self.application.clone())).now_or_never()?.ok()?;
+    fn build_middlewares(&self, revision: u64) -> Option<Middlewares<B>> {
+        let cookie_key = &self.settings.store.sessions.cookie_key;
+        let current = self.build_middleware(cookie_key.best_guess())?;
+
+        let mut others = Vec::new();
+        if self.settings.custom_key.is_none() {
+            for (sessions_since, secret) in cookie_key.other_secrets() {
+                let middleware = self.build_middleware(secret)?;
+                others.push((sessions_since, middleware));
+            }
+        }
+        Some(Middlewares { current, others, revision })
+    }
+
+    fn build_middleware(&self, secret: Secret) -> Option<Middleware<B>> {
+        let ClusterSessionMiddleware { store, custom_key, configure } = &self.settings;
+        let (key, secret) = match custom_key {
+            Some(key) => (key.clone(), None),
+            None => (Key::derive_from(&secret), Some(secret)),
+        };
+
+        let default_builder = builder(store.clone(), key.clone());
+        let middleware = configure(default_builder).build();
+        let application = Application { service: self.application.clone() };
+        // `actix-session` returns a future that is already complete.
+        let service = middleware.new_transform(application).now_or_never()?.ok()?;
 
         let call = Box::new(move |request| service.call(request));
-        Some(Inner { call, key, secret: own_key.is_none().then_some(secret) })
+        Some(Middleware { call, key, secret })
     }
 }
 
@@ -230,27 +268,31 @@ where
         if request.headers().contains_key(COOKIE)
             && let Err(error) = store.check_synced()
         {
-            return Box::pin(ready(Err(unavailable(store.report(error)))));
+            let error = unavailable(store.report(error));
+            return Box::pin(ready(Err(error)));
         }
-        let Some(by_key) = self.by_key() else {
-            return Box::pin(ready(Err(unavailable("cannot create the session middleware"))));
+        let Some(middlewares) = self.middlewares() else {
+            let error = unavailable("cannot create the session middleware");
+            return Box::pin(ready(Err(error)));
         };
 
         let sessions = store.sessions.clone();
         Box::pin(async move {
-            let inner = by_key.select(&request);
-            let call = async {
-                Request::with_any(|request| request.cookie.secret = inner.secret);
-                (inner.call)(request).await
+            let middleware = middlewares.select(&request);
+            let call_middleware = async {
+                Request::with_innermost(|state| state.cookie.secret = middleware.secret);
+                (middleware.call)(request).await
             };
-            let (result, request) = Request::serve(&sessions, call).await;
-            correct(result, request)
+            let (result, state) = Request::serve(&sessions, call_middleware).await;
+            correct_response(result, state)
         })
     }
 }
 
 /// Calls the application, and records what it has done with the session.
-struct Application<S>(Rc<S>);
+struct Application<S> {
+    service: Rc<S>,
+}
 
 impl<S, B> Service<ServiceRequest> for Application<S>
 where
@@ -260,19 +302,21 @@ where
     type Error = actix_web::Error;
     type Future = Inspect<S::Future, fn(&Response<B>)>;
 
-    fn poll_ready(&self, cx: &mut std::task::Context<'_>) -> std::task::Poll<actix_web::Result<()>> {
-        self.0.poll_ready(cx)
+    fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<actix_web::Result<()>> {
+        self.service.poll_ready(cx)
     }
 
     fn call(&self, request: ServiceRequest) -> Self::Future {
-        self.0.call(request).inspect(|result| {
-            let Ok(response) = result else { return };
-            let intent = match response.request().get_session().status() {
-                SessionStatus::Renewed => Intent::Renew,
-                SessionStatus::Purged => Intent::LogOut,
-                SessionStatus::Changed | SessionStatus::Unchanged => Intent::Keep,
-            };
-            record_response(response, intent);
-        })
+        self.service.call(request).inspect(record_intent)
     }
+}
+
+fn record_intent<B>(result: &Response<B>) {
+    let Ok(response) = result else { return };
+    let intent = match response.request().get_session().status() {
+        SessionStatus::Renewed => Intent::Renew,
+        SessionStatus::Purged => Intent::LogOut,
+        SessionStatus::Changed | SessionStatus::Unchanged => Intent::Keep,
+    };
+    record_response(response, intent);
 }

@@ -52,10 +52,12 @@ impl ClusterSessionStore {
     /// }
     /// ```
     pub fn layer(&self) -> CompleteSessionLayer {
-        let ttl = self.sessions.options.ttl.try_into().unwrap_or(time::Duration::MAX);
+        // The outer layer watches whether the manager still has this clone of the store, which `map` can discard.
         let presence = Arc::new(());
         let outer = ClusterSessionLayer::new(self).watching(&presence);
-        let store = self.with_caller(Caller::Layer { _presence: presence });
+        let store = self.with_caller(Caller::CompleteLayer { _presence: presence });
+
+        let ttl = self.sessions.options.ttl.try_into().unwrap_or(time::Duration::MAX);
         let manager = SessionManagerLayer::new(store).with_expiry(Expiry::OnInactivity(ttl));
         CompleteSessionLayer { outer, manager }
     }

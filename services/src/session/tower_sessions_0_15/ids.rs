@@ -15,7 +15,10 @@ use crate::session::lookup::Key;
 use crate::session::options::{MAX_CLOCK_SKEW, microseconds};
 use crate::session::sessions::Sessions;
 
+// The layout of an ID before it is scrambled.
 const RANDOM_LEN: usize = 11;
+const TTL_INDEX: usize = RANDOM_LEN;
+const CREATED_START: usize = TTL_INDEX + 1;
 
 /// The unit of the creation time, in microseconds.
 const MINUTE: u64 = 60_000_000;
@@ -23,20 +26,33 @@ const MINUTE: u64 = 60_000_000;
 /// The TTL is stored as a logarithm, with this number of steps for each doubling.
 const TTL_STEPS: f64 = 8.0;
 
-/// Creates an ID, in the lineage of `parent`.
+/// Creates an ID. If the ID renews the session `parent`, it continues that session's lineage, so that a logout
+/// ends both.
 pub(super) fn issue(sessions: &Sessions, parent: Option<&Session>, ttl: Duration) -> (SessionId, Session) {
     let now = sessions.now();
-    let minute = (now.div_ceil(MINUTE) as u32).to_le_bytes();
-    let ttl = (ttl.min(sessions.options.max_lifetime).as_secs_f64().log2() * TTL_STEPS) as u8;
+    let created_minute = now.div_ceil(MINUTE) as u32;
+    let ttl = ttl.min(sessions.options.max_lifetime);
 
     let mut bytes = sessions.random.bytes();
-    bytes[RANDOM_LEN] = ttl;
-    bytes[RANDOM_LEN + 1..].copy_from_slice(&minute);
-    let id = SessionId(i128::from_le_bytes(scramble(bytes, &sessions.cookie_key.likely())));
+    bytes[TTL_INDEX] = encode_ttl(ttl);
+    bytes[CREATED_START..].copy_from_slice(&created_minute.to_le_bytes());
 
-    let key = id.hash();
+    let scrambled = scramble(bytes, &sessions.cookie_key.best_guess());
+    let session_id = SessionId(i128::from_le_bytes(scrambled));
+
+    let key = session_id.hash();
     let lineage = parent.map_or(key, |parent| parent.id.lineage);
-    (id, Session { key, id: Id { lineage, ..Id::first(key, now) } })
+    let id = Id { session: key, lineage, created: now };
+    (session_id, Session { key, id })
+}
+
+fn encode_ttl(ttl: Duration) -> u8 {
+    (ttl.as_secs_f64().log2() * TTL_STEPS) as u8
+}
+
+fn decode_ttl(steps: u8) -> Duration {
+    let seconds = (f64::from(steps) / TTL_STEPS).exp2();
+    Duration::from_secs(seconds as u64)
 }
 
 fn scramble(mut bytes: [u8; 16], secret: &Secret) -> [u8; 16] {
@@ -53,23 +69,31 @@ fn unscramble(mut bytes: [u8; 16], secret: &Secret) -> [u8; 16] {
     bytes
 }
 
-fn mix(part: &mut [u8], other: &[u8], secret: &Secret) {
-    for (byte, mask) in part.iter_mut().zip(hash([&secret[..], other].concat())) {
-        *byte ^= mask;
+/// One Feistel round, which masks `part` with a hash of the secret and `other_part`. Repeating it undoes it.
+fn mix(part: &mut [u8], other_part: &[u8], secret: &Secret) {
+    let mask = hash([secret.as_slice(), other_part].concat());
+    for (byte, mask_byte) in part.iter_mut().zip(mask) {
+        *byte ^= mask_byte;
     }
 }
 
-/// Returns the time from the creation of an ID until the end of its first TTL, unless that is implausible.
+/// Returns the time from the creation of an ID until the end of its first TTL, unless that is implausible with
+/// every known secret.
 fn first_period(id: SessionId, sessions: &Sessions) -> Option<Range<u64>> {
     let max_lifetime = microseconds(sessions.options.max_lifetime);
-    sessions.cookie_key.all().iter().find_map(|secret| {
+    for secret in &sessions.cookie_key.all_secrets() {
         let bytes = unscramble(id.0.to_le_bytes(), secret);
-        let created = u64::from(u32::from_le_bytes(*bytes.last_chunk()?)) * MINUTE;
-        let ttl = microseconds(Duration::from_secs((f64::from(bytes[RANDOM_LEN]) / TTL_STEPS).exp2() as u64));
+        let created_minute = u32::from_le_bytes(*bytes.last_chunk()?);
+        let created = u64::from(created_minute) * MINUTE;
+        let ttl = microseconds(decode_ttl(bytes[TTL_INDEX]));
 
         let lifetime = created.saturating_sub(MAX_CLOCK_SKEW)..created + max_lifetime;
-        (ttl <= max_lifetime && lifetime.contains(&sessions.now())).then_some(created..created + ttl)
-    })
+        let is_plausible = ttl <= max_lifetime && lifetime.contains(&sessions.now());
+        if is_plausible {
+            return Some(created..created + ttl);
+        }
+    }
+    None
 }
 
 impl Key for SessionId {
@@ -78,8 +102,9 @@ impl Key for SessionId {
     }
 
     /// The ID does not reveal the lineage of a renewed session.
-    fn id(&self, sessions: &Sessions) -> Option<Id> {
-        Some(Id::first(self.hash(), first_period(*self, sessions)?.start))
+    fn encoded_id(&self, sessions: &Sessions) -> Option<Id> {
+        let created = first_period(*self, sessions)?.start;
+        Some(Id::first(self.hash(), created))
     }
 
     fn is_past_first_ttl(&self, sessions: &Sessions) -> bool {

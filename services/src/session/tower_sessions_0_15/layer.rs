@@ -1,4 +1,5 @@
-//! The layer around the layer of `tower-sessions`.
+//! The layer around the layer of `tower-sessions`. It shares the state of each [`Request`] with the store, and
+//! then corrects the response: its status if the store has failed, and its session cookie.
 
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -12,7 +13,7 @@ use tower_sessions_core::session::Id as SessionId;
 
 use crate::session::error::SessionError;
 use crate::session::lookup::{Key, Status};
-use crate::session::request::Request;
+use crate::session::request::{Request, SavedKey, Substitution};
 use crate::session::store::ClusterSessionStore;
 
 /// A layer to put around the `SessionManagerLayer` of `tower-sessions`, or around the `AuthManagerLayer` of
@@ -58,37 +59,47 @@ impl ClusterSessionLayer {
         Self { cookie_name: name.into(), ..self }
     }
 
-    /// Runs the framework's layer within a request.
-    async fn observe<B, E>(
+    /// Runs the framework's layer, and records in the current request what its response reveals.
+    async fn run_inner<B, E>(
         &self,
         inner: impl Future<Output = Result<Response<B>, E>>,
     ) -> Result<Response<B>, E> {
-        let is_complete = self.presence.strong_count() > 0;
-        Request::with_any(|request| request.has_complete_layer = is_complete);
-        let response = inner.await?;
+        let has_complete_layer = self.presence.strong_count() > 0;
+        Request::with_innermost(|request| request.has_complete_layer = has_complete_layer);
 
-        let mut cookies = response.headers().get_all(SET_COOKIE).iter();
-        if is_complete && cookies.any(|cookie| self.change_of(cookie) == Some(CookieChange::Remove)) {
-            Request::with_any(Request::record_removal);
+        let response = inner.await?;
+        if has_complete_layer && self.removes_cookie(response.headers()) {
+            Request::with_innermost(Request::record_cookie_removal);
         }
         Ok(response)
     }
 
+    fn removes_cookie(&self, headers: &HeaderMap) -> bool {
+        headers.get_all(SET_COOKIE).iter().any(|cookie| self.change_of(cookie) == Some(CookieChange::Remove))
+    }
+
     /// Returns what a `Set-Cookie` header does to the session's cookie.
     fn change_of(&self, header: &HeaderValue) -> Option<CookieChange> {
-        match header.as_bytes().strip_prefix(self.cookie_name.as_bytes())? {
-            [b'=', b';', ..] => Some(CookieChange::Remove),
-            [b'=', ..] => Some(CookieChange::Set),
-            _ => None,
+        let after_name = header.as_bytes().strip_prefix(self.cookie_name.as_bytes())?;
+        if after_name.starts_with(b"=;") {
+            Some(CookieChange::Remove)
+        } else if after_name.starts_with(b"=") {
+            Some(CookieChange::Set)
+        } else {
+            None
         }
     }
 
-    async fn correct<B: Default>(&self, mut response: Response<B>, request: &mut Request) -> Response<B> {
-        if let Some((old, new)) = request.cookie.substitution
-            && !substitute(response.headers_mut(), SessionId(old), SessionId(new))
-            && let Err(error) = Box::pin(self.keep_old_id(request, SessionId(new))).await
-        {
-            request.fail(error);
+    async fn correct_response<B: Default>(
+        &self,
+        mut response: Response<B>,
+        request: &mut Request,
+    ) -> Response<B> {
+        if let Some(Substitution { old_id, new_id }) = request.cookie.substitution {
+            let is_replaced = replace_id(response.headers_mut(), SessionId(old_id), SessionId(new_id));
+            if !is_replaced && let Err(error) = Box::pin(self.keep_old_id(request, SessionId(new_id))).await {
+                request.fail(error);
+            }
         }
 
         if let Some(error) = &request.failure {
@@ -98,21 +109,22 @@ impl ClusterSessionLayer {
         response
     }
 
-    /// Handles a cookie that cannot get the `new` ID, because it is signed or encrypted.
-    async fn keep_old_id(&self, request: &mut Request, new: SessionId) -> Result<(), SessionError> {
+    /// Handles a cookie that cannot get `new_id`, because it is signed or encrypted. If this replica lacks the
+    /// cookie's session, the new state moves to the cookie's ID. Otherwise, the state is dropped.
+    async fn keep_old_id(&self, request: &mut Request, new_id: SessionId) -> Result<(), SessionError> {
         let sessions = &self.store.sessions;
-        let Some(record) = sessions.record(new.hash()) else { return Ok(()) };
-        sessions.remove(new.hash(), false);
+        let Some(record) = sessions.record(new_id.hash()) else { return Ok(()) };
+        sessions.remove_entries(new_id.hash());
 
-        match request.own {
+        match request.status {
             Some(Status::Missing(old)) if sessions.has_arrived(old.key) => Ok(()),
             Some(Status::Missing(old)) => {
-                sessions.insert(&old, record.used(old.id))?;
+                sessions.insert(&old, record.into_used(old.id))?;
                 sessions.confirm_records().await
             }
             _ => {
                 tracing::warn!("a login after end_where has no effect; call cycle_id before the login");
-                request.has_new_key = Some(false);
+                request.saved_key = SavedKey::Invalid;
                 Ok(())
             }
         }
@@ -125,7 +137,7 @@ impl ClusterSessionLayer {
             Some(CookieChange::Set) => request.may_set_cookie(),
             None => true,
         };
-        if !headers.get_all(SET_COOKIE).iter().any(|cookie| !is_allowed(cookie)) {
+        if headers.get_all(SET_COOKIE).iter().all(is_allowed) {
             return;
         }
 
@@ -143,21 +155,24 @@ enum CookieChange {
     Remove,
 }
 
-/// Replaces the ID in the session's cookie. Returns false if no cookie has the `old` ID as its value.
-fn substitute(headers: &mut HeaderMap, old: SessionId, new: SessionId) -> bool {
-    let replaced = |cookie: &HeaderValue| {
-        let (name, rest) = cookie.to_str().ok()?.split_once('=')?;
-        let attributes = rest.strip_prefix(&old.to_string())?;
-        HeaderValue::try_from(format!("{name}={new}{attributes}")).ok()
-    };
-
-    for (_, cookie) in headers.iter_mut().filter(|(name, _)| *name == SET_COOKIE) {
-        if let Some(replaced) = replaced(cookie) {
-            *cookie = replaced;
+/// Replaces the ID in the session's cookie. Returns false if no cookie has `old_id` as its value.
+fn replace_id(headers: &mut HeaderMap, old_id: SessionId, new_id: SessionId) -> bool {
+    for (name, value) in headers.iter_mut() {
+        if name == SET_COOKIE
+            && let Some(new_cookie) = cookie_with_new_id(value, old_id, new_id)
+        {
+            *value = new_cookie;
             return true;
         }
     }
     false
+}
+
+/// Returns `None` unless the cookie's value is `old_id`.
+fn cookie_with_new_id(cookie: &HeaderValue, old_id: SessionId, new_id: SessionId) -> Option<HeaderValue> {
+    let (name, rest) = cookie.to_str().ok()?.split_once('=')?;
+    let attributes = rest.strip_prefix(&old_id.to_string())?;
+    HeaderValue::try_from(format!("{name}={new_id}{attributes}")).ok()
 }
 
 fn error_response<B: Default>(error: &SessionError) -> Response<B> {
@@ -203,8 +218,9 @@ where
         let layer = self.layer.clone();
         let inner = self.inner.call(request);
         Box::pin(async move {
-            let (result, mut request) = Request::serve(&layer.store.sessions, layer.observe(inner)).await;
-            Ok(layer.correct(result?, &mut request).await)
+            let (result, mut state) = Request::serve(&layer.store.sessions, layer.run_inner(inner)).await;
+            let response = result?;
+            Ok(layer.correct_response(response, &mut state).await)
         })
     }
 }

@@ -13,7 +13,8 @@ use crate::session::other_tasks::TaskId;
 use crate::session::record;
 use crate::session::state::State;
 
-/// The name is random, so that a client cannot forge a note if the application lets it choose the name of a field.
+/// The field of the record that holds the note. Its name is random, so that a client cannot forge a note if the
+/// application lets it choose the name of a field.
 static FIELD: LazyLock<String> = LazyLock::new(|| format!("$memberlist-{}", SessionId::default()));
 
 #[derive(Serialize, Deserialize)]
@@ -27,7 +28,8 @@ pub(super) struct Note {
 
 impl Note {
     pub(super) fn of(record: &Record) -> Option<Self> {
-        Self::deserialize(record.data.get(&*FIELD)?).ok()
+        let value = record.data.get(&*FIELD)?;
+        Self::deserialize(value).ok()
     }
 
     pub(super) fn attach_to(&self, record: &mut Record) {
