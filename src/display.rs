@@ -172,7 +172,7 @@ mod tests {
 
     fn member(name: &str, state: MemberState) -> Member {
         let member = Member::new(NodeId::new(name, 7), "10.0.0.4:7946".parse().unwrap(), 3, ago(0));
-        member.turned(state, 3, ago(10))
+        member.with_state(state, 3, ago(10))
     }
 
     fn accusation(by: &str, confirmed_by: &[&str], evidence: Evidence) -> Accusation {

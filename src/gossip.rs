@@ -442,7 +442,7 @@ mod tests {
     fn largest_ack_fits_the_smallest_packet_before_any_updates() {
         let (_, mut gossip) = with_smallest_packets();
         let long_id = |letter: &str| NodeId::new(letter.repeat(255), 1);
-        let dead = Dead::by(long_id("b").shared_name(), &long_id("a"), u32::MAX, Evidence::Hearsay);
+        let dead = Dead::declared_by(long_id("b").shared_name(), &long_id("a"), u32::MAX, Evidence::Hearsay);
         let messages = [largest_ack(), Message::Dead(dead)];
 
         let packet = gossip.packet_with(&messages, Piggyback::Yes, 8, |_, _| {}).unwrap();
@@ -483,7 +483,12 @@ mod tests {
         let mut gossip: Gossip<u32> = Gossip::new(&config, guard.overhead(), 7, start);
         let mut member = Member::new(long('a'), "[2001:db8::1]:65535".parse().unwrap(), u32::MAX, start);
         member.meta = Bytes::from_static(&[7; 512]).into();
-        let dead = Message::Dead(Dead::by(long('b').shared_name(), &long('a'), u32::MAX, Evidence::Hearsay));
+        let dead = Message::Dead(Dead::declared_by(
+            long('b').shared_name(),
+            &long('a'),
+            u32::MAX,
+            Evidence::Hearsay,
+        ));
         let dead = MembershipUpdate::Written(Vec::from(codec::encoded(&dead, usize::MAX).unwrap()).into());
         for news in [MembershipUpdate::Record(Arc::new(member)), dead] {
             gossip.news(&long('a'), news, start).unwrap();
@@ -531,7 +536,7 @@ mod tests {
     fn packet_without_piggyback_consumes_no_updates() {
         let mut gossip = gossip();
         queue_update(&mut gossip, 'x', 50);
-        let ack = [Message::Ack(Ack::bare(1))];
+        let ack = [Message::Ack(Ack::empty(1))];
         for _ in 0..100 {
             assert!(gossip.packet_with(&ack, Piggyback::No, 4, |_, _| {}).unwrap().len() < 20);
         }
@@ -545,7 +550,7 @@ mod tests {
         let later = now + config.gossip_to_the_dead_time;
         let member = |name: &str, state, since| {
             let member = Member::new(NodeId::new(name, 0), "10.0.0.1:1".parse().unwrap(), 1, now);
-            Arc::new(member.turned(state, 1, since))
+            Arc::new(member.with_state(state, 1, since))
         };
         let mut roster = MemberMap::new(0);
         let local = member("self", MemberState::Alive, now);
@@ -582,7 +587,7 @@ mod tests {
     fn user_broadcasts_keep_their_quarter_when_piggybacked() {
         let mut gossip = with_updates();
         queue_broadcasts(&mut gossip, 1000);
-        let ack = [Message::Ack(Ack { payload: vec![b'a'; 500].into(), ..Ack::bare(1) })];
+        let ack = [Message::Ack(Ack { payload: vec![b'a'; 500].into(), ..Ack::empty(1) })];
         for _ in 0..20 {
             let packet = gossip.packet_with(&ack, Piggyback::Yes, 100, |_, _| {}).unwrap();
             assert!(packet.len() <= 1400);
@@ -676,7 +681,7 @@ mod tests {
     #[test]
     fn message_that_updates_are_piggybacked_on_comes_first() {
         let mut gossip = with_updates();
-        let ack = Message::Ack(Ack::bare(1));
+        let ack = Message::Ack(Ack::empty(1));
         let bytes = crate::wire::native::encoded(&ack, 100).unwrap();
         let with = gossip.packet_with(&[ack], Piggyback::Yes, 4, |_, _| {}).unwrap().to_vec();
         let of = gossip.packet_of(&bytes, 4, |_, _| {}).unwrap().to_vec();

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::membership::accusation::{AccusationOutcome, MemberAccusations};
 use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId, View};
-use crate::util::elapsed::seconds;
+use crate::util::elapsed::elapsed_seconds;
 
 impl Serialize for Name {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
@@ -70,7 +70,7 @@ impl Serialize for Member {
         member.serialize_entry("name", self.name())?;
         member.serialize_entry("addr", &self.addr)?;
         member.serialize_entry("state", &self.state)?;
-        member.serialize_entry("seconds_in_state", &seconds(self.since))?;
+        member.serialize_entry("seconds_in_state", &elapsed_seconds(self.since))?;
         member.serialize_entry("tags", self.tags())?;
 
         match str::from_utf8(self.meta()) {
@@ -142,7 +142,7 @@ impl Serialize for AccusationOutcome {
         let mut outcome = to.serialize_map(None)?;
         outcome.serialize_entry("kind", kind)?;
         if let Some(at) = at {
-            outcome.serialize_entry("seconds_ago", &seconds(*at))?;
+            outcome.serialize_entry("seconds_ago", &elapsed_seconds(*at))?;
         }
         outcome.end()
     }
@@ -185,7 +185,7 @@ struct Reported<'a> {
 impl<'a> Reported<'a> {
     fn new(accusation: &'a Accusation, outcome: Option<&'a AccusationOutcome>) -> Self {
         let Accusation { by, confirmed_by, evidence, at } = accusation;
-        Self { by, confirmed_by, evidence: *evidence, seconds_ago: seconds(*at), outcome }
+        Self { by, confirmed_by, evidence: *evidence, seconds_ago: elapsed_seconds(*at), outcome }
     }
 }
 
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_member_has_its_fields_by_name() {
-        let mut member = member("n4").turned(MemberState::Dead, 3, member("n4").since);
+        let mut member = member("n4").with_state(MemberState::Dead, 3, member("n4").since);
         member.tags = Tags::from([("role".into(), "web".into())]).into();
         let (value, seconds) = read(&Arc::new(member.clone()), "seconds_in_state");
         assert_eq!(

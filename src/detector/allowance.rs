@@ -36,15 +36,15 @@ const MESSAGE_COUNT_LEN: usize = 1;
 pub struct Allowance {
     wire: Wire,
     /// Number of bytes that may still be sent in response to the datagram.
-    left: usize,
+    bytes_left: usize,
     /// Overhead in bytes of a packet that contains a single response.
-    around: usize,
+    packet_overhead: usize,
     /// Whether an ack with the application payload and membership updates has already been sent for this
     /// datagram. Only one ack may include them.
-    filled: bool,
+    has_filled_packet: bool,
     /// Whether this node has already relayed an indirect ping from this datagram. Only the first indirect
     /// ping is exempt from the byte budget.
-    relayed: bool,
+    has_relayed: bool,
 }
 
 impl Allowance {
@@ -52,7 +52,13 @@ impl Allowance {
     /// of each response, in bytes.
     pub fn new(len: usize, packet_overhead: usize) -> Self {
         let overhead = packet_overhead + MESSAGE_COUNT_LEN + PART_OVERHEAD;
-        Self { wire: Wire::default(), left: len, around: overhead, filled: false, relayed: false }
+        Self {
+            wire: Wire::default(),
+            bytes_left: len,
+            packet_overhead: overhead,
+            has_filled_packet: false,
+            has_relayed: false,
+        }
     }
 
     /// Sets the wire format of the responses.
@@ -69,14 +75,14 @@ impl Allowance {
     /// Returns [`ProbeDropReason::TooMuchAsked`] if the budget is exhausted. A member's first ping in a
     /// datagram is always acknowledged.
     pub fn ping(&mut self, seq: u32, is_member: bool) -> Result<Piggyback, ProbeDropReason> {
-        let ack = Message::Ack(Ack::bare(seq));
+        let ack = Message::Ack(Ack::empty(seq));
         let ack_len = self.packet_len(&ack);
         let charge_result = self.charge(ack_len);
 
         // A member's first ack is sent even if it exceeds the budget. During a label change, the ack may have
         // a longer label than the ping.
-        if is_member && !self.filled {
-            self.filled = true;
+        if is_member && !self.has_filled_packet {
+            self.has_filled_packet = true;
             return Ok(Piggyback::Yes);
         }
         charge_result?;
@@ -102,15 +108,15 @@ impl Allowance {
         }
 
         // A member's first request is free.
-        if !self.relayed {
-            self.relayed = true;
+        if !self.has_relayed {
+            self.has_relayed = true;
             return Ok(());
         }
 
         // The sequence number of the relayed ping is not known yet, so assume the largest.
         let ping = Ping { seq: u32::MAX, target: request.target.clone(), from: local_id.clone() };
         let ping_len = self.packet_len(&Message::Ping(ping));
-        let ack = Message::Ack(Ack::bare(seq));
+        let ack = Message::Ack(Ack::empty(seq));
         let ack_len = self.packet_len(&ack);
         self.charge(ping_len + nack_len + ack_len)
     }
@@ -119,12 +125,12 @@ impl Allowance {
     fn packet_len(&self, message: &Message) -> usize {
         let mut buffer = [0; MAX_MESSAGE_LEN];
         let message_len = self.wire.encode(message, &mut buffer).unwrap_or(MAX_MESSAGE_LEN);
-        self.around + message_len
+        self.packet_overhead + message_len
     }
 
     /// Deducts `bytes` from the budget. Leaves the budget unchanged if it is too small.
     fn charge(&mut self, bytes: usize) -> Result<(), ProbeDropReason> {
-        self.left = self.left.checked_sub(bytes).ok_or(ProbeDropReason::TooMuchAsked)?;
+        self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or(ProbeDropReason::TooMuchAsked)?;
         Ok(())
     }
 }
@@ -174,7 +180,7 @@ mod tests {
             let datagram = len(&envelope, &vec![Message::Ping(ping(seq)); count]);
             let mut allowance = Allowance::new(datagram, envelope.len());
             let answered = (0..count).filter(|_| allowance.ping(seq, false).is_ok()).count();
-            let answer = len(&envelope, &[Message::Ack(Ack::bare(seq))]);
+            let answer = len(&envelope, &[Message::Ack(Ack::empty(seq))]);
             assert!((1..=datagram / answer).contains(&answered), "{answered} of {count}");
             assert!(
                 answered == count || (answered + 1) * answer > datagram,
@@ -207,7 +213,7 @@ mod tests {
         let answers: Vec<_> = (0..200).map(|_| allowance.indirect_ping(&request(1), &own, true)).collect();
         let one = len(&envelope, &[Message::Ping(ping(u32::MAX))])
             + len(&envelope, &[Message::Nack(Nack { seq: 1 })])
-            + len(&envelope, &[Message::Ack(Ack::bare(1))]);
+            + len(&envelope, &[Message::Ack(Ack::empty(1))]);
         let carried_out = answers.iter().filter(|answer| answer.is_ok()).count();
         assert_eq!(carried_out, 1 + datagram / one);
         assert_eq!(answers.last(), Some(&Err(ProbeDropReason::TooMuchAsked)));

@@ -135,9 +135,9 @@ pub struct Detector {
     degraded: u64,
     /// The digest that this node's membership view had when it was last compared with a peer's digest. `None`
     /// if the two digests matched.
-    differed: Option<u32>,
+    last_mismatched_digest: Option<u32>,
     /// Send time of the most recent probe that was acknowledged, even if the ack arrived late.
-    answered: Option<Instant>,
+    last_acked_ping: Option<Instant>,
 }
 
 impl Detector {
@@ -171,8 +171,8 @@ impl Detector {
             checks: LivenessChecks::default(),
             application_pings: TimerQueue::default(),
             degraded: 0,
-            differed: None,
-            answered: None,
+            last_mismatched_digest: None,
+            last_acked_ping: None,
         }
     }
 
@@ -367,7 +367,7 @@ impl Detector {
 
     /// Returns the send time of the most recent ping that was acknowledged, either directly or indirectly.
     pub fn answered_since(&self) -> Option<Instant> {
-        self.answered
+        self.last_acked_ping
     }
 
     /// Builds the ack for a ping that came from the address `from`.
@@ -401,7 +401,7 @@ impl Detector {
             Piggyback::No => None,
         };
         let Some(requester) = requester else {
-            let ack = Ack::bare(ping.seq);
+            let ack = Ack::empty(ping.seq);
             return Ok(Action::bare_response(from, run, Message::Ack(ack)));
         };
 
@@ -425,7 +425,7 @@ impl Detector {
             return None;
         }
         let local_name = view.local().id.shared_name();
-        let notice = Dead::by(local_name, &member.id, member.incarnation, Evidence::Probation);
+        let notice = Dead::declared_by(local_name, &member.id, member.incarnation, Evidence::Probation);
         Some(Message::Dead(notice))
     }
 
@@ -445,7 +445,7 @@ impl Detector {
         if let Some(late_ping) = self.late.remove(seq) {
             let rtt = now.saturating_duration_since(late_ping.sent);
             self.round_trip.note_any(rtt);
-            self.answered = self.answered.max(Some(late_ping.sent));
+            self.last_acked_ping = self.last_acked_ping.max(Some(late_ping.sent));
             return Ok(None);
         }
 
@@ -533,12 +533,12 @@ impl Detector {
         let Some(peer_digest) = peer_digest else { return false };
         let Some(local_digest) = view.digest(now) else { return false };
         if peer_digest == local_digest {
-            self.differed = None;
+            self.last_mismatched_digest = None;
             return false;
         }
 
-        let is_second_mismatch = self.differed == Some(local_digest);
-        self.differed = Some(local_digest);
+        let is_second_mismatch = self.last_mismatched_digest == Some(local_digest);
+        self.last_mismatched_digest = Some(local_digest);
         is_second_mismatch
     }
 
@@ -614,7 +614,7 @@ fn accusation(member: &Member, local: &Member) -> Option<Message> {
             Some(Message::Suspect(suspect))
         }
         MemberState::Dead | MemberState::Left => {
-            let dead = Dead::by(local_name, &member.id, member.incarnation, Evidence::Hearsay);
+            let dead = Dead::declared_by(local_name, &member.id, member.incarnation, Evidence::Hearsay);
             Some(Message::Dead(dead))
         }
     }

@@ -31,7 +31,7 @@ const RESERVE_DIVISOR: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     /// The ID of the local node, which each announcement names as its sender.
-    own: Option<NodeId>,
+    local_id: Option<NodeId>,
     /// The broadcast IDs to announce, each with its remaining number of transmissions. Newly added IDs come
     /// first, followed by the IDs that have waited longest.
     waiting: VecDeque<(BroadcastId, u8)>,
@@ -42,8 +42,8 @@ pub(super) struct Announcements {
 impl Announcements {
     /// Queues an announcement that this node, `local_id`, has the broadcast `id`.
     pub(super) fn add(&mut self, local_id: &NodeId, id: BroadcastId) {
-        if self.own.as_ref() != Some(local_id) {
-            self.own = Some(local_id.clone());
+        if self.local_id.as_ref() != Some(local_id) {
+            self.local_id = Some(local_id.clone());
         }
 
         if self.waiting.len() == MAX_PENDING {
@@ -103,7 +103,7 @@ impl Announcements {
     /// Encodes an announcement with as many pending broadcast IDs as fit into `max_size` bytes. Returns the
     /// message and the number of IDs in it, or `None` if the message would be empty.
     fn encode(&self, max_size: usize) -> Option<(Vec<u8>, usize)> {
-        let local_id = self.own.as_ref()?;
+        let local_id = self.local_id.as_ref()?;
         let ids: Vec<_> = self.waiting.iter().take(MAX_IDS_PER_PACKET).map(|(id, _)| id.clone()).collect();
         let (message, id_count) = native::encode_i_have(local_id, &ids, max_size);
         (id_count > 0).then_some((message, id_count))

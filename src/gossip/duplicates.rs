@@ -54,7 +54,7 @@ impl DuplicateFilter {
 
         let is_new = window.is_new(number);
         if is_new {
-            window.note(number);
+            window.mark_seen(number);
         }
 
         let cache = if is_member { &mut self.members } else { &mut self.unknown };

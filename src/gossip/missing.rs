@@ -36,7 +36,7 @@ struct Missing {
     /// The members that have announced the broadcast. The list is never empty.
     announcers: SmallVec<[NodeId; 2]>,
     /// Number of requests that have been sent for the broadcast.
-    asked: usize,
+    requests: usize,
 }
 
 impl MissingBroadcasts {
@@ -81,14 +81,14 @@ impl MissingBroadcasts {
         while let Some(id) = self.due.pop_due(now) {
             let Some(missing) = self.missing.get_mut(&id) else { continue };
             let max_requests = REQUESTS_PER_ANNOUNCER * missing.announcers.len();
-            if is_received(&id) || missing.asked >= max_requests {
+            if is_received(&id) || missing.requests >= max_requests {
                 self.missing.remove(&id);
                 continue;
             }
 
-            let announcer = &missing.announcers[missing.asked % missing.announcers.len()];
+            let announcer = &missing.announcers[missing.requests % missing.announcers.len()];
             send_request(announcer, id.clone());
-            missing.asked += 1;
+            missing.requests += 1;
             self.due.set(id, now + self.timeout);
         }
     }

@@ -90,7 +90,7 @@ impl Outgoing {
     ) -> Vec<Vec<u8>> {
         let mut messages = Vec::new();
         for seq in &self.acks {
-            let ack = Message::Ack(Ack::bare(*seq));
+            let ack = Message::Ack(Ack::empty(*seq));
             if let Ok(message) = native::encoded(&ack, max_size) {
                 messages.push(Vec::from(message));
             }

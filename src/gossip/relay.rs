@@ -92,7 +92,7 @@ pub struct Relays<T> {
     /// The broadcasts that this node has yet to relay, or whose relays are waiting for acks.
     open: SortedMap<BroadcastId, OpenRelay<T>>,
     /// Number of broadcasts in `open` that originate from this node.
-    own: usize,
+    own_broadcasts: usize,
     /// Maps the sequence number of each unacknowledged relay to its broadcast.
     expected: SortedMap<u32, BroadcastId>,
     /// For each broadcast, the time at which its unacknowledged relays are retried.
@@ -155,7 +155,7 @@ impl<T> Relays<T> {
             ack_timeout,
             ring: Ring::default(),
             open: SortedMap::new(),
-            own: 0,
+            own_broadcasts: 0,
             expected: SortedMap::new(),
             repeats: TimerQueue::default(),
             fresh: SortedMap::new(),
@@ -199,14 +199,14 @@ impl<T> Relays<T> {
 
     /// Starts relaying one of this node's broadcasts to all peers.
     pub fn begin(&mut self, id: BroadcastId, ticket: T) {
-        self.own += 1;
+        self.own_broadcasts += 1;
         let all_peers = Segment::all_but(self.ring.own());
         self.open_relay(all_peers, id, Some(ticket));
     }
 
     /// Returns the number of this node's own broadcasts that are still waiting for relay acks.
     pub fn own(&self) -> usize {
-        self.own
+        self.own_broadcasts
     }
 
     /// Returns `true` if `segment` contains any peers, according to the view last passed to [`Self::are_on`].
@@ -292,7 +292,7 @@ impl<T> Relays<T> {
     fn close(&mut self, id: &BroadcastId) -> Option<T> {
         let relay = self.open.remove(id)?;
         if relay.ticket.is_some() {
-            self.own -= 1;
+            self.own_broadcasts -= 1;
         }
         for part in &relay.parts {
             self.expected.remove(&part.seq);

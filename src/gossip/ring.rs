@@ -90,7 +90,7 @@ pub struct Ring {
     /// Revision of the view from which the ring was built.
     rev: Option<u64>,
     /// The local node's position.
-    own: u64,
+    local_place: u64,
     places: Places,
     /// Whether all alive and suspect members support relayed broadcasts.
     complete: bool,
@@ -104,12 +104,12 @@ impl Ring {
         }
 
         let supports_relays = |member: &Member| wire.has_version_2(member.versions);
-        self.places.follow(view, |member| member.state.is_present() && supports_relays(member));
+        self.places.update(view, |member| member.state.is_present() && supports_relays(member));
 
         // `places` omits the local node.
         let local = view.local();
         self.complete = supports_relays(local) && self.places.len() + 1 >= view.alive_count();
-        self.own = place(&local.id);
+        self.local_place = place(&local.id);
         self.rev = Some(view.rev());
     }
 
@@ -120,14 +120,14 @@ impl Ring {
 
     /// Returns the local node's position on the hash ring.
     pub fn own(&self) -> u64 {
-        self.own
+        self.local_place
     }
 
     /// Splits a ring segment into parts, none of which contains the local node. If the local node lies within
     /// the segment, the ranges before and after it are split separately. The parts of each range differ in
     /// size by at most one member.
     pub fn split(&self, segment: Segment) -> Vec<Segment> {
-        let sides = segment.sides_of(self.own);
+        let sides = segment.sides_of(self.local_place);
         let member_counts = sides.map(|side| side.map_or(0, |side| self.count(side)));
         let total_members: usize = member_counts.iter().sum();
         let total_parts = (total_members / MEMBERS_PER_PART).clamp(DEFAULT_PARTS, MAX_PARTS);
@@ -332,10 +332,10 @@ mod tests {
             let (mut ring, mut rng) = (ring(0, 1..n), Xoshiro256PlusPlus::seed_from_u64(1));
             // All members have the same view, so they can share one ring.
             let (mut holders, mut hops) =
-                (vec![(ring.own, Segment::all_but(ring.own), 0_usize)], BTreeMap::new());
-            let origin = ring.own;
+                (vec![(ring.local_place, Segment::all_but(ring.local_place), 0_usize)], BTreeMap::new());
+            let origin = ring.local_place;
             while let Some((own, segment, hop)) = holders.pop() {
-                ring.own = own;
+                ring.local_place = own;
                 for part in ring.split(segment) {
                     let to = place(&ring.delegate(part, &mut rng, |_| None).unwrap().id);
                     assert!(to != origin && hops.insert(to, hop + 1).is_none());

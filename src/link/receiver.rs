@@ -106,7 +106,7 @@ pub struct LinkReceiver {
     /// Serial number of the current link.
     link: u64,
     /// The record of each lane, indexed by [`Lane`].
-    tracks: [ReceiveLane; 3],
+    lanes: [ReceiveLane; 3],
     /// Serial number of the most recent connection of each kind (main and bulk).
     connections: [Option<u64>; 2],
 }
@@ -154,7 +154,7 @@ impl LinkReceiver {
         let has_full_history = previous_connection.is_some_and(|previous| previous >= hello.welcomed);
         let mut received_ranges = Vec::with_capacity(hello.lanes.len());
         for (lane, unsettled) in hello.carrier.lanes().iter().zip(&hello.lanes) {
-            let received = self.tracks[*lane as usize].resume(unsettled, has_full_history);
+            let received = self.lanes[*lane as usize].resume(unsettled, has_full_history);
             received_ranges.push(received);
         }
         Ok(received_ranges)
@@ -162,7 +162,7 @@ impl LinkReceiver {
 
     fn has_received_more_than_sent(&self, hello: &Hello) -> bool {
         let mut lanes = hello.carrier.lanes().iter().zip(&hello.lanes);
-        lanes.any(|(lane, sent)| self.tracks[*lane as usize].next > sent.next)
+        lanes.any(|(lane, sent)| self.lanes[*lane as usize].next > sent.next)
     }
 
     /// Checks the sequence number of a message that arrived on `connection`, and returns whether the message
@@ -180,7 +180,7 @@ impl LinkReceiver {
             return Err(StaleConnection::Replaced);
         }
 
-        let expected = self.tracks[lane as usize].next;
+        let expected = self.lanes[lane as usize].next;
         if lane.carrier() != connection.carrier || number > expected {
             return Err(StaleConnection::Gap);
         }
@@ -196,7 +196,7 @@ impl LinkReceiver {
     /// sequence number.
     #[inline]
     pub fn settle(&mut self, lane: Lane, receipt: Receipt) {
-        let record = &mut self.tracks[lane as usize];
+        let record = &mut self.lanes[lane as usize];
         if receipt != Receipt::Taken {
             if record.refused.len() == MAX_REFUSED {
                 let evicted = record.refused.pop_front();
@@ -213,7 +213,7 @@ impl LinkReceiver {
     /// the sender. One more rejection would evict that entry.
     #[doc(alias = "needs_ack")]
     pub fn is_sated(&self, lane: Lane) -> bool {
-        let record = &self.tracks[lane as usize];
+        let record = &self.lanes[lane as usize];
         let is_full = record.refused.len() == MAX_REFUSED;
         is_full && record.refused.front().is_some_and(|(oldest, _)| *oldest >= record.acked)
     }
@@ -221,7 +221,7 @@ impl LinkReceiver {
     /// Returns an acknowledgement for the messages that have arrived on `lane`. Returns `None` if all of them
     /// have already been acknowledged on the current connection.
     pub fn ack(&mut self, lane: Lane) -> Option<LinkAck> {
-        let record = &mut self.tracks[lane as usize];
+        let record = &mut self.lanes[lane as usize];
         if record.acked == record.next {
             return None;
         }
@@ -383,7 +383,7 @@ mod tests {
             incoming.settle(Lane::Ordered, Receipt::Busy);
             incoming.ack(Lane::Ordered);
         }
-        assert_eq!(incoming.tracks[1].refused.len(), MAX_REFUSED);
+        assert_eq!(incoming.lanes[1].refused.len(), MAX_REFUSED);
         let next = |incoming: &mut LinkReceiver, n, first| {
             incoming.begin(&hello(n, first, 100_000)).unwrap()[1].next
         };

@@ -175,7 +175,7 @@ pub struct Member {
     pub since: Instant,
     /// Whether the IPv4 address was received in its 16-byte mapped form. HashiCorp's wire format treats the
     /// 4-byte and 16-byte forms as different addresses.
-    pub(crate) in_sixteen: bool,
+    pub(crate) is_ipv4_mapped: bool,
     /// The time at which the member started, in seconds since the Unix epoch, or 0 if unknown.
     pub(crate) started: u32,
 }
@@ -192,7 +192,7 @@ impl Member {
             meta: Sparse::default(),
             versions: Versions::CURRENT,
             since: now,
-            in_sixteen: false,
+            is_ipv4_mapped: false,
             started: 0,
         }
     }
@@ -226,9 +226,9 @@ impl Member {
 
     /// Returns the member's address as it was received. An IPv4 address that arrived in IPv4-mapped IPv6 form
     /// is returned in that form.
-    pub(crate) fn addr_as_told(&self) -> SocketAddr {
+    pub(crate) fn addr_as_received(&self) -> SocketAddr {
         match self.addr.ip() {
-            IpAddr::V4(ip) if self.in_sixteen => (ip.to_ipv6_mapped(), self.addr.port()).into(),
+            IpAddr::V4(ip) if self.is_ipv4_mapped => (ip.to_ipv6_mapped(), self.addr.port()).into(),
             _ => self.addr,
         }
     }
@@ -249,7 +249,7 @@ impl Member {
     }
 
     /// Returns a copy of this record with a new state and incarnation.
-    pub(crate) fn turned(&self, state: MemberState, incarnation: u32, now: Instant) -> Self {
+    pub(crate) fn with_state(&self, state: MemberState, incarnation: u32, now: Instant) -> Self {
         Self { state, incarnation, since: now, ..self.clone() }
     }
 }

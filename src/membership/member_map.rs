@@ -443,7 +443,7 @@ pub(super) mod tests {
     pub(in crate::membership) fn member(i: usize, state: MemberState) -> Arc<Member> {
         let addr = "127.0.0.1:1".parse().unwrap();
         let member = Member::new(NodeId::new(format!("n{i}"), 7), addr, 1, Instant::now());
-        Arc::new(member.turned(state, 1, member.since))
+        Arc::new(member.with_state(state, 1, member.since))
     }
 
     pub(in crate::membership) fn roster(n: usize) -> MemberMap {
@@ -543,7 +543,7 @@ pub(super) mod tests {
         let dead = [member(2, MemberState::Dead), member(3, MemberState::Left)];
         let without = digest(1, &[a.clone(), b.clone()]);
         assert_eq!(digest(1, &[a.clone(), b.clone(), dead[0].clone(), dead[1].clone()]), without);
-        let raised = Arc::new(c.turned(MemberState::Alive, 2, c.since));
+        let raised = Arc::new(c.with_state(MemberState::Alive, 2, c.since));
         assert_eq!(BTreeSet::from([whole, without, digest(1, &[a, b, raised])]).len(), 3);
     }
 

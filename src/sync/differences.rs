@@ -275,7 +275,7 @@ mod tests {
         let id = NodeId::new(format!("n{index}"), run);
         let now = Instant::now();
         let member = Member::new(id, ([127, 0, 0, 1], 1).into(), 1, now);
-        Arc::new(member.turned(state, incarnation, now))
+        Arc::new(member.with_state(state, incarnation, now))
     }
 
     /// Creates a table of `len` alive members with the given hash key.

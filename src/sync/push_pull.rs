@@ -33,7 +33,7 @@ struct EncodedState {
     /// must be omitted after this time.
     until: Option<Instant>,
     /// The header and the encoded member records.
-    own: OwnBytes,
+    bytes: OwnBytes,
 }
 
 impl EncodedState {
@@ -60,7 +60,7 @@ impl OwnState {
         }
         let cached = self.cached.get_or_insert_with(|| encode_full_state(members, now));
 
-        let mut state = cached.own.clone();
+        let mut state = cached.bytes.clone();
         state.header.join = is_join;
         state
     }
@@ -115,7 +115,7 @@ fn encode_full_state(members: &Members, now: Instant) -> EncodedState {
     // In a large cluster, many concurrent exchanges each hold an encoded state.
     bytes.shrink_to_fit();
     let state = OwnBytes { header: header(local, record_count), members: bytes.into() };
-    EncodedState { version: members.version(), until: earliest_expiry, own: state }
+    EncodedState { version: members.version(), until: earliest_expiry, bytes: state }
 }
 
 /// Checks that a peer's protocol versions are compatible with the local node's. The peer's state may list

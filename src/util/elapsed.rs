@@ -12,7 +12,7 @@ fn elapsed(since: Instant) -> Duration {
 }
 
 /// Returns the elapsed time in seconds, with millisecond precision.
-pub(crate) fn seconds(since: Instant) -> f64 {
+pub(crate) fn elapsed_seconds(since: Instant) -> f64 {
     elapsed(since).as_millis() as f64 / 1000.0
 }
 
@@ -53,6 +53,6 @@ mod tests {
     #[test]
     fn future_instant_has_zero_elapsed_time() {
         let later = Instant::now() + Duration::from_secs(3600);
-        assert_eq!((format_elapsed(later).as_str(), seconds(later)), ("0s", 0.0));
+        assert_eq!((format_elapsed(later).as_str(), elapsed_seconds(later)), ("0s", 0.0));
     }
 }

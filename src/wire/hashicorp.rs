@@ -265,7 +265,7 @@ pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
             let evidence = if node == from { Evidence::Announced } else { Evidence::Hearsay };
             let reporter = decode_id(from)?;
             let id = decode_id(node)?;
-            Message::Dead(Dead::by(reporter.shared_name(), &id, incarnation, evidence))
+            Message::Dead(Dead::declared_by(reporter.shared_name(), &id, incarnation, evidence))
         }
         RawMessage::Alive(record) => Message::Alive(decode_alive(&record)?),
         // A bundle stores the length of a payload in two bytes.

@@ -118,7 +118,7 @@ impl Ack {
     pub const MAX_PAYLOAD: usize = 512;
 
     /// Creates an ack without a payload or digest.
-    pub(crate) fn bare(seq: u32) -> Self {
+    pub(crate) fn empty(seq: u32) -> Self {
         Self { seq, payload: Bytes::new(), digest: None }
     }
 }
@@ -175,7 +175,7 @@ impl Alive {
         Self {
             id: member.id.clone(),
             incarnation: member.incarnation,
-            addr: member.addr_as_told(),
+            addr: member.addr_as_received(),
             tags: PackedTags::of(member),
             meta: Bytes::clone(&member.meta),
             versions: member.versions,
@@ -186,7 +186,7 @@ impl Alive {
     pub fn into_member(self, since: Instant) -> Member {
         let mut member = Member::new(self.id, canonical(self.addr), self.incarnation, since);
         // The addresses differ if the message has an IPv4 address in its 16-byte, IPv6-mapped form.
-        member.in_sixteen = self.addr != member.addr;
+        member.is_ipv4_mapped = self.addr != member.addr;
         member.tags = self.tags.unpack().into();
         member.meta = self.meta.into();
         member.versions = self.versions;
@@ -230,12 +230,12 @@ impl Dead {
     /// Creates the leave message of the local node.
     #[doc(alias = "leave")]
     pub fn farewell(local: &Member) -> Self {
-        Self::by(local.id.shared_name(), &local.id, local.incarnation, Evidence::Announced)
+        Self::declared_by(local.id.shared_name(), &local.id, local.incarnation, Evidence::Announced)
     }
 
     /// Creates a message in which `node` declares the member `id` dead, without any confirmations from other
     /// members.
-    pub(crate) fn by(node: &Name, id: &NodeId, incarnation: u32, evidence: Evidence) -> Self {
+    pub(crate) fn declared_by(node: &Name, id: &NodeId, incarnation: u32, evidence: Evidence) -> Self {
         Self {
             id: id.clone(),
             incarnation,

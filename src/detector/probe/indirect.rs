@@ -103,7 +103,7 @@ pub(super) struct RelayedPings {
     /// The relays, keyed by the sequence number of this node's ping.
     all: SortedMap<u32, RelayedPing>,
     /// Number of pings in flight for each requesting peer, keyed by the peer's address.
-    of: SortedMap<SocketAddr, usize>,
+    count_by_requester: SortedMap<SocketAddr, usize>,
     /// The time of each relay's next step.
     timers: TimerQueue<u32>,
 }
@@ -115,15 +115,15 @@ impl RelayedPings {
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty() && self.of.is_empty()
+        self.all.is_empty() && self.count_by_requester.is_empty()
     }
 
     fn is_requester_at_limit(&self, requester: SocketAddr, limit: usize) -> bool {
-        self.of.get(&requester).is_some_and(|count| *count >= limit)
+        self.count_by_requester.get(&requester).is_some_and(|count| *count >= limit)
     }
 
     fn begin(&mut self, seq: u32, relay: RelayedPing, due: Instant) {
-        *self.of.entry(relay.requester).or_default() += 1;
+        *self.count_by_requester.entry(relay.requester).or_default() += 1;
         self.all.insert(seq, relay);
         self.timers.set(seq, due);
     }
@@ -142,10 +142,10 @@ impl RelayedPings {
     /// Removes a relayed ping that has completed or expired.
     fn end(&mut self, seq: u32) -> Option<RelayedPing> {
         let relay = self.all.remove(&seq)?;
-        if let Some(count) = self.of.get_mut(&relay.requester) {
+        if let Some(count) = self.count_by_requester.get_mut(&relay.requester) {
             *count -= 1;
             if *count == 0 {
-                self.of.remove(&relay.requester);
+                self.count_by_requester.remove(&relay.requester);
             }
         }
         Some(relay)
@@ -155,7 +155,7 @@ impl RelayedPings {
     /// requested the ping.
     pub(super) fn on_ack(&mut self, seq: u32) -> Option<Action> {
         let relay = self.end(seq)?;
-        let ack = Ack::bare(relay.requester_seq);
+        let ack = Ack::empty(relay.requester_seq);
         Some(relay.response(smallvec![Message::Ack(ack)]))
     }
 

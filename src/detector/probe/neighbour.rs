@@ -55,7 +55,7 @@ impl Neighbour {
         if self.rev == Some(view.rev()) {
             return;
         }
-        self.living.follow(view, |member| member.state == MemberState::Alive);
+        self.living.update(view, |member| member.state == MemberState::Alive);
         let local_place = place(&view.local().id);
         let local_rank = self.living.rank(local_place);
 
@@ -110,7 +110,7 @@ impl Detector {
         let mut postponed_until = now + self.config.probe_interval + self.ack_timeout();
         // Only an ack proves that peers can receive packets from this node. The node needs an ack at least
         // once per `frozen_limit` to be sure that it has not been declared dead.
-        if let Some(last_acked) = self.answered
+        if let Some(last_acked) = self.last_acked_ping
             && let Some(frozen_limit) = self.config.frozen_limit()
         {
             let latest_ping = last_acked + frozen_limit.saturating_sub(self.config.probe_timeout);

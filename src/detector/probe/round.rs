@@ -379,7 +379,7 @@ impl Detector {
     pub(super) fn end_successful_round(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
         self.update_health(kind, -1);
         let round = self.end_round(kind)?;
-        self.answered = self.answered.max(Some(round.sent));
+        self.last_acked_ping = self.last_acked_ping.max(Some(round.sent));
         self.closes.on_ack(&round.target.id, round.sent);
         Some(round)
     }

@@ -78,7 +78,7 @@ impl Fixture {
     }
 
     fn ack(&mut self, seq: u32) -> Result<Option<Action>, ProbeDropReason> {
-        self.detector.ack(Ack::bare(seq), ANSWERED_BY, &self.view, self.now)
+        self.detector.ack(Ack::empty(seq), ANSWERED_BY, &self.view, self.now)
     }
 
     fn ping(&self, ping: &Ping, from: usize) -> Result<Action, ProbeDropReason> {
@@ -341,7 +341,7 @@ fn poor_health_lengthens_the_round() {
 #[test]
 fn suspect_gets_the_accusation_with_its_ping() {
     let mut fixture = Fixture::new(1);
-    fixture.put(member(1).turned(MemberState::Suspect, 6, fixture.now));
+    fixture.put(member(1).with_state(MemberState::Suspect, 6, fixture.now));
     let actions = fixture.step();
     let [Message::Ping(_), Message::Suspect(m)] = &messages(&actions).collect::<Vec<_>>()[..] else {
         panic!()
@@ -355,7 +355,7 @@ fn ack_notifies_a_member_that_it_is_suspect_dead_or_left() {
     let ping = Ping { seq: 5, target: id("self"), from: id("m1") };
     for (state, told) in [(MemberState::Suspect, true), (MemberState::Dead, true), (MemberState::Left, true)]
     {
-        fixture.put(member(1).turned(state, 6, fixture.now));
+        fixture.put(member(1).with_state(state, 6, fixture.now));
         let answer = fixture.ping(&ping, 1);
         let Ok(Action::Send { messages, .. }) = answer else { panic!() };
         assert_eq!(messages.len() == 2, told, "{state}");
@@ -367,8 +367,8 @@ fn ack_notifies_a_member_that_it_is_suspect_dead_or_left() {
 #[test]
 fn each_pass_probes_live_members_once_and_skips_dead_and_left() {
     let mut fixture = Fixture::new(20);
-    fixture.put(member(3).turned(MemberState::Dead, 4, fixture.now));
-    fixture.put(member(4).turned(MemberState::Left, 4, fixture.now));
+    fixture.put(member(3).with_state(MemberState::Dead, 4, fixture.now));
+    fixture.put(member(4).with_state(MemberState::Left, 4, fixture.now));
     for _ in 0..3 {
         let probed: BTreeSet<_> = (0..18).map(|_| fixture.probe()).collect();
         assert_eq!(probed.len(), 18);
@@ -433,7 +433,7 @@ fn an_interval_of_zero_switches_probing_off() {
 #[test]
 fn node_that_left_does_not_probe() {
     let mut fixture = Fixture::new(5);
-    fixture.put(member(0).turned(MemberState::Left, 4, fixture.now));
+    fixture.put(member(0).with_state(MemberState::Left, 4, fixture.now));
     assert!(fixture.step().is_empty());
 }
 
@@ -504,7 +504,7 @@ fn unknown_sender_gets_a_bare_ack_at_its_source_address() {
     );
     let Ok(Action::Send { to, messages, piggyback, .. }) = answer else { panic!() };
     assert_eq!((to, piggyback), (addr(77), Piggyback::No));
-    assert_eq!(messages[0], Message::Ack(Ack::bare(5)));
+    assert_eq!(messages[0], Message::Ack(Ack::empty(5)));
 }
 
 #[test]
@@ -555,7 +555,7 @@ fn ack_is_bare_once_the_datagram_has_had_its_updates() {
     );
     let Ok(Action::Send { messages, piggyback, .. }) = answer else { panic!() };
     assert_eq!(piggyback, Piggyback::No);
-    assert_eq!(messages[..], [Message::Ack(Ack::bare(5))]);
+    assert_eq!(messages[..], [Message::Ack(Ack::empty(5))]);
 }
 
 #[test]
@@ -601,7 +601,7 @@ fn helper_forwards_an_ack_or_sends_an_early_nack() {
     assert_eq!(fixture.now - start, fixture.detector.config.nack_delay());
     // A late ack is still forwarded, but only once.
     let Ok(Some(Action::Send { to, messages, .. })) = fixture.ack(seq) else { panic!() };
-    assert_eq!((to, &messages[0]), (addr(1), &Message::Ack(Ack::bare(70))));
+    assert_eq!((to, &messages[0]), (addr(1), &Message::Ack(Ack::empty(70))));
     assert_eq!(fixture.ack(seq), Err(ProbeDropReason::UnknownSequence));
 }
 
@@ -648,7 +648,7 @@ fn helper_dials_before_its_nack_and_suspects_a_target_that_refuses() {
         }
         assert_eq!(messages(&late).collect::<Vec<_>>(), [&Message::Nack(Nack { seq: 70 })]);
         assert_eq!(fixture.now - start, fixture.detector.config.nack_delay());
-        let left = member(0).turned(MemberState::Left, 5, fixture.now);
+        let left = member(0).with_state(MemberState::Left, 5, fixture.now);
         fixture.put(left);
     }
 }
@@ -709,7 +709,7 @@ fn liveness_check_is_dropped_when_the_member_is_gone() {
     let mut fixture = Fixture::new(1);
     fixture.detector.next_probe = [None, None];
     fixture.detector.claimed(id("m1"), fixture.now);
-    fixture.put(member(1).turned(MemberState::Dead, 4, fixture.now));
+    fixture.put(member(1).with_state(MemberState::Dead, 4, fixture.now));
     assert!(fixture.step().is_empty() && fixture.detector.due().is_none());
 }
 

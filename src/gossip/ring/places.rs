@@ -21,15 +21,15 @@ pub(crate) struct Places {
     list: Vec<(u64, Arc<Member>)>,
     /// The member map from which the sorted list of members was built. Keeping the map allows incremental
     /// updates. It is `None` if the map is too small to justify the memory.
-    of: Option<MemberMap>,
+    members: Option<MemberMap>,
 }
 
 impl Places {
     /// Updates this list of members so that it contains the peers in `view` that satisfy `is_wanted`. That
     /// predicate must be the same on every call.
-    pub(crate) fn follow(&mut self, view: &View, is_wanted: impl Fn(&Member) -> bool) {
+    pub(crate) fn update(&mut self, view: &View, is_wanted: impl Fn(&Member) -> bool) {
         let members = view.members();
-        let previous_members = self.of.take();
+        let previous_members = self.members.take();
         let changes =
             previous_members.as_ref().and_then(|previous| members.changes_since(previous, MAX_CHANGES));
 
@@ -48,13 +48,13 @@ impl Places {
         }
 
         if members.is_large() {
-            self.of = Some(members.clone());
+            self.members = Some(members.clone());
         }
     }
 
     /// Frees this list of members if the cluster is small, because the list is then cheap to rebuild.
     pub(crate) fn free_if_small(&mut self) {
-        let is_small = self.of.is_none();
+        let is_small = self.members.is_none();
         if is_small {
             self.list = Vec::new();
         }
@@ -106,7 +106,7 @@ mod tests {
         let (mut rng, now) = (Xoshiro256PlusPlus::seed_from_u64(1), Instant::now());
         let member = |i: u32, run, state| {
             let id = NodeId::new(format!("m{i}"), run);
-            Arc::new(Member::new(id, ([10, 0, 0, 1], 1).into(), 1, now).turned(state, 1, now))
+            Arc::new(Member::new(id, ([10, 0, 0, 1], 1).into(), 1, now).with_state(state, 1, now))
         };
         let (local, mut map, mut places) =
             (member(0, 1, MemberState::Alive), MemberMap::new(7), Places::default());
@@ -128,9 +128,9 @@ mod tests {
             }
             let (view, mut rebuilt) = (View::new(rev, local.clone(), map.clone()), Places::default());
             looks.set(0);
-            places.follow(&view, wanted);
+            places.update(&view, wanted);
             followed += usize::from(changes > 0 && map.is_large() && looks.get() <= 2 * changes);
-            rebuilt.follow(&view, wanted);
+            rebuilt.update(&view, wanted);
             assert_eq!(places.len(), rebuilt.len());
             assert!(places.iter().zip(rebuilt.iter()).all(|(a, b)| a.0 == b.0 && Arc::ptr_eq(&a.1, &b.1)));
         }

@@ -236,7 +236,7 @@ impl Members {
         if record.state.is_gone() {
             decision.changes.push(Change::Joined(member.clone()));
         } else if !is_same_instance {
-            let replaced = Arc::new(record.turned(MemberState::Dead, record.incarnation, now));
+            let replaced = Arc::new(record.with_state(MemberState::Dead, record.incarnation, now));
             let why = Accusation::by(member.id.shared_name(), Evidence::Replaced, now);
             decision.changes.push(Change::Dead { member: replaced, why });
             decision.changes.push(Change::Joined(member.clone()));

@@ -59,7 +59,7 @@ impl Members {
 
     /// Changes the member in `record` to `new_state`, which is `Dead` or `Left`.
     fn accept_dead(&self, record: &Member, message: &Dead, new_state: MemberState, now: Instant) -> Decision {
-        let member = Arc::new(record.turned(new_state, message.incarnation, now));
+        let member = Arc::new(record.with_state(new_state, message.incarnation, now));
         let change = if new_state == MemberState::Left {
             Change::Left { member: member.clone(), why: accusation_in(message, now) }
         } else {
@@ -177,7 +177,7 @@ impl Members {
             return Err(UpdateDropReason::Stale);
         }
 
-        let member = Arc::new(record.turned(record.state, incarnation, record.since));
+        let member = Arc::new(record.with_state(record.state, incarnation, record.since));
         let tombstone = record.state.is_gone().then(|| (record.id.clone(), incarnation));
         Ok(Decision { put: Some(member), tombstone, ..Decision::default() })
     }
@@ -205,7 +205,7 @@ impl Members {
         // Start with the broadcast, which a member that has already left gets too.
         let mut decision = self.force_leave_unmet(record);
         if record.state == MemberState::Dead {
-            let member = Arc::new(record.turned(MemberState::Left, record.incarnation, now));
+            let member = Arc::new(record.with_state(MemberState::Left, record.incarnation, now));
             let why = Accusation::by(self.local.id.shared_name(), Evidence::ForceLeave, now);
             decision.changes.push(Change::Left { member: member.clone(), why });
             decision.put = Some(member);
@@ -217,7 +217,7 @@ impl Members {
     /// table. Use this for a dead member that other nodes know about but this node does not.
     pub fn force_leave_unmet(&self, member: &Member) -> Decision {
         let local_name = self.local.id.shared_name();
-        let message = Dead::by(local_name, &member.id, member.incarnation, Evidence::ForceLeave);
+        let message = Dead::declared_by(local_name, &member.id, member.incarnation, Evidence::ForceLeave);
         let broadcast = Some((member.id.shared_name().clone(), Message::Dead(message)));
         Decision { broadcast, ..Decision::default() }
     }
@@ -225,7 +225,7 @@ impl Members {
     /// Builds the message that tells a member that this node considers it dead or left, so that the member
     /// can refute.
     pub(super) fn death_notice(&self, id: &NodeId, incarnation: u32) -> Dead {
-        Dead::by(self.local.id.shared_name(), id, incarnation, Evidence::Hearsay)
+        Dead::declared_by(self.local.id.shared_name(), id, incarnation, Evidence::Hearsay)
     }
 }
 

@@ -55,7 +55,7 @@ impl Members {
     /// state. Member records do not store whether the member left gracefully or was forced to leave.
     fn reported_leave(&self, id: &NodeId, incarnation: u32) -> Dead {
         // A dead message whose sender is the member itself is a leave message.
-        let leave_message = Dead::by(id.shared_name(), id, incarnation, Evidence::PushPull);
+        let leave_message = Dead::declared_by(id.shared_name(), id, incarnation, Evidence::PushPull);
         Dead { by: self.local.id.shared_name().clone(), ..leave_message }
     }
 

@@ -195,7 +195,7 @@ impl Members {
             return Err(UpdateDropReason::Leaving);
         }
 
-        let local = Arc::new(self.local.turned(MemberState::Left, self.local.incarnation, now));
+        let local = Arc::new(self.local.with_state(MemberState::Left, self.local.incarnation, now));
         let name = local.id.shared_name();
         let leave_message = Message::Dead(Dead::farewell(&local));
         let why = Accusation::by(name, Evidence::Announced, now);

@@ -36,7 +36,7 @@ impl Members {
 
         // Some platforms cannot represent an instant before the host started.
         let since = now.checked_sub(age).unwrap_or(now);
-        let mut member = member.turned(MemberState::Dead, member.incarnation, since);
+        let mut member = member.with_state(MemberState::Dead, member.incarnation, since);
         member.versions = self.local.versions;
 
         let name = member.id.shared_name().clone();
@@ -56,7 +56,7 @@ impl Members {
 
         // The stored incarnation cannot bound this one, so apply the limit for an unknown member.
         let incarnation = message.incarnation.min(MAX_FIRST_INCARNATION);
-        let mut member = record.turned(MemberState::Left, incarnation, now);
+        let mut member = record.with_state(MemberState::Left, incarnation, now);
         member.id = message.id.clone();
         let member = Arc::new(member);
 

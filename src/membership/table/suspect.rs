@@ -74,7 +74,7 @@ impl Members {
 
         // Report an ordinary suspicion for now. An unreachable host is reported in a separate event, once
         // enough members have confirmed it.
-        let member = Arc::new(record.turned(MemberState::Suspect, message.incarnation, now));
+        let member = Arc::new(record.with_state(MemberState::Suspect, message.incarnation, now));
         let why = Accusation { evidence: message.evidence.without_dial(), ..accusation.clone() };
         let change = Change::Suspected { member: member.clone(), why };
 

@@ -83,7 +83,8 @@ impl Fixture {
     }
 
     fn dead(&mut self, name: &str, run: u64, incarnation: u32, from: &str) -> Outcome {
-        let message = Dead::by(&from.into(), &NodeId::new(name, run), incarnation, Evidence::Hearsay);
+        let message =
+            Dead::declared_by(&from.into(), &NodeId::new(name, run), incarnation, Evidence::Hearsay);
         self.dead_message(&message)
     }
 
@@ -310,7 +311,7 @@ fn dead_message_counts_at_once_and_a_leave_message_means_left() {
 fn verdict(from: &str, confirmed_by: &[&str]) -> Dead {
     Dead {
         confirmed_by: confirmed_by.iter().map(|name| (*name).into()).collect(),
-        ..Dead::by(&from.into(), &NodeId::new("x", RUN), 5, FULL)
+        ..Dead::declared_by(&from.into(), &NodeId::new("x", RUN), 5, FULL)
     }
 }
 
@@ -1140,7 +1141,7 @@ fn a_decision_that_is_not_applied_changes_nothing() {
 
 /// Builds an operator's force-leave message for `x`.
 fn message(incarnation: u32) -> Dead {
-    Dead::by(&"operator".into(), &NodeId::new("x", RUN), incarnation, Evidence::ForceLeave)
+    Dead::declared_by(&"operator".into(), &NodeId::new("x", RUN), incarnation, Evidence::ForceLeave)
 }
 
 #[test]

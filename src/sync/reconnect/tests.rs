@@ -22,7 +22,7 @@ fn view(states: impl IntoIterator<Item = MemberState>, now: Instant) -> View {
     members.put(local.clone());
     for (index, state) in (1..).zip(states) {
         let member = Member::new(NodeId::new(format!("n{index}"), 7), addr(index), 1, now);
-        members.put(Arc::new(member.turned(state, 1, now)));
+        members.put(Arc::new(member.with_state(state, 1, now)));
     }
     View::new(1, local, members)
 }

@@ -43,13 +43,13 @@ impl ReplayWindow {
     /// Records `counter` as received. The caller must first check that the counter [is new](Self::is_new).
     pub fn note(&mut self, counter: u64) {
         match &mut self.received {
-            Received::Several(counters) if counter.saturating_sub(counters.top()) < WINDOW => {
-                counters.note(counter);
+            Received::Several(counters) if counter.saturating_sub(counters.highest()) < WINDOW => {
+                counters.mark_seen(counter);
             }
             Received::One(previous) if counter.saturating_sub(*previous) < WINDOW => {
                 let mut counters = Counters::new(*previous);
-                counters.note(*previous);
-                counters.note(counter);
+                counters.mark_seen(*previous);
+                counters.mark_seen(counter);
                 self.received = Received::Several(Box::new(counters));
             }
             // This is the first value, or it is so far ahead that all earlier values leave the window.

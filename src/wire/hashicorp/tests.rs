@@ -28,7 +28,7 @@ fn alive_message() -> Alive {
 
 /// Returns one message of each supported kind, with the bytes that Go writes for it.
 fn golden() -> Vec<(Message, &'static str)> {
-    let dead = |from: &str, evidence| Message::Dead(Dead::by(&from.into(), &node("b"), 1, evidence));
+    let dead = |from: &str, evidence| Message::Dead(Dead::declared_by(&from.into(), &node("b"), 1, evidence));
     let suspect = Suspect { id: node("b"), incarnation: 1, from: "a".into(), evidence: Evidence::Hearsay };
     let user = Direct { from: NodeId::anybody(), to: None, parts: Bundle::of("", b"hi") };
     vec![
@@ -49,7 +49,7 @@ fn golden() -> Vec<(Message, &'static str)> {
             }),
             "0185a44e61636bc3a44e6f6465a162a4506f7274cd1f0aa55365714e6f01a6546172676574a47f000001",
         ),
-        (Message::Ack(Ack::bare(1)), "0282a75061796c6f6164c0a55365714e6f01"),
+        (Message::Ack(Ack::empty(1)), "0282a75061796c6f6164c0a55365714e6f01"),
         (Message::Nack(Nack { seq: 1 }), "0b81a55365714e6f01"),
         (Message::Suspect(suspect), "0383a446726f6da161ab496e6361726e6174696f6e01a44e6f6465a162"),
         (dead("a", Evidence::Hearsay), "0583a446726f6da161ab496e6361726e6174696f6e01a44e6f6465a162"),

@@ -60,7 +60,7 @@ fn neighbour_that_is_suspect_gives_way_to_another() {
     let mut fixture = watcher(20);
     let mut seen = vec![next(&mut fixture)];
     for (state, rev) in [MemberState::Suspect, MemberState::Dead, MemberState::Left].into_iter().zip(2..) {
-        fixture.put(member(*seen.last().unwrap()).turned(state, 6, fixture.now));
+        fixture.put(member(*seen.last().unwrap()).with_state(state, 6, fixture.now));
         fixture.view = View::new(rev, fixture.view.local().clone(), fixture.view.members().clone());
         let other = next(&mut fixture);
         assert!(!seen.contains(&other), "{seen:?}, {other}");
@@ -133,8 +133,8 @@ fn neighbour_that_pings_is_pinged_before_the_last_ack_is_too_old() {
 #[test]
 fn each_suspect_is_probed_once_while_digests_differ() {
     let mut fixture = Fixture::new(200);
-    fixture.put(member(9).turned(MemberState::Suspect, 4, fixture.now));
-    fixture.put(member(3).turned(MemberState::Suspect, 4, fixture.now + ms(1)));
+    fixture.put(member(9).with_state(MemberState::Suspect, 4, fixture.now));
+    fixture.put(member(3).with_state(MemberState::Suspect, 4, fixture.now + ms(1)));
     fixture.view = fixture.view.clone().settled(Some(fixture.now));
     let own = fixture.view.members().digest();
     // Returns the member, if any, that is probed immediately after an ack from a random member.
