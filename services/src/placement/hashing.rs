@@ -1,4 +1,7 @@
-//! Maps keys to slots, and slots to hosts by rendezvous hashing.
+//! Maps keys to slots (shards), and slots to hosts by rendezvous hashing.
+//!
+//! A *host* runs the keyed actors of one name on one node. In rendezvous hashing, each pair of a slot and a
+//! host has a pseudo-random [`weight`], and the host with the highest weight owns the slot.
 
 use std::hash::Hasher;
 use std::sync::Arc;
@@ -27,7 +30,9 @@ pub(crate) fn slot_of(key: &str) -> Slot {
 /// Uniquely identifies a host. The ID changes whenever the host or its node restarts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct HostId {
+    /// The name of the host's node.
     name: Arc<str>,
+    /// The instance ID of the host's node.
     run: u64,
     /// The ID of the host's registry entry. Messages for the host are addressed to this ID.
     pub(crate) number: u64,
@@ -53,21 +58,30 @@ pub(crate) fn name_hash(host: &HostId) -> u64 {
 }
 
 /// Returns how strongly a slot prefers the host with the given [`name_hash`]. This is the SplitMix64 finalizer.
-pub(crate) fn weight(name: u64, slot: Slot) -> u64 {
-    let mixed = name.wrapping_add(u64::from(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ mixed >> 31
+pub(crate) fn weight(name_hash: u64, slot: Slot) -> u64 {
+    let increment = u64::from(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mixed = name_hash.wrapping_add(increment);
+    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
 }
 
 /// Assigns slots to hosts by rendezvous hashing. Only the node names are hashed, so a restarted node gets the
 /// same slots again.
 #[derive(Default)]
-pub(crate) struct Rendezvous(Vec<(u64, HostId)>);
+pub(crate) struct Rendezvous {
+    hosts: Vec<HashedHost>,
+}
+
+struct HashedHost {
+    name_hash: u64,
+    id: HostId,
+}
 
 impl Rendezvous {
     pub(crate) fn new<'h>(hosts: impl IntoIterator<Item = &'h HostId>) -> Self {
-        Self(hosts.into_iter().map(|host| (name_hash(host), host.clone())).collect())
+        let hosts = hosts.into_iter().map(|id| HashedHost { name_hash: name_hash(id), id: id.clone() });
+        Self { hosts: hosts.collect() }
     }
 
     pub(crate) fn owner(&self, slot: Slot) -> Option<&HostId> {
@@ -75,12 +89,14 @@ impl Rendezvous {
     }
 
     pub(crate) fn host(&self, index: usize) -> &HostId {
-        &self.0[index].1
+        &self.hosts[index].id
     }
 
     /// Returns the position of a slot's owner among the hosts that were passed to [`new`](Self::new).
     pub(crate) fn owner_index(&self, slot: Slot) -> Option<usize> {
-        let owner = self.0.iter().enumerate().max_by_key(|(_, (name, host))| (weight(*name, slot), host));
-        owner.map(|(index, _)| index)
+        // The ID decides between hosts that have the same weight.
+        let hosts = self.hosts.iter().enumerate();
+        let (index, _) = hosts.max_by_key(|(_, host)| (weight(host.name_hash, slot), &host.id))?;
+        Some(index)
     }
 }

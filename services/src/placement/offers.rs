@@ -1,8 +1,9 @@
 //! The registry entries that describe the hosts of a named group of keyed actors.
 //!
-//! A host has one entry for as long as it runs. While it is ready to own slots, it has a second entry, called
-//! its offer. A host that is leaving, is [outranked](crate::eligibility) or cannot read the lease store
-//! withdraws its offer, but still responds to requests.
+//! A *host* runs the keyed actors of one name on one node, and has one entry for as long as it runs. While it
+//! is ready to own slots (shards), it has a second entry, called its *offer*. A host that is leaving, is
+//! [outranked](crate::eligibility) or cannot read the lease store withdraws its offer, but still responds to
+//! requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +16,26 @@ use super::versions::{MAX_LEASE, Offer, Rule};
 use crate::registry::entry::{Entry, HOST, OFFER, Record, Role};
 use crate::registry::state::State;
 
-/// The type of a host. A host runs one of three things: keyed actors with best-effort placement, keyed actors
-/// with fenced placement, or a fenced singleton (`Job`), which may in turn run a scheduled job.
+/// The type of a host, which determines what the host runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hosting {
+    /// Keyed actors with best-effort placement, which follows each node's view of the cluster.
     ByView,
+    /// Keyed actors with fenced placement, which the lease store decides.
     Fenced,
+    /// A fenced singleton, which may in turn run a scheduled job.
     Job,
 }
 
 impl Hosting {
     pub(crate) fn rule(self) -> Rule {
-        if self == Self::Job { Rule::Seniority } else { Rule::Hashed }
+        match self {
+            Self::ByView | Self::Fenced => Rule::Hashed,
+            Self::Job => Rule::Seniority,
+        }
     }
 
+    /// Returns the label of the host's registry entry.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::ByView => "view",
@@ -43,16 +50,18 @@ impl Hosting {
     }
 
     /// Returns the registry entry of the host that already runs the keyed actors of `name` on this node, if
-    /// any.
+    /// any. Always returns `None` for a singleton.
     pub(crate) fn own(self, state: &State, name: &str) -> Option<Arc<Entry>> {
-        self.entries(state, name).find(|entry| entry.node == state.id && self != Self::Job).cloned()
+        if self == Self::Job {
+            return None;
+        }
+        self.entries(state, name).find(|entry| entry.node == state.id).cloned()
     }
 
+    /// Returns the registry entries of the hosts of `name` that have this type.
     fn entries<'s>(self, state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
-        state
-            .registry
-            .of_name(name)
-            .filter(move |entry| entry.kind() == HOST && entry.label() == self.label())
+        let entries = state.registry.of_name(name);
+        entries.filter(move |entry| entry.kind() == HOST && entry.label() == self.label())
     }
 
     /// Looks for a host of `name` that uses a different placement mode than `self`, and returns its registry
@@ -73,11 +82,28 @@ pub(crate) fn offer_record(name: &Arc<str>, host: &HostId, lease: Duration) -> R
     Record { name: name.clone(), kind: OFFER.into(), label: Some(label.into()), role: Role::Hub }
 }
 
+/// Parses an entry that [`offer_record`] has created. Returns `None` if its label is malformed.
+fn parse_offer(entry: &Entry) -> Option<Offer> {
+    let (host_number, lease_millis) = entry.label().split_once(' ')?;
+    let host = HostId::new(&entry.node, host_number.parse().ok()?);
+    let lease_millis: u32 = lease_millis.parse().ok()?;
+    let lease = Duration::from_millis(lease_millis.into()).min(MAX_LEASE);
+    Some(Offer { host, lease })
+}
+
 /// Returns a peer handle that addresses a host, which may be on this node.
 pub(crate) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
-    let id = host.node();
-    let peer = node.peer(&id).or_else(|| Some(node.loopback()).filter(|own| *own.id() == id));
-    peer.map(|peer| peer.at(host.number))
+    let peer = peer_or_loopback(node, &host.node())?;
+    Some(peer.at(host.number))
+}
+
+/// Returns a peer handle for the node `id`, which may be this node.
+pub(crate) fn peer_or_loopback(node: &Cluster, id: &NodeId) -> Option<Peer> {
+    if let Some(peer) = node.peer(id) {
+        return Some(peer);
+    }
+    let loopback = node.loopback();
+    (loopback.id() == id).then_some(loopback)
 }
 
 /// All hosts of a named group of keyed actors, and the subset that is ready to own slots. All lists are
@@ -86,7 +112,9 @@ pub(crate) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
 pub(crate) struct Hosts {
     pub(crate) all: Vec<HostId>,
     pub(crate) offers: Vec<Offer>,
+    /// The stores, which keep copies of the actors' states.
     pub(crate) stores: Vec<ListedStore>,
+    /// The hosts whose nodes have no store.
     pub(crate) without_store: Vec<HostId>,
 }
 
@@ -96,16 +124,16 @@ impl Hosts {
         let hosts = kinds.iter().flat_map(|kind| kind.entries(state, name));
         let mut all: Vec<_> = hosts.map(|entry| HostId::new(&entry.node, entry.number)).collect();
         all.sort();
-        let offer = |entry: &Arc<Entry>| {
-            let (number, lease) = entry.label().split_once(' ')?;
-            let host = HostId::new(&entry.node, number.parse().ok()?);
-            let lease = Duration::from_millis(lease.parse::<u32>().ok()?.into()).min(MAX_LEASE);
-            all.binary_search(&host).is_ok().then_some(Offer { host, lease })
-        };
-        let mut offers: Vec<_> =
-            state.registry.of_name(name).filter(|entry| entry.kind() == OFFER).filter_map(offer).collect();
+
+        let mut offers: Vec<_> = state
+            .registry
+            .of_name(name)
+            .filter(|entry| entry.kind() == OFFER)
+            .filter_map(|entry| parse_offer(entry))
+            .filter(|offer| all.binary_search(&offer.host).is_ok())
+            .collect();
         offers.sort();
-        offers.dedup_by(|a, b| a.host == b.host);
+        offers.dedup_by(|offer, previous| offer.host == previous.host);
 
         let stores = ListedStore::read_all(state, name);
         let lacks_store = |host: &&HostId| !stores.iter().any(|store| store.id.is_beside(host));
@@ -113,11 +141,12 @@ impl Hosts {
         Self { all, offers, stores, without_store }
     }
 
-    /// Returns the stores on other nodes than that of `me`.
-    pub(crate) fn other_stores(&self, me: &HostId) -> impl Iterator<Item = &ListedStore> {
-        self.stores.iter().filter(|store| !store.id.is_beside(me))
+    /// Returns the stores on other nodes than that of `host`.
+    pub(crate) fn other_stores(&self, host: &HostId) -> impl Iterator<Item = &ListedStore> {
+        self.stores.iter().filter(|store| !store.id.is_beside(host))
     }
 
+    /// Returns whether a host on the same node as `store` has an offer.
     pub(crate) fn has_offer_beside(&self, store: &HostId) -> bool {
         self.offers.iter().any(|offer| offer.host.is_beside(store))
     }
@@ -129,13 +158,14 @@ impl Hosts {
     /// Returns whether `host` has stopped, and its node runs a newer host. A missing entry alone proves nothing,
     /// because the entry may not have arrived yet.
     pub(crate) fn is_replaced(&self, host: &HostId) -> bool {
+        let is_listed = self.all.binary_search(host).is_ok();
         let is_newer = |other: &HostId| other.is_beside(host) && other.number > host.number;
-        self.all.binary_search(host).is_err() && self.all.iter().any(is_newer)
+        !is_listed && self.all.iter().any(is_newer)
     }
 
-    /// Returns the nodes other than `own` that offer to own slots.
-    pub(crate) fn competitors(&self, own: &NodeId) -> Vec<NodeId> {
-        self.offers.iter().map(|offer| offer.host.node()).filter(|node| node != own).collect()
+    /// Returns the nodes other than `local_node` that offer to own slots.
+    pub(crate) fn competitors(&self, local_node: &NodeId) -> Vec<NodeId> {
+        self.offers.iter().map(|offer| offer.host.node()).filter(|node| node != local_node).collect()
     }
 }
 

@@ -1,4 +1,7 @@
-//! The registry entries that describe the stores of kept states.
+//! The registry entries that describe the stores of keyed actors.
+//!
+//! A *store* keeps copies of the states of keyed actors on one node, so that the states survive a crash or a
+//! deploy. Its entries have the same KIND as that of a host, and differ in their labels.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +17,15 @@ const STORE: &str = "store";
 const CLOSING_STORE: &str = "closing store";
 
 /// The start of the label of a [`Profile`]. Versions up to 0.1.4 ignore such an entry.
-const PROFILE: &str = "store profile ";
+const PROFILE_PREFIX: &str = "store profile ";
 
 fn record(name: &Arc<str>, label: &str) -> Record {
     Record { name: name.clone(), kind: HOST.into(), label: Some(label.into()), role: Role::Hub }
 }
 
 pub(crate) fn store_record(name: &Arc<str>, is_closing: bool) -> Record {
-    record(name, if is_closing { CLOSING_STORE } else { STORE })
+    let label = if is_closing { CLOSING_STORE } else { STORE };
+    record(name, label)
 }
 
 /// The settings of a store that its peers need.
@@ -34,21 +38,29 @@ pub(crate) struct Profile {
 
 impl Profile {
     pub(crate) fn record(self, name: &Arc<str>) -> Record {
-        let machine = self.machine.map_or("-".to_owned(), |machine| machine.to_string());
-        record(name, &format!("{PROFILE}{} {machine}", self.lifetime.as_millis()))
+        let lifetime_millis = self.lifetime.as_millis();
+        let machine = match self.machine {
+            Some(machine) => machine.to_string(),
+            None => "-".to_owned(),
+        };
+        record(name, &format!("{PROFILE_PREFIX}{lifetime_millis} {machine}"))
     }
 
-    /// Ignores further words, so that later versions can add some.
+    /// Parses the label of a profile's entry. Ignores further words, so that later versions can add some.
     fn parse(label: &str) -> Option<Self> {
-        let mut words = label.strip_prefix(PROFILE)?.split(' ');
-        let lifetime = Duration::from_millis(words.next()?.parse().ok()?);
-        Some(Self { lifetime, machine: words.next()?.parse().ok() })
+        let mut words = label.strip_prefix(PROFILE_PREFIX)?.split(' ');
+        let lifetime_millis = words.next()?.parse().ok()?;
+        // The placeholder `-` is not a number, and so becomes `None`.
+        let machine = words.next()?.parse().ok();
+        Some(Self { lifetime: Duration::from_millis(lifetime_millis), machine })
     }
 }
 
+/// A store as the registry lists it.
 #[derive(Clone)]
 pub(crate) struct ListedStore {
     pub(crate) id: HostId,
+    /// Whether the store's node is leaving.
     pub(crate) is_closing: bool,
     /// `None` for a store of version 0.1.4.
     pub(crate) profile: Option<Profile>,
@@ -58,18 +70,25 @@ impl ListedStore {
     /// Returns the stores of `name`, sorted by their IDs.
     pub(super) fn read_all(state: &State, name: &str) -> Vec<Self> {
         let entries = || state.registry.of_name(name).filter(|entry| entry.kind() == HOST);
-        let labelled = |label| entries().filter(move |entry| entry.label() == label);
-        let closing: Vec<_> = labelled(CLOSING_STORE).map(|entry| &entry.node).collect();
-        let profiles: BTreeMap<_, _> =
-            entries().filter_map(|entry| Some((&entry.node, Profile::parse(entry.label())?))).collect();
+        let closing_nodes: Vec<_> =
+            entries().filter(|entry| entry.label() == CLOSING_STORE).map(|entry| &entry.node).collect();
 
-        let stores = labelled(STORE).map(|entry| Self {
-            id: HostId::new(&entry.node, entry.number),
-            is_closing: closing.contains(&&entry.node),
-            profile: profiles.get(&entry.node).copied(),
-        });
-        let mut stores: Vec<_> = stores.collect();
-        stores.sort_by(|a, b| a.id.cmp(&b.id));
+        let mut profiles = BTreeMap::new();
+        for entry in entries() {
+            if let Some(profile) = Profile::parse(entry.label()) {
+                profiles.insert(&entry.node, profile);
+            }
+        }
+
+        let mut stores: Vec<_> = entries()
+            .filter(|entry| entry.label() == STORE)
+            .map(|entry| Self {
+                id: HostId::new(&entry.node, entry.number),
+                is_closing: closing_nodes.contains(&&entry.node),
+                profile: profiles.get(&entry.node).copied(),
+            })
+            .collect();
+        stores.sort_by(|left, right| left.id.cmp(&right.id));
         stores
     }
 }

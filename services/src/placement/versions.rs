@@ -1,4 +1,5 @@
-//! The current and recent assignment of slots to hosts.
+//! The current and recent assignment of slots (shards) to hosts, which is called the *placement*. A *host*
+//! runs the keyed actors of one name, or a fenced singleton, on one node.
 //!
 //! Each version of a placement has a number. A placement lists each host together with the range of versions
 //! that include the host. This list alone determines the owner of every slot in the current version. It also
@@ -45,9 +46,9 @@ pub(crate) struct Offer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Listed {
     offer: Offer,
-    /// The first placement version that includes the host. The `until` field holds the first later version
-    /// that does not include the host.
+    /// The first placement version that includes the host.
     from: u64,
+    /// The first later version that does not include the host, or `None` while the host is listed.
     until: Option<u64>,
     /// Whether the host removed itself from the placement's host list, as opposed to being removed by a peer.
     has_resigned: bool,
@@ -56,8 +57,16 @@ struct Listed {
 }
 
 impl Listed {
-    fn is_at(&self, number: u64) -> bool {
-        self.from <= number && self.until.is_none_or(|until| number < until)
+    fn new(offer: Offer, version: u64) -> Self {
+        Self { offer, from: version, until: None, has_resigned: false, has_released: false }
+    }
+
+    fn is_current(&self) -> bool {
+        self.until.is_none()
+    }
+
+    fn is_in_version(&self, version: u64) -> bool {
+        self.from <= version && self.until.is_none_or(|until| version < until)
     }
 }
 
@@ -84,7 +93,11 @@ pub(crate) struct Placement {
 impl Placement {
     /// Returns the currently listed hosts, in list order.
     pub(crate) fn listed(&self) -> impl Iterator<Item = &Offer> {
-        self.hosts.iter().filter(|listed| listed.until.is_none()).map(|listed| &listed.offer)
+        self.current_entries().map(|listed| &listed.offer)
+    }
+
+    fn current_entries(&self) -> impl Iterator<Item = &Listed> {
+        self.hosts.iter().filter(|listed| listed.is_current())
     }
 
     pub(crate) fn lists(&self, host: &HostId) -> bool {
@@ -94,10 +107,12 @@ impl Placement {
     /// Returns the currently listed hosts that were added to the placement after `host`. Hosts that were
     /// added in or before placement version `oldest` are excluded.
     pub(crate) fn newer_than(&self, host: &HostId, oldest: u64) -> impl Iterator<Item = &Offer> {
-        let current = self.hosts.iter().filter(|listed| listed.until.is_none());
-        let own =
-            current.clone().find(|listed| listed.offer.host == *host).map_or(u64::MAX, |listed| listed.from);
-        current.filter(move |listed| listed.from > own.max(oldest)).map(|listed| &listed.offer)
+        // If `host` is not listed, no host counts as newer.
+        let host_entry = self.current_entries().find(|listed| listed.offer.host == *host);
+        let added_in = host_entry.map_or(u64::MAX, |listed| listed.from);
+
+        let threshold = added_in.max(oldest);
+        self.current_entries().filter(move |listed| listed.from > threshold).map(|listed| &listed.offer)
     }
 
     /// Returns whether the placement currently lists exactly the hosts in `offers`, which the caller must
@@ -123,8 +138,10 @@ impl Placement {
 
     /// Returns whether the host named in `period` has released its slots, according to this placement.
     pub(crate) fn is_released(&self, period: &OwnershipPeriod) -> bool {
-        let is_it = |listed: &&Listed| listed.offer.host == period.host && listed.is_at(period.from);
-        self.hosts.iter().find(is_it).is_some_and(|listed| listed.has_released)
+        self.hosts
+            .iter()
+            .find(|listed| listed.offer.host == period.host && listed.is_in_version(period.from))
+            .is_some_and(|listed| listed.has_released)
     }
 
     /// Returns the longest lease among the hosts that may still be running actors.
@@ -132,96 +149,122 @@ impl Placement {
         self.hosts.iter().map(|listed| listed.offer.lease).max().unwrap_or_default()
     }
 
-    /// Returns the placement that follows this one. It has version `number` and lists the hosts in `offers`,
-    /// which the caller must have sorted.
-    pub(crate) fn next(&self, number: u64, offers: &[Offer], oldest: u64) -> Self {
+    /// Returns the placement that follows this one. It has the given `version` and lists the hosts in `offers`,
+    /// which the caller must have sorted. Hosts that were removed in or before version `oldest` are forgotten.
+    pub(crate) fn next(&self, version: u64, offers: &[Offer], oldest: u64) -> Self {
         let oldest = oldest.max(self.oldest);
         let mut hosts = self.hosts.clone();
         hosts.retain(|listed| listed.until.is_none_or(|until| until > oldest));
-        for listed in hosts.iter_mut().filter(|listed| offers.binary_search(&listed.offer).is_err()) {
-            listed.until.get_or_insert(number);
+
+        for listed in &mut hosts {
+            let is_offered = offers.binary_search(&listed.offer).is_ok();
+            if listed.is_current() && !is_offered {
+                listed.until = Some(version);
+            }
         }
-        let stay: SortedSet<_> = self.listed().collect();
-        let new = offers.iter().filter(|offer| !stay.contains(offer));
-        hosts.extend(new.map(|offer| Listed {
-            offer: offer.clone(),
-            from: number,
-            until: None,
-            has_resigned: false,
-            has_released: false,
-        }));
+
+        let already_listed: SortedSet<_> = self.listed().collect();
+        let new_offers = offers.iter().filter(|offer| !already_listed.contains(offer));
+        hosts.extend(new_offers.map(|offer| Listed::new(offer.clone(), version)));
         Self { oldest, hosts }
     }
 
     /// Reorders a singleton's host list so that new hosts take over the singleton first. The hosts added in
-    /// placement version `number` are moved directly behind the singleton's current or most recent owner.
+    /// placement `version` are moved directly behind the singleton's current or most recent owner.
     /// During a rolling deploy, the singleton then moves only once, to a new replica. Otherwise it would move
     /// to each old replica in turn.
     ///
     /// The reordering does not change who owned the singleton in earlier placement versions. Nodes that run
     /// version 0.1.2 of this library interpret the list in the same way.
-    pub(crate) fn prefer_new_hosts(&mut self, number: u64) {
-        let new = self.hosts.iter().filter(|listed| listed.from == number).count();
-        if let Some(owner) = self.hosts.iter().position(|listed| listed.is_at(number - 1)) {
-            self.hosts[owner + 1..].rotate_right(new);
+    pub(crate) fn prefer_new_hosts(&mut self, version: u64) {
+        let new_count = self.hosts.iter().filter(|listed| listed.from == version).count();
+        let owner_index = self.hosts.iter().position(|listed| listed.is_in_version(version - 1));
+        if let Some(owner_index) = owner_index {
+            // `next` has appended the new hosts, so the rotation brings them to the front of this part.
+            self.hosts[owner_index + 1..].rotate_right(new_count);
         }
     }
 
     /// Records that `host` has removed itself from the placement's host list. `has_released` indicates
     /// whether all of that host's actors have stopped.
     pub(crate) fn resign(&mut self, host: &HostId, has_released: bool) {
-        for listed in
-            self.hosts.iter_mut().filter(|listed| listed.offer.host == *host && listed.until.is_some())
-        {
-            listed.has_resigned = true;
-            listed.has_released |= has_released;
+        for listed in &mut self.hosts {
+            if listed.offer.host == *host && !listed.is_current() {
+                listed.has_resigned = true;
+                listed.has_released |= has_released;
+            }
         }
     }
 
     /// Returns the ready hosts in `offers`, except those that withdrew from the placement after version
     /// `oldest`. The registry lags behind the lease store, so it may still show a withdrawn host as ready.
     pub(crate) fn without_resigned(&self, offers: &[Offer], oldest: u64) -> Vec<Offer> {
-        let resigned = self.hosts.iter().filter(|listed| listed.has_resigned && listed.until > Some(oldest));
-        let resigned: SortedSet<_> = resigned.map(|listed| &listed.offer.host).collect();
+        let resigned: SortedSet<_> = self
+            .hosts
+            .iter()
+            .filter(|listed| listed.has_resigned && listed.until.is_some_and(|until| until > oldest))
+            .map(|listed| &listed.offer.host)
+            .collect();
         offers.iter().filter(|offer| !resigned.contains(&offer.host)).cloned().collect()
     }
 
-    /// Checks a placement that was read from the lease store at version `number`. Returns `false` if the
-    /// placement refers to a later version, or if a host's lease exceeds `MAX_LEASE`.
-    pub(crate) fn is_valid(&self, number: u64) -> bool {
+    /// Checks a placement that was read from the lease store at `version`. Returns `false` if the placement
+    /// refers to a later version, or if a host's lease exceeds `MAX_LEASE`.
+    pub(crate) fn is_valid(&self, version: u64) -> bool {
         let is_valid = |listed: &Listed| {
-            listed.until.unwrap_or(listed.from) <= number && listed.offer.lease <= MAX_LEASE
+            let last_change = listed.until.unwrap_or(listed.from);
+            last_change <= version && listed.offer.lease <= MAX_LEASE
         };
-        self.oldest <= number && self.hosts.iter().all(is_valid)
+        self.oldest <= version && self.hosts.iter().all(is_valid)
     }
 
     /// Computes the slot owners for every placement version from [`oldest`](Self::oldest) onwards.
     pub(crate) fn owners(&self, rule: Rule) -> Owners {
+        // An assignment begins at the oldest version, and at each later version that adds or removes a host.
         let changes = self.hosts.iter().flat_map(|listed| [Some(listed.from), listed.until]).flatten();
-        let changes: SortedSet<u64> = changes.chain([0]).map(|number| number.max(self.oldest)).collect();
-        let at = |number: u64| {
-            let hosts =
-                self.hosts.iter().filter(|listed| listed.is_at(number)).map(|listed| &listed.offer.host);
-            Rendezvous::new(hosts.take(if rule == Rule::Hashed { usize::MAX } else { 1 }))
+        let first_versions: SortedSet<u64> =
+            changes.map(|version| version.max(self.oldest)).chain([self.oldest]).collect();
+
+        let assignments = first_versions.iter().map(|&version| self.assignment(version, rule));
+        Owners { assignments: assignments.collect() }
+    }
+
+    fn assignment(&self, version: u64, rule: Rule) -> Assignment {
+        let entries = self.hosts.iter().filter(|listed| listed.is_in_version(version));
+        let hosts = entries.map(|listed| &listed.offer.host);
+        let hosts = match rule {
+            Rule::Hashed => Rendezvous::new(hosts),
+            Rule::Seniority => Rendezvous::new(hosts.take(1)),
         };
-        Owners(changes.iter().copied().map(|number| (number, at(number))).collect())
+        Assignment { from: version, hosts }
     }
 }
 
-/// The history of slot ownership. It has one entry for each placement version in which the set of hosts
-/// changed.
-pub(crate) struct Owners(Vec<(u64, Rendezvous)>);
+/// The history of slot ownership.
+pub(crate) struct Owners {
+    /// One entry for each placement version in which the set of hosts changed, oldest first.
+    assignments: Vec<Assignment>,
+}
+
+/// The hosts that own the slots, starting with the placement version `from`.
+struct Assignment {
+    from: u64,
+    hosts: Rendezvous,
+}
 
 impl Owners {
+    /// Returns the current owner of a slot.
     pub(crate) fn now(&self, slot: Slot) -> Option<&HostId> {
-        self.0.last()?.1.owner(slot)
+        self.assignments.last()?.hosts.owner(slot)
     }
 
     /// Returns who owned a slot before the most recent change of hosts, as a list of ownership periods,
     /// oldest first.
     pub(crate) fn before(&self, slot: Slot) -> impl Iterator<Item = OwnershipPeriod> {
-        self.0.iter().zip(self.0.iter().skip(1)).filter_map(move |((from, hosts), (until, _))| {
-            Some(OwnershipPeriod { host: hosts.owner(slot)?.clone(), from: *from, until: *until })
+        let successors = self.assignments.iter().skip(1);
+        self.assignments.iter().zip(successors).filter_map(move |(assignment, successor)| {
+            let host = assignment.hosts.owner(slot)?.clone();
+            Some(OwnershipPeriod { host, from: assignment.from, until: successor.from })
         })
     }
 }
@@ -230,31 +273,38 @@ impl Owners {
 /// still be acting on an earlier version.
 #[derive(Default)]
 pub(crate) struct NumberHistory {
-    numbers: VecDeque<(u64, Instant)>,
-    /// The latest placement version that has taken full effect, meaning that no host can still be acting on
-    /// an earlier version.
-    passed: u64,
+    /// The versions that have not taken full effect yet, oldest first.
+    pending: VecDeque<PendingVersion>,
+    /// The latest version that has taken full effect.
+    effective_version: u64,
+}
+
+struct PendingVersion {
+    version: u64,
+    effective_at: Instant,
 }
 
 impl NumberHistory {
-    /// Records that placement version `number` takes full effect at the time `passes`. From then on, no older
+    /// Records that a placement version takes full effect at the time `effective_at`. From then on, no older
     /// version is in use.
-    pub(crate) fn note(&mut self, number: u64, passes: Instant) {
-        self.numbers.push_back((number, passes));
+    pub(crate) fn note(&mut self, version: u64, effective_at: Instant) {
+        self.pending.push_back(PendingVersion { version, effective_at });
     }
 
     /// Returns the oldest placement version that a host may still be acting on at the time `now`.
     pub(crate) fn passed(&mut self, now: Instant) -> u64 {
-        while let Some((number, _)) = self.numbers.front().filter(|(_, passes)| *passes <= now) {
-            self.passed = *number;
-            self.numbers.pop_front();
+        while let Some(oldest) = self.pending.front()
+            && oldest.effective_at <= now
+        {
+            self.effective_version = oldest.version;
+            self.pending.pop_front();
         }
-        self.passed
+        self.effective_version
     }
 
     /// Returns the next time at which the result of `passed` will increase, if any.
     pub(crate) fn next(&self) -> Option<Instant> {
-        self.numbers.front().map(|(_, passes)| *passes)
+        self.pending.front().map(|oldest| oldest.effective_at)
     }
 }
 
@@ -265,12 +315,13 @@ pub(crate) mod tests {
     use super::*;
     use crate::placement::hashing::slot_of;
 
-    pub(crate) fn host(i: usize) -> HostId {
-        HostId::new(&NodeId::new(format!("n{i:03}").as_str(), 1), 1)
+    pub(crate) fn host(index: usize) -> HostId {
+        let name = format!("n{index:03}");
+        HostId::new(&NodeId::new(name.as_str(), 1), 1)
     }
 
     pub(crate) fn offers(hosts: impl IntoIterator<Item = usize>) -> Vec<Offer> {
-        hosts.into_iter().map(|i| Offer { host: host(i), lease: Duration::from_secs(5) }).collect()
+        hosts.into_iter().map(|index| Offer { host: host(index), lease: Duration::from_secs(5) }).collect()
     }
 
     #[test]
@@ -305,7 +356,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn job_stays_with_its_owner_and_then_moves_to_the_newest_host() {
+    fn singleton_stays_with_its_owner_and_then_moves_to_the_newest_host() {
         let mut placement = Placement::default();
         let mut owners = Vec::new();
         let lists: [&[usize]; 6] = [&[5], &[1, 5], &[1, 5, 7], &[1, 7], &[1, 2, 7], &[1, 2, 3]];
