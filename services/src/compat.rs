@@ -27,8 +27,8 @@ use crate::{
 impl Services {
     /// The earlier name of [`fenced`](Self::fenced).
     #[doc(hidden)]
-    pub fn numbered(&self, register: impl LeaseStore) -> Fenced {
-        self.fenced(register)
+    pub fn numbered(&self, lease_store: impl LeaseStore) -> Fenced {
+        self.fenced(lease_store)
     }
 }
 

@@ -16,19 +16,23 @@ use actix_memberlist::internal::{self, Eligibility, LogLimiter, lock, now};
 use actix_memberlist::{Cluster, NodeId};
 use tokio::sync::watch;
 
-use crate::registry::entry::{Ended, INELIGIBLE, Record, Role};
+use crate::registry::entry::{Ended, Entry, INELIGIBLE, Record, Role};
 use crate::registry::error::ServicesError;
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::state::State;
 
+/// The label of a mark, for each reason why a node can be ineligible.
 pub(crate) const LABELS: [(Eligibility, &str); 4] = [
     (Eligibility::Drained, "drained"),
     (Eligibility::Stopping, "stopping"),
     (Eligibility::Starting, "starting"),
     (Eligibility::Joining, "joining"),
 ];
+
+/// The minimum time between two warnings that the mark cannot be published.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How this replica compares with the peers that compete for the same work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +46,7 @@ pub(crate) enum Standing {
     Outranked,
 }
 
+/// The eligibility that this node has published.
 #[derive(Default)]
 struct Mark {
     eligibility: Eligibility,
@@ -52,6 +57,7 @@ struct Mark {
 /// A condition under which a replica counts as starting, although its node regards it as eligible.
 pub(crate) type StartupHold = dyn Fn() -> bool + Send + Sync;
 
+/// The state that this module keeps for each node.
 pub(crate) struct NodeEligibility {
     holds: Mutex<Vec<Weak<StartupHold>>>,
     mark: Mutex<Mark>,
@@ -62,8 +68,12 @@ pub(crate) struct NodeEligibility {
 
 impl Default for NodeEligibility {
     fn default() -> Self {
-        let warnings = LogLimiter::new(1, Duration::from_secs(60));
-        Self { holds: Mutex::default(), mark: Mutex::default(), recheck: watch::Sender::default(), warnings }
+        Self {
+            holds: Mutex::default(),
+            mark: Mutex::default(),
+            recheck: watch::Sender::default(),
+            warnings: LogLimiter::new(1, WARNING_INTERVAL),
+        }
     }
 }
 
@@ -74,7 +84,7 @@ impl NodeEligibility {
     }
 
     fn is_held(&self) -> bool {
-        lock(&self.holds).iter().filter_map(Weak::upgrade).any(|holds| holds())
+        lock(&self.holds).iter().filter_map(Weak::upgrade).any(|hold_applies| hold_applies())
     }
 }
 
@@ -84,25 +94,31 @@ impl Extension for NodeEligibility {
     }
 
     fn on_tick(&self, node: &Cluster) {
-        if !self.recheck.is_closed()
-            && (lock(&self.mark).number.is_some() || self.current(node) != Eligibility::Eligible)
-        {
+        if self.recheck.is_closed() {
+            return;
+        }
+
+        let has_mark = lock(&self.mark).number.is_some();
+        if has_mark || self.current(node) != Eligibility::Eligible {
             self.recheck.send_replace(());
         }
     }
 }
 
-/// Applies `hold` until it is dropped. The node's eligibility disregards the readiness checks that wait for work, so
-/// such a check needs a hold for a failure that no work can cure.
+/// Makes this replica count as starting whenever `hold` returns `true`, until `hold` is dropped.
+///
+/// The node's eligibility disregards the readiness checks that pass only once the replica gets work. If such a
+/// check can also fail for a reason that work does not fix, the check needs a hold.
 pub(crate) fn add_hold(inner: &Inner, hold: &Arc<StartupHold>) {
-    let mut holds = lock(&inner.extensions.get::<NodeEligibility>().holds);
+    let extension = inner.extensions.get::<NodeEligibility>();
+    let mut holds = lock(&extension.holds);
     holds.retain(|hold| hold.strong_count() > 0);
     holds.push(Arc::downgrade(hold));
 }
 
 pub(crate) fn is_eligible(inner: &Inner) -> bool {
-    let this = inner.extensions.get::<NodeEligibility>();
-    inner.node.upgrade().is_some_and(|node| this.current(&node) == Eligibility::Eligible)
+    let extension = inner.extensions.get::<NodeEligibility>();
+    inner.node.upgrade().is_some_and(|node| extension.current(&node) == Eligibility::Eligible)
 }
 
 /// Returns a receiver that signals when [`standing`] may have changed.
@@ -112,30 +128,45 @@ pub(crate) fn changes(inner: &Inner) -> watch::Receiver<()> {
 
 /// Returns the eligibility that a node has published.
 pub(crate) fn of(state: &State, node: &NodeId) -> Eligibility {
-    let marks =
-        state.registry.of_name(INELIGIBLE).filter(|mark| mark.node == *node && mark.kind() == INELIGIBLE);
-    let read = |label: &str| {
-        LABELS.iter().find(|known| known.1 == label).map_or(Eligibility::Starting, |known| known.0)
-    };
-    marks.map(|mark| read(mark.label())).max().unwrap_or_default()
+    let marks_of_node = marks(state).filter(|mark| mark.node == *node);
+    marks_of_node.map(|mark| parse_label(mark.label())).max().unwrap_or(Eligibility::Eligible)
 }
 
 /// Returns the nodes that have published a mark. A node can appear twice.
 pub(crate) fn ineligible_nodes(state: &State) -> impl Iterator<Item = &NodeId> {
-    state.registry.of_name(INELIGIBLE).filter(|mark| mark.kind() == INELIGIBLE).map(|mark| &mark.node)
+    marks(state).map(|mark| &mark.node)
+}
+
+fn marks(state: &State) -> impl Iterator<Item = &Arc<Entry>> {
+    state.registry.of_name(INELIGIBLE).filter(|entry| entry.kind() == INELIGIBLE)
+}
+
+/// Returns the eligibility that a mark's label stands for. An unknown label counts as `Starting`.
+fn parse_label(label: &str) -> Eligibility {
+    let row = LABELS.into_iter().find(|(_, known)| *known == label);
+    row.map_or(Eligibility::Starting, |(eligibility, _)| eligibility)
+}
+
+/// Returns the label of the mark for `eligibility`, or `None` for an eligible node, which has no mark.
+fn label_of(eligibility: Eligibility) -> Option<&'static str> {
+    let (_, label) = LABELS.into_iter().find(|(known, _)| *known == eligibility)?;
+    Some(label)
 }
 
 /// Compares this replica with its `competitors`, which must not include this node. The caller must not hold
 /// the registry's lock.
 pub(crate) fn standing(inner: &Arc<Inner>, competitors: impl FnOnce(&State) -> Vec<NodeId>) -> Standing {
-    let own = update_mark(inner);
-    if own == Eligibility::Eligible {
+    let local = update_mark(inner);
+    if local == Eligibility::Eligible {
         return Standing::Eligible;
     }
+
+    // A lower `Eligibility` is better.
     let state = inner.read();
-    match competitors(&state).iter().map(|node| of(&state, node)).min() {
-        Some(best) if best < own => Standing::Outranked,
-        Some(best) if best == own => Standing::Tied,
+    let best_competitor = competitors(&state).iter().map(|node| of(&state, node)).min();
+    match best_competitor {
+        Some(best) if best < local => Standing::Outranked,
+        Some(best) if best == local => Standing::Tied,
         _ => Standing::Best,
     }
 }
@@ -151,48 +182,60 @@ pub(crate) async fn outranked(inner: &Arc<Inner>, competitors: impl Fn(&State) -
 /// Publishes this node's current eligibility. Returns the published value even if it is outdated, because all
 /// nodes must compare the same values.
 fn update_mark(inner: &Arc<Inner>) -> Eligibility {
-    let this = inner.extensions.get::<NodeEligibility>();
-    let mut mark = lock(&this.mark);
-    let Some(node) = inner.node.upgrade() else { return mark.eligibility };
-    let eligibility = this.current(&node);
+    let extension = inner.extensions.get::<NodeEligibility>();
+    let mut mark = lock(&extension.mark);
+    let Some(cluster) = inner.node.upgrade() else { return mark.eligibility };
+    let eligibility = extension.current(&cluster);
     if eligibility == mark.eligibility {
         return eligibility;
     }
-    let (view, reason) =
-        (node.view(), LABELS.iter().find(|known| known.0 == eligibility).map(|known| known.1));
+
+    let view = cluster.view();
     let node = view.local().name();
-    match reason.map(|reason| publish(inner, reason)).transpose() {
-        Ok(number) => {
-            // The old mark ends last, so that the node never looks eligible in between.
-            let old = std::mem::replace(&mut *mark, Mark { eligibility, number });
-            old.number.into_iter().for_each(|number| inner.end(number, Ended::Stopped));
-            this.recheck.send_replace(());
-            match reason {
-                Some(reason) => {
-                    tracing::info!(node, reason, "this replica leaves keys and jobs to its peers")
-                }
-                None => tracing::info!(node, "this replica now takes keys and jobs"),
-            }
-        }
-        Err(ServicesError::Stopped(_)) => {}
+    let reason = label_of(eligibility);
+    let published = match reason {
+        Some(reason) => publish_mark(inner, reason).map(Some),
+        None => Ok(None),
+    };
+    let number = match published {
+        Ok(number) => number,
+        Err(ServicesError::Stopped(_)) => return mark.eligibility,
         Err(error) => {
-            if this.warnings.allow("mark", now()).is_some() {
+            if extension.warnings.allow("mark", now()).is_some() {
                 tracing::warn!(node, reason, %error, "cannot notify peers that this replica should get no work");
             }
+            return mark.eligibility;
         }
+    };
+
+    // The old mark ends last, so that the node never looks eligible in between.
+    let old_mark = std::mem::replace(&mut *mark, Mark { eligibility, number });
+    if let Some(old_number) = old_mark.number {
+        inner.end(old_number, Ended::Stopped);
     }
-    mark.eligibility
+    extension.recheck.send_replace(());
+
+    if let Some(reason) = reason {
+        tracing::info!(node, reason, "this replica leaves keys and jobs to its peers");
+    } else {
+        tracing::info!(node, "this replica now takes keys and jobs");
+    }
+    eligibility
 }
 
-fn publish(inner: &Arc<Inner>, reason: &str) -> Result<u64, ServicesError> {
+/// Adds a mark to the registry, and returns its registration number.
+fn publish_mark(inner: &Arc<Inner>, reason: &str) -> Result<u64, ServicesError> {
     let record = Record {
         name: INELIGIBLE.into(),
         kind: INELIGIBLE.into(),
         label: Some(reason.into()),
         role: Role::Hub,
     };
-    let registration = Registration::enter(inner, record, Arc::new(|| true), None, |_, _| Ok(None))?;
+    // A mark has no actor that could stop, and no message handler.
+    let is_connected = Arc::new(|| true);
+    let registration = Registration::enter(inner, record, is_connected, None, |_, _| Ok(None))?;
     let number = registration.number();
+
     // The registry must not own a registration, which would keep the registry alive.
     registration.detach();
     Ok(number)

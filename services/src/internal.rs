@@ -10,7 +10,7 @@ pub fn running_services(node: &Cluster) -> Option<Services> {
     Services::running(node)
 }
 
-/// Returns the value of a session that `ClusterSessionStore::end_where` compares.
+/// Returns the value of `field` in a session's state, as `ClusterSessionStore::end_where` compares it.
 #[cfg(feature = "session-store")]
 pub fn session_field<'s>(
     state: &'s serde_json::Map<String, serde_json::Value>,
@@ -19,7 +19,7 @@ pub fn session_field<'s>(
     crate::session::field_of(state, field)
 }
 
-/// Like `ClusterSessionStore::end_where`, for a caller that works for no login.
+/// Like `ClusterSessionStore::end_where`, for an operator's command, which does not belong to any login.
 #[cfg(feature = "session-store")]
 pub async fn end_sessions_where(
     store: &crate::session::ClusterSessionStore,

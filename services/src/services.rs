@@ -63,10 +63,11 @@ impl Services {
     pub fn register<M: PeerMessage>(
         &self,
         name: &str,
-        to: impl Into<Recipient<M>>,
+        actor: impl Into<Recipient<M>>,
     ) -> Result<Registration, ServicesError> {
-        let (is_connected, serve) = handler(&self.inner, name, to.into())?;
+        let ActorHooks { is_connected, serve } = ActorHooks::new(&self.inner, name, actor.into())?;
         availability::start_publishing(&self.inner);
+
         let record = Record { name: name.into(), kind: M::KIND.into(), label: None, role: Role::Actor };
         Registration::enter(&self.inner, record, is_connected, None, |node, number| serve(node, number))
     }
@@ -86,7 +87,7 @@ impl Services {
     /// Returns [`Stopped`] if the node has stopped.
     pub async fn ready(&self) -> Result<(), Stopped> {
         let mut complete = self.inner.complete.subscribe();
-        let _ = complete.wait_for(|complete| *complete).await;
+        let _ = complete.wait_for(|is_complete| *is_complete).await;
         if self.inner.read().closed { Err(Stopped) } else { Ok(()) }
     }
 
@@ -117,7 +118,8 @@ impl Services {
 
     /// Returns all actors that are registered under `name` and handle messages of type `M`.
     pub fn all<M: PeerMessage>(&self, name: &str) -> Vec<Service<M>> {
-        self.inner.read().actors(name, M::KIND).map(|entry| Service::new(&self.inner, entry)).collect()
+        let state = self.inner.read();
+        state.actors(name, M::KIND).map(|entry| Service::new(&self.inner, entry)).collect()
     }
 
     /// Returns a handle to the actor of `entry`, which usually comes from [`watch`](Services::watch).
@@ -136,17 +138,17 @@ impl Services {
     /// their messages in the order of sending, unless a type is [at its limit](Cluster::serve).
     ///
     /// `send` returns the actor's result. It fails with `MailboxError::Closed` if no actor matches, if the
-    /// message is not delivered, or if no response arrives before the timeout `within`. Messages sent with
+    /// message is not delivered, or if no response arrives within `timeout`. Messages sent with
     /// `do_send` may be lost, as they may between local actors. The reason for a loss is logged.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
-    pub fn recipient<M>(&self, name: &str, within: Duration) -> Result<Recipient<M>, Stopped>
+    pub fn recipient<M>(&self, name: &str, timeout: Duration) -> Result<Recipient<M>, Stopped>
     where
         M: PeerMessage + Unpin,
         M::Result: Send,
     {
-        relay::recipient(&self.inner, name, within)
+        relay::recipient(&self.inner, name, timeout)
     }
 
     /// Returns all actors whose name matches `pattern`, including topic subscribers.
@@ -156,11 +158,11 @@ impl Services {
     /// # Errors
     /// Returns [`ServicesError::Text`] if the pattern is invalid.
     pub fn list(&self, pattern: &str) -> Result<Vec<Arc<Entry>>, ServicesError> {
-        let pattern = read_pattern(pattern)?;
+        let pattern = parse_pattern(pattern)?;
         Ok(self.inner.read().matching(&pattern))
     }
 
-    /// Sends `to` a snapshot of the actors whose name matches `pattern`, followed by every change. Topic
+    /// Sends `watcher` a snapshot of the actors whose name matches `pattern`, followed by every change. Topic
     /// subscribers are included.
     ///
     /// A pattern is either an exact name or a prefix followed by `*`, such as `"desk/*"`.
@@ -174,16 +176,18 @@ impl Services {
     pub fn watch(
         &self,
         pattern: &str,
-        to: impl Into<Recipient<ServiceEvent>>,
+        watcher: impl Into<Recipient<ServiceEvent>>,
     ) -> Result<Watch, ServicesError> {
-        let to = to.into();
-        let pattern = read_pattern(pattern)?;
-        if !to.connected() {
+        let watcher = watcher.into();
+        let pattern = parse_pattern(pattern)?;
+        if !watcher.connected() {
             return Err(ServicesError::ActorStopped);
         }
+
         let (watch, queue) = self.inner.write().watchers.add(pattern.clone());
         let node = self.inner.node.upgrade().ok_or(Stopped)?;
-        node.spawn(pump(Arc::downgrade(&self.inner), pattern, queue, to))?;
+        let inner = Arc::downgrade(&self.inner);
+        node.spawn(deliver_events(inner, pattern, queue, watcher))?;
         Ok(watch)
     }
 
@@ -195,60 +199,95 @@ impl Services {
 }
 
 /// Delivers events to a watcher sequentially.
-async fn pump(inner: Weak<Inner>, pattern: Pattern, queue: Arc<WatchQueue>, to: Recipient<ServiceEvent>) {
+async fn deliver_events(
+    inner: Weak<Inner>,
+    pattern: Pattern,
+    queue: Arc<WatchQueue>,
+    watcher: Recipient<ServiceEvent>,
+) {
     loop {
         let event = match queue.next().await {
             Next::Event(event) => event,
             Next::End => break,
-            Next::Snapshot => match inner.upgrade() {
-                Some(inner) => ServiceEvent::Snapshot(snapshot(&inner, &pattern, &queue).await),
-                None => return,
-            },
+            Next::Snapshot => {
+                let Some(inner) = inner.upgrade() else { return };
+                let entries = collect_snapshot(&inner, &pattern, &queue).await;
+                ServiceEvent::Snapshot(entries)
+            }
         };
-        if to.send(event).await.is_err() && !to.connected() {
+
+        let is_delivered = watcher.send(event).await.is_ok();
+        if !is_delivered && !watcher.connected() {
             break;
         }
     }
+
     if let Some(inner) = inner.upgrade() {
         inner.write().watchers.remove(&pattern, &queue);
     }
 }
 
-/// Collects the matching actors in slices. The queue gets the changes to the actors that were already collected.
-async fn snapshot(inner: &Inner, pattern: &Pattern, queue: &WatchQueue) -> Vec<Arc<Entry>> {
-    let mut all = Vec::new();
+/// Collects the matching actors in slices, and lets other tasks run between the slices. Meanwhile, `queue`
+/// receives the changes to the actors that were already collected.
+async fn collect_snapshot(inner: &Inner, pattern: &Pattern, queue: &WatchQueue) -> Vec<Arc<Entry>> {
+    let mut snapshot = Vec::new();
     loop {
-        {
-            // No event is added while this lock is held.
-            let state = inner.read();
-            let after = queue.covered();
-            if after.is_none() {
-                all.clear();
-            }
-            let slice: Vec<_> = state.registry.matching(pattern, after.as_ref()).take(SLICE).collect();
-            all.extend(slice.iter().copied().filter(|entry| entry.record.role != Role::Hub).cloned());
-            queue.cover(slice.get(SLICE - 1).copied().cloned(), all.len());
-            if slice.len() < SLICE {
-                return all;
-            }
+        let is_complete = collect_slice(inner, pattern, queue, &mut snapshot);
+        if is_complete {
+            return snapshot;
         }
         tokio::task::yield_now().await;
     }
 }
 
-/// Returns two closures for an actor. The first reports whether the actor is running. The second installs the
-/// actor as the handler for messages sent to a given registration number.
-pub(crate) fn handler<M: PeerMessage>(
+/// Adds the next slice of matching actors to `snapshot`. Returns whether the snapshot is now complete.
+fn collect_slice(
     inner: &Inner,
-    name: &str,
-    to: Recipient<M>,
-) -> Result<(Arc<IsConnected>, Arc<ServeClaim>), ServicesError> {
-    inner.check_type::<M>()?;
-    let (name, actor): (Arc<str>, _) = (name.into(), to.clone());
-    let serve = move |node: &Cluster, number| node.serve_named(number, name.clone(), to.clone()).map(Some);
-    Ok((Arc::new(move || actor.connected()), Arc::new(serve)))
+    pattern: &Pattern,
+    queue: &WatchQueue,
+    snapshot: &mut Vec<Arc<Entry>>,
+) -> bool {
+    // No event is added to the queue while this lock is held.
+    let state = inner.read();
+    let resume_after = queue.covered();
+    if resume_after.is_none() {
+        snapshot.clear();
+    }
+
+    let slice: Vec<_> = state.registry.matching(pattern, resume_after.as_ref()).take(SLICE).collect();
+    let actors = slice.iter().copied().filter(|entry| entry.record.role != Role::Hub);
+    snapshot.extend(actors.cloned());
+
+    let is_complete = slice.len() < SLICE;
+    let last_entry = if is_complete { None } else { Some(Arc::clone(slice[SLICE - 1])) };
+    queue.cover(last_entry, snapshot.len());
+    is_complete
 }
 
-fn read_pattern(text: &str) -> Result<Pattern, ServicesError> {
-    Pattern::read(text).map_err(|why| ServicesError::text(text, why))
+/// The closures through which the registry uses an actor, without knowing its message type.
+pub(crate) struct ActorHooks {
+    /// Returns whether the actor is running.
+    pub(crate) is_connected: Arc<IsConnected>,
+    /// Installs the actor as the handler for the messages that are sent to a registration number.
+    pub(crate) serve: Arc<ServeClaim>,
+}
+
+impl ActorHooks {
+    pub(crate) fn new<M: PeerMessage>(
+        inner: &Inner,
+        name: &str,
+        actor: Recipient<M>,
+    ) -> Result<Self, ServicesError> {
+        inner.check_type::<M>()?;
+
+        let name: Arc<str> = name.into();
+        let handler = actor.clone();
+        let serve =
+            move |node: &Cluster, number| node.serve_named(number, name.clone(), handler.clone()).map(Some);
+        Ok(Self { is_connected: Arc::new(move || actor.connected()), serve: Arc::new(serve) })
+    }
+}
+
+fn parse_pattern(text: &str) -> Result<Pattern, ServicesError> {
+    Pattern::read(text).map_err(|reason| ServicesError::text(text, reason))
 }

@@ -21,7 +21,12 @@ pub const MAX_BYTES: usize = 64 << 20;
 
 /// The registries of the nodes in this process. Each node has only one registry, because a second registry
 /// would replace the message handlers of the first.
-static RUNNING: Mutex<Vec<(WeakCluster, Weak<Inner>)>> = Mutex::new(Vec::new());
+static RUNNING: Mutex<Vec<RunningRegistry>> = Mutex::new(Vec::new());
+
+struct RunningRegistry {
+    node: WeakCluster,
+    inner: Weak<Inner>,
+}
 
 impl Services {
     /// Starts the node's registry, or returns the running registry.
@@ -47,10 +52,14 @@ impl Services {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub async fn start_with(node: &Cluster, max_bytes: usize) -> Result<Self, Stopped> {
-        let inner = Self::of(node, max_bytes)?;
-        let mut ready = inner.started_up.subscribe();
-        let _ = ready.wait_for(|ready| *ready).await;
-        if node.is_running() { Ok(Self { inner, needs_majority: false }) } else { Err(Stopped) }
+        let inner = find_or_start(node, max_bytes)?;
+
+        let mut started_up = inner.started_up.subscribe();
+        let _ = started_up.wait_for(|has_started_up| *has_started_up).await;
+        if !node.is_running() {
+            return Err(Stopped);
+        }
+        Ok(Self { inner, needs_majority: false })
     }
 
     /// Returns the node's services if the application has started them.
@@ -58,32 +67,34 @@ impl Services {
         let inner = find(&lock(&RUNNING), &node.downgrade())?;
         Some(Self { inner, needs_majority: false })
     }
-
-    /// Returns the registry of a node, starting it if necessary.
-    fn of(node: &Cluster, max_bytes: usize) -> Result<Arc<Inner>, Stopped> {
-        let weak = node.downgrade();
-        let mut running = lock(&RUNNING);
-        running.retain(|(_, inner)| inner.strong_count() > 0);
-        if let Some(inner) = find(&running, &weak) {
-            return Ok(inner);
-        }
-        let extensions = Extensions(Arc::new([
-            Box::new(NodeTopics::default()),
-            Box::new(NodeJobs::default()),
-            Box::new(JobControls::default()),
-            // This must follow `NodeJobs`, which marks the node as leaving.
-            Box::new(NodeLimiters::default()),
-            Box::new(Answers::default()),
-            Box::new(NodeEligibility::default()),
-        ]));
-        let inner = Arc::new(Inner::new(node, max_bytes, extensions));
-        exchange::start(&inner)?;
-        topic::start(&inner, node)?;
-        running.push((weak, Arc::downgrade(&inner)));
-        Ok(inner)
-    }
 }
 
-fn find(running: &[(WeakCluster, Weak<Inner>)], node: &WeakCluster) -> Option<Arc<Inner>> {
-    running.iter().filter(|(other, _)| other == node).find_map(|(_, inner)| inner.upgrade())
+/// Returns the registry of a node, starting it if necessary.
+fn find_or_start(node: &Cluster, max_bytes: usize) -> Result<Arc<Inner>, Stopped> {
+    let weak_node = node.downgrade();
+    let mut running = lock(&RUNNING);
+    running.retain(|registry| registry.inner.strong_count() > 0);
+    if let Some(inner) = find(&running, &weak_node) {
+        return Ok(inner);
+    }
+
+    let extensions = Extensions(Arc::new([
+        Box::new(NodeTopics::default()),
+        Box::new(NodeJobs::default()),
+        Box::new(JobControls::default()),
+        // This must follow `NodeJobs`, which marks the node as leaving.
+        Box::new(NodeLimiters::default()),
+        Box::new(Answers::default()),
+        Box::new(NodeEligibility::default()),
+    ]));
+    let inner = Arc::new(Inner::new(node, max_bytes, extensions));
+    exchange::start(&inner)?;
+    topic::start(&inner, node)?;
+
+    running.push(RunningRegistry { node: weak_node, inner: Arc::downgrade(&inner) });
+    Ok(inner)
+}
+
+fn find(running: &[RunningRegistry], node: &WeakCluster) -> Option<Arc<Inner>> {
+    running.iter().filter(|registry| registry.node == *node).find_map(|registry| registry.inner.upgrade())
 }

@@ -31,6 +31,9 @@ const DEFAULT_POLICY: Policy =
 /// the next step.
 const MAX_CATCH_UP: u32 = 1000;
 
+/// The maximum number of characters that an error quotes from an invalid name.
+const MAX_QUOTED_NAME: usize = 2 * MAX_JOB_NAME;
+
 /// The settings of a scheduled job, excluding the storage options.
 #[derive(Debug)]
 pub(super) struct JobSettings {
@@ -43,7 +46,8 @@ pub(super) struct JobSettings {
 impl JobSettings {
     fn check(&self) -> Result<(), JobError> {
         if self.name.len() > MAX_JOB_NAME || check_name(&self.name).is_err() {
-            return Err(JobError::Name(self.name.chars().take(2 * MAX_JOB_NAME).collect()));
+            let quoted_name = self.name.chars().take(MAX_QUOTED_NAME).collect();
+            return Err(JobError::Name(quoted_name));
         }
         Ok(self.schedule.check()?)
     }
@@ -56,11 +60,15 @@ fn job_thread(inner: &Inner) -> Result<Option<ArbiterHandle>, JobError> {
     if is_clock_paused(&node) {
         return Ok(None);
     }
-    NodeJobs::of(inner).arbiter(&node).map(Some).map_err(|error| JobError::Thread(error.to_string()))
+
+    match NodeJobs::of(inner).arbiter(&node) {
+        Ok(arbiter) => Ok(Some(arbiter)),
+        Err(error) => Err(JobError::Thread(error.to_string())),
+    }
 }
 
 fn check_actix_system() -> Result<(), JobError> {
-    System::is_registered().then_some(()).ok_or(JobError::NoActixSystem)
+    if System::is_registered() { Ok(()) } else { Err(JobError::NoActixSystem) }
 }
 
 /// A builder that configures and starts a scheduled job. Created by [`Services::schedule`] or
@@ -292,7 +300,7 @@ impl ScheduleBuilder<Services> {
         job: impl AsyncFnMut(Run) -> R + 'static,
     ) -> Result<ScheduledJob, JobError> {
         check_actix_system()?;
-        self.prepare().await?;
+        self.open_progress_if_configured().await?;
         self.spawn(job)
     }
 
@@ -309,10 +317,15 @@ impl ScheduleBuilder<Services> {
         self,
         mut job: impl AsyncFnMut(Run) -> R + Send + 'static,
     ) -> Result<ScheduledJob, JobError> {
-        self.prepare().await?;
-        let (thread, runtime) = (job_thread(&self.services.inner)?, CallerRuntime::current());
-        let job = async move |run| runtime.run(async { Box::pin(job(run)).await }).await;
-        call_on(thread, move || self.spawn(job)).await?
+        self.open_progress_if_configured().await?;
+        let thread = job_thread(&self.services.inner)?;
+
+        let runtime = CallerRuntime::current();
+        let job_in_runtime = async move |run| {
+            let boxed_run = async { Box::pin(job(run)).await };
+            runtime.run(boxed_run).await
+        };
+        call_on(thread, move || self.spawn(job_in_runtime)).await?
     }
 
     /// Works like [`start_on_thread`](Self::start_on_thread), with the guarantees of [`Fenced::schedule`].
@@ -337,28 +350,35 @@ impl ScheduleBuilder<Services> {
         fenced: impl FnOnce(&Services) -> Fenced + Send + 'static,
         mut job: impl AsyncFnMut(Run, FencingToken) -> R + Send + 'static,
     ) -> Result<ScheduledJob, JobError> {
-        let (thread, runtime) = (job_thread(&self.services.inner)?, CallerRuntime::current());
-        let job = async move |run, token| runtime.run(async { Box::pin(job(run, token)).await }).await;
+        let thread = job_thread(&self.services.inner)?;
+
+        let runtime = CallerRuntime::current();
+        let job_in_runtime = async move |run, token| {
+            let boxed_run = async { Box::pin(job(run, token)).await };
+            runtime.run(boxed_run).await
+        };
+
         let Self { services, settings, .. } = self;
         let start = move || {
-            ScheduleBuilder {
+            let builder = ScheduleBuilder {
                 services: fenced(&services),
                 settings,
                 progress_file: None,
                 progress_options: None,
-            }
-            .spawn(job)
+            };
+            builder.spawn(job_in_runtime)
         };
         call_on(thread, start).await?
     }
 
-    async fn prepare(&self) -> Result<(), JobError> {
-        if self.progress_file.is_some() || self.progress_options.is_some() {
-            // A job that cannot be scheduled must not leave its file open.
-            task::check_available(&self.services.inner, &self.settings.name)?;
-            self.open_progress().await?;
+    async fn open_progress_if_configured(&self) -> Result<(), JobError> {
+        if self.progress_file.is_none() && self.progress_options.is_none() {
+            return Ok(());
         }
-        Ok(())
+
+        // A job that cannot be scheduled must not leave its file open.
+        task::check_available(&self.services.inner, &self.settings.name)?;
+        self.open_progress().await
     }
 
     fn progress_store(&self) -> MapStore {
@@ -371,7 +391,8 @@ impl ScheduleBuilder<Services> {
 
     pub(crate) async fn open_progress(&self) -> Result<(), JobError> {
         self.settings.check()?;
-        self.progress_store().open().await.map(drop).map_err(JobError::Record)
+        self.progress_store().open().await.map_err(JobError::Record)?;
+        Ok(())
     }
 
     pub(crate) fn spawn<R: JobResult>(
@@ -380,8 +401,9 @@ impl ScheduleBuilder<Services> {
     ) -> Result<ScheduledJob, JobError> {
         self.settings.check()?;
         check_actix_system()?;
+
         let store = Store::Map(self.progress_store());
-        task::start(self.settings, Mode::Claim(self.services), store, async move |run, _| {
+        task::start(self.settings, Mode::Claim(self.services), store, async move |run, _token| {
             // Without the box, the layers around the job would multiply its size and overflow the stack.
             Box::pin(job(run)).await.into_result()
         })
@@ -419,7 +441,9 @@ impl ScheduleBuilder<Fenced> {
     ) -> Result<ScheduledJob, JobError> {
         self.settings.check()?;
         check_actix_system()?;
-        let store = Store::Row(RowStore::new(self.services.fencing.clone(), &self.settings.name));
+
+        let fencing = self.services.fencing.clone();
+        let store = Store::Row(RowStore::new(fencing, &self.settings.name));
         task::start(self.settings, Mode::Lease(self.services), store, async move |run, token| {
             let token = token.ok_or("the run has no fencing token")?;
             Box::pin(job(run, token)).await.into_result()

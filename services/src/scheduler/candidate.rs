@@ -14,6 +14,7 @@ use crate::registry::state::State;
 use crate::services::Services;
 use crate::singleton::standby;
 
+/// How the replicas decide which of them owns a job.
 pub(super) enum Mode {
     /// The job runs on the replica that has claimed its name in the registry.
     Claim(Services),
@@ -39,26 +40,28 @@ impl Mode {
 
     pub(super) fn has_eligible_competitor(&self, name: &str) -> bool {
         let state = self.inner().read();
-        self.competitors(&state, name)
-            .iter()
-            .any(|node| eligibility::of(&state, node) == Eligibility::Eligible)
+        let competitors = self.competitors(&state, name);
+        competitors.iter().any(|node| eligibility::of(&state, node) == Eligibility::Eligible)
     }
 
+    /// Returns whether this replica is ineligible for work, and a competitor is in a better state.
     pub(super) fn is_outranked(&self, name: &str) -> bool {
         eligibility::standing(self.inner(), |state| self.competitors(state, name)) == Standing::Outranked
     }
 
+    /// Waits until this replica [is outranked](Self::is_outranked).
     pub(super) async fn outranked(&self, name: &str) {
         eligibility::outranked(self.inner(), |state| self.competitors(state, name)).await;
     }
 
     pub(super) fn stand_by<'m>(&'m self, name: &'m str) -> Result<Candidate<'m>, ServicesError> {
-        Ok(match self {
-            Self::Claim(services) => Candidate::Claim { services, name },
+        match self {
+            Self::Claim(services) => Ok(Candidate::Claim { services, name }),
             Self::Lease(fenced) => {
-                Candidate::Lease(keyed::FencedCandidate::start(fenced, name, OnLeave::KeepLease)?)
+                let candidate = keyed::FencedCandidate::start(fenced, name, OnLeave::KeepLease)?;
+                Ok(Candidate::Lease(candidate))
             }
-        })
+        }
     }
 }
 
@@ -78,10 +81,13 @@ impl Candidate<'_> {
     ) -> Result<Option<T>, ServicesError> {
         match self {
             Self::Claim { services, name } => {
-                let claim = services.wait_for_job(name, Duration::ZERO).await?;
+                let claim = services.wait_for_singleton(name, Duration::ZERO).await?;
                 Ok(services.while_held(&claim, turn(None)).await?)
             }
-            Self::Lease(candidate) => Ok(candidate.take_turn(async |token| turn(Some(token)).await).await?),
+            Self::Lease(candidate) => {
+                let turn_with_token = async |token| turn(Some(token)).await;
+                Ok(candidate.take_turn(turn_with_token).await?)
+            }
         }
     }
 

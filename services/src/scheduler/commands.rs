@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use super::control::{COMMAND_TIMEOUT, Command, JobCommand, JobControls, Reply};
 use super::status::JobStatus;
 use crate::keyed::FencedCandidate;
+use crate::placement::offers::peer_or_loopback;
 use crate::registry::entry::JOB;
 use crate::services::Services;
 use crate::singleton::standby;
@@ -18,6 +19,9 @@ use crate::singleton::standby;
 /// How long a command is repeated while the job has no owner, or while a manual run waits for another run.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long the sender of a command waits for a reply. It exceeds the owner's own timeout.
+const REPLY_TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_secs(1));
 
 /// The reason why a job was not run, paused or resumed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -61,13 +65,14 @@ impl Services {
     /// With a lease store, the status is up to 15 s old unless this replica owns the job.
     pub fn jobs(&self) -> Vec<JobStatus> {
         let Some(node) = self.inner.node.upgrade() else { return Vec::new() };
-        let mut jobs: Vec<_> =
-            JobControls::of(&self.inner).all().iter().map(|job| job.status(node.now())).collect();
+        let controls = JobControls::of(&self.inner);
+        let mut jobs: Vec<_> = controls.all().iter().map(|control| control.status(node.now())).collect();
 
         // A job whose thread is blocked cannot notice that it has moved.
         let state = self.inner.read();
         for job in &mut jobs {
-            if state.registry.claim(&job.name, JOB).is_some_and(|claim| claim.node != state.id) {
+            let claim = state.registry.claim(&job.name, JOB);
+            if claim.is_some_and(|claim| claim.node != state.id) {
                 job.owner = None;
             }
         }
@@ -83,7 +88,7 @@ impl Services {
     /// Returns a [`JobCommandError`]. After any error except `TimedOut`, no run has started.
     #[doc(alias = "trigger")]
     pub async fn run_job(&self, name: &str) -> Result<JobStatus, JobCommandError> {
-        self.command(name, Command::Run).await
+        self.send_command(name, Command::Run).await
     }
 
     /// Pauses a scheduled job on all replicas, for `duration` or until it is [resumed](Self::resume_job). This
@@ -100,7 +105,7 @@ impl Services {
         name: &str,
         duration: Option<Duration>,
     ) -> Result<JobStatus, JobCommandError> {
-        self.command(name, Command::Pause(duration)).await
+        self.send_command(name, Command::Pause(duration)).await
     }
 
     /// Ends the pause of a scheduled job, if it has one. The job runs again at its next occurrence.
@@ -108,49 +113,89 @@ impl Services {
     /// # Errors
     /// Returns a [`JobCommandError`]. It is safe to repeat the call.
     pub async fn resume_job(&self, name: &str) -> Result<JobStatus, JobCommandError> {
-        self.command(name, Command::Resume).await
+        self.send_command(name, Command::Resume).await
     }
 
-    async fn command(&self, job: &str, command: Command) -> Result<JobStatus, JobCommandError> {
-        let (deadline, mut uncertain) = (now() + RETRY_TIMEOUT, None);
+    /// Sends a command to the job's owner, and repeats it after temporary errors.
+    async fn send_command(&self, job: &str, command: Command) -> Result<JobStatus, JobCommandError> {
+        let deadline = now() + RETRY_TIMEOUT;
+        // The error of the latest attempt that may have taken effect. Later errors must not hide it.
+        let mut uncertain_error = None;
         loop {
             let node = self.inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-            let (claimant, peers) = self.replicas_of(job);
-            let is_old = |id: &&NodeId| node.peer(id).is_some_and(|peer| !has_version_5(&peer));
-            let old = peers.iter().find(is_old).map(|id| JobCommandError::OldReplica(id.name().to_owned()));
-            if let (Command::Pause(_), Some(old)) = (command, &old) {
-                return Err(old.clone());
+            let replicas = self.replicas_of(job);
+            let old_replica = replicas.find_old_replica(&node);
+            if matches!(command, Command::Pause(_))
+                && let Some(name) = old_replica
+            {
+                return Err(JobCommandError::OldReplica(name));
             }
-            let own = JobControls::of(&self.inner).get(job).map(|_| node.view().local().id.clone());
-            // A replica that has lost its claim may not know that yet, and must not start a second run.
-            let possible_owners =
-                claimant.map_or_else(|| peers.into_iter().chain(own).collect(), |id| vec![id]);
-            let error = match ask_owner(&node, possible_owners, job, command).await {
-                Ok(status) => return Ok(status),
-                Err(JobCommandError::NoOwner) => old.unwrap_or(JobCommandError::NoOwner),
-                Err(error) => error,
+
+            let possible_owners = self.possible_owners(&node, job, replicas);
+            let result = ask_owner(&node, possible_owners, job, command).await;
+            let error = match (result, old_replica) {
+                (Ok(status), _) => return Ok(status),
+                (Err(JobCommandError::NoOwner), Some(name)) => JobCommandError::OldReplica(name),
+                (Err(error), _) => error,
             };
-            let may_repeat = match error {
-                JobCommandError::NoOwner | JobCommandError::OldReplica(_) | JobCommandError::Running => true,
-                JobCommandError::TimedOut(_) | JobCommandError::Unconfirmed(_) => {
-                    uncertain = Some(error.clone());
-                    command != Command::Run
-                }
-                _ => false,
-            };
-            if !may_repeat || now() >= deadline {
-                // An earlier attempt may have taken effect.
-                return Err(uncertain.unwrap_or(error));
+
+            if matches!(error, JobCommandError::TimedOut(_) | JobCommandError::Unconfirmed(_)) {
+                uncertain_error = Some(error.clone());
+            }
+            if !may_repeat(command, &error) || now() >= deadline {
+                return Err(uncertain_error.unwrap_or(error));
             }
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Returns the node that has claimed a job without a lease store, and all peers that compete for the job.
-    fn replicas_of(&self, job: &str) -> (Option<NodeId>, Vec<NodeId>) {
+    fn replicas_of(&self, job: &str) -> Replicas {
         let state = self.inner.read();
-        let peers = [standby::competitors(&state, job), FencedCandidate::competitors(&state, job)].concat();
-        (state.registry.claim(job, JOB).map(|claim| claim.node.clone()), peers)
+        let mut peers = standby::competitors(&state, job);
+        peers.extend(FencedCandidate::competitors(&state, job));
+        let claim_holder = state.registry.claim(job, JOB).map(|claim| claim.node.clone());
+        Replicas { claim_holder, peers }
+    }
+
+    /// Returns the replicas to which a command is sent.
+    fn possible_owners(&self, node: &Cluster, job: &str, replicas: Replicas) -> Vec<NodeId> {
+        // A replica that has lost its claim may not know that yet, and must not start a second run.
+        if let Some(claim_holder) = replicas.claim_holder {
+            return vec![claim_holder];
+        }
+
+        let mut possible_owners = replicas.peers;
+        let is_scheduled_here = JobControls::of(&self.inner).get(job).is_some();
+        if is_scheduled_here {
+            possible_owners.push(node.view().local().id.clone());
+        }
+        possible_owners
+    }
+}
+
+/// The replicas of a job, according to the registry.
+struct Replicas {
+    /// The node that has claimed the job. A job with a lease store has no claim.
+    claim_holder: Option<NodeId>,
+    /// The peers that run the job, or wait to run it.
+    peers: Vec<NodeId>,
+}
+
+impl Replicas {
+    /// Returns the name of a peer whose version does not support commands, if any.
+    fn find_old_replica(&self, node: &Cluster) -> Option<String> {
+        let is_old = |id: &NodeId| node.peer(id).is_some_and(|peer| !has_version_5(&peer));
+        let id = self.peers.iter().find(|id| is_old(id))?;
+        Some(id.name().to_owned())
+    }
+}
+
+fn may_repeat(command: Command, error: &JobCommandError) -> bool {
+    match error {
+        JobCommandError::NoOwner | JobCommandError::OldReplica(_) | JobCommandError::Running => true,
+        // The command may have taken effect, and only pausing and resuming are safe to repeat.
+        JobCommandError::TimedOut(_) | JobCommandError::Unconfirmed(_) => command != Command::Run,
+        JobCommandError::Unknown(_) | JobCommandError::Stopped(_) => false,
     }
 }
 
@@ -163,28 +208,31 @@ async fn ask_owner(
 ) -> Result<JobStatus, JobCommandError> {
     let message = &JobCommand { job: job.to_owned(), command: Json(command) };
     let ask = |id: NodeId| async move {
-        let peer = node.peer(&id).or_else(|| Some(node.loopback()).filter(|own| *own.id() == id));
-        let reply = match peer {
-            Some(peer) => peer.ask(message, COMMAND_TIMEOUT + Duration::from_secs(1)).await,
-            None => Ok(Json(Reply::NotOwner)),
+        let reply = match peer_or_loopback(node, &id) {
+            Some(peer) => peer.ask(message, REPLY_TIMEOUT).await.map(Json::into_inner),
+            None => Ok(Reply::NotOwner),
         };
-        (id, reply.map(Json::into_inner))
+        (id, reply)
     };
     let mut replies: FuturesUnordered<_> = replicas.into_iter().map(ask).collect();
-    let (mut is_scheduled, mut unresponsive) = (false, None);
+
+    let mut is_scheduled = false;
+    let mut unresponsive_replica = None;
     while let Some((id, reply)) = replies.next().await {
         match reply {
             Ok(Reply::Done(status)) => return Ok(status),
             Ok(Reply::Running) => return Err(JobCommandError::Running),
-            Ok(Reply::Unconfirmed(why)) => return Err(JobCommandError::Unconfirmed(why)),
+            Ok(Reply::Unconfirmed(reason)) => return Err(JobCommandError::Unconfirmed(reason)),
             Ok(Reply::NotScheduled) => {}
+            // The replica has certainly not executed the command.
             Ok(Reply::NotOwner) | Err(AskError::Send(_) | AskError::NotSent(NotSent::Never(_))) => {
-                is_scheduled = true
+                is_scheduled = true;
             }
-            Ok(Reply::TimedOut) | Err(_) => unresponsive = Some(id.name().to_owned()),
+            Ok(Reply::TimedOut) | Err(_) => unresponsive_replica = Some(id.name().to_owned()),
         }
     }
-    Err(match unresponsive {
+
+    Err(match unresponsive_replica {
         Some(name) => JobCommandError::TimedOut(name),
         None if is_scheduled => JobCommandError::NoOwner,
         None => JobCommandError::Unknown(job.to_owned()),

@@ -1,4 +1,8 @@
-//! The state through which other threads and peers see and steer the scheduled jobs of this replica.
+//! The state through which other threads and peers read the status of this replica's scheduled jobs, and send
+//! commands to them.
+//!
+//! A command arrives on the node's thread. If this replica owns the job, the command is queued for the job's thread,
+//! which executes it and replies.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
@@ -26,6 +30,7 @@ const MAX_COMMANDS: usize = 16;
 #[serde(rename_all = "snake_case")]
 pub(super) enum Command {
     Run,
+    /// Pauses the job for a duration, or until it is resumed.
     Pause(Option<Duration>),
     Resume,
 }
@@ -59,27 +64,33 @@ impl PeerMessage for JobCommand {
 }
 
 /// A command on its way to the job's thread.
-pub(super) struct Order {
+pub(super) struct QueuedCommand {
     pub(super) command: Command,
     pub(super) reply: oneshot::Sender<Reply>,
 }
 
 /// The part of a job that other threads use.
 pub(super) struct JobControl {
-    node: String,
-    /// The status when the record was last read, and the time at which the job becomes overdue.
-    status: Mutex<(JobStatus, Option<SystemTime>)>,
-    /// The queue of the latest turn. It closes when this replica stops owning the job.
-    orders: Mutex<Option<mpsc::Sender<Order>>>,
+    node_name: String,
+    published: Mutex<PublishedStatus>,
+    /// The queue of commands for the job's thread. It closes when this replica stops owning the job.
+    queue: Mutex<Option<mpsc::Sender<QueuedCommand>>>,
     obstacles: Mutex<Obstacles>,
 }
 
+/// The status of a job when its record was last read.
+#[derive(Clone, Default)]
+struct PublishedStatus {
+    status: JobStatus,
+    overdue_at: Option<SystemTime>,
+}
+
 impl JobControl {
-    pub(super) fn new(node: &str, obstacles: Obstacles) -> Self {
+    pub(super) fn new(node_name: &str, obstacles: Obstacles) -> Self {
         Self {
-            node: node.to_owned(),
-            status: Mutex::default(),
-            orders: Mutex::default(),
+            node_name: node_name.to_owned(),
+            published: Mutex::default(),
+            queue: Mutex::default(),
             obstacles: Mutex::new(obstacles),
         }
     }
@@ -89,41 +100,52 @@ impl JobControl {
     }
 
     pub(super) fn publish(&self, status: JobStatus, overdue_at: Option<SystemTime>) {
-        *lock(&self.status) = (status, overdue_at);
+        *lock(&self.published) = PublishedStatus { status, overdue_at };
     }
 
+    /// Returns the published status, brought up to date for the time `now`.
     pub(super) fn status(&self, now: SystemTime) -> JobStatus {
-        let (mut status, overdue_at) = lock(&self.status).clone();
-        status.owner = self.orders().map(|_| self.node.clone());
-        status.overdue = overdue_at.and_then(|at| now.duration_since(at).ok()).unwrap_or_default();
-        if status.paused_until.take_if(|end| *end <= now).is_some() {
+        let PublishedStatus { mut status, overdue_at } = lock(&self.published).clone();
+
+        let is_owner = self.queue_if_owner().is_some();
+        status.owner = is_owner.then(|| self.node_name.clone());
+        status.overdue = match overdue_at {
+            Some(overdue_at) => now.duration_since(overdue_at).unwrap_or(Duration::ZERO),
+            None => Duration::ZERO,
+        };
+
+        let has_pause_ended = status.paused_until.is_some_and(|end| end <= now);
+        if has_pause_ended {
             status.is_paused = false;
+            status.paused_until = None;
         }
         status
     }
 
     /// Accepts commands until the result is dropped.
-    pub(super) fn take_orders(&self) -> mpsc::Receiver<Order> {
+    pub(super) fn accept_commands(&self) -> mpsc::Receiver<QueuedCommand> {
         let (sender, receiver) = mpsc::channel(MAX_COMMANDS);
-        *lock(&self.orders) = Some(sender);
+        *lock(&self.queue) = Some(sender);
         receiver
     }
 
-    fn orders(&self) -> Option<mpsc::Sender<Order>> {
-        lock(&self.orders).clone().filter(|orders| !orders.is_closed())
+    fn queue_if_owner(&self) -> Option<mpsc::Sender<QueuedCommand>> {
+        lock(&self.queue).clone().filter(|queue| !queue.is_closed())
     }
 
     async fn execute(&self, command: Command) -> Reply {
-        let Some(orders) = self.orders() else { return Reply::NotOwner };
+        let Some(queue) = self.queue_if_owner() else { return Reply::NotOwner };
         let (reply, mut response) = oneshot::channel();
-        if orders.try_send(Order { command, reply }).is_err() {
+        if queue.try_send(QueuedCommand { command, reply }).is_err() {
             return Reply::TimedOut;
         }
+
         match timeout(COMMAND_TIMEOUT, &mut response).await {
-            // The turn or the run has ended in the meantime, so the sender tries again.
-            Ok(response) => response.unwrap_or(Reply::NotOwner),
-            Err(_) => {
-                // A manual run starts only if its reply was accepted.
+            Ok(Ok(reply)) => reply,
+            // The job's thread has dropped the command, for example because it lost the job. The sender tries again.
+            Ok(Err(_dropped)) => Reply::NotOwner,
+            Err(_elapsed) => {
+                // A manual run starts only if its reply was accepted, so no run starts after the channel is closed.
                 response.close();
                 response.try_recv().unwrap_or(Reply::TimedOut)
             }
@@ -162,7 +184,9 @@ impl JobControls {
     pub(super) fn add(inner: &Arc<Inner>, node: &Cluster, name: Arc<str>, control: &Arc<JobControl>) {
         let controls = Self::of(inner);
         lock(&controls.jobs).insert(name, Arc::downgrade(control));
-        if controls.inner.set(Arc::downgrade(inner)).is_ok() {
+
+        let is_first_job = controls.inner.set(Arc::downgrade(inner)).is_ok();
+        if is_first_job {
             serve(Arc::downgrade(inner), node);
         }
     }
@@ -178,19 +202,20 @@ impl JobControls {
 
 /// Receives the commands on the node's thread, so that a job that blocks its thread cannot delay those of other jobs.
 fn serve(inner: Weak<Inner>, node: &Cluster) {
-    let handle = async move |JobCommand { job, command }| {
+    let handle_command = async move |JobCommand { job, command }| {
         let control = inner.upgrade().and_then(|inner| JobControls::of(&inner).get(&job));
         let Some(control) = control else { return Json(Reply::NotScheduled) };
-        Json(control.execute(command.0).await)
+        let reply = control.execute(command.into_inner()).await;
+        Json(reply)
     };
-    let weak = node.downgrade();
-    // Both calls fail only if the node has stopped.
+
+    // Spawning and serving fail only if the node has stopped.
+    let weak_node = node.downgrade();
     let _ = node.spawn(async move {
-        if let Some(Ok(serving)) = weak
-            .upgrade()
-            .map(|node| LibraryHandlers(&node).serve(concurrent_handler_fn(MAX_COMMANDS, handle)))
-        {
-            serving.detach();
+        let Some(node) = weak_node.upgrade() else { return };
+        let handler = concurrent_handler_fn(MAX_COMMANDS, handle_command);
+        if let Ok(subscription) = LibraryHandlers(&node).serve(handler) {
+            subscription.detach();
         }
     });
 }

@@ -10,7 +10,8 @@ const MAX_RUNS: usize = 10;
 /// The stored length of an error message, in characters. The log has the whole message.
 const MAX_ERROR_LEN: usize = 300;
 
-/// The first three fields identify a run. Of two entries for one run, the greater has the later outcome.
+/// One run of the job. The first three fields identify the run. Of two entries for the same run, the greater
+/// entry has the later outcome.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Entry {
     /// Orders the runs independently of the clocks.
@@ -19,7 +20,7 @@ struct Entry {
     node: String,
     outcome: JobOutcome,
     duration: Millis,
-    /// `None` for a manual run.
+    /// The time for which the run was scheduled, or `None` for a manual run.
     occurrence: Option<Millis>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -31,66 +32,102 @@ pub(super) struct History(Vec<Entry>);
 
 impl History {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.entries().is_empty()
     }
 
+    /// Records the start of a run on `node`.
     pub(super) fn start(&mut self, node: &str, occurrence: Option<Millis>, started: Millis) {
-        let number = self.0.last().map_or(1, |last| last.number.saturating_add(1));
-        let (node, outcome) = (node.to_owned(), JobOutcome::Running);
-        self.0.push(Entry { number, started, node, outcome, duration: 0, occurrence, error: None });
-        self.keep_latest();
+        let Self(entries) = self;
+        let number = entries.last().map_or(1, |last| last.number.saturating_add(1));
+        entries.push(Entry {
+            number,
+            started,
+            node: node.to_owned(),
+            outcome: JobOutcome::Running,
+            duration: 0,
+            occurrence,
+            error: None,
+        });
+        self.remove_excess();
     }
 
     /// Records the end of the run that was started last.
     pub(super) fn end(&mut self, outcome: JobOutcome, duration: Millis, error: Option<&str>) {
-        if let Some(last) = self.0.last_mut() {
-            (last.outcome, last.duration) = (outcome, duration);
-            last.error = error.map(|error| error.chars().take(MAX_ERROR_LEN).collect());
-        }
+        let Self(entries) = self;
+        let Some(last) = entries.last_mut() else { return };
+        last.outcome = outcome;
+        last.duration = duration;
+        last.error = error.map(|error| error.chars().take(MAX_ERROR_LEN).collect());
     }
 
     /// Marks the runs without a result as lost, and returns them.
     pub(super) fn mark_lost(&mut self) -> Vec<JobRun> {
-        let running = self.0.iter_mut().filter(|entry| entry.outcome == JobOutcome::Running);
-        let mark = |entry: &mut Entry| {
-            entry.outcome = JobOutcome::Lost;
-            entry.to_run()
-        };
-        running.map(mark).collect()
+        let Self(entries) = self;
+        let mut lost_runs = Vec::new();
+        for entry in entries {
+            if entry.outcome == JobOutcome::Running {
+                entry.outcome = JobOutcome::Lost;
+                lost_runs.push(entry.to_run());
+            }
+        }
+        lost_runs
     }
 
-    pub(super) fn merge(mut self, other: Self) -> Self {
-        self.0.extend(other.0);
-        self.0.sort_by(|one, other| other.cmp(one));
-        self.0.dedup_by(|a, b| (a.number, a.started, &a.node) == (b.number, b.started, &b.node));
-        self.0.reverse();
-        self.keep_latest();
-        self
-    }
+    /// Returns the latest runs of both histories. If both have the same run, the later outcome wins.
+    pub(super) fn merge(self, Self(other_entries): Self) -> Self {
+        let Self(mut entries) = self;
+        entries.extend(other_entries);
 
-    fn keep_latest(&mut self) {
-        self.0.drain(..self.0.len().saturating_sub(MAX_RUNS));
+        // `dedup_by` keeps the first entry of each run, so the greatest entry must come first.
+        entries.sort_by(|left, right| right.cmp(left));
+        entries.dedup_by(|entry, previous| entry.is_same_run(previous));
+        entries.reverse();
+
+        let mut merged = Self(entries);
+        merged.remove_excess();
+        merged
     }
 
     /// Returns when the latest run ended, if it was a manual run.
     pub(super) fn manual_run_ended(&self) -> Option<Millis> {
-        let last = self.0.last().filter(|last| last.occurrence.is_none())?;
+        let last = self.entries().last().filter(|last| last.is_manual())?;
         Some(last.started.saturating_add(last.duration))
     }
 
     /// Returns when the latest successful manual run started.
     pub(super) fn manual_success(&self) -> Option<Millis> {
-        let is_it = |entry: &&Entry| entry.occurrence.is_none() && entry.outcome == JobOutcome::Completed;
-        self.0.iter().rfind(is_it).map(|entry| entry.started)
+        let mut entries = self.entries().iter();
+        let success = entries.rfind(|entry| entry.is_manual() && entry.outcome == JobOutcome::Completed)?;
+        Some(success.started)
     }
 
     /// Returns the runs, newest first.
     pub(super) fn to_runs(&self) -> Vec<JobRun> {
-        self.0.iter().rev().map(Entry::to_run).collect()
+        self.entries().iter().rev().map(Entry::to_run).collect()
+    }
+
+    fn entries(&self) -> &[Entry] {
+        let Self(entries) = self;
+        entries
+    }
+
+    /// Removes the oldest runs, so that at most [`MAX_RUNS`] remain.
+    fn remove_excess(&mut self) {
+        let Self(entries) = self;
+        let excess = entries.len().saturating_sub(MAX_RUNS);
+        entries.drain(..excess);
     }
 }
 
 impl Entry {
+    fn is_manual(&self) -> bool {
+        self.occurrence.is_none()
+    }
+
+    fn is_same_run(&self, other: &Self) -> bool {
+        self.number == other.number && self.started == other.started && self.node == other.node
+    }
+
     fn to_run(&self) -> JobRun {
         JobRun {
             node: self.node.clone(),
@@ -111,8 +148,11 @@ mod tests {
     fn merge_keeps_the_last_ten_runs_with_their_final_outcomes() {
         let mut started = History::default();
         // The clock runs backwards, which must not affect the order.
-        (0..12).for_each(|run| started.start("a", Some(run), 100 - run));
-        let (mut lost, mut failed) = (started.clone(), started.clone());
+        for run in 0..12 {
+            started.start("a", Some(run), 100 - run);
+        }
+        let mut lost = started.clone();
+        let mut failed = started.clone();
         assert_eq!(lost.mark_lost().len(), 10);
         failed.end(JobOutcome::Failed, 5, Some(&"é".repeat(1000)));
         lost.start("b", None, 0);

@@ -5,14 +5,14 @@ use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use actix_memberlist::internal::now;
-use actix_memberlist::{Cluster, Stopped, WeakCluster};
+use actix_memberlist::{Cluster, NodeId, Stopped, WeakCluster};
 
 use super::builder::JobSettings;
 use super::monitor::Monitor;
 use super::pause::Pause;
 use super::record::Record;
 use super::schedule::Schedule;
-use super::store::{Store, Version};
+use super::store::{Loaded, Store};
 use super::time::{Millis, millis};
 use crate::singleton::job::RunCounter;
 
@@ -21,6 +21,9 @@ use crate::singleton::job::RunCounter;
 pub(super) const MAX_READ_INTERVAL: Duration = Duration::from_secs(15);
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
 
+/// If the job sets `overdue_after`, a standby reads the record this many times within that duration.
+const READS_PER_ALLOWANCE: u32 = 4;
+
 pub(super) struct Job {
     pub(super) node: WeakCluster,
     pub(super) settings: JobSettings,
@@ -28,7 +31,7 @@ pub(super) struct Job {
     pub(super) schedule_text: String,
     pub(super) store: Store,
     pub(super) monitor: Monitor,
-    pub(super) runs: RunCounter,
+    pub(super) run_counter: RunCounter,
     pub(super) scheduled_at: Instant,
     /// The result of the job's last run on this replica, if it has not been saved yet. The result is kept
     /// even after the lease is lost. Otherwise a short lease store outage would cause a completed run to be
@@ -50,7 +53,7 @@ impl Job {
             schedule_text: settings.schedule.to_string(),
             store,
             monitor: Monitor::new(node, &settings),
-            runs: RunCounter::new(node, &settings.name),
+            run_counter: RunCounter::new(node, &settings.name),
             scheduled_at: now(),
             unsaved: RefCell::default(),
             has_seen_record: Cell::new(false),
@@ -60,8 +63,10 @@ impl Job {
             settings,
         };
         job.monitor.announce(&job.settings.schedule, wall_clock(node));
+
         // The job must become overdue even if its record can never be read.
-        job.show(&Record::new(job.schedule_text.clone(), wall_clock(node)));
+        let placeholder = Record::new(job.schedule_text.clone(), wall_clock(node));
+        job.update_status(&placeholder);
         job
     }
 
@@ -69,47 +74,76 @@ impl Job {
         self.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)
     }
 
-    pub(super) fn now(&self) -> Result<Millis, Stopped> {
+    pub(super) fn node_id(&self) -> Result<NodeId, Stopped> {
+        let view = self.running_node()?.view();
+        Ok(view.local().id.clone())
+    }
+
+    pub(super) fn wall_clock(&self) -> Result<Millis, Stopped> {
         Ok(wall_clock(&self.running_node()?))
+    }
+
+    pub(super) fn has_unsaved_result(&self) -> bool {
+        self.unsaved.borrow().is_some()
     }
 
     /// Returns the schedule stored in the job's record. It can differ from this replica's schedule during a
     /// deploy that changes the schedule.
     pub(super) fn schedule_in_force(&self, record: &Record) -> Cow<'_, Schedule> {
-        let other = (record.schedule != self.schedule_text).then(|| record.schedule.parse().ok()).flatten();
-        other.map_or(Cow::Borrowed(&self.settings.schedule), Cow::Owned)
+        if record.schedule != self.schedule_text
+            && let Ok(stored_schedule) = record.schedule.parse()
+        {
+            return Cow::Owned(stored_schedule);
+        }
+        Cow::Borrowed(&self.settings.schedule)
     }
 
-    pub(super) fn show(&self, record: &Record) {
-        self.monitor.show(record, &self.schedule_in_force(record), self.now().unwrap_or_default());
+    /// Updates the job's status and metrics from `record`.
+    pub(super) fn update_status(&self, record: &Record) {
+        let schedule = self.schedule_in_force(record);
+        let now = self.wall_clock().unwrap_or_default();
+        self.monitor.update_status(record, &schedule, now);
     }
 
     /// Returns the job's current progress record. Any unsaved result of the last run is saved first. If the
     /// store fails, logs the error and returns `None`.
-    pub(super) async fn sync(&self) -> Option<(Version, Option<Record>)> {
-        let (version, mut record) =
-            self.save_result_and_load().await.inspect_err(|error| self.monitor.store_failed(error)).ok()?;
+    pub(super) async fn sync(&self) -> Option<Loaded> {
+        let mut loaded = match self.save_result_and_load().await {
+            Ok(loaded) => loaded,
+            Err(error) => {
+                self.monitor.store_failed(&error);
+                return None;
+            }
+        };
         self.monitor.store_succeeded();
-        if let Some(record) = &mut record {
+
+        if let Some(record) = &mut loaded.record {
             record.pause = record.pause.max(self.pause.get());
             self.pause.set(record.pause);
             self.has_seen_record.set(true);
             self.open_occurrence.set(record.open_occurrence());
-            self.show(record);
-            self.monitor.compare_clock(record, self.now().ok()?);
+
+            self.update_status(record);
+            let now = self.wall_clock().ok()?;
+            self.monitor.compare_clock(record, now);
         }
-        Some((version, record))
+        Some(loaded)
     }
 
-    async fn save_result_and_load(&self) -> Result<(Version, Option<Record>), String> {
+    /// Merges the unsaved result into the stored record until that succeeds, and then loads the record again.
+    async fn save_result_and_load(&self) -> Result<Loaded, String> {
         loop {
-            let (version, stored) = self.store.load().await?;
-            let Some(result) = self.unsaved.borrow().clone() else { return Ok((version, stored)) };
-            let merged = match stored.clone() {
-                Some(stored) => Record { gap: stored.gap, ..stored.merge(result.clone()) },
+            let stored = self.store.load().await?;
+            let Some(result) = self.unsaved.borrow().clone() else { return Ok(stored) };
+
+            let merged = match stored.record.clone() {
+                Some(record) => Record { gap: record.gap, ..record.merge(result.clone()) },
                 None => result.clone(),
             };
-            if stored.as_ref() == Some(&merged) || self.store.save(version, &merged).await? {
+            let is_unchanged = stored.record.as_ref() == Some(&merged);
+            let is_saved = is_unchanged || self.store.save(stored.version, &merged).await?;
+            if is_saved {
+                // A newer result may have arrived during the save, and must stay.
                 self.unsaved.borrow_mut().take_if(|unsaved| *unsaved == result);
             }
         }
@@ -118,17 +152,22 @@ impl Job {
     /// Rereads the job's record periodically to keep the metrics of a standby replica up to date. Returns
     /// when the node stops.
     pub(super) async fn follow_record(&self) -> Stopped {
-        let interval = self.settings.overdue_after.map_or(MAX_READ_INTERVAL, |allowance| allowance / 4);
+        let interval = match self.settings.overdue_after {
+            Some(allowance) => (allowance / READS_PER_ALLOWANCE).clamp(MIN_READ_INTERVAL, MAX_READ_INTERVAL),
+            None => MAX_READ_INTERVAL,
+        };
+
         while self.running_node().is_ok() {
             if !self.is_holder.get() {
                 self.sync().await;
             }
-            self.store.changed(interval.clamp(MIN_READ_INTERVAL, MAX_READ_INTERVAL)).await;
+            self.store.changed(interval).await;
         }
         Stopped
     }
 }
 
 fn wall_clock(node: &Cluster) -> Millis {
-    millis(node.now().duration_since(UNIX_EPOCH).unwrap_or_default())
+    let since_1970 = node.now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    millis(since_1970)
 }

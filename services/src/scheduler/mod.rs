@@ -1,12 +1,13 @@
 //! Scheduled jobs, which run on one replica for each occurrence of a [`Schedule`](crate::Schedule).
 //!
 //! A job combines two existing mechanisms. A claim, as in `while_claimed`, selects the replica that runs the
-//! job. A shared map or a row of the lease store stores the job's progress, which is called its record.
+//! job. A shared map or a row of the lease store stores the job's progress, which is called its *record*. A
+//! *turn* is an uninterrupted period in which one replica owns the job.
 //!
 //! ```text
 //!  task:    stand by ──► claim ──► turn ──► resign          ends with a leave, a stop, a lost claim,
 //!                                   │                       a better replica or repeated failures
-//!  turn:    read all holders ──► load the record ──► plan ──► wait
+//!  turn:    fetch all copies ──► load the record ──► plan ──► wait
 //!                                   ▲                  ├────► save a skip, a failure or a new schedule
 //!                                   └──────────────────┴────► save the start, run the job, save the result
 //! ```

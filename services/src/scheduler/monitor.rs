@@ -1,4 +1,4 @@
-//! The metrics and log lines of a scheduled job.
+//! The status, metrics and log lines of a scheduled job.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -11,13 +11,13 @@ use super::builder::JobSettings;
 use super::control::JobControl;
 use super::obstacles::Obstacles;
 use super::plan::{Skip, SkipReason};
-use super::record::{MAX_CLOCK_SKEW, Occurrence, Record};
+use super::record::{Crashes, MAX_CLOCK_SKEW, Occurrence, Record};
 use super::schedule::Schedule;
 use super::status::{JobRun, JobStatus};
 use super::time::{MINUTE, Millis, display, millis, system_time};
 
-/// The lower bound on the default delay before a job is reported as overdue. `MAX_ALLOWANCE` is the upper
-/// bound. Twice the duration of the job's last successful run is added after the bounds are applied.
+/// The bounds on the default allowance, which is the delay before a job is reported as overdue. Twice the
+/// duration of the job's last successful run is added after the bounds are applied.
 const MIN_ALLOWANCE: Millis = MINUTE;
 const MAX_ALLOWANCE: Millis = 15 * MINUTE;
 
@@ -74,6 +74,7 @@ impl Monitor {
             metrics,
             warnings: LogLimiter::new(1, WARNING_INTERVAL),
         };
+
         // Prometheus only sees the increase of a counter that existed before.
         for failure in [Failure::Error, Failure::Panic, Failure::Lost] {
             monitor.metrics().failures.entry(failure.label()).or_default();
@@ -98,59 +99,80 @@ impl Monitor {
     }
 
     /// Updates the job's status and metric gauges from its progress record and its schedule.
-    pub(super) fn show(&self, record: &Record, schedule: &Schedule, now: Millis) {
-        let success = record.last_success;
-        let duration = success.map_or(0, |success| success.duration);
+    pub(super) fn update_status(&self, record: &Record, schedule: &Schedule, now: Millis) {
         let pause_end = record.pause_end(now);
-        let manual_success =
-            record.runs.manual_success().filter(|time| time.saturating_sub(now) <= MAX_CLOCK_SKEW);
-        let made_up = manual_success.unwrap_or(0).max(pause_end);
-        let after = |time| (time < Millis::MAX).then(|| schedule.after(time)).flatten();
-        let awaited = after(success.map_or(0, |success| success.occurrence).max(record.since).max(made_up));
-        let overdue_at = awaited.map(|awaited| {
-            let period = schedule.after(awaited).map_or(MAX_ALLOWANCE, |next| next - awaited);
-            let default =
-                period.clamp(MIN_ALLOWANCE, MAX_ALLOWANCE).saturating_add(duration.saturating_mul(2));
-            awaited.saturating_add(self.overdue_after.map_or(default, millis))
-        });
-        let next = after(record.handled_until().max(pause_end));
         let is_paused = now < pause_end;
-        let paused_until = (is_paused && pause_end < Millis::MAX).then(|| system_time(pause_end));
+        let has_pause_limit = pause_end < Millis::MAX;
+        let paused_until = (is_paused && has_pause_limit).then(|| system_time(pause_end));
+        let overdue_at = self.overdue_at(record, schedule, now).map(system_time);
+        let next_run = schedule.after(record.handled_until().max(pause_end)).map(system_time);
+
         let status = JobStatus {
             name: self.name.to_string(),
             schedule: record.schedule.clone(),
-            next_run: next.map(system_time),
+            next_run,
             is_paused,
             paused_until,
             runs: record.runs.to_runs(),
             ..JobStatus::default()
         };
-        self.control.publish(status, overdue_at.map(system_time));
+        self.control.publish(status, overdue_at);
+
+        let open_pause = record.pause.map_or(0, |pause| pause.open_for(now));
         let mut metrics = self.metrics();
-        (metrics.is_paused, metrics.paused_until) = (is_paused, paused_until);
-        metrics.open_pause = Duration::from_millis(record.pause.map_or(0, |pause| pause.open_for(now)));
-        metrics.last_success = success.map(|success| system_time(success.ended));
-        metrics.last_duration = Duration::from_millis(duration);
-        metrics.is_crashing = record
-            .crashes
-            .is_some_and(|crashes| crashes.runs > self.crash_retries.min(1) || crashes.occurrences > 1);
-        metrics.next_occurrence = next.map(system_time);
-        metrics.overdue_at = overdue_at.map(system_time);
+        metrics.is_paused = is_paused;
+        metrics.paused_until = paused_until;
+        metrics.open_pause = Duration::from_millis(open_pause);
+        metrics.last_success = record.last_success.map(|success| system_time(success.ended));
+        metrics.last_duration = Duration::from_millis(last_success_duration(record));
+        metrics.is_crashing = record.crashes.is_some_and(|crashes| self.is_crashing(crashes));
+        metrics.next_occurrence = next_run;
+        metrics.overdue_at = overdue_at;
+    }
+
+    /// Returns the time at which the job becomes overdue, unless it succeeds before. Returns `None` if no
+    /// further occurrence is expected to run.
+    fn overdue_at(&self, record: &Record, schedule: &Schedule, now: Millis) -> Option<Millis> {
+        // A success, a successful manual run and a pause each excuse all earlier occurrences.
+        let last_success = record.last_success.map_or(0, |success| success.occurrence);
+        let manual_success = match record.runs.manual_success() {
+            Some(time) if time.saturating_sub(now) <= MAX_CLOCK_SKEW => time,
+            _ => 0,
+        };
+        let excused_until = record.since.max(last_success).max(manual_success).max(record.pause_end(now));
+        let awaited = schedule.after(excused_until)?;
+
+        let allowance = match self.overdue_after {
+            Some(allowance) => millis(allowance),
+            None => default_allowance(record, schedule, awaited),
+        };
+        Some(awaited.saturating_add(allowance))
+    }
+
+    /// Returns whether the job has crashed repeatedly, or more often than its retries allow.
+    fn is_crashing(&self, crashes: Crashes) -> bool {
+        crashes.runs > 1 || crashes.occurrences > 1 || crashes.runs > self.crash_retries
     }
 
     /// Resets the gauges that would otherwise raise alerts after the job has been unscheduled.
     pub(super) fn clear(&self) {
         let mut metrics = self.metrics();
-        (metrics.next_occurrence, metrics.overdue_at, metrics.is_record_ahead) = (None, None, false);
-        (metrics.is_crashing, metrics.is_paused, metrics.paused_until) = (false, false, None);
+        metrics.next_occurrence = None;
+        metrics.overdue_at = None;
+        metrics.is_record_ahead = false;
+        metrics.is_crashing = false;
+        metrics.is_paused = false;
+        metrics.paused_until = None;
         metrics.open_pause = Duration::ZERO;
     }
 
+    /// Records whether `record` is far ahead of the local clock, and logs a warning when that begins.
     pub(super) fn compare_clock(&self, record: &Record, now: Millis) {
         let is_ahead = record.is_ahead(now);
         let was_ahead = std::mem::replace(&mut self.metrics().is_record_ahead, is_ahead);
         if is_ahead && !was_ahead {
-            let (record, clock) = (display(record.handled_until()), display(now));
+            let record = display(record.handled_until());
+            let clock = display(now);
             tracing::warn!(
                 name: LogCause::JobRecord.event_name(),
                 node = self.node.name(),
@@ -162,38 +184,47 @@ impl Monitor {
         }
     }
 
-    pub(super) fn failed(&self, occurrence: Occurrence, failure: Failure, error: &str) {
-        *self.metrics().failures.entry(failure.label()).or_default() += 1;
-        let (scheduled_for, attempt) = (display(occurrence.time), occurrence.attempts);
+    pub(super) fn run_failed(&self, occurrence: Occurrence, failure: Failure, error: &str) {
+        self.count_failure(failure);
+        let scheduled_for = display(occurrence.time);
+        let attempt = occurrence.attempts;
         log!(self, error, %scheduled_for, attempt, error, "run of a scheduled job failed");
     }
 
     pub(super) fn manual_run_failed(&self, failure: Failure, error: &str) {
-        *self.metrics().failures.entry(failure.label()).or_default() += 1;
+        self.count_failure(failure);
         log!(self, error, error, "manual run of a scheduled job failed, and is not repeated");
     }
 
-    /// Reports the manual runs among `runs`. The record of its occurrence accounts for a scheduled run.
-    pub(super) fn lost(&self, runs: &[JobRun]) {
-        for run in runs.iter().filter(|run| run.scheduled_for.is_none()) {
+    fn count_failure(&self, failure: Failure) {
+        *self.metrics().failures.entry(failure.label()).or_default() += 1;
+    }
+
+    /// Reports the manual runs among `lost_runs`. A lost scheduled run is reported separately, when the failure
+    /// of its occurrence is recorded.
+    pub(super) fn runs_lost(&self, lost_runs: &[JobRun]) {
+        for run in lost_runs.iter().filter(|run| run.scheduled_for.is_none()) {
             self.manual_run_failed(Failure::Lost, &format!("{} crashed or lost the job", run.node));
         }
     }
 
-    pub(super) fn skipped(&self, Skip { reason, count, first, last }: Skip) {
+    pub(super) fn occurrences_skipped(&self, Skip { reason, count, first, last }: Skip) {
         const MESSAGE: &str = "occurrences of a scheduled job were skipped";
         *self.metrics().skipped.entry(reason.label()).or_default() += count;
 
-        let [first, last] = [first, last].map(display);
+        let first = display(first);
+        let last = display(last);
         match reason {
             SkipReason::Paused => {
-                log!(self, info, count, %first, %last, "occurrences of a paused job were skipped")
+                log!(self, info, count, %first, %last, "occurrences of a paused job were skipped");
             }
-            // A service may have been scaled to zero on purpose.
+            // This is not a warning, because a service may have been scaled to zero on purpose.
             SkipReason::Downtime => {
-                log!(self, info, reason = reason.label(), count, %first, %last, "{MESSAGE}")
+                log!(self, info, reason = reason.label(), count, %first, %last, "{MESSAGE}");
             }
-            _ => log!(self, warn, reason = reason.label(), count, %first, %last, "{MESSAGE}"),
+            SkipReason::Overrun | SkipReason::Failures | SkipReason::Crashes => {
+                log!(self, warn, reason = reason.label(), count, %first, %last, "{MESSAGE}");
+            }
         }
     }
 
@@ -207,4 +238,15 @@ impl Monitor {
             log!(self, warn, error, "cannot read or write the record of a scheduled job, so no run starts");
         }
     }
+}
+
+/// Returns how long after `occurrence` a job without `overdue_after` becomes overdue.
+fn default_allowance(record: &Record, schedule: &Schedule, occurrence: Millis) -> Millis {
+    let period = schedule.after(occurrence).map_or(MAX_ALLOWANCE, |next| next - occurrence);
+    let time_for_run = last_success_duration(record).saturating_mul(2);
+    period.clamp(MIN_ALLOWANCE, MAX_ALLOWANCE).saturating_add(time_for_run)
+}
+
+fn last_success_duration(record: &Record) -> Millis {
+    record.last_success.map_or(0, |success| success.duration)
 }

@@ -17,28 +17,34 @@ const NO_OWNER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a failed call of the lease store is reported. This bridges the time until the next call.
 const LEASE_ERROR_TIME: Duration = Duration::from_secs(15);
 
+/// The observations from which the obstacle in a job's metrics is derived.
 pub(super) struct Obstacles {
     name: Arc<str>,
     metrics: Arc<Mutex<ScheduleMetrics>>,
     /// Whether the latest attempt to read or write the record has failed.
     pub(super) is_record_failing: bool,
+    /// The last time at which the job had an owner, or was not expected to have one.
     last_owned: Instant,
     lease_errors: Option<LeaseErrors>,
 }
 
+/// Follows a counter of the failed calls of the lease store.
 struct LeaseErrors {
-    count: Box<dyn Fn() -> u64 + Send>,
-    seen: u64,
+    read_count: Box<dyn Fn() -> u64 + Send>,
+    last_count: u64,
     last_increase: Option<Instant>,
 }
 
 impl LeaseErrors {
-    fn are_recent(&mut self) -> bool {
-        let count = (self.count)();
-        if count > self.seen {
-            self.seen = count;
+    fn update(&mut self) {
+        let count = (self.read_count)();
+        if count > self.last_count {
+            self.last_count = count;
             self.last_increase = Some(now());
         }
+    }
+
+    fn are_recent(&self) -> bool {
         self.last_increase.is_some_and(|time| now() < time + LEASE_ERROR_TIME)
     }
 }
@@ -49,35 +55,49 @@ impl Obstacles {
     }
 
     /// Follows the failed calls for the job's lease. Nothing else reveals a lease store that refuses only writes.
-    pub(super) fn follow_lease(&mut self, errors: impl Fn() -> u64 + Send + 'static) {
-        self.lease_errors = Some(LeaseErrors { count: Box::new(errors), seen: 0, last_increase: None });
+    pub(super) fn follow_lease(&mut self, error_count: impl Fn() -> u64 + Send + 'static) {
+        self.lease_errors =
+            Some(LeaseErrors { read_count: Box::new(error_count), last_count: 0, last_increase: None });
     }
 
     /// Publishes the current obstacle. `blocked` names the jobs whose threads are blocked on this node.
     pub(super) fn update(&mut self, inner: &Inner, blocked: &[Box<str>]) {
-        let expects_no_owner = |node| is_stopping(&node) || join_health(&node) == JoinHealth::Starting;
-        if self.may_have_owner(inner) || inner.node.upgrade().is_some_and(expects_no_owner) {
+        if self.may_have_owner(inner) || is_starting_or_stopping(inner) {
             self.last_owned = now();
         }
+        if let Some(lease_errors) = &mut self.lease_errors {
+            lease_errors.update();
+        }
 
-        let obstacle = if self.lease_errors.as_mut().is_some_and(LeaseErrors::are_recent) {
+        let obstacle = if self.lease_errors.as_ref().is_some_and(LeaseErrors::are_recent) {
             Some("calls of its lease store fail")
         } else if self.is_record_failing {
             Some("its record cannot be read or written")
         } else if blocked.iter().any(|name| **name == *self.name) {
             Some("its thread is blocked")
+        } else if now() >= self.last_owned + NO_OWNER_TIMEOUT {
+            Some("no replica owns it")
         } else {
-            (now() >= self.last_owned + NO_OWNER_TIMEOUT).then_some("no replica owns it")
+            None
         };
         lock(&self.metrics).obstacle = obstacle;
     }
 
-    /// With a lease store, the registry shows only which replicas offer to own the job.
     fn may_have_owner(&self, inner: &Inner) -> bool {
         let state = inner.read();
-        state.registry.claim(&self.name, JOB).is_some()
-            || !Hosts::read(&state, &self.name, &[Hosting::Job]).offers.is_empty()
+        if state.registry.claim(&self.name, JOB).is_some() {
+            return true;
+        }
+
+        // With a lease store, the registry shows only which replicas offer to own the job.
+        let hosts = Hosts::read(&state, &self.name, &[Hosting::Job]);
+        !hosts.offers.is_empty()
     }
+}
+
+fn is_starting_or_stopping(inner: &Inner) -> bool {
+    let Some(node) = inner.node.upgrade() else { return false };
+    is_stopping(&node) || join_health(&node) == JoinHealth::Starting
 }
 
 impl Drop for Obstacles {

@@ -6,26 +6,32 @@ use super::time::{HOUR, Millis};
 
 /// The latest pause of a job. It is kept after its end, because its occurrences may not have been skipped yet.
 ///
-/// The greater of two values wins a merge.
+/// When two copies of the job's record are merged, the greater `Pause` wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Pause {
-    /// The time of the latest command, but more than the revision that the command has replaced. A plain counter
-    /// would start again if a replica did not know of the earlier commands.
+    /// Orders the commands to pause and resume. It is the time of the latest command, or the previous revision plus
+    /// one if that is greater. A plain counter would start again if a replica did not know of the earlier commands.
     pub(super) revision: u64,
     end: End,
 }
 
+/// How a pause ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum End {
+    /// An operator has resumed the job, and the pause ended at this time.
     Resumed(Millis),
+    /// The pause ends by itself at this time.
     Planned(Millis),
+    /// The pause lasts until an operator resumes the job.
     Open,
 }
 
 impl Pause {
+    /// Returns the pause that replaces `previous`, for a command at the time `now`.
     pub(super) fn after(previous: Option<Self>, end: End, now: Millis) -> Self {
-        Self { revision: previous.map_or(0, |previous| previous.revision.saturating_add(1)).max(now), end }
+        let min_revision = previous.map_or(0, |previous| previous.revision.saturating_add(1));
+        Self { revision: now.max(min_revision), end }
     }
 
     /// Returns the age of a pause without a limit, or zero for any other pause.

@@ -1,16 +1,22 @@
 //! Decides the next step of a scheduled job, based on the job's progress record and the current time.
+//!
+//! An *occurrence* is a time at which the job is due. What happens to late occurrences depends on the cause:
+//!
+//! - After a *handoff*, which is the short delay while the job moves to another replica, they all run.
+//! - After *downtime*, in which no replica could run the job, only the latest ones run, as the [`Policy`] allows.
+//! - The same limit applies after an *overrun*, in which the job cannot keep up with its schedule.
 
 use std::time::Duration;
+
+use actix_memberlist::internal::Backoff;
 
 use super::record::{Crashes, Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
 use super::schedule::Schedule;
 use super::time::{HOUR, MINUTE, Millis, SECOND, millis};
 
-use actix_memberlist::internal::Backoff;
-
 /// The longest delay that a handoff between replicas is assumed to cause. If a due occurrence is delayed for
 /// longer, the delay is treated as downtime, unless the job is running.
-const MAX_HAND_OVER: Millis = MINUTE;
+const MAX_HANDOFF: Millis = MINUTE;
 
 /// The time that a new replica has to schedule a job, measured from the start of the job's handoff. A quick
 /// redeploy stays within this time, so its gap is not treated as downtime.
@@ -20,6 +26,7 @@ const START_SLACK: Millis = 5 * SECOND;
 /// and is also more than a minute behind.
 const MAX_BACKLOG: u64 = 10;
 
+/// The initial and maximum delay before a failed run is retried.
 const FIRST_BACKOFF: Millis = SECOND;
 const MAX_BACKOFF: Millis = 5 * MINUTE;
 
@@ -27,9 +34,16 @@ const MAX_BACKOFF: Millis = 5 * MINUTE;
 /// would kill the last replica, and with it all state.
 const SPARE_TIMEOUT: Millis = MINUTE;
 
-/// The pause after crashes in two consecutive occurrences, and its maximum. Each further occurrence doubles it.
-const CRASH_PAUSE: (Millis, Millis) = (2 * MINUTE, HOUR);
+/// How often the job checks whether a second replica has become ready.
+const SPARE_CHECK_INTERVAL: Millis = SECOND;
 
+/// The number of consecutive occurrences with a crash after which [`CRASH_BACKOFF`] applies.
+const CRASH_BACKOFF_THRESHOLD: u32 = 2;
+
+/// The delay after repeated crashes. Each further occurrence with a crash doubles it.
+const CRASH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2 * MINUTE), Duration::from_millis(HOUR));
+
+/// The limits on retries and on catching up. The setters of `ScheduleBuilder` describe them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Policy {
     pub(super) retries: u32,
@@ -53,7 +67,9 @@ impl Times {
     /// Returns whether the delay since `since` should be treated as downtime rather than as a handoff between
     /// replicas.
     fn is_downtime(self, since: Millis) -> bool {
-        self.now.saturating_sub(since) > MAX_HAND_OVER || self.scheduled.saturating_sub(since) > START_SLACK
+        let is_too_long = self.now.saturating_sub(since) > MAX_HANDOFF;
+        let was_scheduled_late = self.scheduled.saturating_sub(since) > START_SLACK;
+        is_too_long || was_scheduled_late
     }
 }
 
@@ -90,12 +106,27 @@ pub(super) struct Skip {
     pub(super) last: Millis,
 }
 
+impl Skip {
+    fn single(occurrence: Millis, reason: SkipReason) -> Self {
+        Self { reason, count: 1, first: occurrence, last: occurrence }
+    }
+
+    /// Returns the occurrences in `period`, or `None` if it has none.
+    fn all_in(period: Gap, schedule: &Schedule, reason: SkipReason) -> Option<Self> {
+        let first = schedule.after(period.after)?;
+        let last = schedule.nth_latest(period.after, period.until, 1)?;
+        let count = schedule.count(period.after, period.until);
+        Some(Self { reason, count, first, last })
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Attempt {
     pub(super) occurrence: Millis,
     /// The time at which this execution is cancelled, so that it does not delay the next occurrence. Set only
     /// for a retry after a failure.
     pub(super) deadline: Option<Millis>,
+    /// Whether there was downtime between two attempts to run this occurrence.
     pub(super) spans_downtime: bool,
 }
 
@@ -116,47 +147,55 @@ pub(super) enum Step {
     ChangeSchedule(Millis),
 }
 
-/// The schedule stored in the job's record, plus a flag that is set if this replica is configured with a
-/// different schedule.
+/// The schedule that is stored in the job's record.
 #[derive(Clone, Copy)]
-pub(super) struct InForce<'s> {
+pub(super) struct ScheduleInForce<'s> {
     pub(super) schedule: &'s Schedule,
+    /// Whether this replica is configured with a different schedule.
     pub(super) is_replaced: bool,
 }
 
-pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, times: Times) -> Step {
+pub(super) fn next_step(
+    record: &Record,
+    in_force: ScheduleInForce<'_>,
+    policy: Policy,
+    times: Times,
+) -> Step {
+    let schedule = in_force.schedule;
     if let Some(gap) = record.gap {
-        return Step::CloseGap(occurrences_in(gap, in_force.schedule, SkipReason::Downtime));
+        return Step::CloseGap(Skip::all_in(gap, schedule, SkipReason::Downtime));
     }
-    let next = in_force.schedule.after(record.handled_until()).unwrap_or(Millis::MAX);
-    if let Some(jump) = record.jump
-        && record.handled_until() < jump.from
-        && jump.from.saturating_sub(times.now) <= MAX_CLOCK_SKEW
-        && times.now.saturating_sub(next) > MAX_CLOCK_SKEW
-    {
+
+    let next = schedule.after(record.handled_until()).unwrap_or(Millis::MAX);
+    if let Some(jump) = mistaken_rewind(record, next, times.now) {
         return Step::Undo(jump);
     }
-    match record.latest {
-        Some(Occurrence { state: State::Running, .. }) => Step::RecordLostRun,
-        Some(Occurrence { state: State::Unfinished, time, .. })
-            if times.now < record.pause_end(times.now) =>
-        {
-            Step::Skip(Skip { reason: SkipReason::Paused, count: 1, first: time, last: time })
+
+    if let Some(latest) = record.latest {
+        match latest.state {
+            State::Running => return Step::RecordLostRun,
+            State::Unfinished => return retry_or_skip(record, latest, next, policy, times),
+            State::Skipped | State::Completed => {}
         }
-        Some(latest @ Occurrence { state: State::Unfinished, .. }) => {
-            let crashes = record.crashes.filter(|crashes| crashes.occurrence == latest.time);
-            repeat(latest, crashes, next, policy, times)
-        }
-        // Compare with the fixed takeover time, not the current time. Otherwise a job that is always due
-        // would keep its old schedule.
-        _ if in_force.is_replaced && next > times.took_over => {
-            let hand_over_began = times.scheduled.max(times.took_over.saturating_sub(MAX_HAND_OVER));
-            Step::ChangeSchedule(hand_over_began.max(record.handled_until()))
-        }
-        _ if next > times.now => Step::WaitUntil(next),
-        _ => skip_paused(record, in_force.schedule, next, times.now)
-            .unwrap_or_else(|| run_or_skip(record, in_force.schedule, next, policy, times)),
     }
+
+    // Compare with the fixed takeover time, not the current time. Otherwise a job that is always due would keep
+    // its old schedule.
+    if in_force.is_replaced && next > times.took_over {
+        let handoff_began = times.scheduled.max(times.took_over.saturating_sub(MAX_HANDOFF));
+        return Step::ChangeSchedule(handoff_began.max(record.handled_until()));
+    }
+    if next > times.now {
+        return Step::WaitUntil(next);
+    }
+
+    if let Some(skip) = paused_occurrences(record, schedule, next, times.now) {
+        return Step::Skip(skip);
+    }
+    if let Some(skip) = missed_occurrences(record, schedule, next, policy, times) {
+        return Step::Skip(skip);
+    }
+    Step::Run(Attempt { occurrence: next, deadline: None, spans_downtime: false })
 }
 
 /// Returns the time at which to plan again if no run may start now because of recent crashes. `has_spare` is
@@ -166,87 +205,140 @@ pub(super) fn postponed(crashes: Crashes, has_spare: bool, now: Millis) -> Optio
     if crashes.noticed > now.saturating_add(MAX_BACKOFF) {
         return None;
     }
-    let pauses = Backoff::new(Duration::from_millis(CRASH_PAUSE.0), Duration::from_millis(CRASH_PAUSE.1));
-    let pause = crashes.occurrences.checked_sub(2).map(|earlier| millis(pauses.delay_after(earlier)));
-    let pause_end = pause.map(|pause| crashes.noticed.saturating_add(pause)).filter(|end| now < *end);
-    let awaits_spare = !has_spare && now < crashes.noticed.saturating_add(SPARE_TIMEOUT);
-    pause_end.or_else(|| awaits_spare.then(|| now + SECOND))
-}
 
-fn skip_paused(record: &Record, schedule: &Schedule, next: Millis, now: Millis) -> Option<Step> {
-    let paused = Gap { after: record.handled_until(), until: record.pause_end(now).min(now) };
-    (next <= paused.until).then(|| occurrences_in(paused, schedule, SkipReason::Paused))?.map(Step::Skip)
-}
-
-fn occurrences_in(Gap { after, until }: Gap, schedule: &Schedule, reason: SkipReason) -> Option<Skip> {
-    let (first, last) = (schedule.after(after)?, schedule.nth_latest(after, until, 1)?);
-    Some(Skip { reason, count: schedule.count(after, until), first, last })
-}
-
-/// Plans the next step for an occurrence whose last run failed or was interrupted: wait, retry, or skip the
-/// occurrence.
-fn repeat(latest: Occurrence, crashes: Option<Crashes>, next: Millis, policy: Policy, times: Times) -> Step {
-    let (occurrence, now) = (latest.time, times.now);
-    let skip = |reason| Step::Skip(Skip { reason, count: 1, first: occurrence, last: occurrence });
-    let (due, deadline) = match latest.failures {
-        // A deploy must not lose an occurrence, even if that delays the next one.
-        0 => (occurrence, None),
-        failures => {
-            // The clock that recorded the failure may be ahead, which must not postpone the retry for long.
-            let failed_at = if latest.ended > now.saturating_add(MAX_BACKOFF) { 0 } else { latest.ended };
-            let due = failed_at.saturating_add(backoff(failures, next - occurrence)).max(occurrence);
-            if crashes.is_some_and(|crashes| crashes.runs > policy.crash_retries) {
-                return skip(SkipReason::Crashes);
-            }
-            if failures > policy.retries || next <= due.max(now) {
-                return skip(SkipReason::Failures);
-            }
-            (due, Some(next))
+    if let Some(doublings) = crashes.occurrences.checked_sub(CRASH_BACKOFF_THRESHOLD) {
+        let delay = millis(CRASH_BACKOFF.delay_after(doublings));
+        let backoff_end = crashes.noticed.saturating_add(delay);
+        if now < backoff_end {
+            return Some(backoff_end);
         }
-    };
-    let spans_downtime = latest.spans_downtime || times.is_downtime(latest.ended);
-    // A lost run ends only when its successor notices the loss, which may be long after the downtime began.
-    let was_down = times.is_downtime(latest.ended.max(due))
-        || crashes.is_some() && times.scheduled.saturating_sub(occurrence) > policy.catch_up_within;
-    if was_down && now.saturating_sub(occurrence) > policy.catch_up_within {
-        return skip(SkipReason::Downtime);
     }
-    if now < due { Step::WaitUntil(due) } else { Step::Run(Attempt { occurrence, deadline, spans_downtime }) }
+
+    let is_awaiting_spare = !has_spare && now < crashes.noticed.saturating_add(SPARE_TIMEOUT);
+    is_awaiting_spare.then(|| now + SPARE_CHECK_INTERVAL)
+}
+
+/// Returns the record's time jump if it went backwards, and the local clock shows that this was a mistake. `next`
+/// is the oldest unhandled occurrence.
+fn mistaken_rewind(record: &Record, next: Millis, now: Millis) -> Option<Jump> {
+    let jump = record.jump?;
+    let is_rewound = record.handled_until() < jump.from;
+    let is_original_time_plausible = jump.from.saturating_sub(now) <= MAX_CLOCK_SKEW;
+    let is_record_far_behind = now.saturating_sub(next) > MAX_CLOCK_SKEW;
+    (is_rewound && is_original_time_plausible && is_record_far_behind).then_some(jump)
+}
+
+/// Plans the next step for the occurrence `latest`, whose last run failed or was interrupted: wait, retry, or skip
+/// the occurrence. `next` is the occurrence after it.
+fn retry_or_skip(record: &Record, latest: Occurrence, next: Millis, policy: Policy, times: Times) -> Step {
+    let occurrence = latest.time;
+    let now = times.now;
+    if now < record.pause_end(now) {
+        return Step::Skip(Skip::single(occurrence, SkipReason::Paused));
+    }
+
+    // The limits apply only after a failure. A deploy must not lose an occurrence, even if that delays the next one.
+    let has_failed = latest.failures > 0;
+    let retry_at = if has_failed { backoff_end(latest, next, now) } else { occurrence };
+    let crashes = record.crashes.filter(|crashes| crashes.occurrence == occurrence);
+    if has_failed {
+        if crashes.is_some_and(|crashes| crashes.runs > policy.crash_retries) {
+            return Step::Skip(Skip::single(occurrence, SkipReason::Crashes));
+        }
+        let is_next_due_first = next <= retry_at.max(now);
+        if latest.failures > policy.retries || is_next_due_first {
+            return Step::Skip(Skip::single(occurrence, SkipReason::Failures));
+        }
+    }
+
+    // A lost run ends only when its successor notices the loss, which may be long after the downtime began.
+    let is_scheduled_long_after_crash =
+        crashes.is_some() && times.scheduled.saturating_sub(occurrence) > policy.catch_up_within;
+    let had_downtime = times.is_downtime(latest.ended.max(retry_at)) || is_scheduled_long_after_crash;
+    let is_too_old = now.saturating_sub(occurrence) > policy.catch_up_within;
+    if had_downtime && is_too_old {
+        return Step::Skip(Skip::single(occurrence, SkipReason::Downtime));
+    }
+
+    if now < retry_at {
+        return Step::WaitUntil(retry_at);
+    }
+    let spans_downtime = latest.spans_downtime || times.is_downtime(latest.ended);
+    Step::Run(Attempt { occurrence, deadline: has_failed.then_some(next), spans_downtime })
+}
+
+/// Returns the time at which the failed occurrence `latest` may be retried. `next` is the occurrence after it.
+fn backoff_end(latest: Occurrence, next: Millis, now: Millis) -> Millis {
+    // The clock that recorded the failure may be ahead, which must not postpone the retry for long.
+    let failed_at = if latest.ended > now.saturating_add(MAX_BACKOFF) { 0 } else { latest.ended };
+    let delay = backoff(latest.failures, next - latest.time);
+    failed_at.saturating_add(delay).max(latest.time)
 }
 
 /// Returns the delay before a failed run is retried. The first delay is at most a tenth of the schedule's
 /// period, so that even a frequent job is retried before its next occurrence.
 fn backoff(failures: u32, period: Millis) -> Millis {
-    let first = Duration::from_millis(FIRST_BACKOFF.min(period / 10));
-    millis(Backoff::new(first, Duration::from_millis(MAX_BACKOFF)).delay_after(failures - 1))
+    let first_delay = Duration::from_millis(FIRST_BACKOFF.min(period / 10));
+    let backoff = Backoff::new(first_delay, Duration::from_millis(MAX_BACKOFF));
+    millis(backoff.delay_after(failures - 1))
 }
 
-/// Decides whether to run or skip `next`, the oldest occurrence that is due.
-fn run_or_skip(record: &Record, schedule: &Schedule, next: Millis, policy: Policy, times: Times) -> Step {
-    let (now, run) =
-        (times.now, Step::Run(Attempt { occurrence: next, deadline: None, spans_downtime: false }));
-    let has_overrun = record.latest.is_some_and(|latest| {
-        latest.duration >= next - latest.time && now.saturating_sub(latest.ended) <= MAX_HAND_OVER
-    });
-    // The time during which an earlier occurrence or a manual run was in progress or being handed off is not downtime.
-    let busy_until = record.latest.filter(|latest| latest.failures == 0 && !latest.spans_downtime);
-    let waiting_since = busy_until.map_or(next, |latest| latest.ended.max(next));
-    let waiting_since = waiting_since.max(record.runs.manual_run_ended().unwrap_or(0));
-    let is_far_behind = || now - next > MAX_HAND_OVER && schedule.count(next, now) >= MAX_BACKLOG;
-    let reason = if times.is_downtime(waiting_since) && !has_overrun {
-        SkipReason::Downtime
-    } else if has_overrun || is_far_behind() {
-        SkipReason::Overrun
-    } else {
-        return run;
-    };
+/// Returns the due occurrences that fall into a pause. `next` is the oldest due occurrence.
+fn paused_occurrences(record: &Record, schedule: &Schedule, next: Millis, now: Millis) -> Option<Skip> {
+    let paused = Gap { after: record.handled_until(), until: record.pause_end(now).min(now) };
+    if next > paused.until {
+        return None;
+    }
+    Skip::all_in(paused, schedule, SkipReason::Paused)
+}
+
+/// Returns the due occurrences that were missed, and that the policy does not catch up. `next` is the oldest due
+/// occurrence.
+fn missed_occurrences(
+    record: &Record,
+    schedule: &Schedule,
+    next: Millis,
+    policy: Policy,
+    times: Times,
+) -> Option<Skip> {
+    let reason = reason_for_miss(record, schedule, next, times)?;
+
+    // Each limit of the policy yields the last occurrence that it excludes, if any. The stricter limit applies.
     let handled_until = record.handled_until();
-    let too_old = now.checked_sub(policy.catch_up_within).filter(|oldest| next <= *oldest);
-    let too_old = too_old.and_then(|oldest| schedule.nth_latest(handled_until, oldest, 1));
-    let Some(last) = schedule.nth_latest(handled_until, now, policy.catch_up + 1).max(too_old) else {
-        return run;
+    let last_too_old = match times.now.checked_sub(policy.catch_up_within) {
+        Some(cutoff) if next <= cutoff => schedule.nth_latest(handled_until, cutoff, 1),
+        _ => None,
     };
-    Step::Skip(Skip { reason, count: schedule.count(handled_until, last), first: next, last })
+    let last_surplus = schedule.nth_latest(handled_until, times.now, policy.catch_up + 1);
+    let last = last_surplus.max(last_too_old)?;
+
+    Some(Skip { reason, count: schedule.count(handled_until, last), first: next, last })
+}
+
+/// Returns why the due occurrence `next` counts as missed, or `None` if it is merely delayed.
+fn reason_for_miss(record: &Record, schedule: &Schedule, next: Millis, times: Times) -> Option<SkipReason> {
+    let now = times.now;
+    if let Some(latest) = record.latest {
+        let has_exceeded_period = latest.duration >= next - latest.time;
+        let has_ended_recently = now.saturating_sub(latest.ended) <= MAX_HANDOFF;
+        if has_exceeded_period && has_ended_recently {
+            return Some(SkipReason::Overrun);
+        }
+    }
+
+    // The time during which an earlier occurrence or a manual run was in progress or being handed off is not downtime.
+    let busy_until = match record.latest {
+        Some(latest) if latest.failures == 0 && !latest.spans_downtime => latest.ended,
+        _ => 0,
+    };
+    let manual_run_ended = record.runs.manual_run_ended().unwrap_or(0);
+    let waiting_since = next.max(busy_until).max(manual_run_ended);
+    if times.is_downtime(waiting_since) {
+        return Some(SkipReason::Downtime);
+    }
+
+    let is_far_behind = now - next > MAX_HANDOFF && schedule.count(next, now) >= MAX_BACKLOG;
+    is_far_behind.then_some(SkipReason::Overrun)
 }
 
 #[cfg(test)]
@@ -259,12 +351,11 @@ mod tests {
     use super::*;
     use crate::scheduler::record::RunOutcome;
 
+    /// Plans a job that is due every ten seconds, on a replica that has just taken it over.
     fn step(record: &Record, scheduled: Millis, now: Millis) -> Step {
         let schedule = &Schedule::every(Duration::from_secs(10));
-        let (in_force, policy) = (
-            InForce { schedule, is_replaced: false },
-            Policy { retries: 3, crash_retries: 1, catch_up: 1, catch_up_within: Millis::MAX },
-        );
+        let in_force = ScheduleInForce { schedule, is_replaced: false };
+        let policy = Policy { retries: 3, crash_retries: 1, catch_up: 1, catch_up_within: Millis::MAX };
         next_step(record, in_force, policy, Times { now, scheduled, took_over: now })
     }
 

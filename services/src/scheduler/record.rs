@@ -1,5 +1,6 @@
 //! The progress record of a scheduled job. It tells the next replica that takes over the job which
-//! occurrences have been handled.
+//! occurrences have been handled. An *occurrence* is a time at which the job is due, and a *run* is one attempt to
+//! execute the job.
 //!
 //! The record is stored as JSON in the lease store and in map files. Later releases may only add fields with
 //! defaults.
@@ -21,6 +22,12 @@ use crate::keyed::FencingToken;
 
 /// How far the timestamps in a job's record may be ahead of the local clock before a warning is logged.
 pub(super) const MAX_CLOCK_SKEW: Millis = HOUR;
+
+/// How far a record must be ahead of the local clock to be reset, if its creation time is in the future too.
+const RESET_LEAD_IF_CREATED_IN_FUTURE: Millis = DAY;
+
+/// How far any other record must be ahead of the local clock to be reset.
+const RESET_LEAD: Millis = 30 * DAY;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
@@ -58,8 +65,9 @@ pub(super) struct Record {
 /// The consecutive runs whose processes have died. The job may have caused those crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Crashes {
-    /// The occurrence of the latest such run, and the number of such runs for that occurrence.
+    /// The occurrence of the latest such run.
     pub(super) occurrence: Millis,
+    /// The number of such runs for that occurrence.
     pub(super) runs: u32,
     /// The number of occurrences that had such a run.
     pub(super) occurrences: u32,
@@ -67,6 +75,7 @@ pub(super) struct Crashes {
     pub(super) noticed: Millis,
 }
 
+/// The progress of one occurrence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Occurrence {
     pub(super) time: Millis,
@@ -76,8 +85,9 @@ pub(super) struct Occurrence {
     /// How many times the job has failed for this occurrence. An interruption by a graceful leave is not a
     /// failure.
     pub(super) failures: u32,
-    /// When the last execution for this occurrence ended. `duration` is how long it took.
+    /// When the last run for this occurrence ended.
     pub(super) ended: Millis,
+    /// How long the last run for this occurrence took.
     pub(super) duration: Millis,
     /// Whether there was downtime between two attempts to run this occurrence.
     pub(super) spans_downtime: bool,
@@ -113,6 +123,7 @@ pub(super) struct Jump {
     last_success: Option<Success>,
 }
 
+/// The period `(after, until]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Gap {
     pub(super) after: Millis,
@@ -129,17 +140,52 @@ pub(super) enum RunOutcome {
     Interrupted,
 }
 
+/// The sort key of an occurrence. The fields are compared in order, and the greater value has progressed further.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Progress {
+    time: Millis,
+    is_completed: bool,
+    is_skipped: bool,
+    attempts: u32,
+    has_last_attempt_ended: bool,
+}
+
+/// The sort key of a record. The fields are compared in order, and the greater value wins a merge.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    progress: Option<Progress>,
+    revision: u32,
+    since: Reverse<Millis>,
+}
+
+impl Crashes {
+    /// Returns the `earlier` crashes plus one more, which happened during a run for `occurrence`.
+    fn after(earlier: Option<Self>, occurrence: Millis, noticed: Millis) -> Self {
+        match earlier {
+            None => Self { occurrence, runs: 1, occurrences: 1, noticed },
+            Some(earlier) if earlier.occurrence == occurrence => {
+                Self { runs: earlier.runs.saturating_add(1), noticed, ..earlier }
+            }
+            Some(earlier) => {
+                Self { occurrence, runs: 1, occurrences: earlier.occurrences.saturating_add(1), noticed }
+            }
+        }
+    }
+}
+
 impl Occurrence {
-    pub(super) fn new(time: Millis, state: State) -> Self {
+    fn new(time: Millis, state: State) -> Self {
         Self { time, state, attempts: 0, failures: 0, ended: 0, duration: 0, spans_downtime: false }
     }
 
-    /// Returns a sort key that orders occurrences by time, and then by execution progress. A completed
-    /// occurrence ranks highest, followed by a skipped one. Other occurrences are ordered by their number of
-    /// attempts.
-    fn progress(self) -> impl Ord {
-        let Self { time, state, attempts, .. } = self;
-        (time, state == State::Completed, state == State::Skipped, attempts, state == State::Unfinished)
+    fn progress(self) -> Progress {
+        Progress {
+            time: self.time,
+            is_completed: self.state == State::Completed,
+            is_skipped: self.state == State::Skipped,
+            attempts: self.attempts,
+            has_last_attempt_ended: self.state == State::Unfinished,
+        }
     }
 }
 
@@ -162,8 +208,12 @@ impl Record {
         }
     }
 
-    fn rank(&self) -> impl Ord + use<> {
-        (self.latest.map(Occurrence::progress), self.revision, Reverse(self.since))
+    fn rank(&self) -> Rank {
+        Rank {
+            progress: self.latest.map(Occurrence::progress),
+            revision: self.revision,
+            since: Reverse(self.since),
+        }
     }
 
     /// Merges the job records written by several replicas.
@@ -171,31 +221,32 @@ impl Record {
     /// A replica that cannot reach any existing copy of the record creates a new record. That new record may
     /// win the merge against an older record. Any period that neither record covers is then stored as a gap.
     pub(super) fn merge_all(records: Vec<Self>) -> Option<Self> {
-        let until = records.iter().max_by_key(|record| (record.rank(), Reverse(record.created)))?.created;
-        let after = records.iter().filter(|record| record.created < until).map(Self::handled_until).max();
-        let merged = records.into_iter().reduce(Self::merge)?;
-        let gap = after.filter(|after| *after < until).map(|after| Gap { after, until });
-        Some(Self { gap: gap.or(merged.gap), ..merged })
+        let winner = records.iter().max_by_key(|record| (record.rank(), Reverse(record.created)))?;
+        let winner_created = winner.created;
+        let older_records = records.iter().filter(|record| record.created < winner_created);
+        let older_handled_until = older_records.map(Self::handled_until).max();
+
+        let mut merged = records.into_iter().reduce(Self::merge)?;
+        if let Some(handled_until) = older_handled_until
+            && handled_until < winner_created
+        {
+            merged.gap = Some(Gap { after: handled_until, until: winner_created });
+        }
+        Some(merged)
     }
 
     /// Merges two job records. The record with the later occurrence wins. If both have the same occurrence,
     /// the record with the more advanced execution state wins. The times at which the records were written
     /// are ignored. The pause and the history are merged separately, so that the losing record keeps them.
     pub(super) fn merge(mut self, mut other: Self) -> Self {
-        let (pause, runs) = (self.pause.max(other.pause), take(&mut self.runs).merge(take(&mut other.runs)));
-        let (created, last_success, token) = (
-            self.created.min(other.created),
-            self.last_success.max(other.last_success),
-            self.token.max(other.token),
-        );
-        Self {
-            created,
-            last_success,
-            token,
-            pause,
-            runs,
-            ..if other.rank() > self.rank() { other } else { self }
-        }
+        let created = self.created.min(other.created);
+        let last_success = self.last_success.max(other.last_success);
+        let token = self.token.max(other.token);
+        let pause = self.pause.max(other.pause);
+        let runs = History::merge(take(&mut self.runs), take(&mut other.runs));
+
+        let winner = if other.rank() > self.rank() { other } else { self };
+        Self { created, last_success, token, pause, runs, ..winner }
     }
 
     /// Returns the time up to which all occurrences have been started or skipped.
@@ -205,8 +256,11 @@ impl Record {
 
     /// Returns the time of the latest occurrence, unless it is completed or skipped.
     pub(super) fn open_occurrence(&self) -> Option<Millis> {
-        let open = self.latest.filter(|latest| matches!(latest.state, State::Running | State::Unfinished));
-        open.map(|open| open.time)
+        let latest = self.latest?;
+        match latest.state {
+            State::Running | State::Unfinished => Some(latest.time),
+            State::Skipped | State::Completed => None,
+        }
     }
 
     /// Returns the time up to which occurrences are skipped because of a pause, which may have ended.
@@ -214,73 +268,76 @@ impl Record {
         self.pause.map_or(0, |pause| pause.end(now))
     }
 
-    /// Records the start of a run.
+    /// Records the start of a run for the occurrence at `time`.
     pub(super) fn start(&mut self, time: Millis, spans_downtime: bool) -> Occurrence {
-        let earlier = self.latest.filter(|latest| latest.time == time);
-        let earlier = earlier.unwrap_or(Occurrence::new(time, State::Running));
-        *self.latest.insert(Occurrence {
-            state: State::Running,
-            attempts: earlier.attempts.saturating_add(1),
-            spans_downtime,
-            ..earlier
-        })
+        let occurrence = self.set_latest(time, State::Running);
+        occurrence.attempts = occurrence.attempts.saturating_add(1);
+        occurrence.spans_downtime = spans_downtime;
+        *occurrence
     }
 
     /// Records the end of the run that was started last.
     pub(super) fn end(&mut self, outcome: RunOutcome, ended: Millis, duration: Millis) {
         let Some(latest) = &mut self.latest else { return };
-        *latest = Occurrence { state: State::Unfinished, ended, duration, ..*latest };
+        latest.state = if outcome == RunOutcome::Completed { State::Completed } else { State::Unfinished };
+        latest.ended = ended;
+        latest.duration = duration;
         self.runner = None;
-        if matches!(outcome, RunOutcome::Completed | RunOutcome::Failed) {
-            self.crashes = None;
-        }
+
         match outcome {
             RunOutcome::Completed => {
-                latest.state = State::Completed;
                 self.last_success = Some(Success { occurrence: latest.time, ended, duration });
+                self.crashes = None;
             }
-            RunOutcome::Failed | RunOutcome::Crashed => latest.failures = latest.failures.saturating_add(1),
+            RunOutcome::Failed => {
+                latest.failures = latest.failures.saturating_add(1);
+                self.crashes = None;
+            }
+            RunOutcome::Crashed => {
+                latest.failures = latest.failures.saturating_add(1);
+                self.crashes = Some(Crashes::after(self.crashes, latest.time, ended));
+            }
             RunOutcome::Interrupted => {}
-        }
-        if outcome == RunOutcome::Crashed {
-            let (runs, occurrences) = match self.crashes {
-                Some(earlier) if earlier.occurrence == latest.time => {
-                    (earlier.runs.saturating_add(1), earlier.occurrences)
-                }
-                earlier => (1, earlier.map_or(1, |earlier| earlier.occurrences.saturating_add(1))),
-            };
-            self.crashes = Some(Crashes { occurrence: latest.time, runs, occurrences, noticed: ended });
         }
     }
 
     /// Marks the occurrences up to `time` as skipped, so that they are not run or retried.
     pub(super) fn skip_until(&mut self, time: Millis) {
-        if time.saturating_sub(self.handled_until()) > MAX_CLOCK_SKEW {
+        let is_jump = time.saturating_sub(self.handled_until()) > MAX_CLOCK_SKEW;
+        if is_jump {
             self.jump = Some(self.jump_to(time));
         }
-        let latest = self.latest.filter(|latest| latest.time == time);
-        self.latest = Some(Occurrence {
-            state: State::Skipped,
-            ..latest.unwrap_or(Occurrence::new(time, State::Skipped))
-        });
+        self.set_latest(time, State::Skipped);
+    }
+
+    /// Makes the occurrence at `time` the latest. If it is the latest already, only its state changes.
+    fn set_latest(&mut self, time: Millis, state: State) -> &mut Occurrence {
+        let occurrence = match self.latest {
+            Some(latest) if latest.time == time => Occurrence { state, ..latest },
+            _ => Occurrence::new(time, state),
+        };
+        self.latest.insert(occurrence)
     }
 
     pub(super) fn set_since(&mut self, since: Millis) {
-        (self.since, self.revision) = (since, self.revision.saturating_add(1));
+        self.since = since;
+        self.revision = self.revision.saturating_add(1);
     }
 
     pub(super) fn clear_gap(&mut self) {
-        (self.gap, self.revision) = (None, self.revision.saturating_add(1));
+        self.gap = None;
+        self.revision = self.revision.saturating_add(1);
     }
 
-    fn jump_to(&self, to: Millis) -> Jump {
-        Jump { from: self.handled_until(), to, latest: self.latest, last_success: self.last_success }
+    fn jump_to(&self, time: Millis) -> Jump {
+        Jump { from: self.handled_until(), to: time, latest: self.latest, last_success: self.last_success }
     }
 
     /// Returns the record as it was before the given time jump.
-    pub(super) fn undo(&self, Jump { from, latest, last_success, .. }: Jump) -> Self {
-        let mut record = Self { latest, last_success, jump: None, ..self.clone() };
-        record.set_since(from);
+    pub(super) fn undo(&self, jump: Jump) -> Self {
+        let mut record =
+            Self { latest: jump.latest, last_success: jump.last_success, jump: None, ..self.clone() };
+        record.set_since(jump.from);
         record
     }
 
@@ -295,18 +352,29 @@ impl Record {
     /// The local clock may be the real cause, and rewinding would then repeat occurrences. Returns `None` if
     /// that cause is more likely than a wrong record.
     pub(super) fn reset(&self, now: Millis) -> Option<Self> {
-        if let Some(jump) = self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
+        if let Some(jump) = self.jump
+            && (jump.from..jump.to).contains(&now)
+        {
             return Some(self.undo(jump));
         }
+
         // If `now` is after the record's creation, the job may really have run at this time, so a slow local
         // clock is the more likely cause.
-        let max_lateness = if now < self.created { DAY } else { 30 * DAY };
-        (self.handled_until().saturating_sub(now) > max_lateness).then(|| {
-            let (created, jump) = (self.created.min(now), Some(self.jump_to(now)));
-            let mut record = Self { created, latest: None, last_success: None, jump, ..self.clone() };
-            record.set_since(now);
-            record
-        })
+        let max_lead = if now < self.created { RESET_LEAD_IF_CREATED_IN_FUTURE } else { RESET_LEAD };
+        let lead = self.handled_until().saturating_sub(now);
+        if lead <= max_lead {
+            return None;
+        }
+
+        let mut record = Self {
+            created: self.created.min(now),
+            latest: None,
+            last_success: None,
+            jump: Some(self.jump_to(now)),
+            ..self.clone()
+        };
+        record.set_since(now);
+        Some(record)
     }
 }
 
@@ -314,18 +382,22 @@ impl Record {
 mod tests {
     use super::*;
 
+    /// Returns a record with the given runs. Each has its occurrence, and its outcome if it has ended.
     fn record(created: Millis, runs: &[(Millis, Option<RunOutcome>)]) -> Record {
         let mut record = Record::new("@every 1s".into(), created);
         for (time, outcome) in runs {
             record.start(*time, false);
-            outcome.inspect(|outcome| record.end(*outcome, time + 5, 5));
+            if let Some(outcome) = outcome {
+                record.end(*outcome, time + 5, 5);
+            }
         }
         record
     }
 
     #[test]
     fn merge_prefers_the_record_that_has_progressed_further_in_either_order() {
-        let (failed, completed) = (Some(RunOutcome::Failed), Some(RunOutcome::Completed));
+        let failed = Some(RunOutcome::Failed);
+        let completed = Some(RunOutcome::Completed);
         let mut skipped = record(0, &[(1000, failed), (1000, failed)]);
         skipped.skip_until(1000);
         let ascending = [
@@ -377,7 +449,8 @@ mod tests {
         record.skip_until(7_199_000);
         record.start(7_200_000, false);
         record.end(RunOutcome::Failed, 7_200_005, 5);
-        (record.gap, record.token) = (Some(Gap { after: 1, until: 2 }), FencingToken::try_from(7).ok());
+        record.gap = Some(Gap { after: 1, until: 2 });
+        record.token = FencingToken::try_from(7).ok();
         assert_eq!(serde_json::to_string(&record).unwrap(), stored);
         assert_eq!(serde_json::from_str::<Record>(&stored.replacen('{', r#"{"new":1,"#, 1)).unwrap(), record);
     }

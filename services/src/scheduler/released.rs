@@ -1,4 +1,5 @@
-//! What the replicas of a scheduled job exchange, for the comparison with each release.
+//! Samples of the commands, replies and records that the replicas of a scheduled job exchange. A test uses them to
+//! check that these formats stay compatible with each release.
 
 use actix_memberlist::{Json, MessageType, PeerMessage};
 use memberlist_catalog::{Catalog, message};

@@ -65,6 +65,7 @@ impl Run {
     /// from exiting. To let the task stop early, pass it a clone of the `Run`, and have it check
     /// `is_stop_requested`.
     pub fn is_stop_requested(&self) -> bool {
+        // `has_changed` fails if the channel is closed.
         self.stop.borrow().is_some() || self.stop.has_changed().is_err()
     }
 
@@ -99,7 +100,10 @@ impl JobResult for () {
 
 impl<T: JobResult, E: Display> JobResult for Result<T, E> {
     fn into_result(self) -> Result<(), String> {
-        // The alternate form includes the causes of an `anyhow::Error`.
-        self.map_err(|error| format!("{error:#}"))?.into_result()
+        match self {
+            Ok(nested) => nested.into_result(),
+            // The alternate form includes the causes of an `anyhow::Error`.
+            Err(error) => Err(format!("{error:#}")),
+        }
     }
 }

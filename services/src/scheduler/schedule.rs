@@ -93,17 +93,28 @@ impl Schedule {
 
     fn parse(input: &Input) -> Result<Self, Problem> {
         input.check()?;
-        match (input.interval(), input.zone()) {
-            (Some(_), Some(_)) => Err(Problem::IntervalInZone),
-            (Some(interval), None) => Ok(Self(Kind::Every(Interval::parse(&interval)?))),
-            (None, zone) => {
-                let zone = zone.map(Zone::find).transpose()?;
-                let written = input.fields()?;
-                let fields = field::canonical_fields(&written)?;
-                let ambiguity = dialects::ambiguity(&written, &fields);
-                Ok(Self(Kind::Cron(Arc::new(Calendar::new(fields, zone, ambiguity)?))))
+        if let Some(text) = input.interval() {
+            if input.zone().is_some() {
+                return Err(Problem::IntervalInZone);
             }
+            let interval = Interval::parse(&text)?;
+            return Ok(Self(Kind::Every(interval)));
         }
+
+        let zone = input.zone().map(Zone::find).transpose()?;
+        let written_fields = input.fields()?;
+        let canonical_fields = field::canonical_fields(&written_fields)?;
+        let ambiguity = dialects::ambiguity(&written_fields, &canonical_fields);
+        Calendar::new(canonical_fields, zone, ambiguity).map(Self::from_calendar)
+    }
+
+    fn from_calendar(calendar: Calendar) -> Self {
+        Self(Kind::Cron(Arc::new(calendar)))
+    }
+
+    fn kind(&self) -> &Kind {
+        let Self(kind) = self;
+        kind
     }
 
     /// Returns a schedule that occurs at each multiple of `interval` since 1970 UTC. All replicas therefore
@@ -139,26 +150,27 @@ impl Schedule {
     /// - The schedule already has a different zone.
     /// - The expression never occurs in the zone.
     pub fn in_zone(self, zone: &str) -> Result<Self, ScheduleError> {
-        let calendar = match &self.0 {
+        let calendar = match self.kind() {
             Kind::Cron(calendar) => Zone::find(zone).and_then(|zone| calendar.in_zone(zone)),
             Kind::Every(_) => Err(Problem::IntervalInZone),
         };
-        calendar.map(|calendar| Self(Kind::Cron(Arc::new(calendar)))).map_err(|problem| self.error(problem))
+        calendar.map(Self::from_calendar).map_err(|problem| self.error(problem))
     }
 
     /// Returns the first occurrence strictly after `time`, or `None` if there is none before the year 4999.
     ///
     /// A time before 1970 is treated as the start of 1970.
     pub fn next_after(&self, time: SystemTime) -> Option<SystemTime> {
-        let millis = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let next = self.after(u64::try_from(millis).ok()?)?;
+        let since_1970 = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let millis = u64::try_from(since_1970.as_millis()).ok()?;
+        let next = self.after(millis)?;
         UNIX_EPOCH.checked_add(Duration::from_millis(next))
     }
 
     /// Returns an error if the interval is out of range. The check is separate because [`every`](Self::every)
     /// cannot return an error.
     pub(crate) fn check(&self) -> Result<(), ScheduleError> {
-        match &self.0 {
+        match self.kind() {
             Kind::Cron(_) => Ok(()),
             Kind::Every(interval) => interval.check().map_err(|problem| self.error(problem)),
         }
@@ -166,7 +178,7 @@ impl Schedule {
 
     /// Returns an explanation of the expression, if its author may have meant other days.
     pub(crate) fn ambiguity(&self) -> Option<&str> {
-        match &self.0 {
+        match self.kind() {
             Kind::Cron(calendar) => calendar.ambiguity.as_deref(),
             Kind::Every(_) => None,
         }
@@ -174,17 +186,18 @@ impl Schedule {
 
     /// Formats the first occurrence after `time` for people: with its weekday, in the schedule's time zone.
     pub(crate) fn describe_next(&self, time: u64) -> Option<String> {
-        let zone = match &self.0 {
+        let zone = match self.kind() {
             Kind::Cron(calendar) => calendar.rules(),
             Kind::Every(_) => TimeZone::UTC,
         };
-        let next = Timestamp::from_millisecond(self.after(time)?.try_into().ok()?).ok()?;
+        let next_millis = i64::try_from(self.after(time)?).ok()?;
+        let next = Timestamp::from_millisecond(next_millis).ok()?;
         Some(next.to_zoned_datetime(zone).strftime("%A %Y-%m-%d %H:%M:%S %Z").to_string())
     }
 
     /// Returns the first occurrence strictly after `time`. All `u64` times are milliseconds since 1970.
     pub(crate) fn after(&self, time: u64) -> Option<u64> {
-        match &self.0 {
+        match self.kind() {
             Kind::Cron(calendar) => calendar.after(time),
             Kind::Every(interval) => interval.after(time),
         }
@@ -194,7 +207,7 @@ impl Schedule {
     /// estimate.
     pub(crate) fn count(&self, after: u64, until: u64) -> u64 {
         let until = until.min(END_OF_CALENDAR);
-        match &self.0 {
+        match self.kind() {
             Kind::Cron(calendar) => calendar.count(after, until),
             Kind::Every(interval) => interval.count(after, until),
         }
@@ -207,7 +220,7 @@ impl Schedule {
             return None;
         }
         let until = until.min(END_OF_CALENDAR);
-        match &self.0 {
+        match self.kind() {
             Kind::Cron(calendar) => calendar.nth_latest(after, until, n),
             Kind::Every(interval) => interval.nth_latest(after, until, n),
         }
@@ -221,7 +234,7 @@ impl Schedule {
 // Job records store this string, so later releases must write and read it unchanged.
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
+        match self.kind() {
             Kind::Cron(calendar) => calendar.fmt(f),
             Kind::Every(interval) => interval.fmt(f),
         }
@@ -244,6 +257,7 @@ impl Serialize for Schedule {
 
 impl<'de> Deserialize<'de> for Schedule {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+        let expression = String::deserialize(deserializer)?;
+        expression.parse().map_err(serde::de::Error::custom)
     }
 }

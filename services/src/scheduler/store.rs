@@ -24,6 +24,13 @@ pub(super) const MAX_JOB_NAME: usize = 64 - PREFIX.len();
 #[derive(Clone, Copy, Default)]
 pub(super) struct Version(u64);
 
+/// The result of reading a job's record.
+pub(super) struct Loaded {
+    pub(super) version: Version,
+    /// `None` if the job has no record yet.
+    pub(super) record: Option<Record>,
+}
+
 /// The storage for a job's progress record. Its methods return errors as strings, which are meant for the
 /// log.
 pub(super) enum Store {
@@ -35,24 +42,27 @@ impl Store {
     /// Opens the storage for the job's record. A replica must call this before it becomes a standby, so that
     /// it receives the record from the current owner.
     pub(super) async fn open(&self) -> Result<(), String> {
-        match self {
-            Self::Map(map) => map.open().await.map(drop).map_err(|error| error.to_string()),
-            Self::Row(_) => Ok(()),
+        if let Self::Map(map) = self {
+            map.open().await.map_err(|error| error.to_string())?;
         }
+        Ok(())
     }
 
     /// Fetches the job's record from the other replicas, to learn what previous owners have written. After an
     /// error, the local record may be incomplete.
-    pub(super) async fn read_holders(&self) -> Result<(), String> {
+    pub(super) async fn fetch_from_peers(&self) -> Result<(), String> {
         match self {
-            Self::Map(map) => map.read_holders().await,
+            Self::Map(map) => map.fetch_from_peers().await,
             Self::Row(_) => Ok(()),
         }
     }
 
-    pub(super) async fn load(&self) -> Result<(Version, Option<Record>), String> {
+    pub(super) async fn load(&self) -> Result<Loaded, String> {
         match self {
-            Self::Map(map) => Ok((Version::default(), map.load().await.map_err(|error| error.to_string())?)),
+            Self::Map(map) => {
+                let record = map.load().await.map_err(|error| error.to_string())?;
+                Ok(Loaded { version: Version::default(), record })
+            }
             Self::Row(row) => row.load().await,
         }
     }
@@ -63,7 +73,10 @@ impl Store {
     /// `version` was read.
     pub(super) async fn save(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {
-            Self::Map(map) => map.save(record).await.map(|()| true).map_err(|error| error.to_string()),
+            Self::Map(map) => {
+                map.save(record).await.map_err(|error| error.to_string())?;
+                Ok(true)
+            }
             Self::Row(row) => row.save(version, record).await,
         }
     }
@@ -82,20 +95,26 @@ impl Store {
     }
 
     /// Overwrites the job's stored record with a record that has been rewound to an earlier time. `save`
-    /// cannot be used for this, because its merge would discard the rewound record.
+    /// cannot be used for this, because its merge would discard the rewound record. The result has the same
+    /// meaning as that of `save`.
     pub(super) async fn replace(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {
-            Self::Map(map) => map.replace(record).await.map(|()| true).map_err(|error| error.to_string()),
+            Self::Map(map) => {
+                map.replace(record).await.map_err(|error| error.to_string())?;
+                Ok(true)
+            }
             Self::Row(row) => row.save(version, record).await,
         }
     }
 
-    /// Waits until the job's record may have changed, or until the timeout `within` expires. Only a shared
-    /// map reports changes, so with a lease store this always waits for the full timeout.
-    pub(super) async fn changed(&self, within: Duration) {
+    /// Waits until the job's record may have changed, or for `max_wait`. Only a shared map reports changes, so
+    /// with a lease store this always waits for the full time.
+    pub(super) async fn changed(&self, max_wait: Duration) {
         match self {
-            Self::Map(map) => _ = timeout(within, map.changed()).await,
-            Self::Row(_) => sleep(within).await,
+            Self::Map(map) => {
+                let _ = timeout(max_wait, map.changed()).await;
+            }
+            Self::Row(_) => sleep(max_wait).await,
         }
     }
 

@@ -1,5 +1,6 @@
 //! The supervised task of a scheduled job. The task waits as a standby, and runs the job while this replica
-//! owns it. It gives up ownership when the node leaves or the job is stopped.
+//! owns it. It gives up ownership when the node leaves or the job is stopped. Each uninterrupted period of
+//! ownership is a [`Turn`].
 
 use std::fmt;
 use std::future::pending;
@@ -21,18 +22,17 @@ use super::job_state::Job;
 use super::monitor::log;
 use super::run::{Stop, StopSignal};
 use super::store::Store;
-use super::turn::{Turn, TurnEnd, Work, until};
+use super::turn::{Turn, TurnEnd, Work, deadline_passes};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::singleton::node_jobs::{Leave, NodeJobs};
 
-/// The initial and maximum backoff before the task restarts after a failure.
-const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
+/// The backoff before the task restarts after a failure.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(60));
 
-/// The initial and maximum time for which this replica stops competing for a job after it detects clock skew.
-/// Clock skew is detected when the job's record is far ahead of the local clock. The pause lets a replica
-/// with a different clock take over the job.
-const OFFER_TIME: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+/// How long this replica stops competing for a job after it detects clock skew. Clock skew is detected when the
+/// job's record is far ahead of the local clock. The pause lets a replica with a different clock take over the job.
+const CLOCK_SKEW_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
 /// The time limit for concluding that no other replica can run the job. After giving up the job because of
 /// clock skew, this replica pauses and then becomes a standby again. If it then wins the job back within this
@@ -106,10 +106,14 @@ impl ScheduledJob {
 
 impl Drop for ScheduledJob {
     fn drop(&mut self) {
-        if !self.is_detached {
-            self.inner.upgrade().inspect(|inner| _ = NodeJobs::of(inner).scheduled().remove(&self.name));
-            self.stop.send_replace(Some(Stop { deadline: Some(now()) }));
+        if self.is_detached {
+            return;
         }
+
+        if let Some(inner) = self.inner.upgrade() {
+            NodeJobs::of(&inner).scheduled().remove(&self.name);
+        }
+        self.stop.send_replace(Some(Stop { deadline: Some(now()) }));
     }
 }
 
@@ -122,10 +126,18 @@ impl fmt::Debug for ScheduledJob {
 /// Checks that this node can schedule a job named `name` now.
 pub(super) fn check_available(inner: &Inner, name: &Arc<str>) -> Result<(), JobError> {
     inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-    check_room(&NodeJobs::of(inner).scheduled(), name)
+    check_can_add(&NodeJobs::of(inner).scheduled(), name)
 }
 
-fn check_room(scheduled: &SortedSet<Arc<str>>, name: &Arc<str>) -> Result<(), JobError> {
+/// Adds `name` to the scheduled jobs of this node.
+fn reserve_name(inner: &Inner, name: &Arc<str>) -> Result<(), JobError> {
+    let mut scheduled = NodeJobs::of(inner).scheduled();
+    check_can_add(&scheduled, name)?;
+    scheduled.insert(name.clone());
+    Ok(())
+}
+
+fn check_can_add(scheduled: &SortedSet<Arc<str>>, name: &Arc<str>) -> Result<(), JobError> {
     if scheduled.contains(name) {
         Err(JobError::AlreadyScheduled(name.to_string()))
     } else if scheduled.len() >= MAX_JOBS {
@@ -135,21 +147,22 @@ fn check_room(scheduled: &SortedSet<Arc<str>>, name: &Arc<str>) -> Result<(), Jo
     }
 }
 
+/// Schedules a job on this replica, and spawns its task on the current thread.
 pub(super) fn start(
     settings: JobSettings,
     mode: Mode,
     store: Store,
     work: impl Work + 'static,
 ) -> Result<ScheduledJob, JobError> {
-    let (inner, name) = (mode.inner(), settings.name.clone());
+    let inner = mode.inner();
     let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-    let mut names = NodeJobs::of(inner).scheduled();
-    check_room(&names, &name)?;
-    names.insert(name.clone());
-    drop(names);
-    let (stop, unscheduled) = watch::channel(None);
+    let name = settings.name.clone();
+    reserve_name(inner, &name)?;
+
     let job = Job::new(&node, settings, store);
     JobControls::add(inner, &node, name.clone(), &job.monitor.control);
+
+    let (stop, unscheduled) = watch::channel(None);
     let handle = ScheduledJob { name, inner: Arc::downgrade(inner), stop, is_detached: false };
     let task = Task { job, mode, unscheduled };
     #[expect(clippy::disallowed_methods, reason = "this task catches its own panics")]
@@ -179,17 +192,17 @@ impl From<Stopped> for Fault {
 
 impl From<ServicesError> for Fault {
     fn from(error: ServicesError) -> Self {
-        if matches!(error, ServicesError::Stopped(_)) {
-            Self::NodeStopped
-        } else {
-            Self::Other(error.to_string())
+        match error {
+            ServicesError::Stopped(_) => Self::NodeStopped,
+            other => Self::Other(other.to_string()),
         }
     }
 }
 
 impl Task {
+    /// Runs the task until the job is unscheduled or the node stops, and restarts it after an error or a panic.
     async fn supervise(self, mut work: impl Work) {
-        let mut backoff = Backoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1);
+        let mut backoff = RESTART_BACKOFF;
         while !self.is_unscheduled() {
             let began = now();
             let run = async {
@@ -205,55 +218,81 @@ impl Task {
                 Ok(Err(Fault::Other(cause))) => cause,
                 Err(panic) => panic_error(panic),
             };
+
             let delay = backoff.restart_delay(now() - began);
-            // The log subscriber may be what panics.
-            let _ = std::panic::catch_unwind(AssertUnwindSafe(|| {
-                log!(
-                    self.job.monitor,
-                    error,
-                    cause,
-                    ?delay,
-                    "cannot stand by for a scheduled job; trying again"
-                );
-            }));
+            self.log_restart(&cause, delay);
             self.unless_unscheduled(sleep(delay)).await;
         }
+
         // If a new job with the same name has been scheduled, it shares the metrics and the map, so leave
         // them intact.
-        let is_replaced = self.unscheduled.borrow().is_some_and(|stop| stop.deadline.is_some())
-            && NodeJobs::of(self.mode.inner()).scheduled().contains(&self.job.settings.name);
+        let is_replaced = self.is_replaced();
         if self.is_unscheduled() && !is_replaced {
             self.job.monitor.clear();
             self.job.store.close().await;
         }
     }
 
+    fn log_restart(&self, cause: &str, delay: Duration) {
+        let monitor = &self.job.monitor;
+        // The log subscriber may be what panics.
+        let _ = std::panic::catch_unwind(AssertUnwindSafe(|| {
+            log!(monitor, error, cause, ?delay, "cannot stand by for a scheduled job; trying again");
+        }));
+    }
+
+    /// Returns whether the job's handle was dropped, and a new job with the same name has been scheduled since.
+    fn is_replaced(&self) -> bool {
+        // Only dropping the handle sets a deadline.
+        let is_handle_dropped = self.unscheduled.borrow().is_some_and(|stop| stop.deadline.is_some());
+        let node_jobs = NodeJobs::of(self.mode.inner());
+        is_handle_dropped && node_jobs.scheduled().contains(&self.job.settings.name)
+    }
+
     /// Competes for ownership of the job and runs the job while this replica owns it. Returns when the job is
     /// unscheduled.
     async fn run(&self, work: &mut impl Work) -> Result<(), Fault> {
-        let jobs = NodeJobs::of(self.mode.inner());
-        self.unless_unscheduled(self.job.store.open()).await.transpose().map_err(Fault::Other)?;
-        let (mut offer_time, mut has_offered) = (Backoff::new(OFFER_TIME.0, OFFER_TIME.1), false);
+        let node_jobs = NodeJobs::of(self.mode.inner());
+        let opened = self.unless_unscheduled(self.job.store.open()).await;
+        if let Some(Err(error)) = opened {
+            return Err(Fault::Other(error));
+        }
+
+        let mut clock_skew_backoff = CLOCK_SKEW_BACKOFF;
+        let mut had_clock_skew = false;
         while !self.is_unscheduled() {
             // Subscribe before the check, so that no leave is missed.
-            let (leave, running) = (jobs.leave.subscribe(), jobs.running.subscribe());
-            if jobs.is_leaving(&self.job.running_node()?) {
+            let leave = node_jobs.leave.subscribe();
+            // A graceful leave waits until this guard is dropped.
+            let running = node_jobs.running.subscribe();
+            if node_jobs.is_leaving(&self.job.running_node()?) {
                 drop(running);
                 sleep(CHECK_INTERVAL).await;
                 continue;
             }
-            let (began, stop) = (now(), watch::Sender::new(None));
+
+            let began = now();
+            let stop = watch::Sender::new(None);
             let end = tokio::select! {
                 biased;
-                () = self.forward_stops(leave, &stop) => self.report_timeout(),
-                end = self.stand_by(stop.subscribe(), has_offered, work) => end?,
+                () = self.forward_stops(leave, &stop) => {
+                    self.warn_if_result_is_unsaved();
+                    TurnEnd::Stopped
+                }
+                end = self.stand_by(stop.subscribe(), had_clock_skew, work) => end?,
             };
             drop(running);
-            has_offered = end == TurnEnd::ClockDisagrees;
-            if has_offered {
-                self.unless_unscheduled(sleep(offer_time.restart_delay(now() - began))).await;
-            } else if end == TurnEnd::Failing {
-                self.unless_unscheduled(self.let_others_try()).await;
+
+            had_clock_skew = end == TurnEnd::ClockDisagrees;
+            match end {
+                TurnEnd::ClockDisagrees => {
+                    let delay = clock_skew_backoff.restart_delay(now() - began);
+                    self.unless_unscheduled(sleep(delay)).await;
+                }
+                TurnEnd::Failing => {
+                    self.unless_unscheduled(self.let_others_try()).await;
+                }
+                TurnEnd::Stopped | TurnEnd::Outranked => {}
             }
         }
         Ok(())
@@ -263,11 +302,14 @@ impl Task {
     /// other replica can run the job. If this replica competed again sooner, the job could alternate between two
     /// broken replicas.
     async fn let_others_try(&self) {
-        let (failed, earliest_return) = (self.job.open_occurrence.get(), now() + FAILING_PAUSE);
-        let is_open = || failed.is_some() && self.job.open_occurrence.get() == failed;
-        while self.mode.has_eligible_competitor(&self.job.settings.name)
-            && (now() < earliest_return || is_open() || self.job.store.is_file_failing())
-        {
+        let failed_occurrence = self.job.open_occurrence.get();
+        let earliest_return = now() + FAILING_PAUSE;
+        while self.mode.has_eligible_competitor(&self.job.settings.name) {
+            let is_still_open =
+                failed_occurrence.is_some() && self.job.open_occurrence.get() == failed_occurrence;
+            if now() >= earliest_return && !is_still_open && !self.job.store.is_file_failing() {
+                return;
+            }
             sleep(CHECK_INTERVAL).await;
         }
     }
@@ -276,20 +318,22 @@ impl Task {
     /// replica becomes a standby again.
     ///
     /// Returns when a stop is requested or this replica gives up the job. The replica withdraws as a
-    /// candidate first.
+    /// candidate first. `had_clock_skew` is true if the previous turn ended because of clock skew.
     async fn stand_by(
         &self,
         stop: StopSignal,
-        has_offered: bool,
+        had_clock_skew: bool,
         work: &mut impl Work,
     ) -> Result<TurnEnd, Fault> {
-        let (mut candidate, began) = (self.mode.stand_by(&self.job.settings.name)?, now());
+        let mut candidate = self.mode.stand_by(&self.job.settings.name)?;
+        let began = now();
         if let Candidate::Lease(candidate) = &candidate {
             self.job.monitor.control.obstacles().follow_lease(candidate.store_errors());
         }
 
         let end = loop {
-            let is_last_resort = || has_offered && now() < began + UNCONTESTED_TIME;
+            // This is evaluated when the turn begins, which may be much later.
+            let is_last_resort = || had_clock_skew && now() < began + UNCONTESTED_TIME;
             if let Some(end) = self.take_turn(&mut candidate, &stop, is_last_resort, work).await? {
                 break end;
             }
@@ -299,7 +343,8 @@ impl Task {
                 "this node has lost a scheduled job; any run in progress was dropped"
             );
         };
-        if self.job.unsaved.borrow().is_some() {
+
+        if self.job.has_unsaved_result() {
             let _ = timeout(MAX_CLEANUP_TIME, self.job.sync()).await;
         }
         candidate.resign().await;
@@ -319,16 +364,22 @@ impl Task {
             let _ = stop.clone().wait_for(Option::is_some).await;
             // If this replica owns the job, the running `Turn` handles the stop request itself.
             if self.job.is_holder.get() {
-                pending().await
+                pending::<()>().await;
             }
         };
-        let turn = candidate.take_turn(async |token| {
-            Turn::begin(&self.job, &self.mode, token, stop.clone(), is_last_resort()).run(work).await
+        let run_turn = candidate.take_turn(async |token| {
+            let turn = Turn::begin(&self.job, &self.mode, token, stop.clone(), is_last_resort());
+            turn.run(work).await
         });
+
         tokio::select! {
             biased;
             () = stopped_as_standby => Ok(Some(TurnEnd::Stopped)),
-            end = turn => Ok(end?.transpose()?),
+            result = run_turn => match result? {
+                Some(Ok(end)) => Ok(Some(end)),
+                Some(Err(Stopped)) => Err(Fault::NodeStopped),
+                None => Ok(None),
+            },
         }
     }
 
@@ -339,63 +390,81 @@ impl Task {
         mut leave: watch::Receiver<Option<Leave>>,
         stop: &watch::Sender<Option<Stop>>,
     ) {
-        let (mut unscheduled, mut limits, mut wait) = (self.unscheduled.clone(), None, None);
+        let mut unscheduled = self.unscheduled.clone();
+        let mut deadlines: Option<StopDeadlines> = None;
+        // While this guard lives, a slow leave logs that it is waiting for this job.
+        let mut wait_guard = None;
         loop {
+            let cleanup_deadline = deadlines.map(|deadlines| deadlines.cleanup);
             let requested = tokio::select! {
                 biased;
-                () = until(limits.map(|limits: StopLimits| limits.end)) => return,
-                Ok(()) = leave.changed() => leave.borrow().as_ref().map(|leave| StopLimits::of_leave(leave.deadline)),
-                Ok(()) = unscheduled.changed() => {
-                    let deadline = unscheduled.borrow().and_then(|stop| stop.deadline);
-                    deadline.map(|run| StopLimits { run, end: run + MAX_CLEANUP_TIME })
-                }
+                () = deadline_passes(cleanup_deadline) => return,
+                Ok(()) = leave.changed() => leave.borrow().as_ref().map(StopDeadlines::for_leave),
+                Ok(()) = unscheduled.changed() => unscheduled.borrow().and_then(StopDeadlines::for_handle),
             };
-            if let Ok(node) = self.job.running_node() {
+
+            if let Ok(node) = self.job.running_node()
+                && wait_guard.is_none()
+            {
                 let name = &*self.job.settings.name;
-                wait.get_or_insert_with(|| begin_wait(&node, format!("the scheduled job {name:?}")));
+                wait_guard = Some(begin_wait(&node, format!("the scheduled job {name:?}")));
             }
-            limits = limits.into_iter().chain(requested).min();
-            stop.send_replace(Some(Stop { deadline: limits.map(|limits| limits.run) }));
+
+            // Of several requests, the one with the earliest deadline applies.
+            deadlines = [deadlines, requested].into_iter().flatten().min();
+            let run_deadline = deadlines.map(|deadlines| deadlines.run);
+            stop.send_replace(Some(Stop { deadline: run_deadline }));
         }
     }
 
-    fn report_timeout(&self) -> TurnEnd {
-        if self.job.unsaved.borrow().is_some() {
+    fn warn_if_result_is_unsaved(&self) {
+        if self.job.has_unsaved_result() {
             log!(
                 self.job.monitor,
                 warn,
                 "stopping before the result of a scheduled job is saved; it may be repeated"
             );
         }
-        TurnEnd::Stopped
     }
 
     fn is_unscheduled(&self) -> bool {
         self.unscheduled.borrow().is_some()
     }
 
+    /// Runs `task`. Returns `None` if the job is unscheduled first.
     async fn unless_unscheduled<T>(&self, task: impl Future<Output = T>) -> Option<T> {
         let mut unscheduled = self.unscheduled.clone();
+        // This yields `false` if the handle is detached, because the channel is then closed.
+        let is_unscheduled = unscheduled.wait_for(Option::is_some).map(|request| request.is_ok());
         tokio::select! {
             biased;
-            true = unscheduled.wait_for(Option::is_some).map(|stop| stop.is_ok()) => None,
+            true = is_unscheduled => None,
             result = task => Some(result),
         }
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct StopLimits {
+struct StopDeadlines {
     /// The deadline at which the job is cancelled if it is still running.
     run: Instant,
     /// The deadline for saving the job's record and giving up ownership of the job.
-    end: Instant,
+    cleanup: Instant,
 }
 
-impl StopLimits {
-    fn of_leave(deadline: Instant) -> Self {
-        let cleanup = (deadline.saturating_duration_since(now()) / 5).min(MAX_CLEANUP_TIME);
+impl StopDeadlines {
+    /// Reserves a fifth of the leave's remaining time for the cleanup, up to [`MAX_CLEANUP_TIME`].
+    fn for_leave(leave: &Leave) -> Self {
+        let remaining = leave.deadline.saturating_duration_since(now());
+        let cleanup_time = (remaining / 5).min(MAX_CLEANUP_TIME);
         // The node must see the end of the job before its own timer expires.
-        Self { run: deadline - cleanup, end: deadline - cleanup / 10 }
+        let margin = cleanup_time / 10;
+        Self { run: leave.deadline - cleanup_time, cleanup: leave.deadline - margin }
+    }
+
+    /// Returns the deadlines for a request from the job's handle, or `None` if the job may finish its run.
+    fn for_handle(request: Stop) -> Option<Self> {
+        let run = request.deadline?;
+        Some(Self { run, cleanup: run + MAX_CLEANUP_TIME })
     }
 }

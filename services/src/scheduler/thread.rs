@@ -12,18 +12,20 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 /// The runtime in which a job was scheduled, if any.
-pub(super) struct CallerRuntime(Option<Handle>);
+pub(super) struct CallerRuntime {
+    handle: Option<Handle>,
+}
 
 impl CallerRuntime {
     pub(super) fn current() -> Self {
-        Self(Handle::try_current().ok())
+        Self { handle: Handle::try_current().ok() }
     }
 
     /// Runs `job` on the current thread, with the timers, sockets and tasks of this runtime.
     pub(super) async fn run<T>(&self, job: impl Future<Output = T>) -> T {
         let mut job = pin!(job);
         poll_fn(|cx| {
-            let _entered = self.0.as_ref().map(Handle::enter);
+            let _runtime_guard = self.handle.as_ref().map(Handle::enter);
             job.as_mut().poll(cx)
         })
         .await
@@ -36,7 +38,11 @@ pub(super) async fn call_on<T: Send + 'static>(
     start: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Stopped> {
     let Some(arbiter) = arbiter else { return Ok(start()) };
-    let (report, result) = oneshot::channel();
-    arbiter.spawn_fn(move || drop(report.send(start())));
-    result.await.map_err(|_| Stopped)
+
+    let (reply, response) = oneshot::channel();
+    arbiter.spawn_fn(move || {
+        let result = start();
+        let _ = reply.send(result);
+    });
+    response.await.map_err(|_| Stopped)
 }

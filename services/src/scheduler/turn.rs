@@ -1,5 +1,7 @@
 //! Runs a scheduled job during one *turn*, which is an uninterrupted period in which this replica owns the
 //! job.
+//!
+//! A turn is a loop: load the job's progress record, plan the next step, and carry out that step.
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
@@ -11,13 +13,13 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, sleep_until};
 
 use super::candidate::Mode;
-use super::control::Order;
+use super::control::QueuedCommand;
 use super::job_state::{Job, MAX_READ_INTERVAL};
 use super::monitor::{Failure, log};
-use super::plan::{InForce, Skip, Step, Times, next_step, postponed};
+use super::plan::{Attempt, ScheduleInForce, Skip, Step, Times, next_step, postponed};
 use super::record::{Record, RunOutcome};
 use super::run::{Run, StopSignal};
-use super::store::{Store, Version};
+use super::store::{Loaded, Store, Version};
 use super::time::{Millis, display, millis};
 use crate::keyed::FencingToken;
 
@@ -28,8 +30,9 @@ mod runs;
 /// timers do not follow adjustments of the wall clock.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The initial and maximum backoff after a failure to load or save the job's record.
-const STORE_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// The backoff after a failure to load or save the job's record.
+const STORE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), MAX_STORE_BACKOFF);
+const MAX_STORE_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The number of consecutive failed runs after which another replica takes over. The cause may be local, such
 /// as a full disk.
@@ -64,7 +67,8 @@ pub(super) struct Turn<'j> {
     is_last_resort: bool,
     /// The number of consecutive runs that have failed in this turn.
     failures: Cell<u32>,
-    orders: RefCell<mpsc::Receiver<Order>>,
+    /// The commands of operators.
+    commands: RefCell<mpsc::Receiver<QueuedCommand>>,
 }
 
 impl<'j> Turn<'j> {
@@ -76,18 +80,19 @@ impl<'j> Turn<'j> {
         is_last_resort: bool,
     ) -> Self {
         job.is_holder.set(true);
-        let orders = RefCell::new(job.monitor.control.take_orders());
-        Self { job, mode, token, stop, began: now(), is_last_resort, failures: Cell::new(0), orders }
+        let commands = RefCell::new(job.monitor.control.accept_commands());
+        Self { job, mode, token, stop, began: now(), is_last_resort, failures: Cell::new(0), commands }
     }
 
     pub(super) async fn run(mut self, work: &mut impl Work) -> Result<TurnEnd, Stopped> {
         let job = self.job;
-        if let Some(Err(cause)) = self.unless_stopped(job.store.read_holders()).await {
+        let fetched = self.unless_stopped(job.store.fetch_from_peers()).await;
+        if let Some(Err(cause)) = fetched {
             log!(job.monitor, warn, cause, "taking over a scheduled job whose record may be incomplete");
         }
         log!(job.monitor, info, schedule = job.schedule_text, "this node now runs a scheduled job");
 
-        while let Some((version, record)) = self.load_unless_stopped().await? {
+        while let Some(Loaded { version, record }) = self.load_unless_stopped().await? {
             if self.mode.is_outranked(&job.settings.name) {
                 return Ok(TurnEnd::Outranked);
             }
@@ -97,20 +102,25 @@ impl<'j> Turn<'j> {
                 log!(job.monitor, warn, "passing a scheduled job to another replica, because {cause}");
                 return Ok(TurnEnd::Failing);
             }
+
             let times = self.times()?;
             let Some(record) = record else {
-                self.create(version, times).await;
+                self.create_record(version, times).await;
                 continue;
             };
+
             let is_ahead = record.is_ahead(times.now);
-            // If the clock becomes wrong again later, give the other replicas another chance to take over.
-            self.is_last_resort &= is_ahead;
+            if !is_ahead {
+                // If the clock becomes wrong again later, give the other replicas another chance to take over.
+                self.is_last_resort = false;
+            }
+
             if record.token > self.token {
                 self.wait_as_former_holder(&record).await;
-            } else if is_ahead && !self.is_last_resort && job.running_node()?.view().alive_count() > 1 {
+            } else if is_ahead && !self.is_last_resort && self.has_peers()? {
                 return Ok(TurnEnd::ClockDisagrees);
-            } else if is_ahead && let Some(reset) = record.reset(times.now) {
-                self.reset(version, reset).await;
+            } else if is_ahead && let Some(rewound) = record.reset(times.now) {
+                self.replace_record(version, rewound).await;
             } else {
                 self.take_step(version, record, times, work).await?;
             }
@@ -122,19 +132,28 @@ impl<'j> Turn<'j> {
     fn local_fault(&self) -> Option<&'static str> {
         if self.job.store.is_file_failing() {
             Some("its progress file cannot be saved here")
+        } else if self.failures.get() >= MAX_LOCAL_FAILURES {
+            Some("it keeps failing here")
         } else {
-            (self.failures.get() >= MAX_LOCAL_FAILURES).then_some("it keeps failing here")
+            None
         }
+    }
+
+    fn has_peers(&self) -> Result<bool, Stopped> {
+        let view = self.job.running_node()?.view();
+        Ok(view.alive_count() > 1)
     }
 
     /// Loads the job's record, and retries while the store fails. If a stop is requested, waits until the
     /// result of the last run has been saved and then returns `None`.
-    async fn load_unless_stopped(&self) -> Result<Option<(Version, Option<Record>)>, Stopped> {
-        let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
-        while self.stop.borrow().is_none() || self.job.unsaved.borrow().is_some() {
+    async fn load_unless_stopped(&self) -> Result<Option<Loaded>, Stopped> {
+        let mut backoff = STORE_BACKOFF;
+        while !self.is_stop_requested() || self.job.has_unsaved_result() {
             if let Some(loaded) = self.job.sync().await {
-                return Ok(self.stop.borrow().is_none().then_some(loaded));
+                return Ok(if self.is_stop_requested() { None } else { Some(loaded) });
             }
+
+            // Stop retrying if the node has stopped.
             self.job.running_node()?;
             sleep(backoff.next_delay()).await;
         }
@@ -145,15 +164,21 @@ impl<'j> Turn<'j> {
     /// backwards from the current wall-clock time. They therefore remain comparable with the current time,
     /// even after the clock is adjusted.
     fn times(&self) -> Result<Times, Stopped> {
-        let wall_clock = self.job.now()?;
-        let at = |instant| wall_clock.saturating_sub(millis(now().saturating_duration_since(instant)));
-        Ok(Times { now: wall_clock, scheduled: at(self.job.scheduled_at), took_over: at(self.began) })
+        let wall_clock = self.job.wall_clock()?;
+        let to_wall_clock = |instant| {
+            let age = now().saturating_duration_since(instant);
+            wall_clock.saturating_sub(millis(age))
+        };
+        let scheduled = to_wall_clock(self.job.scheduled_at);
+        let took_over = to_wall_clock(self.began);
+        Ok(Times { now: wall_clock, scheduled, took_over })
     }
 
-    async fn create(&self, version: Version, times: Times) {
+    async fn create_record(&self, version: Version, times: Times) {
         // If a record existed earlier, its occurrences may have run since this replica scheduled the job.
         let created = if self.job.has_seen_record.get() { times.now } else { times.scheduled };
-        self.save(version, &mut Record::new(self.job.schedule_text.clone(), created)).await;
+        let mut record = Record::new(self.job.schedule_text.clone(), created);
+        self.save(version, &mut record).await;
     }
 
     /// Logs a warning and pauses. Called when the job's record has a newer fencing token than this replica. A
@@ -165,20 +190,25 @@ impl<'j> Turn<'j> {
         self.unless_stopped(sleep(CLOCK_INTERVAL)).await;
     }
 
-    async fn reset(&self, version: Version, record: Record) {
-        let (job, since) = (self.job, display(record.since));
-        match job.store.replace(version, &Record { token: self.token, ..record }).await {
+    /// Overwrites the stored record with `record`, which corrects the effects of a wrong clock.
+    async fn replace_record(&self, version: Version, mut record: Record) {
+        let job = self.job;
+        record.token = self.token;
+        match job.store.replace(version, &record).await {
             Ok(true) => {
-                log!(job.monitor, warn, %since, "reset the record of a scheduled job after a wrong clock")
+                let since = display(record.since);
+                log!(job.monitor, warn, %since, "reset the record of a scheduled job after a wrong clock");
             }
+            // Another replica has written the record in the meantime.
             Ok(false) => {}
             Err(error) => {
                 job.monitor.store_failed(&error);
-                self.unless_stopped(sleep(STORE_BACKOFF.1)).await;
+                self.unless_stopped(sleep(MAX_STORE_BACKOFF)).await;
             }
         }
     }
 
+    /// Plans the next step from `record`, and carries it out.
     async fn take_step(
         &self,
         version: Version,
@@ -187,51 +217,32 @@ impl<'j> Turn<'j> {
         work: &mut impl Work,
     ) -> Result<(), Stopped> {
         let job = self.job;
-        let lost = record.runs.mark_lost();
-        if !lost.is_empty() {
+
+        // This replica owns the job and is not running it, so any run without a result is lost.
+        let lost_runs = record.runs.mark_lost();
+        if !lost_runs.is_empty() {
             if self.save(version, &mut record).await {
-                job.monitor.lost(&lost);
+                job.monitor.runs_lost(&lost_runs);
             }
             return Ok(());
         }
+
         let schedule = job.schedule_in_force(&record);
-        let in_force = InForce { schedule: &schedule, is_replaced: record.schedule != job.schedule_text };
+        let in_force =
+            ScheduleInForce { schedule: &schedule, is_replaced: record.schedule != job.schedule_text };
         match next_step(&record, in_force, job.settings.policy, times) {
             Step::WaitUntil(time) => self.wait_until(time, work).await?,
             Step::Run(attempt) => {
-                let has_spare = || self.mode.has_eligible_competitor(&job.settings.name);
-                match record.crashes.and_then(|crashes| postponed(crashes, has_spare(), times.now)) {
-                    Some(time) => self.wait_until(time, work).await?,
-                    None if self.execute_before_run().await? => {}
-                    None => self.attempt(version, record, attempt, work).await?,
-                }
+                self.run_unless_postponed(version, record, attempt, times.now, work).await?;
             }
             Step::Skip(skip) => {
                 record.skip_until(skip.last);
-                self.save_and_count(version, &mut record, Some(skip)).await;
+                self.save_and_report_skip(version, &mut record, skip).await;
             }
-            Step::RecordLostRun => {
-                let (outcome, cause) = match self.has_runner_died(&record)? {
-                    true => (RunOutcome::Crashed, "its process died, and the job may be the cause"),
-                    false => (RunOutcome::Failed, "its replica crashed or lost the job"),
-                };
-                record.end(outcome, times.now, 0);
-                if let (true, Some(latest)) = (self.save(version, &mut record).await, record.latest) {
-                    job.monitor.failed(latest, Failure::Lost, cause);
-                }
-            }
-            Step::CloseGap(skip) => {
-                record.clear_gap();
-                self.save_and_count(version, &mut record, skip).await;
-            }
-            Step::Undo(jump) => self.reset(version, record.undo(jump)).await,
-            Step::ChangeSchedule(since) => {
-                let old = std::mem::replace(&mut record.schedule, job.schedule_text.clone());
-                record.set_since(since);
-                if self.save(version, &mut record).await {
-                    log!(job.monitor, info, old, new = record.schedule, "the schedule of a job has changed");
-                }
-            }
+            Step::RecordLostRun => self.record_lost_run(version, &mut record, times.now).await?,
+            Step::CloseGap(skip) => self.close_gap(version, &mut record, skip).await,
+            Step::Undo(jump) => self.replace_record(version, record.undo(jump)).await,
+            Step::ChangeSchedule(since) => self.change_schedule(version, &mut record, since).await,
         }
         Ok(())
     }
@@ -239,35 +250,106 @@ impl<'j> Turn<'j> {
     /// Waits until `time`, or until something happens that may change the next step. Executes an operator's command
     /// that arrives in the meantime.
     async fn wait_until(&self, time: Millis, work: &mut impl Work) -> Result<(), Stopped> {
-        let wake = async {
+        let wake_up = async {
             tokio::select! {
                 biased;
                 () = self.clock_reaches(time) => None,
                 () = self.job.store.changed(MAX_READ_INTERVAL) => None,
                 () = self.mode.outranked(&self.job.settings.name) => None,
-                order = self.next_order() => Some(order),
+                command = self.next_command() => Some(command),
             }
         };
-        match self.unless_stopped(wake).await.flatten() {
-            Some(order) => self.execute(order, work).await,
+
+        let command = self.unless_stopped(wake_up).await.flatten();
+        match command {
+            Some(command) => self.execute(command, work).await,
             None => Ok(()),
         }
+    }
+
+    /// Runs the job, unless recent crashes postpone the run or an operator's command is waiting.
+    async fn run_unless_postponed(
+        &self,
+        version: Version,
+        record: Record,
+        attempt: Attempt,
+        now: Millis,
+        work: &mut impl Work,
+    ) -> Result<(), Stopped> {
+        if let Some(crashes) = record.crashes {
+            let has_spare = self.mode.has_eligible_competitor(&self.job.settings.name);
+            if let Some(time) = postponed(crashes, has_spare, now) {
+                return self.wait_until(time, work).await;
+            }
+        }
+
+        // Without this check, a job that is always due and blocks its thread could not be paused.
+        if let Some(command) = self.try_next_command() {
+            return self.execute_while_busy(command).await;
+        }
+
+        self.run_occurrence(version, record, attempt, work).await
+    }
+
+    /// Records the failure of a run that has ended without a result.
+    async fn record_lost_run(
+        &self,
+        version: Version,
+        record: &mut Record,
+        now: Millis,
+    ) -> Result<(), Stopped> {
+        let (outcome, cause) = if self.has_runner_died(record)? {
+            (RunOutcome::Crashed, "its process died, and the job may be the cause")
+        } else {
+            (RunOutcome::Failed, "its replica crashed or lost the job")
+        };
+        let unknown_duration = 0;
+        record.end(outcome, now, unknown_duration);
+
+        let is_saved = self.save(version, record).await;
+        if is_saved && let Some(latest) = record.latest {
+            self.job.monitor.run_failed(latest, Failure::Lost, cause);
+        }
+        Ok(())
     }
 
     /// Returns whether the process of a lost run has died, or is cut off, which looks the same. If the process
     /// is still a member, it has only lost its lease.
     fn has_runner_died(&self, record: &Record) -> Result<bool, Stopped> {
         let view = self.job.running_node()?.view();
-        Ok(record.runner.as_ref().is_some_and(|(name, run)| {
-            view.get(name).is_none_or(|member| member.id.run() != *run || member.state == MemberState::Dead)
-        }))
+        let Some((name, instance_id)) = &record.runner else { return Ok(false) };
+        let Some(member) = view.get(name) else { return Ok(true) };
+
+        let has_restarted = member.id.run() != *instance_id;
+        Ok(has_restarted || member.state == MemberState::Dead)
+    }
+
+    /// Removes the gap from the record. `skip` has the occurrences in the gap, if there are any.
+    async fn close_gap(&self, version: Version, record: &mut Record, skip: Option<Skip>) {
+        record.clear_gap();
+        if let Some(skip) = skip {
+            self.save_and_report_skip(version, record, skip).await;
+        } else {
+            self.save(version, record).await;
+        }
+    }
+
+    /// Applies this replica's schedule to the occurrences after `since`.
+    async fn change_schedule(&self, version: Version, record: &mut Record, since: Millis) {
+        let job = self.job;
+        let old = std::mem::replace(&mut record.schedule, job.schedule_text.clone());
+        record.set_since(since);
+
+        if self.save(version, record).await {
+            log!(job.monitor, info, old, new = record.schedule, "the schedule of a job has changed");
+        }
     }
 
     /// Saves the job's record, and retries while the store fails. Returns `false` if another replica has
     /// written the record since `version` was read.
     async fn save(&self, version: Version, record: &mut Record) -> bool {
         record.token = self.token;
-        let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
+        let mut backoff = STORE_BACKOFF;
         loop {
             match self.job.store.save(version, record).await {
                 Ok(is_saved) => {
@@ -280,24 +362,37 @@ impl<'j> Turn<'j> {
         }
     }
 
-    /// Saves the job's record, and counts the occurrences that it skips.
-    async fn save_and_count(&self, version: Version, record: &mut Record, skip: Option<Skip>) {
-        let count = || skip.into_iter().for_each(|skip| self.job.monitor.skipped(skip));
-        if matches!(self.job.store, Store::Map(_)) {
-            // A write to a shared map takes effect immediately, and the turn may end during the flush.
-            count();
-            self.save(version, record).await;
-        } else if self.save(version, record).await {
-            count();
+    /// Saves the job's record, and reports the occurrences that it skips.
+    async fn save_and_report_skip(&self, version: Version, record: &mut Record, skip: Skip) {
+        match self.job.store {
+            Store::Map(_) => {
+                // A write to a shared map takes effect immediately, and the turn may end during the flush.
+                self.job.monitor.occurrences_skipped(skip);
+                self.save(version, record).await;
+            }
+            Store::Row(_) => {
+                if self.save(version, record).await {
+                    self.job.monitor.occurrences_skipped(skip);
+                }
+            }
         }
     }
 
+    /// Waits until the wall clock reaches `time`, or until the node has stopped.
     async fn clock_reaches(&self, time: Millis) {
-        while let Some(remaining) = self.job.now().ok().filter(|now| *now < time).map(|now| time - now) {
-            sleep(Duration::from_millis(remaining).min(CLOCK_INTERVAL)).await;
+        while let Ok(wall_clock) = self.job.wall_clock()
+            && wall_clock < time
+        {
+            let remaining = Duration::from_millis(time - wall_clock);
+            sleep(remaining.min(CLOCK_INTERVAL)).await;
         }
     }
 
+    fn is_stop_requested(&self) -> bool {
+        self.stop.borrow().is_some()
+    }
+
+    /// Runs `task`. Returns `None` if a stop is requested first.
     async fn unless_stopped<T>(&self, task: impl Future<Output = T>) -> Option<T> {
         let mut stop = self.stop.clone();
         tokio::select! {
@@ -314,7 +409,8 @@ impl Drop for Turn<'_> {
     }
 }
 
-pub(super) async fn until(deadline: Option<Instant>) {
+/// Sleeps until `deadline`, or forever if there is none.
+pub(super) async fn deadline_passes(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline.into()).await,
         None => pending().await,

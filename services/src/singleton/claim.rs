@@ -5,7 +5,7 @@ use actix_memberlist::PeerMessage;
 
 use crate::registry::error::ServicesError;
 use crate::registry::registration::Registration;
-use crate::services::{Services, handler};
+use crate::services::{ActorHooks, Services};
 
 impl Services {
     /// Registers an actor as a cluster singleton: the only actor with this name for messages of type `M`.
@@ -40,16 +40,11 @@ impl Services {
     pub fn claim<M: PeerMessage>(
         &self,
         name: &str,
-        to: impl Into<Recipient<M>>,
+        actor: impl Into<Recipient<M>>,
     ) -> Result<Registration, ServicesError> {
-        let (is_connected, serve) = handler(&self.inner, name, to.into())?;
-        Registration::claim(
-            &self.inner,
-            (name.into(), M::KIND.into()),
-            is_connected,
-            self.needs_majority,
-            serve,
-        )
+        let ActorHooks { is_connected, serve } = ActorHooks::new(&self.inner, name, actor.into())?;
+        let key = (name.into(), M::KIND.into());
+        Registration::claim(&self.inner, key, is_connected, self.needs_majority, serve)
     }
 
     /// Returns a handle to the same registry. Claims made through the returned handle require a quorum.

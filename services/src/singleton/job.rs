@@ -1,4 +1,6 @@
 //! Singletons: application futures that run only on the node that has claimed their name.
+//!
+//! A scheduled job runs inside a singleton. The registry, the logs and the metrics call both of them a "job".
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
@@ -20,26 +22,26 @@ use crate::registry::entry::{Ended, JOB, check_name};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
-use crate::services::Services;
+use crate::services::{ActorHooks, Services};
 
-/// The initial and maximum backoff after a singleton has panicked. The node waits this long before it tries
-/// to claim the singleton's name again.
-const PANIC_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The backoff after a singleton has panicked. The node waits this long before it tries to claim the
+/// singleton's name again.
+const PANIC_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// This node's claim to the name of a singleton or a scheduled job.
-pub(crate) struct JobClaim {
+pub(crate) struct SingletonClaim {
     registration: Registration,
     watchdog: Arc<Watchdog>,
 }
 
 impl Services {
-    /// Runs the async closure `job` as a cluster singleton, on one node at a time.
+    /// Runs the async closure `work` as a cluster singleton, on one node at a time.
     ///
     /// The node that has claimed `name` runs the singleton, and the other nodes that call this method wait as
     /// standbys. When the singleton returns, this method logs a warning, releases the name and returns the
     /// singleton's result. That includes an `Err`, so a continuous singleton must retry after its own errors.
     ///
-    /// - If the node loses the name, the singleton is dropped at its next `await`. `job` is called again when
+    /// - If the node loses the name, the singleton is dropped at its next `await`. `work` is called again when
     ///   the node regains the name.
     /// - [`Cluster::leave`] drops the singleton before another node starts it, and does not wait for the
     ///   singleton to finish.
@@ -59,7 +61,7 @@ impl Services {
     /// neither limitation, and provides a fencing token.
     ///
     /// This is the usual way to run continuous work on one node, such as a queue consumer. For work at fixed
-    /// times or intervals, use [`schedule`](Services::schedule), because this method calls `job` again
+    /// times or intervals, use [`schedule`](Services::schedule), because this method calls `work` again
     /// whenever another node takes over the name.
     ///
     /// ```
@@ -88,70 +90,87 @@ impl Services {
     pub async fn while_claimed<T>(
         &self,
         name: &str,
-        mut job: impl AsyncFnMut() -> T,
+        mut work: impl AsyncFnMut() -> T,
     ) -> Result<T, ServicesError> {
-        let (mut runs, mut delay) = (JobRuns::new(&self.inner, name)?, Duration::ZERO);
+        let mut runs = JobRuns::new(&self.inner, name)?;
+        let mut delay = Duration::ZERO;
         loop {
             let mut leave = NodeJobs::of(&self.inner).leave.subscribe();
-            let claim = self.wait_for_job(name, std::mem::take(&mut delay)).await?;
+            let claim = self.wait_for_singleton(name, delay).await?;
             // A graceful leave waits until this guard is dropped, which happens after the future is dropped.
             let _running = NodeJobs::of(&self.inner).running.subscribe();
 
             // Without the box, the layers around the future would multiply its size and overflow the stack.
-            let work = async { Box::pin(job()).await };
-            tokio::select! {
+            let singleton = async { Box::pin(work()).await };
+            let outcome = tokio::select! {
                 biased;
-                _ = leave.changed() => {}
-                () = outranked(&self.inner, |state| competitors(state, name)) => {}
-                outcome = self.while_held(&claim, runs.run(work)) => match outcome? {
-                    Some(Ok(result)) => return Ok(result),
-                    Some(Err(backoff)) => delay = backoff,
-                    None => {}
-                },
-            }
+                _ = leave.changed() => None,
+                () = outranked(&self.inner, |state| competitors(state, name)) => None,
+                outcome = self.while_held(&claim, runs.run(singleton)) => outcome?,
+            };
+
+            delay = match outcome {
+                Some(Ok(result)) => return Ok(result),
+                Some(Err(panic_backoff)) => panic_backoff,
+                // The singleton was cancelled.
+                None => Duration::ZERO,
+            };
         }
     }
 
     /// Sleeps for `delay`, and then waits as a standby until this node has claimed `name`.
-    pub(crate) async fn wait_for_job(&self, name: &str, delay: Duration) -> Result<JobClaim, ServicesError> {
+    pub(crate) async fn wait_for_singleton(
+        &self,
+        name: &str,
+        delay: Duration,
+    ) -> Result<SingletonClaim, ServicesError> {
         let watchdog = Arc::new(Watchdog::new(&self.inner, name));
         NodeJobs::of(&self.inner).add_watchdog(&watchdog);
 
         // The node's thread starts the watchdog, because the caller may be blocked before it receives the claim.
-        let watching = watchdog.clone();
-        let serve = Arc::new(move |_: &Cluster, number| {
-            watching.set_claim(number);
-            Ok(None)
-        });
-        let registration = self.wait_for((name.into(), JOB.into()), Arc::new(|| true), serve, delay).await?;
-        Ok(JobClaim { registration, watchdog })
+        let start_watchdog = {
+            let watchdog = watchdog.clone();
+            move |_: &Cluster, number| {
+                watchdog.set_claim(number);
+                Ok(None)
+            }
+        };
+        // A singleton has no actor that could stop.
+        let hooks = ActorHooks { is_connected: Arc::new(|| true), serve: Arc::new(start_watchdog) };
+
+        let key = (name.into(), JOB.into());
+        let registration = self.wait_for_claim(key, hooks, delay).await?;
+        Ok(SingletonClaim { registration, watchdog })
     }
 
-    /// Runs `job` for as long as this node holds the claim. Returns `None` if `job` was cancelled
+    /// Runs `singleton` for as long as this node holds the claim. Returns `None` if `singleton` was cancelled
     /// before it finished.
     pub(crate) async fn while_held<T>(
         &self,
-        JobClaim { registration: claim, watchdog }: &JobClaim,
-        job: impl Future<Output = T>,
+        claim: &SingletonClaim,
+        singleton: impl Future<Output = T>,
     ) -> Result<Option<T>, Stopped> {
         let mut refusal = NodeJobs::of(&self.inner).refusal.subscribe();
         tokio::select! {
             biased;
-            ended = claim.ended() => if ended == Ended::Unknown { Err(Stopped) } else { Ok(None) },
+            reason = claim.registration.ended() => match reason {
+                Ended::Unknown => Err(Stopped),
+                _ => Ok(None),
+            },
             _ = refusal.changed() => Ok(None),
-            result = watchdog.watch(self.while_up_to_date(job)) => Ok(Some(result)),
+            result = claim.watchdog.watch(self.while_up_to_date(singleton)) => Ok(Some(result)),
         }
     }
 
-    /// Polls `job` only while this node's registry is up to date. After a process pause, the local registry
-    /// is stale, and another node may have taken over the name.
-    async fn while_up_to_date<T>(&self, job: impl Future<Output = T>) -> T {
-        let mut job = pin!(job);
+    /// Polls `singleton` only while this node's registry is up to date. After a process pause, the local
+    /// registry is stale, and another node may have taken over the name.
+    async fn while_up_to_date<T>(&self, singleton: impl Future<Output = T>) -> T {
+        let mut singleton = pin!(singleton);
         poll_fn(|cx| {
             if self.inner.is_up_to_date() {
-                return job.as_mut().poll(cx);
+                return singleton.as_mut().poll(cx);
             }
-            NodeJobs::of(&self.inner).wake_later(cx.waker());
+            NodeJobs::of(&self.inner).wake_at_next_tick(cx.waker());
             Poll::Pending
         })
         .await
@@ -162,24 +181,25 @@ impl Services {
 pub(crate) struct JobRuns {
     node: NodeId,
     name: Box<str>,
-    metrics: RunCounter,
+    counter: RunCounter,
     backoff: Backoff,
 }
 
 impl JobRuns {
     pub(crate) fn new(inner: &Inner, name: &str) -> Result<Self, ServicesError> {
-        check_name(name).map_err(|why| ServicesError::text(name, why))?;
+        check_name(name).map_err(|reason| ServicesError::text(name, reason))?;
         let node = inner.node.upgrade().ok_or(Stopped)?;
-        let metrics = RunCounter::new(&node, name);
-        let backoff = Backoff::new(PANIC_BACKOFF.0, PANIC_BACKOFF.1);
-        Ok(Self { node: node.view().local().id.clone(), name: name.into(), metrics, backoff })
+
+        let counter = RunCounter::new(&node, name);
+        let node_id = node.view().local().id.clone();
+        Ok(Self { node: node_id, name: name.into(), counter, backoff: PANIC_BACKOFF })
     }
 
     /// Runs the singleton once. If the singleton panics, returns how long the node must wait before it tries
     /// to claim the singleton's name again.
-    pub(crate) async fn run<T>(&mut self, job: impl Future<Output = T>) -> Result<T, Duration> {
+    pub(crate) async fn run<T>(&mut self, singleton: impl Future<Output = T>) -> Result<T, Duration> {
         let began = now();
-        let outcome = self.metrics.run(job).await;
+        let outcome = self.counter.run(singleton).await;
 
         let node = self.node.name();
         let name = &*self.name;
@@ -202,7 +222,9 @@ impl JobRuns {
 }
 
 /// Counts the executions of one singleton or scheduled job in the metrics, and catches their panics.
-pub(crate) struct RunCounter(Arc<Mutex<JobMetrics>>);
+pub(crate) struct RunCounter {
+    metrics: Arc<Mutex<JobMetrics>>,
+}
 
 impl RunCounter {
     pub(crate) fn new(node: &Cluster, name: &str) -> Self {
@@ -210,14 +232,14 @@ impl RunCounter {
         for event in ["started", "finished", "interrupted", "panicked"] {
             lock(&metrics).events.entry(event).or_default();
         }
-        Self(metrics)
+        Self { metrics }
     }
 
-    /// Runs `job` once. If it panics, returns the panic message as the error.
-    pub(crate) async fn run<T>(&self, job: impl Future<Output = T>) -> Result<T, String> {
-        let mut run = CountedRun::start(&self.0);
-        let outcome = AssertUnwindSafe(job).catch_unwind().await;
-        run.end = if outcome.is_ok() { "finished" } else { "panicked" };
+    /// Runs `work` once. If it panics, returns the panic message as the error.
+    pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, String> {
+        let mut run = CountedRun::start(&self.metrics);
+        let outcome = AssertUnwindSafe(work).catch_unwind().await;
+        run.end_event = if outcome.is_ok() { "finished" } else { "panicked" };
         outcome.map_err(panic_error)
     }
 }
@@ -225,25 +247,23 @@ impl RunCounter {
 /// A guard that records the end of an execution in the metrics when dropped.
 struct CountedRun<'m> {
     metrics: &'m Mutex<JobMetrics>,
-    end: &'static str,
+    /// The event that the drop counts. It remains `interrupted` if the execution is cancelled.
+    end_event: &'static str,
 }
 
 impl<'m> CountedRun<'m> {
     fn start(metrics: &'m Mutex<JobMetrics>) -> Self {
-        let run = Self { metrics, end: "interrupted" };
-        run.count("started", 1);
-        run
-    }
-
-    fn count(&self, event: &'static str, running: i64) {
-        let mut metrics = lock(self.metrics);
-        metrics.running = metrics.running.saturating_add_signed(running);
-        *metrics.events.entry(event).or_default() += 1;
+        let mut counters = lock(metrics);
+        counters.running = counters.running.saturating_add(1);
+        *counters.events.entry("started").or_default() += 1;
+        Self { metrics, end_event: "interrupted" }
     }
 }
 
 impl Drop for CountedRun<'_> {
     fn drop(&mut self) {
-        self.count(self.end, -1);
+        let mut counters = lock(self.metrics);
+        counters.running = counters.running.saturating_sub(1);
+        *counters.events.entry(self.end_event).or_default() += 1;
     }
 }

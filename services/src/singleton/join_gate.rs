@@ -4,8 +4,10 @@
 use actix_memberlist::internal::{Decision, is_barred_from_work, join_decision};
 use actix_memberlist::{Cluster, JoinState, LogCause};
 
+/// Decides whether the node may take work, and logs the reason while the node has not joined.
 #[derive(Default)]
 pub(crate) struct JoinGate {
+    /// The decision that was logged last. It is cleared when the node is ready.
     logged: Option<Decision>,
 }
 
@@ -21,14 +23,16 @@ impl JoinGate {
             return true;
         }
 
-        if self.logged.replace(decision) != Some(decision) {
-            log(decision, node.view().local().name(), name, &state);
+        if self.logged != Some(decision) {
+            self.logged = Some(decision);
+            let view = node.view();
+            log_decision(decision, view.local().name(), name, &state);
         }
         decision.allows_work() && !matches!(state, JoinState::Unreachable { .. } | JoinState::Left)
     }
 }
 
-fn log(decision: Decision, node: &str, name: &str, state: &JoinState) {
+fn log_decision(decision: Decision, node: &str, name: &str, state: &JoinState) {
     match (decision, state) {
         (Decision::Found(_), _) | (_, JoinState::Unreachable { .. } | JoinState::Left) => {
             tracing::info!(node, name, "taking no work because this node is not a member");

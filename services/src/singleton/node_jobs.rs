@@ -1,4 +1,7 @@
 //! Stops and pauses all singletons and scheduled jobs of one node.
+//!
+//! A singleton is a future that runs only on the node that has claimed its name. Each scheduled job runs inside
+//! a singleton. A *tick* is the registry's periodic timer.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -15,6 +18,9 @@ use tokio::time::timeout_at;
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
 use crate::singleton::watchdog::{RunInProgress, Watchdog};
+
+/// A leave counts as cancelled when its deadline has passed by the leave's own duration plus this margin.
+const CANCELLATION_MARGIN: Duration = Duration::from_secs(1);
 
 /// A graceful departure of this node from the cluster.
 #[derive(Clone)]
@@ -57,22 +63,28 @@ impl NodeJobs {
     /// Returns the arbiter for scheduled jobs that are started outside an actix system. Its thread ends with
     /// the node.
     pub(crate) fn arbiter(&self, node: &Cluster) -> io::Result<ArbiterHandle> {
-        let mut arbiter = lock(&self.arbiter);
-        if let Some(arbiter) = &*arbiter {
+        let mut cached = lock(&self.arbiter);
+        if let Some(arbiter) = &*cached {
             return Ok(arbiter.clone());
         }
-        let stopped = stopped(node);
-        Ok(arbiter.insert(start_system("jobs", || (Arbiter::current(), stopped))?).clone())
+
+        let node_stopped = stopped(node);
+        let arbiter = start_system("jobs", || (Arbiter::current(), node_stopped))?;
+        *cached = Some(arbiter.clone());
+        Ok(arbiter)
     }
 
     /// Stops all singletons, and waits until they have ended.
     async fn stop_for_leave(&self, node: NodeId, BeforeLeave { deadline, .. }: BeforeLeave) {
-        let cancelled_at = deadline + deadline.saturating_duration_since(now()) + Duration::from_secs(1);
+        let leave_duration = deadline.saturating_duration_since(now());
+        let cancelled_at = deadline + leave_duration + CANCELLATION_MARGIN;
         self.leave.send_replace(Some(Leave { node: node.clone(), deadline, cancelled_at }));
-        if timeout_at(deadline.into(), self.running.closed()).await.is_err() {
-            let (node, jobs) = (node.name(), self.running.receiver_count());
+
+        let have_all_ended = timeout_at(deadline.into(), self.running.closed()).await.is_ok();
+        if !have_all_ended {
+            let jobs = self.running.receiver_count();
             tracing::warn!(
-                node,
+                node = node.name(),
                 jobs,
                 "leaving while a job is blocked; its successor may start before it stops"
             );
@@ -82,14 +94,17 @@ impl NodeJobs {
     /// Stops the running singletons if the node may no longer work. A singleton may start while no seed is
     /// reachable, so it can already be running when a refusal or the first readiness probe arrives.
     fn stop_if_refused(&self, node: &Cluster) {
-        if !self.refusal.is_closed() && !join_decision(node).allows_work() {
+        let has_singletons = !self.refusal.is_closed();
+        if has_singletons && !join_decision(node).allows_work() {
             self.refusal.send_replace(());
         }
     }
 
     pub(crate) fn is_leaving(&self, node: &Cluster) -> bool {
         let leave = self.leave.borrow();
-        leave.as_ref().is_some_and(|leave| leave.node == node.view().local().id && now() < leave.cancelled_at)
+        let Some(leave) = &*leave else { return false };
+        let is_same_instance = leave.node == node.view().local().id;
+        is_same_instance && now() < leave.cancelled_at
     }
 
     pub(crate) fn scheduled(&self) -> MutexGuard<'_, SortedSet<Arc<str>>> {
@@ -106,6 +121,8 @@ impl NodeJobs {
         lock(&self.watchdogs).iter().filter_map(Weak::upgrade).collect()
     }
 
+    /// Notifies the watchdog of the scheduled job `name` that a run is in progress, until the result is dropped.
+    /// Returns `None` if this node has no claim to that name.
     pub(crate) fn begin_run(&self, name: &str) -> Option<RunInProgress> {
         self.watchdogs().iter().find_map(|watchdog| watchdog.begin_run(name))
     }
@@ -113,26 +130,32 @@ impl NodeJobs {
     /// Returns the names of the singletons that this node has claimed, and whose threads other code is
     /// blocking.
     pub(crate) fn blocked(&self) -> Vec<Box<str>> {
-        self.watchdogs().iter().filter_map(|watchdog| watchdog.blocked_job()).collect()
+        self.watchdogs().iter().filter_map(|watchdog| watchdog.name_if_blocked()).collect()
     }
 
     /// Wakes a paused singleton at the next tick.
-    pub(super) fn wake_later(&self, job: &Waker) {
+    pub(super) fn wake_at_next_tick(&self, waker: &Waker) {
         let mut paused = lock(&self.paused);
-        paused.retain(|waker| !waker.will_wake(job));
-        paused.push(job.clone());
+        paused.retain(|other| !other.will_wake(waker));
+        paused.push(waker.clone());
     }
 }
 
 impl Extension for NodeJobs {
     fn on_tick(&self, node: &Cluster) {
         self.stop_if_refused(node);
+
         let paused = std::mem::take(&mut *lock(&self.paused));
-        paused.into_iter().for_each(Waker::wake);
-        self.watchdogs().iter().for_each(|watchdog| watchdog.tick(node));
+        for waker in paused {
+            waker.wake();
+        }
+
+        for watchdog in &self.watchdogs() {
+            watchdog.tick(node);
+        }
     }
 
-    fn before_leave(&self, own: NodeId, leave: BeforeLeave) -> BoxFuture<'_, ()> {
-        Box::pin(self.stop_for_leave(own, leave))
+    fn before_leave(&self, node: NodeId, leave: BeforeLeave) -> BoxFuture<'_, ()> {
+        Box::pin(self.stop_for_leave(node, leave))
     }
 }

@@ -3,13 +3,15 @@
 //! Each standby has a registry entry under the name, labelled with the KIND of the claim. The standby on the
 //! most recently started node is first in line, so a rolling restart moves the claim once or twice instead of
 //! once per node. If the first standby does not claim the name, the next standby does so after a short delay.
-//! The standby of `while_claimed` or of a scheduled job leaves the line while its replica is
-//! [outranked](crate::eligibility), or while the thread that would run that work is blocked.
+//!
+//! A standby waits either for an actor, or for a singleton: the work of `while_claimed` or of a scheduled job.
+//! The claim of a singleton has the KIND `JOB`. Its standby leaves the line while its replica is
+//! [outranked](crate::eligibility), or while the thread that would run the singleton is blocked.
 
 use std::cmp::Reverse;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use actix::Recipient;
 use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, View};
@@ -23,10 +25,9 @@ use crate::eligibility::{self, Standing};
 use crate::registry::claims::ClaimKey;
 use crate::registry::entry::{Entry, JOB, Record, Role, STANDBY, check_name};
 use crate::registry::error::ServicesError;
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
-use crate::registry::state::{IsConnected, ServeClaim, State};
-use crate::services::{Services, handler};
+use crate::registry::state::State;
+use crate::services::{ActorHooks, Services};
 
 /// How long a new standby waits before it claims a free name. The delay lets nodes that start together
 /// discover each other.
@@ -35,23 +36,13 @@ const SETTLING_TIME: Duration = Duration::from_millis(500);
 /// How long a standby gets to claim a free name before the next standby in line may try.
 const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How often a standby checks again while its node is leaving or has not joined.
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the thread of a singleton or job may take to respond before its standby leaves the line.
+/// How long the thread of a singleton may take to respond before its standby leaves the line.
 const CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The task that waits for a claim. The standby itself runs on the node's thread.
-struct Caller(mpsc::Sender<oneshot::Sender<()>>);
-
-impl Caller {
-    /// Waits until the caller's task has been polled, or has ended.
-    async fn responds(&self) {
-        let (reply, response) = oneshot::channel();
-        if self.0.send(reply).await.is_ok() {
-            let _ = response.await;
-        }
-    }
-}
+type ClaimResult = Result<Registration, ServicesError>;
 
 impl Services {
     /// Waits as a standby for `name`, and then [claims](Services::claim) the name. The wait ends when the
@@ -74,167 +65,305 @@ impl Services {
     pub async fn stand_by<M: PeerMessage>(
         &self,
         name: &str,
-        to: impl Into<Recipient<M>>,
+        actor: impl Into<Recipient<M>>,
     ) -> Result<Registration, ServicesError> {
-        let (is_connected, serve) = handler(&self.inner, name, to.into())?;
-        self.wait_for((name.into(), M::KIND.into()), is_connected, serve, Duration::ZERO).await
+        let hooks = ActorHooks::new(&self.inner, name, actor.into())?;
+        let key = (name.into(), M::KIND.into());
+        self.wait_for_claim(key, hooks, Duration::ZERO).await
     }
 
     /// Returns the nodes that are waiting as standbys to claim `name`, in the order in which they would take
     /// over.
     pub fn standing_by(&self, name: &str) -> Vec<NodeId> {
         let Some(node) = self.inner.node.upgrade() else { return Vec::new() };
-        let (view, state) = (node.view(), self.inner.read());
-        let mut all: Vec<_> = waiting(&state, name).collect();
-        all.sort_by_key(|entry| turn(entry, &view));
-        all.into_iter().map(|entry| entry.node.clone()).collect()
+        let view = node.view();
+        let state = self.inner.read();
+
+        let mut line: Vec<_> = standbys(&state, name).collect();
+        line.sort_by_key(|entry| rank(entry, &view));
+        line.into_iter().map(|entry| entry.node.clone()).collect()
     }
 
     /// Sleeps for `delay`, and then waits as a standby until the name is claimed for this node. The wait runs
     /// on the node's own runtime, so the caller may use any executor.
-    pub(crate) async fn wait_for(
+    pub(super) async fn wait_for_claim(
         &self,
         key: ClaimKey,
-        is_connected: Arc<IsConnected>,
-        serve: Arc<ServeClaim>,
+        hooks: ActorHooks,
         delay: Duration,
-    ) -> Result<Registration, ServicesError> {
-        let ((mut reply, mut claimed), (probe, mut probes)) = (oneshot::channel(), mpsc::channel(1));
-        let services = self.clone();
-        self.inner.node.upgrade().ok_or(Stopped)?.spawn(async move {
-            let claim = async {
+    ) -> ClaimResult {
+        let (reply, mut response) = oneshot::channel();
+        let (probe_sender, mut probes) = mpsc::channel(1);
+        let caller = Caller { probes: probe_sender };
+        let standby = Standby { caller, hooks, key, services: self.clone() };
+        standby.spawn(delay, reply)?;
+
+        loop {
+            tokio::select! {
+                biased;
+                response = &mut response => return response.unwrap_or(Err(Stopped.into())),
+                // Dropping the probe shows the standby that this thread is not blocked.
+                Some(probe) = probes.recv() => drop(probe),
+            }
+        }
+    }
+}
+
+/// The task that waits for a claim. It may run on another thread than its [`Standby`].
+struct Caller {
+    /// The caller drops each probe that it receives.
+    probes: mpsc::Sender<oneshot::Sender<()>>,
+}
+
+impl Caller {
+    /// Waits until the caller's task has been polled, or has ended.
+    async fn responds(&self) {
+        let (probe, probe_dropped) = oneshot::channel();
+        if self.probes.send(probe).await.is_ok() {
+            let _ = probe_dropped.await;
+        }
+    }
+}
+
+/// Waits in line for one name on the node's thread, and claims the name for its caller.
+struct Standby {
+    caller: Caller,
+    hooks: ActorHooks,
+    key: ClaimKey,
+    services: Services,
+}
+
+impl Standby {
+    /// Starts waiting after `delay`, and sends the claim to `reply`. The wait ends early if `reply` is closed.
+    fn spawn(self, delay: Duration, mut reply: oneshot::Sender<ClaimResult>) -> Result<(), Stopped> {
+        let node = self.services.inner.node.upgrade().ok_or(Stopped)?;
+        node.spawn(async move {
+            let delayed_claim = async {
                 if !delay.is_zero() {
                     sleep(delay).await;
                 }
-                services.claim_in_turn(key, is_connected, serve, Caller(probe)).await
+                self.claim_in_turn().await
             };
             let claim = tokio::select! {
                 biased;
                 () = reply.closed() => return,
-                claim = claim => claim,
+                claim = delayed_claim => claim,
             };
+
             // If the caller has given up, the claim is dropped here, which ends it.
             let _ = reply.send(claim);
         })?;
+        Ok(())
+    }
+
+    /// Waits in line until it is this standby's turn, and then claims the name.
+    async fn claim_in_turn(self) -> ClaimResult {
+        let inner = &self.services.inner;
+        let (name, _) = &self.key;
+        check_name(name).map_err(|reason| ServicesError::text(name, reason))?;
+
+        // Setting this registration to `None` leaves the line, so that the next standby does not wait for this node.
+        let mut place_in_line = None;
+        let mut gate = JoinGate::default();
+        let notifier = inner.write().claim_notifier(&self.key);
+        let is_alone = inner.read().registry.members() <= 1;
+        // Until the peers know of this standby, one of them may assume that it is first in line.
+        let mut timer = TurnTimer::new(if is_alone { Duration::ZERO } else { SETTLING_TIME });
+        // Only the standby of a singleton gives way to better replicas.
+        let mut standing_changes = self.is_for_singleton().then(|| eligibility::changes(inner));
+
         loop {
-            tokio::select! {
-                biased;
-                claim = &mut claimed => return claim.unwrap_or(Err(Stopped.into())),
-                Some(reply) = probes.recv() => drop(reply),
+            // Listen before the checks, so that no change is missed.
+            let mut line_changed = pin!(notifier.notified());
+            line_changed.as_mut().enable();
+            if !(self.hooks.is_connected)() {
+                return Err(ServicesError::ActorStopped);
             }
+
+            if !self.may_node_claim(&mut gate)? {
+                place_in_line = None;
+                sleep(JOIN_CHECK_INTERVAL).await;
+                // The registry learns of a join slightly later than the node.
+                timer = TurnTimer::new(SETTLING_TIME);
+                continue;
+            }
+            if let Some(standing_changes) = &mut standing_changes
+                && self.is_outranked()
+            {
+                place_in_line = None;
+                let _ = standing_changes.changed().await;
+                timer = TurnTimer::new(SETTLING_TIME);
+                continue;
+            }
+
+            let place = match &place_in_line {
+                Some(place) => place,
+                None => &*place_in_line.insert(self.enter_line()?),
+            };
+            let position = self.position_in_line(&place.entry())?;
+            let turn_begins = timer.turn_begins(position);
+
+            let has_turn = turn_begins.is_some_and(|time| time <= Instant::now());
+            if has_turn {
+                if self.is_for_singleton() && self.is_caller_blocked().await {
+                    place_in_line = None;
+                    tracing::warn!(name = &**name, "not taking over a job because its thread is blocked");
+                    self.caller.responds().await;
+                    timer = TurnTimer::new(SETTLING_TIME);
+                    continue;
+                }
+                if let Some(claim) = self.try_claim()? {
+                    return Ok(claim);
+                }
+            }
+
+            wait_for_next_check(line_changed, standing_changes.as_mut(), turn_begins).await;
         }
     }
 
-    async fn claim_in_turn(
-        &self,
-        key: ClaimKey,
-        is_connected: Arc<IsConnected>,
-        serve: Arc<ServeClaim>,
-        caller: Caller,
-    ) -> Result<Registration, ServicesError> {
-        let Self { inner, needs_majority } = self;
-        check_name(&key.0).map_err(|why| ServicesError::text(&key.0, why))?;
-        let record =
-            Record { name: key.0.clone(), kind: STANDBY.into(), label: Some(key.1.clone()), role: Role::Hub };
-        let enter =
-            || Registration::enter(inner, record.clone(), is_connected.clone(), None, |_, _| Ok(None));
-        let (mut place, mut gate) = (None, JoinGate::default());
-        let notifier = inner.write().claim_notifier(&key);
-        let alone = inner.read().registry.members() <= 1;
-        // Until the peers know of this standby, one of them may assume that it is first in line.
-        let mut settles = Instant::now() + if alone { Duration::ZERO } else { SETTLING_TIME };
-        let mut free_since = None;
-        let mut standing_changes = (*key.1 == *JOB).then(|| eligibility::changes(inner));
-        loop {
-            let mut changed = pin!(notifier.notified());
-            changed.as_mut().enable();
-            if !is_connected() {
-                return Err(ServicesError::ActorStopped);
-            }
-            let may_claim = |node: Cluster| {
-                !NodeJobs::of(inner).is_leaving(&node) && (*key.1 != *JOB || gate.is_open(&node, &key.0))
-            };
-            if !inner.node.upgrade().filter(Cluster::is_running).map(may_claim).ok_or(Stopped)? {
-                // Leave the queue, because otherwise the next standby would wait for this node.
-                place = None;
-                sleep(JOIN_CHECK_INTERVAL).await;
-                // The registry learns of a join slightly later than the node.
-                (settles, free_since) = (Instant::now() + SETTLING_TIME, None);
-                continue;
-            }
-            if let Some(changes) = &mut standing_changes
-                && eligibility::standing(inner, |state| competitors(state, &key.0)) == Standing::Outranked
-            {
-                place = None;
-                let _ = changes.changed().await;
-                (settles, free_since) = (Instant::now() + SETTLING_TIME, None);
-                continue;
-            }
-            let own = place.take().map_or_else(enter, Ok)?;
-            let turn = position_in_line(inner, &key, &place.insert(own).entry())?;
-            free_since = turn.map(|_| free_since.unwrap_or_else(|| settles.max(Instant::now())));
-            let due = free_since.zip(turn).map(|(since, turn)| since + TURN_TIMEOUT * turn);
-            if due.is_some_and(|due| due <= Instant::now()) {
-                if *key.1 == *JOB && timeout(CALLER_TIMEOUT, caller.responds()).await.is_err() {
-                    place = None;
-                    tracing::warn!(name = &*key.0, "not taking over a job because its thread is blocked");
-                    caller.responds().await;
-                    (settles, free_since) = (Instant::now() + SETTLING_TIME, None);
-                    continue;
-                }
-                match Registration::claim(
-                    inner,
-                    key.clone(),
-                    is_connected.clone(),
-                    *needs_majority,
-                    serve.clone(),
-                ) {
-                    Err(ServicesError::Taken(_) | ServicesError::NotReady | ServicesError::NoMajority) => {}
-                    claimed => return claimed,
-                }
-            }
-            // Also check periodically, to detect a stopped actor or a lost notification.
-            let next_check = Instant::now() + TURN_TIMEOUT;
-            let next = due.filter(|due| *due > Instant::now()).map_or(next_check, |due| due.min(next_check));
-            tokio::select! {
-                biased;
-                () = changed => {}
-                Some(_) = OptionFuture::from(standing_changes.as_mut().map(watch::Receiver::changed)) => {}
-                () = sleep_until(next) => {}
-            }
+    fn is_for_singleton(&self) -> bool {
+        let (_, kind) = &self.key;
+        **kind == *JOB
+    }
+
+    /// Returns `false` while the node is leaving. For a singleton, the node must also have joined the cluster.
+    fn may_node_claim(&self, gate: &mut JoinGate) -> Result<bool, Stopped> {
+        let inner = &self.services.inner;
+        let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
+        if NodeJobs::of(inner).is_leaving(&node) {
+            return Ok(false);
+        }
+
+        let (name, _) = &self.key;
+        Ok(!self.is_for_singleton() || gate.is_open(&node, name))
+    }
+
+    /// Returns whether this replica is ineligible for work, and a competitor is in a better state.
+    fn is_outranked(&self) -> bool {
+        let (name, _) = &self.key;
+        eligibility::standing(&self.services.inner, |state| competitors(state, name)) == Standing::Outranked
+    }
+
+    /// Publishes the registry entry of this standby. The entry has no message handler.
+    fn enter_line(&self) -> Result<Registration, ServicesError> {
+        let (name, kind) = self.key.clone();
+        let record = Record { name, kind: STANDBY.into(), label: Some(kind), role: Role::Hub };
+        let is_connected = self.hooks.is_connected.clone();
+        Registration::enter(&self.services.inner, record, is_connected, None, |_, _| Ok(None))
+    }
+
+    /// Returns the number of standbys that are ahead of `local_entry`, which is the entry of this standby.
+    /// Returns `None` while the name is claimed.
+    fn position_in_line(&self, local_entry: &Entry) -> Result<Option<u32>, Stopped> {
+        let inner = &self.services.inner;
+        let node = inner.node.upgrade().ok_or(Stopped)?;
+        let view = node.view();
+        let state = inner.read();
+        if state.closed {
+            return Err(Stopped);
+        }
+        if state.holder(&self.key).is_some() {
+            return Ok(None);
+        }
+
+        let (name, kind) = &self.key;
+        let position = standbys(&state, name)
+            .filter(|entry| entry.record.label.as_ref() == Some(kind))
+            .filter(|entry| rank(entry, &view) < rank(local_entry, &view))
+            .count();
+        Ok(Some(position as u32))
+    }
+
+    async fn is_caller_blocked(&self) -> bool {
+        timeout(CALLER_TIMEOUT, self.caller.responds()).await.is_err()
+    }
+
+    /// Claims the name. Returns `None` after a temporary error.
+    fn try_claim(&self) -> Result<Option<Registration>, ServicesError> {
+        let claim = Registration::claim(
+            &self.services.inner,
+            self.key.clone(),
+            self.hooks.is_connected.clone(),
+            self.services.needs_majority,
+            self.hooks.serve.clone(),
+        );
+        match claim {
+            Ok(registration) => Ok(Some(registration)),
+            Err(ServicesError::Taken(_) | ServicesError::NotReady | ServicesError::NoMajority) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 }
 
-/// Returns the number of standbys that are ahead of `own` in the line for the name in `key`. Returns `None`
-/// while the name is claimed.
-fn position_in_line(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option<u32>, Stopped> {
-    let node = inner.node.upgrade().ok_or(Stopped)?;
-    let (view, state) = (node.view(), inner.read());
-    if state.closed {
-        return Err(Stopped);
+/// Computes when a standby may try to claim a free name.
+struct TurnTimer {
+    /// The time before which the standby never claims the name.
+    settles_at: Instant,
+    /// When the turn of the first standby in line began, or will begin. `None` while the name is claimed.
+    first_turn: Option<Instant>,
+}
+
+impl TurnTimer {
+    fn new(settling_time: Duration) -> Self {
+        Self { settles_at: Instant::now() + settling_time, first_turn: None }
     }
-    let before = |entry: &&Arc<Entry>| {
-        entry.record.label.as_ref() == Some(&key.1) && turn(entry, &view) < turn(own, &view)
+
+    /// Returns when the turn of the standby at `position` begins. Both are `None` while the name is claimed.
+    fn turn_begins(&mut self, position: Option<u32>) -> Option<Instant> {
+        let Some(position) = position else {
+            self.first_turn = None;
+            return None;
+        };
+
+        let first_turn = *self.first_turn.get_or_insert_with(|| self.settles_at.max(Instant::now()));
+        Some(first_turn + TURN_TIMEOUT * position)
+    }
+}
+
+/// Waits until the line or this replica's standing changes, or until the standby's turn begins.
+async fn wait_for_next_check(
+    line_changed: impl Future<Output = ()>,
+    standing_changes: Option<&mut watch::Receiver<()>>,
+    turn_begins: Option<Instant>,
+) {
+    // Also check periodically, to detect a stopped actor or a lost notification.
+    let periodic_check = Instant::now() + TURN_TIMEOUT;
+    let next_check = match turn_begins {
+        Some(time) if time > Instant::now() => time.min(periodic_check),
+        _ => periodic_check,
     };
-    let first = waiting(&state, &key.0).filter(before).count();
-    Ok(state.holder(key).is_none().then_some(first as u32))
+
+    let standing_changed = OptionFuture::from(standing_changes.map(watch::Receiver::changed));
+    tokio::select! {
+        biased;
+        () = line_changed => {}
+        Some(_) = standing_changed => {}
+        () = sleep_until(next_check) => {}
+    }
 }
 
 /// Returns the other nodes that run the singleton or job `name`, or wait to run it.
 pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
-    let standbys = waiting(state, name).filter(|entry| entry.label() == JOB);
-    let nodes = standbys.chain(state.registry.claim(name, JOB)).map(|entry| &entry.node);
+    let waiting = standbys(state, name).filter(|entry| entry.label() == JOB);
+    let holder = state.registry.claim(name, JOB);
+    let nodes = waiting.chain(holder).map(|entry| &entry.node);
     nodes.filter(|node| **node != state.id).cloned().collect()
 }
 
 /// Returns the entries of the standbys for a name.
-fn waiting<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
+fn standbys<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
     state.registry.of_name(name).filter(|entry| entry.kind() == STANDBY)
 }
 
-/// Returns the sort key of a standby. The lowest key is first in line.
-fn turn<'e>(entry: &'e Entry, view: &View) -> (Reverse<Option<std::time::SystemTime>>, &'e NodeId, u64) {
-    let started = view.get(entry.node.name()).and_then(|member| member.started());
-    (Reverse(started), &entry.node, entry.number)
+/// The sort key of a standby. The fields are compared in order, and the lowest rank is first in line.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank<'e> {
+    node_started: Reverse<Option<SystemTime>>,
+    node: &'e NodeId,
+    registration_number: u64,
+}
+
+fn rank<'e>(entry: &'e Entry, view: &View) -> Rank<'e> {
+    let node_started = view.get(entry.node.name()).and_then(|member| member.started());
+    Rank { node_started: Reverse(node_started), node: &entry.node, registration_number: entry.number }
 }

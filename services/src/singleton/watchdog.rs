@@ -1,10 +1,15 @@
 //! Ends the claim of a singleton whose thread is blocked, so that another node takes over. A scheduled job
 //! runs inside a singleton, so it has a watchdog too.
 //!
-//! The singleton is then suspended at an `await`, and is never polled again. If the singleton's own code
-//! blocks the thread, the claim stays, because a second instance would overlap with this one, and would
-//! probably block its thread too. A run of a scheduled job may also be waiting for the blocking code, so it
-//! moves only from a drained node.
+//! The watchdog wakes the singleton regularly, and counts the registry's ticks until the singleton is polled.
+//! What happens after too many ticks depends on the cause:
+//!
+//! - If other code blocks the thread, the claim ends. The singleton is suspended at an `await`, and is never
+//!   polled again.
+//! - If the singleton's own code blocks the thread, the claim stays. A second instance would overlap with this
+//!   one, and would probably block its thread too.
+//! - If a run of a scheduled job is in progress, it may be waiting for the blocking code. The claim then ends
+//!   only if the node is drained.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -21,12 +26,15 @@ use crate::registry::inner::Inner;
 /// look like a blocked thread.
 const TICKS_PER_SECOND: u32 = 4;
 
-/// How long the thread may be blocked before operators see that.
+/// How long the singleton may be idle before the watchdog wakes it to test its thread.
+const WAKE_AFTER_TICKS: u32 = TICKS_PER_SECOND;
+
+/// How long the thread may be blocked before this is reported to operators.
 const REPORT_AFTER_TICKS: u32 = 5 * TICKS_PER_SECOND;
 
-/// How long the thread may be blocked before the singleton moves. A move interrupts the singleton, so the
-/// limit is that of keyed actors that would lose their states. It is below the delay after which a scheduled
-/// job skips occurrences.
+/// How long the thread may be blocked before the singleton moves to another node. A move interrupts the
+/// singleton, so the limit is the same as for keyed actors that lose their states in a move. It is below the
+/// delay after which a scheduled job skips occurrences.
 const MOVE_AFTER_TICKS: u32 = 30 * TICKS_PER_SECOND;
 
 pub(super) struct Watchdog {
@@ -39,18 +47,22 @@ pub(super) struct Watchdog {
 struct Activity {
     /// The registration number of the claim, while this node has the claim.
     claim: Option<u64>,
-    is_in_job: bool,
-    has_run: bool,
+    /// Whether the singleton's own code is executing.
+    is_being_polled: bool,
+    /// Whether the scheduled job inside the singleton has a run in progress.
+    is_run_in_progress: bool,
     ticks_since_poll: u32,
     waker: Option<Waker>,
 }
 
 /// A guard that marks a run of a scheduled job as being in progress.
-pub(crate) struct RunInProgress(Arc<Watchdog>);
+pub(crate) struct RunInProgress {
+    watchdog: Arc<Watchdog>,
+}
 
 impl Drop for RunInProgress {
     fn drop(&mut self) {
-        lock(&self.0.state).has_run = false;
+        lock(&self.watchdog.state).is_run_in_progress = false;
     }
 }
 
@@ -70,47 +82,53 @@ impl Watchdog {
             return None;
         }
 
-        state.has_run = true;
-        Some(RunInProgress(self.clone()))
+        state.is_run_in_progress = true;
+        Some(RunInProgress { watchdog: self.clone() })
     }
 
-    pub(super) fn blocked_job(&self) -> Option<Box<str>> {
+    /// Returns the singleton's name if its thread has been blocked for long enough to report that.
+    pub(super) fn name_if_blocked(&self) -> Option<Box<str>> {
         let state = lock(&self.state);
-        (state.claim.is_some() && state.ticks_since_poll >= REPORT_AFTER_TICKS).then(|| self.name.clone())
+        let is_blocked = state.claim.is_some() && state.ticks_since_poll >= REPORT_AFTER_TICKS;
+        is_blocked.then(|| self.name.clone())
     }
 
-    /// Polls `job` until the watchdog ends the claim.
-    pub(super) async fn watch<T>(&self, job: impl Future<Output = T>) -> T {
-        let mut job = pin!(job);
+    /// Polls `singleton` until the watchdog ends the claim.
+    pub(super) async fn watch<T>(&self, singleton: impl Future<Output = T>) -> T {
+        let mut singleton = pin!(singleton);
         poll_fn(|cx| {
             let mut state = lock(&self.state);
             if state.claim.is_none() {
                 return Poll::Pending;
             }
-            state.is_in_job = true;
+            state.is_being_polled = true;
             state.ticks_since_poll = 0;
             state.waker = Some(cx.waker().clone());
             drop(state);
 
-            let poll = job.as_mut().poll(cx);
-            lock(&self.state).is_in_job = false;
+            let poll = singleton.as_mut().poll(cx);
+            lock(&self.state).is_being_polled = false;
             poll
         })
         .await
     }
 
-    pub(super) fn tick(&self, node: &Cluster) {
-        let view = node.view();
+    /// Counts one tick, and ends the claim if the thread has been blocked for too long.
+    pub(super) fn tick(&self, cluster: &Cluster) {
+        let view = cluster.view();
         let mut state = lock(&self.state);
-        if state.claim.is_none() || state.is_in_job {
+        if state.claim.is_none() || state.is_being_polled {
             return;
         }
+
         state.ticks_since_poll = state.ticks_since_poll.saturating_add(1);
         let ticks = state.ticks_since_poll;
-        let waker = state.waker.take_if(|_| ticks >= TICKS_PER_SECOND);
-        let may_move = !state.has_run || view.local().tags().contains_key(DRAIN_TAG);
+        let waker = if ticks >= WAKE_AFTER_TICKS { state.waker.take() } else { None };
+
+        let may_move = !state.is_run_in_progress || view.local().tags().contains_key(DRAIN_TAG);
         // Any member may be a successor, because an ineligible standby has no registry entry.
-        let ended = state.claim.take_if(|_| ticks >= MOVE_AFTER_TICKS && may_move && view.alive_count() > 1);
+        let must_move = ticks >= MOVE_AFTER_TICKS && may_move && view.alive_count() > 1;
+        let claim_to_end = if must_move { state.claim.take() } else { None };
         drop(state);
 
         // An idle singleton has no other reason to be polled.
@@ -120,7 +138,9 @@ impl Watchdog {
 
         let node = view.local().name();
         let name = &*self.name;
-        if let Some((number, inner)) = ended.zip(self.inner.upgrade()) {
+        if let Some(number) = claim_to_end
+            && let Some(inner) = self.inner.upgrade()
+        {
             inner.end(number, Ended::Stopped);
             tracing::error!(node, name, "the thread of a job is blocked; leaving the job to other nodes");
         } else if ticks == MOVE_AFTER_TICKS && !may_move {
@@ -143,11 +163,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn job_keeps_its_claim_while_its_own_code_blocks_and_is_not_polled_after_losing_it() {
+    fn singleton_keeps_its_claim_while_its_own_code_blocks_and_is_not_polled_after_losing_it() {
         TestCluster::run(1, async |cluster| {
             cluster.start(2, async |_| ()).await;
             let watchdog = Watchdog { inner: Weak::new(), name: "job".into(), state: Mutex::default() };
-            let block = || (0..MOVE_AFTER_TICKS).for_each(|_| watchdog.tick(&cluster.node(1)));
+            let block = || {
+                for _ in 0..MOVE_AFTER_TICKS {
+                    watchdog.tick(&cluster.node(1));
+                }
+            };
             let is_polled = || watchdog.watch(async {}).now_or_never().is_some();
             watchdog.set_claim(1);
 

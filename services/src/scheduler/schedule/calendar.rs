@@ -1,5 +1,8 @@
 //! Finds the occurrences of a cron expression in a time zone.
+//!
+//! Times of type `u64` are milliseconds since 1970, and times of type `i64` are seconds since 1970.
 
+use std::cmp::Ordering;
 use std::{fmt, iter};
 
 use croner::parser::{CronParser, FixedTimeRule};
@@ -9,8 +12,12 @@ use jiff::tz::{Offset, TimeZone};
 
 use super::END_OF_CALENDAR;
 use super::error::Problem;
+use super::field;
 use super::zone::Zone;
 
+const MILLIS_PER_SECOND: u64 = 1_000;
+
+/// The number of occurrences above which a count is an estimate.
 const MAX_EXACT_COUNT: usize = 10_000;
 
 /// The period after which dates fall on the same weekdays again (28 years), plus a margin. The 28-year cycle
@@ -21,9 +28,12 @@ pub(super) struct Calendar {
     /// The fields of the cron expression, in canonical form.
     fields: String,
     cron: Cron,
+    /// Whether the second, minute and hour fields contain neither `*` nor a step. If the clock skips a fixed time,
+    /// that time occurs at the moment of the change. If the clock repeats it, only the first pass counts.
     has_fixed_times: bool,
     zone: Option<Zone>,
-    /// Depends on how the expression was written, so comparisons ignore it.
+    /// An explanation of the expression, if it is easy to misread. It depends on how the expression was written,
+    /// so comparisons ignore it.
     pub(super) ambiguity: Option<String>,
 }
 
@@ -33,17 +43,15 @@ impl Calendar {
         zone: Option<Zone>,
         ambiguity: Option<String>,
     ) -> Result<Self, Problem> {
-        // In a crontab, a day must match both day fields if either starts with `*`. croner applies this rule
-        // to `*`, but not to `*/2`.
-        let mut day_fields = fields.rsplit(' ').step_by(2).take(2);
         let cron = CronParser::builder()
-            .dom_and_dow(day_fields.any(|field| field.starts_with('*')))
+            .dom_and_dow(must_match_both_day_fields(&fields))
             .fixed_time_rule(FixedTimeRule::NoWildcard)
             .build()
             .parse(&fields)
             .map_err(|error| Problem::Unsupported(error.to_string()))?;
         let has_fixed_times = cron.determine_job_type() == JobType::FixedTime;
         let calendar = Self { fields, cron, has_fixed_times, zone, ambiguity };
+
         // Check that the expression occurs at all. Start near the end of the calendar, because a search that
         // finds nothing scans all the way to the end.
         calendar.after(END_OF_CALENDAR - CALENDAR_CYCLE_MILLIS).ok_or(Problem::NeverOccurs)?;
@@ -61,67 +69,88 @@ impl Calendar {
         self.zone.as_ref().map_or(TimeZone::UTC, |zone| zone.rules.clone())
     }
 
+    /// Returns the first occurrence strictly after `time`.
     pub(super) fn after(&self, time: u64) -> Option<u64> {
         if time >= END_OF_CALENDAR {
             return None;
         }
-        let from = i64::try_from(time / 1_000 + 1).ok()?;
-        let second = match &self.zone {
-            Some(zone) => self.first_in_zone(&zone.rules, from),
-            None => self.first_at_offset(Offset::UTC, from),
+
+        let from = i64::try_from(time / MILLIS_PER_SECOND + 1).ok()?;
+        let next_second = match &self.zone {
+            Some(zone) => self.first_in_zone(&zone.rules, from)?,
+            None => self.first_at_offset(Offset::UTC, from)?,
         };
-        Some(u64::try_from(second?).ok()? * 1_000).filter(|&next| next <= END_OF_CALENDAR)
+        let next = u64::try_from(next_second).ok()? * MILLIS_PER_SECOND;
+        (next <= END_OF_CALENDAR).then_some(next)
     }
 
-    /// Returns the first occurrence at or after `from`, in seconds since 1970.
+    /// Returns the first occurrence at or after `from`.
     ///
     /// This searches from one clock change to the next, instead of passing the zone to croner. croner drops a
     /// fixed time if the skipped hour is the last of its day (America/Nuuk), and it steps through a skipped
     /// hour second by second.
     fn first_in_zone(&self, zone: &TimeZone, mut from: i64) -> Option<i64> {
         // A change exactly at `from` must be visited, because skipped times occur at that moment.
-        let start = Timestamp::from_second(from - 1).ok()?;
+        let start = timestamp(from - 1)?;
         let mut offset = zone.to_offset(start);
+
+        // If `from` is in the second pass of repeated times, a fixed time has already occurred in the first pass.
         if self.has_fixed_times
-            && let Some(change) = zone.preceding(Timestamp::from_second(from).ok()?).next()
+            && let Some(last_change) = zone.preceding(timestamp(from)?).next()
         {
-            let at = change.timestamp().as_second();
-            let repeated = zone.to_offset(Timestamp::from_second(at - 1).ok()?).seconds() - offset.seconds();
-            from = from.max(at + i64::from(repeated));
+            let changed_at = last_change.timestamp().as_second();
+            let offset_before = zone.to_offset(timestamp(changed_at - 1)?);
+            let repeated_seconds = i64::from(offset_before.seconds() - offset.seconds());
+            from = from.max(changed_at + repeated_seconds);
         }
+
         for change in zone.following(start) {
             let next = self.first_at_offset(offset, from)?;
-            let at = change.timestamp().as_second();
-            if next < at {
+            let changes_at = change.timestamp().as_second();
+            if next < changes_at {
                 return Some(next);
             }
-            // The shift is positive if the clock skips times, and negative if it repeats them.
-            let shift = i64::from(change.offset().seconds() - offset.seconds());
-            if self.has_fixed_times && next < at + shift {
-                return Some(at);
+
+            from = changes_at;
+            if self.has_fixed_times {
+                // The shift is positive if the clock skips times, and negative if it repeats them.
+                let shift = i64::from(change.offset().seconds() - offset.seconds());
+                let is_next_skipped = next < changes_at + shift;
+                if is_next_skipped {
+                    return Some(changes_at);
+                }
+                let repeated_seconds = (-shift).max(0);
+                from += repeated_seconds;
             }
-            from = if self.has_fixed_times { at.max(at - shift) } else { at };
             offset = change.offset();
         }
         self.first_at_offset(offset, from)
     }
 
+    /// Returns the first occurrence at or after `from`, for a clock that stays at `offset`.
     fn first_at_offset(&self, offset: Offset, from: i64) -> Option<i64> {
-        let local = offset.to_datetime(Timestamp::from_second(from).ok()?);
-        let next = self.cron.find_next_occurrence(&local, true).ok()?;
-        Some(offset.to_timestamp(next).ok()?.as_second())
+        let local_from = offset.to_datetime(timestamp(from)?);
+        let is_inclusive = true;
+        let local_next = self.cron.find_next_occurrence(&local_from, is_inclusive).ok()?;
+        let next = offset.to_timestamp(local_next).ok()?;
+        Some(next.as_second())
     }
 
+    /// Returns the occurrences in `(after, until]`.
     fn between(&self, after: u64, until: u64) -> impl Iterator<Item = u64> {
-        iter::successors(self.after(after), |&time| self.after(time)).take_while(move |&time| time <= until)
+        let occurrences = iter::successors(self.after(after), |&time| self.after(time));
+        occurrences.take_while(move |&time| time <= until)
     }
 
+    /// Counts the occurrences in `(after, until]`. A count above [`MAX_EXACT_COUNT`] is an estimate.
     pub(super) fn count(&self, after: u64, until: u64) -> u64 {
         let times: Vec<u64> = self.between(after, until).take(MAX_EXACT_COUNT + 1).collect();
         let counted = times.len() as u64;
         match times[..] {
             [first, .., last] if times.len() > MAX_EXACT_COUNT => {
-                counted + (until - last) * (counted - 1) / (last - first)
+                // Assume that the rest of the period has the same density of occurrences.
+                let estimated_rest = (until - last) * (counted - 1) / (last - first);
+                counted + estimated_rest
             }
             _ => counted,
         }
@@ -131,20 +160,24 @@ impl Calendar {
     /// `until`. Each window is searched forwards, so that the result is consistent with the `after` method.
     pub(super) fn nth_latest(&self, mut after: u64, mut until: u64, n: u32) -> Option<u64> {
         let mut missing = n as usize;
-        let mut width = 1_000;
+        let mut window_width = MILLIS_PER_SECOND;
         while after < until {
-            let start = until.saturating_sub(width).max(after);
-            let times: Vec<u64> = self.between(start, until).take(missing.saturating_add(1)).collect();
-            if times.len() == missing {
-                return times.first().copied();
-            } else if times.len() < missing {
-                missing -= times.len();
-                until = start;
-                width = width.saturating_mul(2);
-            } else {
-                // Halving avoids a scan of the whole window, which may hold millions of occurrences.
-                after = start;
-                width = (until - start) / 2;
+            let window_start = until.saturating_sub(window_width).max(after);
+            let times: Vec<u64> = self.between(window_start, until).take(missing.saturating_add(1)).collect();
+            match times.len().cmp(&missing) {
+                Ordering::Equal => return times.first().copied(),
+                // The result is before this window.
+                Ordering::Less => {
+                    missing -= times.len();
+                    until = window_start;
+                    window_width = window_width.saturating_mul(2);
+                }
+                // The result is inside this window. Halving avoids a scan of the whole window, which may hold
+                // millions of occurrences.
+                Ordering::Greater => {
+                    after = window_start;
+                    window_width = (until - window_start) / 2;
+                }
             }
         }
         None
@@ -153,6 +186,18 @@ impl Calendar {
     fn zone_name(&self) -> Option<&str> {
         self.zone.as_ref().map(|zone| zone.name.as_str())
     }
+}
+
+/// Returns whether a day must match both the day of month and the day of week.
+///
+/// In a crontab, that is the case if either field starts with `*`. croner applies this rule to `*`, but not to `*/2`.
+fn must_match_both_day_fields(fields: &str) -> bool {
+    field::day_fields(fields)
+        .is_some_and(|days| days.of_month.starts_with('*') || days.of_week.starts_with('*'))
+}
+
+fn timestamp(second: i64) -> Option<Timestamp> {
+    Timestamp::from_second(second).ok()
 }
 
 impl PartialEq for Calendar {

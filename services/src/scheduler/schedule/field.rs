@@ -13,11 +13,16 @@ use super::input::MAX_INPUT_BYTES;
 /// input, and must still fit the input limit after a time zone prefix is added.
 const MAX_CANONICAL_BYTES: usize = MAX_INPUT_BYTES - 100;
 
+/// The minimum length of an abbreviated month or weekday name.
+const MIN_NAME_LEN: usize = 3;
+
+/// The rules for one field of a cron expression.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Field {
     pub(super) name: &'static str,
     pub(super) min: u8,
     pub(super) max: u8,
+    /// The valid values, as an error message describes them.
     pub(super) allowed: &'static str,
     /// The names that this cron field accepts in place of numbers, such as month names. The first name stands
     /// for the value `min`.
@@ -57,49 +62,82 @@ const WEEKDAY: Field = Field {
     names: &["SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY"],
 };
 
-/// The alternative weekday number for Sunday (besides 0), which lets a range end on Sunday.
+const EARLY_SUNDAY: u8 = 0;
+
+/// The alternative weekday number for Sunday, which lets a range end on Sunday.
 const LATE_SUNDAY: u8 = 7;
+
+/// How often a weekday can occur in one month.
+const MAX_WEEKDAY_ORDINAL: u8 = 5;
 
 /// Returns the cron expression in canonical form: names are replaced by numbers, and the seconds field is
 /// omitted if it is `0`.
 pub(super) fn canonical_fields(words: &[&str]) -> Result<String, Problem> {
-    let fields: &[&'static Field] = match words {
-        [_, _, _, _, _] => &[&MINUTE, &HOUR, &DAY, &MONTH, &WEEKDAY],
-        // AWS cron expressions have six fields with the year last, and require `?` in the third or fifth
-        // field.
-        [_, _, "?", _, _, _] | [_, _, _, _, "?", _] => return Err(Problem::AwsStyle),
-        [_, _, _, "?", _, weekdays] if has_weekday_number(weekdays) => return Err(Problem::QuartzWeekday),
-        [_, _, _, _, _, _] => &[&SECOND, &MINUTE, &HOUR, &DAY, &MONTH, &WEEKDAY],
-        [_, _, _, _, _, _, _] => return Err(Problem::YearField),
-        _ => return Err(Problem::FieldCount(words.len())),
-    };
-    let lists = fields.iter().zip(words).map(|(field, word)| field.list(word));
-    let mut lists = lists.collect::<Result<Vec<_>, _>>()?;
-    if lists.len() == 6 && lists[0] == "0" {
-        lists.remove(0);
+    let fields = fields_for(words)?;
+    let mut canonical_words = Vec::new();
+    for (field, word) in fields.iter().zip(words) {
+        let canonical_word = field.canonical_list(word)?;
+        let is_zero_second = **field == SECOND && canonical_word == "0";
+        if !is_zero_second {
+            canonical_words.push(canonical_word);
+        }
     }
-    let text = lists.join(" ");
+
+    let text = canonical_words.join(" ");
     if text.len() > MAX_CANONICAL_BYTES {
         return Err(Problem::TooLong { len: text.len(), max: MAX_CANONICAL_BYTES });
     }
     Ok(text)
 }
 
+/// Returns the field that each word stands for. Rejects the expressions of other cron dialects.
+fn fields_for(words: &[&str]) -> Result<&'static [&'static Field], Problem> {
+    match words {
+        [_, _, _, _, _] => Ok(&[&MINUTE, &HOUR, &DAY, &MONTH, &WEEKDAY]),
+        // AWS cron expressions have six fields with the year last, and require `?` in the third or fifth
+        // field.
+        [_, _, "?", _, _, _] | [_, _, _, _, "?", _] => Err(Problem::AwsStyle),
+        // This looks like a Quartz expression, in which 1 is Sunday.
+        [_, _, _, "?", _, weekdays] if has_weekday_number(weekdays) => Err(Problem::QuartzWeekday),
+        [_, _, _, _, _, _] => Ok(&[&SECOND, &MINUTE, &HOUR, &DAY, &MONTH, &WEEKDAY]),
+        [_, _, _, _, _, _, _] => Err(Problem::YearField),
+        _ => Err(Problem::FieldCount(words.len())),
+    }
+}
+
+/// The two fields of an expression that select days.
+pub(super) struct DayFields<'e> {
+    pub(super) of_month: &'e str,
+    pub(super) of_week: &'e str,
+}
+
+/// Returns the day fields of an expression in canonical form.
+pub(super) fn day_fields(canonical: &str) -> Option<DayFields<'_>> {
+    let mut fields_from_end = canonical.rsplit(' ');
+    let of_week = fields_from_end.next()?;
+    let _month = fields_from_end.next()?;
+    let of_month = fields_from_end.next()?;
+    Some(DayFields { of_month, of_week })
+}
+
 /// Returns whether a field gives a weekday as a number. Digits after `#` or `/` are not weekdays.
 pub(super) fn has_weekday_number(field: &str) -> bool {
-    field.split([',', '-']).any(|item| item.starts_with(|c: char| c.is_ascii_digit()))
+    field.split([',', '-']).any(|item| item.starts_with(|first: char| first.is_ascii_digit()))
 }
 
 /// Returns whether `word` looks like a cron field rather than part of a shell command. Values may be out of
 /// range.
 pub(super) fn resembles_field(word: &str) -> bool {
-    let word = word.to_ascii_uppercase();
-    let is_name = |name: &str| MONTH.named(name).or(WEEKDAY.named(name)).is_some();
-    word.split(|c: char| c.is_ascii_digit() || "*?,-/#".contains(c)).all(|letters| {
-        matches!(letters, "" | "L" | "W" | "LW")
-            || is_name(letters)
-            || letters.strip_suffix('L').is_some_and(is_name)
-    })
+    let is_digit_or_symbol = |character: char| character.is_ascii_digit() || "*?,-/#".contains(character);
+    word.to_ascii_uppercase().split(is_digit_or_symbol).all(may_appear_in_field)
+}
+
+/// Returns whether a sequence of upper-case letters has a meaning in a cron field.
+fn may_appear_in_field(letters: &str) -> bool {
+    let is_name = |name: &str| MONTH.parse_name(name).is_some() || WEEKDAY.parse_name(name).is_some();
+    matches!(letters, "" | "L" | "W" | "LW")
+        || is_name(letters)
+        || letters.strip_suffix('L').is_some_and(is_name)
 }
 
 impl Field {
@@ -109,95 +147,155 @@ impl Field {
         self.max - self.min + 1
     }
 
-    fn list(&'static self, word: &str) -> Result<String, Problem> {
-        let items = word.split(',').map(|item| self.item(item));
-        Ok(items.collect::<Result<Vec<_>, _>>()?.join(","))
+    /// Returns the canonical form of this field's word, which is a comma-separated list of items.
+    fn canonical_list(&'static self, word: &str) -> Result<String, Problem> {
+        let items: Vec<_> =
+            word.split(',').map(|item| self.canonical_item(item)).collect::<Result<_, _>>()?;
+        Ok(items.join(","))
     }
 
-    fn item(&'static self, item: &str) -> Result<String, Problem> {
-        if let Some(day) = self.relative_day(&item.to_ascii_uppercase()) {
+    /// Returns the canonical form of one item, such as `5`, `MON-FRI`, `*/10` or `FRI#2`.
+    fn canonical_item(&'static self, item: &str) -> Result<String, Problem> {
+        if let Some(day) = self.canonical_relative_day(&item.to_ascii_uppercase()) {
             return Ok(day);
         }
+
         let (range, step) = match item.split_once('/') {
-            Some((range, step)) => (range, Some(self.step(step)?)),
+            Some((range, step)) => (range, Some(self.parse_step(step)?)),
             None => (item, None),
         };
-        let suffix = step.filter(|&step| step > 1).map(|step| format!("/{step}")).unwrap_or_default();
         if matches!(range, "*" | "?") {
-            return Ok(format!("*{suffix}"));
+            return Ok(format!("*{}", step_suffix(step)));
         }
-        let value =
-            |text| self.value(text).ok_or_else(|| Problem::Value { field: self, value: shorten(item) });
-        let (start, end) = match range.split_once('-') {
-            Some((start, end)) => (value(start)?, value(end)?),
-            None if step.is_none() => return Ok(self.single(value(range)?).to_string()),
-            // In the day fields, `*` would change how the two fields combine.
-            None if value(range)? == self.min && ![&DAY, &WEEKDAY].contains(&self) => {
-                return Ok(format!("*{suffix}"));
+
+        let parse_value =
+            |text| self.parse_value(text).ok_or_else(|| Problem::Value { field: self, value: shorten(item) });
+        if let Some((start, end)) = range.split_once('-') {
+            let start = parse_value(start)?;
+            let end = parse_value(end)?;
+            return self.canonical_range(start, end, step);
+        }
+
+        let value = parse_value(range)?;
+        if step.is_none() {
+            return Ok(self.normalize(value).to_string());
+        }
+
+        // A value with a step, such as `5/10`, is a range up to the field's maximum. In the day fields, `*` would
+        // change how the two fields combine.
+        let is_day_field = *self == DAY || *self == WEEKDAY;
+        if value == self.min && !is_day_field {
+            return Ok(format!("*{}", step_suffix(step)));
+        }
+        self.canonical_range(self.normalize(value), self.max, step)
+    }
+
+    fn canonical_range(
+        &'static self,
+        mut start: u8,
+        mut end: u8,
+        step: Option<u8>,
+    ) -> Result<String, Problem> {
+        // Sunday has two numbers, so choose the one with which the range runs forwards.
+        if *self == WEEKDAY {
+            if start == LATE_SUNDAY && end < LATE_SUNDAY {
+                start = EARLY_SUNDAY;
+            } else if start > EARLY_SUNDAY && end == EARLY_SUNDAY {
+                end = LATE_SUNDAY;
             }
-            None => (self.single(value(range)?), self.max),
-        };
-        let (start, end) = match (start, end) {
-            (LATE_SUNDAY, ..LATE_SUNDAY) if *self == WEEKDAY => (0, end),
-            (1.., 0) if *self == WEEKDAY => (start, LATE_SUNDAY),
-            range => range,
-        };
+        }
+
         if start > end {
             return Err(Problem::Backwards { field: self, replacement: self.wrap_around(start, end, step) });
         }
-        Ok(format!("{start}-{end}{suffix}"))
+        Ok(format!("{start}-{end}{}", step_suffix(step)))
     }
 
     /// Writes a range that passes the field's highest value as a list.
     fn wrap_around(&self, start: u8, end: u8, step: Option<u8>) -> String {
-        let Some(step @ 2..) = step else { return format!("{start}-{},{}-{end}", self.max, self.min) };
+        let step = step.unwrap_or(1);
+        if step == 1 {
+            return format!("{start}-{},{}-{end}", self.max, self.min);
+        }
+
         let values = (start..=self.max).chain(self.min..=end).step_by(step.into());
-        values.map(|value| value.to_string()).collect::<Vec<_>>().join(",")
+        let items: Vec<_> = values.map(|value| value.to_string()).collect();
+        items.join(",")
     }
 
-    /// Parses a cron item that selects a different date in each month: `L`, `LW`, `15W`, `FRI#2` or `FRIL`.
-    fn relative_day(&self, item: &str) -> Option<String> {
+    /// Returns the canonical form of an item that selects a different date in each month, or `None` for any other
+    /// item.
+    fn canonical_relative_day(&self, item: &str) -> Option<String> {
         if *self == DAY {
-            match item {
-                "L" | "LW" => Some(item.to_owned()),
-                _ => Some(format!("{}W", self.value(item.strip_suffix('W')?)?)),
-            }
+            canonical_relative_day_of_month(item)
         } else if *self == WEEKDAY {
-            let (day, suffix) = match item.split_once('#') {
-                Some((day, nth)) => (day, format!("#{}", number(nth).filter(|nth| (1..=5).contains(nth))?)),
-                None => (item.strip_suffix('L')?, "L".to_owned()),
-            };
-            Some(format!("{}{suffix}", self.single(self.value(day)?)))
+            canonical_relative_weekday(item)
         } else {
             None
         }
     }
 
-    fn step(&'static self, text: &str) -> Result<u8, Problem> {
-        number(text)
-            .filter(|step| (1..=self.max_step()).contains(step))
-            .ok_or_else(|| Problem::Step { field: self, step: shorten(text) })
+    fn parse_step(&'static self, text: &str) -> Result<u8, Problem> {
+        match parse_number(text) {
+            Some(step) if (1..=self.max_step()).contains(&step) => Ok(step),
+            _ => Err(Problem::Step { field: self, step: shorten(text) }),
+        }
     }
 
-    fn value(&self, text: &str) -> Option<u8> {
+    /// Parses a number or a name. Returns `None` if it is not valid in this field.
+    fn parse_value(&self, text: &str) -> Option<u8> {
         let max = if *self == WEEKDAY { LATE_SUNDAY } else { self.max };
-        let value = number(text).or_else(|| self.named(&text.to_ascii_uppercase()))?;
+        let value = parse_number(text).or_else(|| self.parse_name(&text.to_ascii_uppercase()))?;
         (self.min..=max).contains(&value).then_some(value)
     }
 
     /// Returns the number of a month or weekday name. Accepts any abbreviation of three or more letters, such
     /// as `TUES` and `SEPT`.
-    fn named(&self, text: &str) -> Option<u8> {
-        let mut values = self.names.iter().zip(self.min..);
-        values.find(|(name, _)| text.len() >= 3 && name.starts_with(text)).map(|(_, value)| value)
+    fn parse_name(&self, text: &str) -> Option<u8> {
+        if text.len() < MIN_NAME_LEN {
+            return None;
+        }
+        let (_, value) = self.names.iter().zip(self.min..).find(|(name, _)| name.starts_with(text))?;
+        Some(value)
     }
 
     /// Normalizes a value that is not part of a range, by writing weekday 7 (Sunday) as 0.
-    fn single(&self, value: u8) -> u8 {
-        if *self == WEEKDAY { value % LATE_SUNDAY } else { value }
+    fn normalize(&self, value: u8) -> u8 {
+        if *self == WEEKDAY && value == LATE_SUNDAY { EARLY_SUNDAY } else { value }
     }
 }
 
-fn number(text: &str) -> Option<u8> {
-    text.parse().ok().filter(|_| !text.starts_with('+'))
+/// Accepts `L` (the last day), `LW` (the last weekday) and items such as `15W` (the weekday nearest to the 15th).
+fn canonical_relative_day_of_month(item: &str) -> Option<String> {
+    if matches!(item, "L" | "LW") {
+        return Some(item.to_owned());
+    }
+    let day = DAY.parse_value(item.strip_suffix('W')?)?;
+    Some(format!("{day}W"))
+}
+
+/// Accepts items such as `FRI#2` (the second Friday) and `FRIL` (the last Friday).
+fn canonical_relative_weekday(item: &str) -> Option<String> {
+    let (weekday, suffix) = if let Some((weekday, ordinal)) = item.split_once('#') {
+        let ordinal = parse_number(ordinal).filter(|ordinal| (1..=MAX_WEEKDAY_ORDINAL).contains(ordinal))?;
+        (weekday, format!("#{ordinal}"))
+    } else {
+        (item.strip_suffix('L')?, "L".to_owned())
+    };
+
+    let weekday = WEEKDAY.normalize(WEEKDAY.parse_value(weekday)?);
+    Some(format!("{weekday}{suffix}"))
+}
+
+/// Returns the `/step` part of an item. The canonical form omits a step of 1.
+fn step_suffix(step: Option<u8>) -> String {
+    match step {
+        Some(step) if step > 1 => format!("/{step}"),
+        _ => String::new(),
+    }
+}
+
+/// Parses a number. Unlike `str::parse`, this rejects a leading `+`.
+fn parse_number(text: &str) -> Option<u8> {
+    if text.starts_with('+') { None } else { text.parse().ok() }
 }

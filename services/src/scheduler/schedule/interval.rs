@@ -1,4 +1,4 @@
-//! Schedules that occur at the multiples of an interval.
+//! Schedules that occur at the multiples of an interval. All times are milliseconds since 1970.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,6 +13,10 @@ const MIN_MILLIS: u128 = 100;
 /// The maximum interval (100 years), in milliseconds.
 const MAX_MILLIS: u128 = 36_525 * DAY_MILLIS;
 
+/// The units of the canonical form, with their lengths in milliseconds.
+const UNITS: [(&str, u128); 5] =
+    [("d", DAY_MILLIS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+
 /// The interval of a schedule. The value is not validated on construction, and an out-of-range interval has
 /// no occurrences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,49 +30,67 @@ impl Interval {
     }
 
     pub(super) fn parse(text: &str) -> Result<Self, Problem> {
-        // Not humantime, which reads the `M` in `1H30M` as months, and panics on some large values.
+        // The `humantime` crate is unsuitable: it reads the `M` in `1H30M` as months, and panics on some large values.
         let span: Span = text.to_ascii_lowercase().parse().map_err(|_| Problem::MalformedInterval)?;
         // Only months and years have no fixed length.
-        let duration =
+        let signed_duration =
             span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| Problem::IntervalInMonths)?;
-        let interval = Self::new(duration.try_into().map_err(|_| Problem::IntervalOutOfRange)?);
+        let duration = Duration::try_from(signed_duration).map_err(|_| Problem::IntervalOutOfRange)?;
+
+        let interval = Self::new(duration);
         interval.check()?;
         Ok(interval)
     }
 
     pub(super) fn check(self) -> Result<(), Problem> {
-        self.period().map(drop).ok_or(Problem::IntervalOutOfRange)
+        if self.period().is_some() { Ok(()) } else { Err(Problem::IntervalOutOfRange) }
     }
 
+    /// Returns the first occurrence strictly after `time`.
     pub(super) fn after(self, time: u64) -> Option<u64> {
         let period = self.period()?;
-        (time / period + 1).checked_mul(period).filter(|&next| next <= END_OF_CALENDAR)
+        let next_index = time / period + 1;
+        let next = next_index.checked_mul(period)?;
+        (next <= END_OF_CALENDAR).then_some(next)
     }
 
+    /// Counts the occurrences in `(after, until]`.
     pub(super) fn count(self, after: u64, until: u64) -> u64 {
-        self.period().map_or(0, |period| (until / period).saturating_sub(after / period))
+        let Some(period) = self.period() else { return 0 };
+        (until / period).saturating_sub(after / period)
     }
 
+    /// Returns the `n`-th latest occurrence in `(after, until]`, where 1 is the latest.
     pub(super) fn nth_latest(self, after: u64, until: u64, n: u32) -> Option<u64> {
         let period = self.period()?;
-        let index = (until / period + 1).checked_sub(n.into())?;
-        Some(index * period).filter(|&time| time > after)
+        let next_index = until / period + 1;
+        let index = next_index.checked_sub(n.into())?;
+        let time = index * period;
+        (time > after).then_some(time)
     }
 
+    /// Returns the interval in milliseconds, or `None` if it is out of range.
     fn period(self) -> Option<u64> {
-        u64::try_from(self.millis).ok().filter(|_| (MIN_MILLIS..=MAX_MILLIS).contains(&self.millis))
+        if !(MIN_MILLIS..=MAX_MILLIS).contains(&self.millis) {
+            return None;
+        }
+        u64::try_from(self.millis).ok()
     }
 }
 
 // Implemented by hand because this is a stored format, which must not change with a dependency.
 impl fmt::Display for Interval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.millis == 0 { "@every 0s" } else { "@every" })?;
+        if self.millis == 0 {
+            return f.write_str("@every 0s");
+        }
+
+        f.write_str("@every")?;
         let mut rest = self.millis;
-        for (unit, millis) in [("d", DAY_MILLIS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)] {
-            if rest >= millis {
-                write!(f, " {}{unit}", rest / millis)?;
-                rest %= millis;
+        for (unit, unit_millis) in UNITS {
+            if rest >= unit_millis {
+                write!(f, " {}{unit}", rest / unit_millis)?;
+                rest %= unit_millis;
             }
         }
         Ok(())

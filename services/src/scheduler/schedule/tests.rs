@@ -1,3 +1,5 @@
+//! Tests of parsing schedules, and of finding their occurrences. All `u64` times are milliseconds since 1970.
+
 use std::collections::BTreeSet;
 use std::iter;
 
@@ -57,19 +59,21 @@ fn cron(expression: &str) -> Schedule {
     Schedule::cron(expression).unwrap()
 }
 
-fn message(expression: &str) -> String {
+fn error_message(expression: &str) -> String {
     Schedule::cron(expression).expect_err(expression).to_string()
 }
 
-fn at(time: &str) -> u64 {
-    time.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap()
+fn parse_time(time: &str) -> u64 {
+    let timestamp: Timestamp = time.parse().unwrap();
+    timestamp.as_millisecond().try_into().unwrap()
 }
 
 fn timestamp(time: u64) -> Timestamp {
     Timestamp::from_millisecond(time.try_into().unwrap()).unwrap()
 }
 
-fn chain(schedule: &Schedule, after: u64, until: u64) -> Vec<u64> {
+/// Returns the occurrences in `(after, until]`, using only `Schedule::after`.
+fn occurrences(schedule: &Schedule, after: u64, until: u64) -> Vec<u64> {
     let times = iter::successors(schedule.after(after), |&time| schedule.after(time));
     times.take_while(|&time| time <= until).collect()
 }
@@ -88,7 +92,7 @@ fn pasted_input_has_a_canonical_form_that_round_trips() {
 #[test]
 fn errors_name_the_problem_and_the_remedy() {
     assert_eq!(
-        message("0 24 * * *"),
+        error_message("0 24 * * *"),
         r#"invalid schedule "0 24 * * *": the hour field has the invalid value "24"; use 0-23"#
     );
     for (input, expected) in [
@@ -126,7 +130,7 @@ fn errors_name_the_problem_and_the_remedy() {
         ("TZ=UTC @every 1h", "no time zone"),
         ("TZ=Europe/Berln @daily", "did you mean \"Europe/Berlin\"?"),
     ] {
-        assert!(message(input).contains(expected), "{}", message(input));
+        assert!(error_message(input).contains(expected), "{}", error_message(input));
     }
 }
 
@@ -152,14 +156,14 @@ fn six_fields_that_differ_in_the_cron_crate_are_explained() {
 
 #[test]
 fn next_occurrence_is_described_with_its_weekday_in_the_zone() {
-    let next = |expression| cron(expression).describe_next(at("2027-01-01T12:00Z")).unwrap();
+    let next = |expression| cron(expression).describe_next(parse_time("2027-01-01T12:00Z")).unwrap();
     assert_eq!(next("TZ=Asia/Tokyo 0 0 3 * * 2"), "Tuesday 2027-01-05 03:00:00 JST");
     assert_eq!(next("@every 1h"), "Friday 2027-01-01 13:00:00 UTC");
 }
 
 #[test]
 fn errors_do_not_quote_a_command() {
-    assert!(message("0 3 * * * backup").starts_with("invalid schedule \"0 3 * * * ...\": "));
+    assert!(error_message("0 3 * * * backup").starts_with("invalid schedule \"0 3 * * * ...\": "));
     for input in [
         "0 3 * * * hunter2",
         "0 3 * * * root /bin/backup --password hunter2",
@@ -183,7 +187,7 @@ fn errors_do_not_quote_a_command() {
 fn long_input_is_rejected_with_a_short_message() {
     // The second input fits the limit, but its canonical form does not.
     for input in ["é".repeat(100_000), format!("{}1 * * * *", "1/2,".repeat(200))] {
-        let message = message(&input);
+        let message = error_message(&input);
         assert!(message.contains("too long") && message.len() < 300, "{message}");
     }
 }
@@ -220,13 +224,13 @@ fn serde_uses_the_canonical_string() {
     }
     let read = |text: &str| Schedule::deserialize(IntoDeserializer::<SerdeError>::into_deserializer(text));
     assert_eq!(Serialized(read("@daily").unwrap()).to_string(), "0 0 * * *");
-    assert_eq!(read("@reboot").unwrap_err().to_string(), message("@reboot"));
+    assert_eq!(read("@reboot").unwrap_err().to_string(), error_message("@reboot"));
 }
 
 #[test]
 fn day_fields_combine_as_in_a_crontab() {
     // June 2026 starts on a Monday.
-    let start = at("2026-06-01T00:00Z");
+    let start = parse_time("2026-06-01T00:00Z");
     for (days, expected) in [
         ("13 * FRI", &[5, 12, 13, 19, 26][..]),
         ("13 * *", &[13]),
@@ -238,7 +242,7 @@ fn day_fields_combine_as_in_a_crontab() {
         ("L,13W * *", &[12, 30]),
         ("* * FRI#2,SUNL", &[12, 28]),
     ] {
-        let times = chain(&cron(&format!("0 12 {days}")), start, start + 30 * DAY);
+        let times = occurrences(&cron(&format!("0 12 {days}")), start, start + 30 * DAY);
         assert_eq!(times.iter().map(|time| (time - start) / DAY + 1).collect::<Vec<_>>(), expected, "{days}");
     }
 }
@@ -251,7 +255,11 @@ fn a_fixed_time_occurs_once_when_the_clock_changes() {
         ("TZ=Europe/Berlin 30 2 * * *", "2026-10-25T00:00Z", "2026-10-25T02:30+02"),
         ("TZ=America/Nuuk 30 23 * * SAT", "2024-03-30T12:00Z", "2024-03-31T00:00-01"),
     ] {
-        assert_eq!(chain(&cron(expression), at(day), at(day) + DAY), [at(expected)], "{expression}");
+        assert_eq!(
+            occurrences(&cron(expression), parse_time(day), parse_time(day) + DAY),
+            [parse_time(expected)],
+            "{expression}"
+        );
     }
 }
 
@@ -279,15 +287,16 @@ fn searches_from_any_instant_agree_around_clock_changes() {
             time.saturating_add_signed(i64::from(zone.to_offset(timestamp(time)).seconds()) * 1_000)
         };
         // Databases list the changes of past years, and describe those of later years by a rule.
-        let changes =
-            ["2024-01-01T00:00Z", "2050-01-01T00:00Z"].map(|year| zone.following(timestamp(at(year))));
+        let changes = ["2024-01-01T00:00Z", "2050-01-01T00:00Z"]
+            .map(|year| zone.following(timestamp(parse_time(year))));
         let changes = changes.into_iter().flat_map(|changes| changes.take(2));
-        let changes: Vec<u64> = changes.map(|change| at(&change.timestamp().to_string())).collect();
+        let changes: Vec<u64> = changes.map(|change| parse_time(&change.timestamp().to_string())).collect();
         assert_eq!(changes.len(), 4);
         for (fields, is_fixed, matches) in cases {
             let schedule = cron(&format!("TZ={name} {fields} * * *"));
             for &change in &changes {
-                let (start, end) = (change - 4 * HOUR, change + 30 * HOUR);
+                let start = change - 4 * HOUR;
+                let end = change + 30 * HOUR;
                 let mut expected = BTreeSet::new();
                 let mut latest = local(start);
                 for time in (start + STEP..=end).step_by(STEP as usize) {
@@ -299,7 +308,11 @@ fn searches_from_any_instant_agree_around_clock_changes() {
                     }
                     latest = latest.max(now);
                 }
-                assert_eq!(chain(&schedule, start, end), Vec::from_iter(expected.clone()), "{schedule}");
+                assert_eq!(
+                    occurrences(&schedule, start, end),
+                    Vec::from_iter(expected.clone()),
+                    "{schedule}"
+                );
                 let edges = (0..=8).map(|step| change - HOUR + step * STEP);
                 let edges = edges.flat_map(|edge| [edge - SECOND - 1, edge - 1, edge, edge + SECOND]);
                 let random = (0..10).map(|_| rng.random_range(change - 2 * HOUR..change + 2 * HOUR));
@@ -316,7 +329,7 @@ fn searches_from_any_instant_agree_around_clock_changes() {
 fn intervals_are_aligned_to_1970() {
     let schedule = Schedule::every(Duration::from_micros(1_500_900));
     assert_eq!(schedule.to_string(), "@every 1s 500ms");
-    assert_eq!(chain(&schedule, 1_499, 4_500), [1_500, 3_000, 4_500]);
+    assert_eq!(occurrences(&schedule, 1_499, 4_500), [1_500, 3_000, 4_500]);
     let time = |micros| UNIX_EPOCH + Duration::from_micros(micros);
     assert_eq!(schedule.next_after(time(1_499_999)), Some(time(1_500_000)));
     assert_eq!(schedule.next_after(time(1_500_000)), Some(time(3_000_000)));
@@ -325,7 +338,8 @@ fn intervals_are_aligned_to_1970() {
 
 #[test]
 fn an_interval_out_of_range_has_no_occurrences() {
-    let (min, max) = (Duration::from_millis(100), Duration::from_millis(36_525 * DAY));
+    let min = Duration::from_millis(100);
+    let max = Duration::from_millis(36_525 * DAY);
     for interval in [min, max] {
         assert_eq!(cron(&Schedule::every(interval).to_string()).check(), Ok(()));
     }
@@ -341,13 +355,14 @@ fn an_interval_out_of_range_has_no_occurrences() {
 #[test]
 fn count_and_nth_latest_agree_with_after() {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(2);
-    let change = at("2026-10-25T01:00Z");
+    let change = parse_time("2026-10-25T01:00Z");
     for expression in ["@every 37m", "TZ=Europe/Berlin */20 1-3 * * *", "TZ=Europe/Berlin 0-9 30 2 * * *"] {
         let schedule = cron(expression);
-        let all = chain(&schedule, change - 2 * DAY, change + 2 * DAY);
+        let all = occurrences(&schedule, change - 2 * DAY, change + 2 * DAY);
         for _ in 0..40 {
             let mut bound = || all[rng.random_range(1..all.len() - 1)] + rng.random_range(0..3) - 1;
-            let (after, until) = (bound(), bound());
+            let after = bound();
+            let until = bound();
             let times: Vec<u64> = all.iter().copied().filter(|&time| after < time && time <= until).collect();
             assert_eq!(schedule.count(after, until), times.len() as u64, "{schedule}");
             for n in [0, 1, 7, times.len(), times.len() + 1] {
@@ -360,11 +375,12 @@ fn count_and_nth_latest_agree_with_after() {
 
 #[test]
 fn long_periods_are_not_scanned() {
-    let (start, end) = (at("2020-01-20T00:00Z"), at("2030-01-20T00:00Z"));
+    let start = parse_time("2020-01-20T00:00Z");
+    let end = parse_time("2030-01-20T00:00Z");
     let every_second = cron("* * * * * *");
     assert_eq!(every_second.count(start, end), (end - start) / SECOND);
     assert_eq!(every_second.nth_latest(start, end, 1_001), Some(end - 1_000 * SECOND));
-    assert_eq!(cron("* * * 1 * *").nth_latest(start, end, 60), Some(at("2030-01-01T23:59Z")));
+    assert_eq!(cron("* * * 1 * *").nth_latest(start, end, 60), Some(parse_time("2030-01-01T23:59Z")));
 }
 
 #[test]
@@ -378,7 +394,7 @@ fn a_count_of_10_000_is_exact() {
 fn occurrences_end_with_the_calendar() {
     for expression in ["* * * * * *", "TZ=Pacific/Kiritimati * * * * * *", "@every 1s"] {
         let schedule = cron(expression);
-        assert_eq!(schedule.after(END_OF_CALENDAR - 1), Some(at("4999-01-01T00:00Z")));
+        assert_eq!(schedule.after(END_OF_CALENDAR - 1), Some(parse_time("4999-01-01T00:00Z")));
         assert_eq!(schedule.after(END_OF_CALENDAR), None);
         assert_eq!(schedule.after(u64::MAX), None);
         assert_eq!(schedule.count(END_OF_CALENDAR - MINUTE, u64::MAX), 60);
@@ -409,7 +425,7 @@ fn mutated_input_is_rejected_or_round_trips() {
             Ok(schedule) => {
                 accepted += 1;
                 assert_eq!(schedule.to_string().parse().as_ref(), Ok(&schedule), "{input:?}");
-                let time = rng.random_range(0..at("2100-01-01T00:00Z"));
+                let time = rng.random_range(0..parse_time("2100-01-01T00:00Z"));
                 assert!(schedule.after(time) > Some(time), "{input:?}");
             }
             // croner must accept every canonical form.

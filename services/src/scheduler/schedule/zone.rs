@@ -8,7 +8,11 @@ use super::error::{Problem, shorten};
 /// or differ between hosts.
 const NOT_ZONES: [&str; 4] = ["localtime", "posixrules", "Factory", "Etc/Unknown"];
 
+/// How similar a zone must be to an unknown name to be suggested, on a scale from 0 to 1.
 const MIN_SIMILARITY: f64 = 0.6;
+
+/// The length up to which a name is treated as an abbreviation.
+const MAX_ABBREVIATION_LEN: usize = 4;
 
 #[derive(Clone)]
 pub(super) struct Zone {
@@ -26,34 +30,56 @@ impl Zone {
     /// is preferred because it is updated without rebuilding the application.
     pub(super) fn find_in(system: &TimeZoneDatabase, name: &str) -> Result<Self, Problem> {
         let name = name.trim();
-        let rules = system.get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();
-        let zone = rules.and_then(|rules| Some(Self { name: rules.iana_name()?.to_owned(), rules }));
-        zone.filter(|zone| !NOT_ZONES.contains(&zone.name.as_str())).ok_or_else(|| {
-            let name = shorten(name);
-            match nearest(&name) {
-                Some(nearest) => Problem::MisspelledZone { name, nearest },
-                None => Problem::UnknownZone(name),
-            }
-        })
+        if let Some(zone) = Self::look_up(system, name) {
+            return Ok(zone);
+        }
+
+        let name = shorten(name);
+        match nearest_zone(&name) {
+            Some(nearest) => Err(Problem::MisspelledZone { name, nearest }),
+            None => Err(Problem::UnknownZone(name)),
+        }
+    }
+
+    fn look_up(system: &TimeZoneDatabase, name: &str) -> Option<Self> {
+        let rules = system.get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok()?;
+        let iana_name = rules.iana_name()?;
+        if NOT_ZONES.contains(&iana_name) {
+            return None;
+        }
+        Some(Self { name: iana_name.to_owned(), rules })
     }
 }
 
-fn nearest(name: &str) -> Option<String> {
-    // The nearest name to `GMT+2` is `Etc/GMT+2`, which is two hours *behind* UTC.
-    if name.contains(|c: char| c.is_ascii_digit()) {
+/// Returns the zone that was probably meant by the unknown `name`, if any.
+fn nearest_zone(name: &str) -> Option<String> {
+    // Names with digits get no suggestion. The nearest name to `GMT+2` is `Etc/GMT+2`, which is two hours
+    // *behind* UTC.
+    if name.contains(|character: char| character.is_ascii_digit()) {
         return None;
     }
+
     let name = name.to_ascii_lowercase();
-    let similarity = |candidate: &str| {
-        let candidate = candidate.to_ascii_lowercase();
-        // A name without a region, such as `Berlin`, is compared with the city.
-        let city = candidate.rsplit('/').next().filter(|_| !name.contains('/'));
-        strsim::normalized_levenshtein(&name, city.unwrap_or(&candidate))
-    };
     let database = TimeZoneDatabase::bundled();
-    let candidates = database.available().filter(|candidate| !NOT_ZONES.contains(&candidate.as_str()));
-    let scored = candidates.map(|candidate| (similarity(candidate.as_str()), candidate));
-    let (score, nearest) = scored.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let (score, nearest) = database
+        .available()
+        .filter(|candidate| !NOT_ZONES.contains(&candidate.as_str()))
+        .map(|candidate| (similarity(&name, candidate.as_str()), candidate))
+        .max_by(|(left_score, _), (right_score, _)| left_score.total_cmp(right_score))?;
+
     // Abbreviations that differ by one letter, such as `IST` and `MST`, are unrelated zones.
-    (score >= MIN_SIMILARITY && name.len() > 4 || score == 1.0).then(|| nearest.as_str().to_owned())
+    let is_abbreviation = name.len() <= MAX_ABBREVIATION_LEN;
+    let is_similar = if is_abbreviation { score == 1.0 } else { score >= MIN_SIMILARITY };
+    is_similar.then(|| nearest.as_str().to_owned())
+}
+
+/// Compares a lower-case `name` with the name of a zone. The result is 1 if they are equal.
+fn similarity(name: &str, zone: &str) -> f64 {
+    let zone = zone.to_ascii_lowercase();
+    // A name without a region, such as `Berlin`, is compared with the city.
+    let compared_part = match zone.rsplit_once('/') {
+        Some((_, city)) if !name.contains('/') => city,
+        _ => &zone,
+    };
+    strsim::normalized_levenshtein(name, compared_part)
 }

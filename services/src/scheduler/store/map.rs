@@ -4,9 +4,10 @@
 //! clocks, each node writes to its own key, and readers merge all values according to how far the job has
 //! progressed.
 //!
-//! The local copy may come from an outdated file, so a peer may have a newer value for any of its keys. An owner
-//! therefore removes only the versions that it has read. Version 0.1.4 removes newer versions too, so the latest
-//! pause or resume also has a key of its own, which an outdated file lacks.
+//! The job's owner removes the entries of former members. Its local copy may come from an outdated file, so a
+//! peer may have a newer value for any of these keys. The owner therefore removes only the values that it has
+//! read. Release 0.1.4 removes newer values too. To survive that, the latest pause or resume also has a key of
+//! its own, which an outdated file lacks.
 //!
 //! The map is named `schedule/NAME`. When a replica takes over a job, it first reads the job's record from
 //! all reachable holders of the shared map. If this read does not succeed within 5 s, the new owner logs a
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 use actix_memberlist::internal::{LocalCopy, now};
 use actix_memberlist::{
-    Cluster, Json, MapOptions, MemberState, SendError, ShareError, SharedMap, WeakCluster,
+    Cluster, Json, MapOptions, MemberState, SendError, ShareError, SharedMap, View, WeakCluster,
 };
 use tokio::time::sleep;
 
@@ -38,13 +39,13 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for one attempt to read the job's record from peers. Short attempts are used because each new
 /// attempt skips the peers that have become unreachable.
-const READ_ROUND: Duration = Duration::from_millis(2500);
+const READ_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
 const READ_BACKOFF: Duration = Duration::from_millis(200);
 
-/// How many superseded entries are kept if they are too old for the removal of a single version.
+/// How many superseded entries are kept if they are too old to be removed safely. See `remove_superseded`.
 const MAX_OLD_ENTRIES: usize = 8;
 
-/// Replaces the writer's name in the key of a pause, whose number is the pause's revision. No node has this name.
+/// The key of a pause consists of this name and the pause's revision. No node has this name.
 const PAUSE_WRITER: &str = "";
 
 /// The name and instance ID of the node that wrote a copy of the job's record.
@@ -56,6 +57,7 @@ pub(in crate::scheduler) struct MapStore {
     node: WeakCluster,
     name: String,
     options: MapOptions,
+    /// `None` while the map is not open.
     map: RefCell<Option<Records>>,
 }
 
@@ -66,29 +68,32 @@ impl MapStore {
     }
 
     fn node(&self) -> Result<Cluster, ShareError> {
-        Ok(self.node.upgrade().ok_or(SendError::Stopped)?)
+        self.node.upgrade().ok_or(SendError::Stopped.into())
     }
 
     pub(in crate::scheduler) async fn open(&self) -> Result<Records, ShareError> {
         if let Some(map) = self.map.borrow().clone() {
             return Ok(map);
         }
+
         let map: Records = self.node()?.shared_map_with(&self.name, self.options.clone()).await?;
-        Ok(self.map.borrow_mut().insert(map).clone())
+        *self.map.borrow_mut() = Some(map.clone());
+        Ok(map)
     }
 
-    pub(super) async fn read_holders(&self) -> Result<(), String> {
+    pub(super) async fn fetch_from_peers(&self) -> Result<(), String> {
         let map = self.open().await.map_err(|error| error.to_string())?;
         let deadline = now() + READ_TIMEOUT;
         loop {
-            let report = map.refresh(READ_ROUND).await;
+            let report = map.refresh(READ_ATTEMPT_TIMEOUT).await;
             let problem = match report.missing.first() {
                 Some((holder, reason)) => format!("{} could not be read: {reason}", holder.name()),
                 None if report.sync_state.is_synced() => return Ok(()),
                 None => "this node has not reached the other replicas".to_owned(),
             };
-            let is_alone = self.node().map_or(true, |node| node.view().alive_count() <= 1);
-            if is_alone || now() >= deadline {
+
+            let has_peers = self.node().is_ok_and(|node| node.view().alive_count() > 1);
+            if !has_peers || now() >= deadline {
                 return Err(problem);
             }
             sleep(READ_BACKOFF).await;
@@ -96,7 +101,9 @@ impl MapStore {
     }
 
     pub(super) async fn load(&self) -> Result<Option<Record>, ShareError> {
-        Ok(Record::merge_all(self.open().await?.to_vec().into_iter().map(|(_, record)| record.0).collect()))
+        let map = self.open().await?;
+        let records = map.to_vec().into_iter().map(|(_, Json(record))| record).collect();
+        Ok(Record::merge_all(records))
     }
 
     pub(super) async fn save(&self, record: &Record) -> Result<(), ShareError> {
@@ -104,7 +111,8 @@ impl MapStore {
         self.insert(&map, record)?;
 
         // Keep the old values until all replicas have the new value. The map retries a failed flush.
-        if map.flush(FLUSH_TIMEOUT).await.is_complete() {
+        let report = map.flush(FLUSH_TIMEOUT).await;
+        if report.is_complete() {
             self.remove_superseded(&map, record)?;
         }
         Ok(())
@@ -113,29 +121,33 @@ impl MapStore {
     /// Removes the entries of former members that add nothing to `record`.
     fn remove_superseded(&self, map: &Records, record: &Record) -> Result<(), ShareError> {
         let view = self.node()?.view();
-        // Two owners with equal records would otherwise remove each other's entries.
-        let may_write = |(name, run): &Writer| {
-            view.get(name).is_some_and(|member| member.id.run() == *run && member.state != MemberState::Left)
-        };
         let copy = LocalCopy::of_map(map);
-        let is_superseded = |value: &[u8]| {
-            copy.decode::<Json<Record>>(value).is_some_and(|old| record.clone().merge(old.0) == *record)
+        let is_superseded = |value: &[u8]| match copy.decode::<Json<Record>>(value) {
+            Some(Json(old_record)) => record.clone().merge(old_record) == *record,
+            None => false,
         };
 
         let mut entries = copy.entries();
         entries.sort_by_key(|entry| Reverse(entry.time()));
-        let mut kept = 0;
+
+        let mut old_entries_kept = 0;
         for entry in entries {
             let Some(writer) = copy.decode::<Writer>(entry.key()) else { continue };
-            if writer.0 == PAUSE_WRITER || may_write(&writer) || !entry.value().is_some_and(is_superseded) {
+            // The entries of members stay, because two owners with equal records would remove each other's entries.
+            if is_pause_key(&writer) || is_member(&writer, &view) {
+                continue;
+            }
+            if !entry.value().is_some_and(is_superseded) {
                 continue;
             }
 
-            // The tombstone of a version is as old as that version, and must not expire before the peers have it.
-            if copy.now().saturating_sub(entry.time()) < copy.retention() / 2 {
+            // `remove_version` spares newer values, but its tombstone is as old as the removed value. That
+            // tombstone must not expire before the peers have it.
+            let age = copy.now().saturating_sub(entry.time());
+            if age < copy.retention() / 2 {
                 copy.remove_version(&entry);
-            } else if kept < MAX_OLD_ENTRIES {
-                kept += 1;
+            } else if old_entries_kept < MAX_OLD_ENTRIES {
+                old_entries_kept += 1;
             } else {
                 map.remove(&writer)?;
             }
@@ -147,17 +159,24 @@ impl MapStore {
         self.map.borrow().as_ref().is_some_and(|map| LocalCopy::of_map(map).is_save_failing())
     }
 
+    /// Checks that all replicas and the progress file have the latest record.
     pub(super) async fn confirm(&self) -> Result<(), String> {
-        let report = self.open().await.map_err(|error| error.to_string())?.flush(FLUSH_TIMEOUT).await;
+        let map = self.open().await.map_err(|error| error.to_string())?;
+        let report = map.flush(FLUSH_TIMEOUT).await;
+
         if let Some(holder) = report.unreachable.first() {
             return Err(format!("{} is unreachable", holder.name()));
         }
-        match (report.missing.first(), &report.save_error) {
-            (Some((holder, reason)), _) => Err(format!("{} lacks it: {reason}", holder.name())),
-            (None, Some(error)) => Err(format!("the progress file cannot be saved: {error}")),
-            (None, None) if report.is_complete() => Ok(()),
-            (None, None) => Err("the owner has not reached the other replicas".to_owned()),
+        if let Some((holder, reason)) = report.missing.first() {
+            return Err(format!("{} lacks it: {reason}", holder.name()));
         }
+        if let Some(error) = &report.save_error {
+            return Err(format!("the progress file cannot be saved: {error}"));
+        }
+        if !report.is_complete() {
+            return Err("the owner has not reached the other replicas".to_owned());
+        }
+        Ok(())
     }
 
     pub(super) async fn replace(&self, record: &Record) -> Result<(), ShareError> {
@@ -170,21 +189,27 @@ impl MapStore {
 
     fn insert(&self, map: &Records, record: &Record) -> Result<(), ShareError> {
         let id = self.node()?.view().local().id.clone();
-        map.insert((id.name().to_owned(), id.run()), Json(record.clone())).inspect_err(|error| {
-            // An earlier job of the same name was closing the map. The next call opens it again.
+        let writer = (id.name().to_owned(), id.run());
+        if let Err(error) = map.insert(writer, Json(record.clone())) {
             if matches!(error, ShareError::Closed) {
+                // An earlier job of the same name was closing the map. The next call opens it again.
                 self.map.take();
             }
-        })?;
+            return Err(error);
+        }
+
         insert_pause(map, record)
     }
 
+    /// Waits until the map changes. Never returns if the map is not open, or if it closes.
     pub(super) async fn changed(&self) {
         let watcher = self.map.borrow().as_ref().map(Records::watch);
         let Some(mut watcher) = watcher else { return pending().await };
-        if watcher.changed().await.is_err() {
+
+        let is_closed = watcher.changed().await.is_err();
+        if is_closed {
             self.map.take();
-            pending().await
+            pending::<()>().await;
         }
     }
 
@@ -193,6 +218,15 @@ impl MapStore {
             map.close(FLUSH_TIMEOUT).await;
         }
     }
+}
+
+fn is_pause_key((name, _): &Writer) -> bool {
+    name == PAUSE_WRITER
+}
+
+/// Returns whether a writer is still in the member list, and has not left.
+fn is_member((name, instance_id): &Writer, view: &View) -> bool {
+    view.get(name).is_some_and(|member| member.id.run() == *instance_id && member.state != MemberState::Left)
 }
 
 /// Copies `record` to the key of its pause, unless that key exists, and removes the keys of earlier pauses.
@@ -204,8 +238,9 @@ fn insert_pause(map: &Records, record: &Record) -> Result<(), ShareError> {
     }
     map.insert(key, Json(record.clone()))?;
 
-    for (key @ (name, revision), _) in &map.to_vec() {
-        if name == PAUSE_WRITER && *revision < pause.revision {
+    for (key, _) in &map.to_vec() {
+        let (_, revision) = key;
+        if is_pause_key(key) && *revision < pause.revision {
             map.remove(key)?;
         }
     }

@@ -10,7 +10,7 @@ use actix_memberlist::internal::panic_error;
 use futures_util::FutureExt;
 use tokio::time::timeout;
 
-use super::{PREFIX, Version};
+use super::{Loaded, PREFIX, Version};
 use crate::keyed::Fencing;
 use crate::lease_store::LeaseStoreError;
 use crate::scheduler::record::Record;
@@ -25,24 +25,39 @@ impl RowStore {
         Self { fencing, name: format!("{PREFIX}{job}") }
     }
 
-    pub(super) async fn load(&self) -> Result<(Version, Option<Record>), String> {
-        let (number, value) = self.call(self.fencing.read(&self.name)).await?;
-        let record = (!value.is_empty()).then(|| serde_json::from_slice(&value)).transpose();
-        let record = record.map_err(|error| {
+    pub(super) async fn load(&self) -> Result<Loaded, String> {
+        let (number, value) = self.guard_call(self.fencing.read(&self.name)).await?;
+        let version = Version(number);
+        if value.is_empty() {
+            return Ok(Loaded { version, record: None });
+        }
+
+        let record = serde_json::from_slice(&value).map_err(|error| {
             format!("the row {:?} is not a job's record ({error}): delete the row to start again", self.name)
         })?;
-        Ok((Version(number), record))
+        Ok(Loaded { version, record: Some(record) })
     }
 
+    /// Returns `false` if another replica has written the row since the given version was read.
     pub(super) async fn save(&self, Version(number): Version, record: &Record) -> Result<bool, String> {
         let value = serde_json::to_vec(record).map_err(|error| error.to_string())?;
+        let swap = self.fencing.compare_and_swap(&self.name, number, value.clone());
+        let is_swapped = self.guard_call(swap).await?;
+        if is_swapped {
+            return Ok(true);
+        }
+
         // An earlier call may have written the value although it returned an error. The fencing token makes
         // the value unique.
-        Ok(self.call(self.fencing.compare_and_swap(&self.name, number, value.clone())).await?
-            || self.call(self.fencing.read(&self.name)).await?.1 == value)
+        let (_, stored_value) = self.guard_call(self.fencing.read(&self.name)).await?;
+        Ok(stored_value == value)
     }
 
-    async fn call<T>(&self, call: impl Future<Output = Result<T, LeaseStoreError>>) -> Result<T, String> {
+    /// Awaits a call of the lease store, and turns a panic or a timeout into an error.
+    async fn guard_call<T>(
+        &self,
+        call: impl Future<Output = Result<T, LeaseStoreError>>,
+    ) -> Result<T, String> {
         let limit = self.fencing.lease;
         match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
             Ok(Ok(result)) => result.map_err(|error| error.to_string()),

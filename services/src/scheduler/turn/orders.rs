@@ -1,5 +1,8 @@
-//! Executes the commands of operators. A turn does so only while it waits or runs the job, so that it never writes
-//! the record from two places concurrently.
+//! Executes the commands with which operators run, pause and resume a scheduled job.
+//!
+//! A [`Turn`] is a period in which this replica owns the job. It executes commands only while it waits or runs the
+//! job, so that it never writes the job's record from two places concurrently. If a command is dropped without a
+//! reply, its sender repeats it.
 
 use std::future::{pending, poll_fn};
 
@@ -7,7 +10,7 @@ use actix_memberlist::Stopped;
 use tokio::sync::oneshot;
 
 use super::{Turn, Work};
-use crate::scheduler::control::{Command, Order, Reply};
+use crate::scheduler::control::{Command, QueuedCommand, Reply};
 use crate::scheduler::monitor::log;
 use crate::scheduler::pause::{End, Pause};
 use crate::scheduler::record::Record;
@@ -16,69 +19,79 @@ use crate::scheduler::time::{display, millis};
 
 impl Turn<'_> {
     /// Waits for a command. A manual run is dropped if its sender no longer waits for the reply.
-    pub(super) async fn next_order(&self) -> Order {
-        while let Some(order) = poll_fn(|cx| self.orders.borrow_mut().poll_recv(cx)).await {
-            if order.command != Command::Run || !order.reply.is_closed() {
-                return order;
+    pub(super) async fn next_command(&self) -> QueuedCommand {
+        // `poll_fn` avoids holding the borrow across the `await`.
+        while let Some(queued) = poll_fn(|cx| self.commands.borrow_mut().poll_recv(cx)).await {
+            let is_abandoned_run = queued.command == Command::Run && queued.reply.is_closed();
+            if !is_abandoned_run {
+                return queued;
             }
         }
         pending().await
     }
 
-    /// Executes a command that is already waiting when a run is due. Returns whether there was one. A job that is
-    /// always due and blocks its thread could not be paused otherwise.
-    pub(super) async fn execute_before_run(&self) -> Result<bool, Stopped> {
-        let Ok(order) = self.orders.borrow_mut().try_recv() else { return Ok(false) };
-        self.execute_without_run(order).await.map(|()| true)
+    /// Returns a command that is already waiting, if any.
+    pub(super) fn try_next_command(&self) -> Option<QueuedCommand> {
+        self.commands.borrow_mut().try_recv().ok()
     }
 
-    async fn execute_without_run(&self, order: Order) -> Result<(), Stopped> {
-        if order.command != Command::Run {
-            return self.change_pause(order).await;
+    /// Executes a command between two runs.
+    pub(super) async fn execute(&self, queued: QueuedCommand, work: &mut impl Work) -> Result<(), Stopped> {
+        if queued.command != Command::Run {
+            return self.pause_or_resume(queued).await;
         }
-        let _ = order.reply.send(Reply::Running);
+
+        let Some((version, record)) = self.load_if_owner().await else { return Ok(()) };
+        self.run_manually(version, record, queued.reply, work).await
+    }
+
+    /// Executes a command while a run is due or in progress. A manual run is refused.
+    pub(super) async fn execute_while_busy(&self, queued: QueuedCommand) -> Result<(), Stopped> {
+        if queued.command != Command::Run {
+            return self.pause_or_resume(queued).await;
+        }
+
+        let _ = queued.reply.send(Reply::Running);
         Ok(())
     }
 
-    /// Executes a command between two runs. If the reply is dropped, the sender repeats the command.
-    pub(super) async fn execute(&self, order: Order, work: &mut impl Work) -> Result<(), Stopped> {
-        if order.command != Command::Run {
-            return self.change_pause(order).await;
-        }
-        match self.load_own().await {
-            Some((version, record)) => self.run_manually(version, record, order.reply, work).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Executes commands during a run, until the node stops.
+    /// Executes the commands that arrive during a run, until the node stops.
     pub(super) async fn execute_during_run(&self) -> Stopped {
         loop {
-            if let Err(stopped) = self.execute_without_run(self.next_order().await).await {
+            let queued = self.next_command().await;
+            if let Err(stopped) = self.execute_while_busy(queued).await {
                 return stopped;
             }
         }
     }
 
     /// Returns the current record, unless it is unavailable or belongs to a later owner.
-    async fn load_own(&self) -> Option<(Version, Record)> {
-        let (version, record) = self.job.sync().await?;
-        Some((version, record.filter(|record| record.token <= self.token)?))
+    async fn load_if_owner(&self) -> Option<(Version, Record)> {
+        let loaded = self.job.sync().await?;
+        let record = loaded.record?;
+        if record.token > self.token {
+            return None;
+        }
+        Some((loaded.version, record))
     }
 
-    async fn change_pause(&self, Order { command, reply }: Order) -> Result<(), Stopped> {
-        let Some((version, mut record)) = self.load_own().await else { return Ok(()) };
-        let (job, now) = (self.job, self.job.now()?);
+    async fn pause_or_resume(&self, QueuedCommand { command, reply }: QueuedCommand) -> Result<(), Stopped> {
+        let job = self.job;
+        let Some((version, mut record)) = self.load_if_owner().await else { return Ok(()) };
+
+        let now = job.wall_clock()?;
         let end = match command {
             Command::Pause(Some(duration)) => End::Planned(now.saturating_add(millis(duration))),
             Command::Pause(None) => End::Open,
+            // The command is `Resume`. A pause that has already ended keeps its end.
             _ => End::Resumed(now.min(record.pause_end(now))),
         };
         record.pause = Some(Pause::after(record.pause, end, now));
         if !self.save(version, &mut record).await {
             return Ok(());
         }
-        job.show(&record);
+
+        job.update_status(&record);
         match end {
             End::Resumed(_) => log!(job.monitor, info, "scheduled job was resumed"),
             End::Planned(time) => {
@@ -87,16 +100,22 @@ impl Turn<'_> {
             }
             End::Open => log!(job.monitor, info, "scheduled job was paused"),
         }
+
         match job.store.confirm().await {
-            Ok(()) => _ = self.report_done(reply)?,
-            Err(why) => drop(reply.send(Reply::Unconfirmed(why))),
+            Ok(()) => {
+                self.reply_with_status(reply)?;
+            }
+            Err(reason) => {
+                let _ = reply.send(Reply::Unconfirmed(reason));
+            }
         }
         Ok(())
     }
 
-    /// Replies with the job's status. Returns whether the sender of the command was still waiting.
-    pub(super) fn report_done(&self, reply: oneshot::Sender<Reply>) -> Result<bool, Stopped> {
-        let status = self.job.monitor.control.status(self.job.running_node()?.now());
+    /// Replies that a command is done. Returns whether the sender of the command was still waiting.
+    pub(super) fn reply_with_status(&self, reply: oneshot::Sender<Reply>) -> Result<bool, Stopped> {
+        let now = self.job.running_node()?.now();
+        let status = self.job.monitor.control.status(now);
         Ok(reply.send(Reply::Done(status)).is_ok())
     }
 }

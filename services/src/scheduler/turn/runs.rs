@@ -1,4 +1,6 @@
-//! Calls the job. The start of a run is saved before the call. Its result is kept in memory until the next
+//! Calls the application's closure during a [`Turn`], which is a period in which this replica owns the job.
+//!
+//! The start of a run is saved in the job's record before the call. Its result is kept in memory until the next
 //! [`Job::sync`](crate::scheduler::job_state::Job::sync) saves it.
 
 use std::future::pending;
@@ -7,7 +9,7 @@ use actix_memberlist::Stopped;
 use actix_memberlist::internal::now;
 use tokio::sync::{oneshot, watch};
 
-use super::{Turn, Work, until};
+use super::{Turn, Work, deadline_passes};
 use crate::scheduler::control::Reply;
 use crate::scheduler::monitor::{Failure, log};
 use crate::scheduler::plan::Attempt;
@@ -18,6 +20,7 @@ use crate::scheduler::store::Version;
 use crate::scheduler::time::{Millis, display, millis, system_time};
 use crate::singleton::node_jobs::NodeJobs;
 
+/// How a run ended. The strings give the cause, for the log and the job's history.
 enum RunEnd {
     Completed,
     Stopped(String),
@@ -44,39 +47,46 @@ impl RunEnd {
 
 /// The arguments of one call of the job.
 struct Call {
-    time: Millis,
+    scheduled_for: Millis,
     /// `None` for a manual run.
     attempt: Option<u32>,
+    /// The time at which the run is cancelled.
     deadline: Option<Millis>,
 }
 
 impl Turn<'_> {
-    /// Runs the job for an occurrence.
-    pub(super) async fn attempt(
+    /// Runs the job for an occurrence of its schedule.
+    pub(super) async fn run_occurrence(
         &self,
         version: Version,
         mut record: Record,
-        Attempt { occurrence: time, deadline, spans_downtime }: Attempt,
+        planned: Attempt,
         work: &mut impl Work,
     ) -> Result<(), Stopped> {
         let job = self.job;
-        let (occurrence, runner) =
-            (record.start(time, spans_downtime), job.running_node()?.view().local().id.clone());
+        let occurrence = record.start(planned.occurrence, planned.spans_downtime);
+        let runner = job.node_id()?;
         record.runner = Some((runner.name().to_owned(), runner.run()));
-        record.runs.start(runner.name(), Some(time), job.now()?);
+        record.runs.start(runner.name(), Some(occurrence.time), job.wall_clock()?);
         if !self.save(version, &mut record).await {
             return Ok(());
         }
-        job.show(&record);
-        let (scheduled_for, attempt) = (display(time), occurrence.attempts);
+
+        job.update_status(&record);
+        let scheduled_for = display(occurrence.time);
+        let attempt = occurrence.attempts;
         log!(job.monitor, debug, %scheduled_for, attempt, "run of a scheduled job started");
 
         let began = now();
-        let end = self.call(&record, Call { time, attempt: Some(attempt), deadline }, work).await;
+        let call =
+            Call { scheduled_for: occurrence.time, attempt: Some(attempt), deadline: planned.deadline };
+        let end = self.call_job(&record, call, work).await;
         let duration = now() - began;
-        record.end(end.outcome(), job.now()?, millis(duration));
+
+        record.end(end.outcome(), job.wall_clock()?, millis(duration));
         end.add_to_history(&mut record, millis(duration));
         job.unsaved.replace(Some(record));
+
         match end {
             RunEnd::Completed => {
                 self.failures.set(0);
@@ -87,7 +97,7 @@ impl Turn<'_> {
             }
             RunEnd::Failed(failure, error) => {
                 self.failures.update(|failures| failures.saturating_add(1));
-                job.monitor.failed(occurrence, failure, &error);
+                job.monitor.run_failed(occurrence, failure, &error);
             }
         }
         Ok(())
@@ -101,25 +111,32 @@ impl Turn<'_> {
         reply: oneshot::Sender<Reply>,
         work: &mut impl Work,
     ) -> Result<(), Stopped> {
-        let (job, time) = (self.job, self.job.now()?);
-        record.runs.start(job.running_node()?.view().local().name(), None, time);
+        let job = self.job;
+        let started = job.wall_clock()?;
+        let runner = job.node_id()?;
+        record.runs.start(runner.name(), None, started);
         if !self.save(version, &mut record).await {
             return Ok(());
         }
-        job.show(&record);
+        job.update_status(&record);
+
         let began = now();
-        let end = if self.report_done(reply)? {
+        let is_sender_waiting = self.reply_with_status(reply)?;
+        let end = if is_sender_waiting {
             log!(job.monitor, info, "manual run of a scheduled job started");
-            self.call(&record, Call { time, attempt: None, deadline: None }, work).await
+            let call = Call { scheduled_for: started, attempt: None, deadline: None };
+            self.call_job(&record, call, work).await
         } else {
             RunEnd::Stopped("the command timed out before the run could start".to_owned())
         };
         let duration = now() - began;
+
         end.add_to_history(&mut record, millis(duration));
         job.unsaved.replace(Some(record));
+
         match end {
             RunEnd::Completed => {
-                log!(job.monitor, info, ?duration, "manual run of a scheduled job completed")
+                log!(job.monitor, info, ?duration, "manual run of a scheduled job completed");
             }
             RunEnd::Stopped(cause) => {
                 log!(
@@ -134,54 +151,55 @@ impl Turn<'_> {
         Ok(())
     }
 
-    async fn call(
-        &self,
-        record: &Record,
-        Call { time, attempt, deadline }: Call,
-        work: &mut impl Work,
-    ) -> RunEnd {
+    /// Calls the application's closure. Meanwhile, forwards stop requests to it, and executes operators' commands.
+    async fn call_job(&self, record: &Record, call: Call, work: &mut impl Work) -> RunEnd {
         let _in_progress = NodeJobs::of(self.mode.inner()).begin_run(&self.job.settings.name);
         let stop = watch::Sender::new(*self.stop.borrow());
         let run = Run {
-            scheduled_for: system_time(time),
-            attempt: attempt.unwrap_or(1),
-            is_manual: attempt.is_none(),
+            scheduled_for: system_time(call.scheduled_for),
+            attempt: call.attempt.unwrap_or(1),
+            is_manual: call.attempt.is_none(),
             previous_success: record.last_success.map(|success| system_time(success.occurrence)),
             stop: stop.subscribe(),
         };
-        let orders = async {
+
+        let execute_commands = async {
+            // If the node stops, the commands end, but the run continues.
             self.execute_during_run().await;
             pending().await
         };
         tokio::select! {
             biased;
-            result = self.job.runs.run(async { work(run, self.token).await }) => match result {
+            result = self.job.run_counter.run(async { work(run, self.token).await }) => match result {
                 Ok(Ok(())) => RunEnd::Completed,
+                // After a stop request, an error is not a failure.
                 Ok(Err(error)) if stop.borrow().is_some() => RunEnd::Stopped(error),
                 Ok(Err(error)) => RunEnd::Failed(Failure::Error, error),
                 Err(panic) => RunEnd::Failed(Failure::Panic, panic),
             },
-            () = self.pass_on_stop(&stop) => RunEnd::Stopped("it did not finish in time".to_owned()),
-            () = self.clock_reaches(deadline.unwrap_or(Millis::MAX)), if deadline.is_some() => {
-                RunEnd::Failed(Failure::Lost, "the retry was cancelled, because the next occurrence is due".to_owned())
+            () = self.forward_stops_to_run(&stop) => RunEnd::Stopped("it did not finish in time".to_owned()),
+            () = self.clock_reaches(call.deadline.unwrap_or(Millis::MAX)), if call.deadline.is_some() => {
+                let cause = "the retry was cancelled, because the next occurrence is due";
+                RunEnd::Failed(Failure::Lost, cause.to_owned())
             }
-            never = orders => never,
+            never = execute_commands => never,
         }
     }
 
     /// Forwards stop requests to the running job, and returns when the job must be cancelled. Each run has
     /// its own channel for stop requests. The channel closes when the run ends, which also signals any
     /// threads that the job has started.
-    async fn pass_on_stop(&self, run: &watch::Sender<Option<Stop>>) {
-        let mut signal = self.stop.clone();
+    async fn forward_stops_to_run(&self, run_stop: &watch::Sender<Option<Stop>>) {
+        let mut turn_stop = self.stop.clone();
         loop {
-            let stop = *signal.borrow_and_update();
-            run.send_replace(stop);
-            let deadline = stop.and_then(|stop| stop.deadline);
+            let request = *turn_stop.borrow_and_update();
+            run_stop.send_replace(request);
+
+            let deadline = request.and_then(|request| request.deadline);
             tokio::select! {
                 biased;
-                Ok(()) = signal.changed() => {}
-                () = until(deadline) => return,
+                Ok(()) = turn_stop.changed() => {}
+                () = deadline_passes(deadline) => return,
             }
         }
     }
