@@ -39,13 +39,14 @@ pub struct Agents {
     running: BTreeMap<usize, Agent>,
     lines: Receiver<(usize, Value)>,
     sender: Sender<(usize, Value)>,
-    read: Vec<(usize, Value)>,
+    /// The lines taken from `lines` so far, each with its agent's number.
+    output: Vec<(usize, Value)>,
 }
 
 impl Default for Agents {
     fn default() -> Self {
         let (sender, lines) = mpsc::channel();
-        Self { running: BTreeMap::new(), lines, sender, read: Vec::new() }
+        Self { running: BTreeMap::new(), lines, sender, output: Vec::new() }
     }
 }
 
@@ -58,6 +59,7 @@ impl Agents {
     /// Panics if the agent does not start.
     pub fn start(&mut self, number: usize, program: &Executable, seed: Option<usize>, more: &[&str]) {
         let from = self.now();
+
         let mut command = program.command();
         command.args(["--name", &name(number), "--json", "--bind", "127.0.0.1:0"]);
         if !more.contains(&DETECTING[0]) {
@@ -67,20 +69,26 @@ impl Agents {
         if let Some(seed) = seed {
             command.args(["--join", &self.running[&seed].addr]);
         }
+
         let lines = self.sender.clone();
         let process = Process::reading(&mut command, move |line| {
             let line = serde_json::from_str(&line).unwrap_or_else(|_| panic!("no JSON: {line}"));
             lines.send((number, line)).is_ok()
         });
         self.running.insert(number, Agent { process, addr: String::new() });
-        let started = |line: &Value| line["event"] == "started";
-        self.wait(&format!("{} has started", name(number)), from, [number], NEWS, started);
-        let line = self.read[from..].iter().find(|(agent, line)| *agent == number && started(line));
-        let addr = line
-            .and_then(|(_, line)| line["addr"].as_str())
-            .expect("the agent should print its address")
-            .to_owned();
+
+        let addr = self.wait_for_address(number, from);
         self.running.get_mut(&number).expect("the process should run").addr = addr;
+    }
+
+    /// Waits for an agent's `started` event, from line `from` on. Returns the listen address in that event.
+    fn wait_for_address(&mut self, number: usize, from: usize) -> String {
+        let is_start = |line: &Value| line["event"] == "started";
+        self.wait(&format!("{} has started", name(number)), from, [number], NEWS, is_start);
+
+        let start = self.output[from..].iter().find(|(agent, line)| *agent == number && is_start(line));
+        let addr = start.and_then(|(_, line)| line["addr"].as_str());
+        addr.expect("the agent should print its address").to_owned()
     }
 
     /// Sends a signal to an agent.
@@ -119,7 +127,7 @@ impl Agents {
     /// Returns the printed events of this kind, starting at line `from` of the combined output.
     pub fn said(&mut self, from: usize, event: &str) -> Vec<(usize, Value)> {
         self.now();
-        self.read[from..].iter().filter(|(_, line)| line["event"] == event).cloned().collect()
+        self.output[from..].iter().filter(|(_, line)| line["event"] == event).cloned().collect()
     }
 
     /// Repeats a broadcast until each agent in `to` has received it, because a single broadcast may miss some
@@ -128,20 +136,22 @@ impl Agents {
     /// # Panics
     ///
     /// Panics if an agent does not receive the broadcast in time.
-    pub fn broadcast(&mut self, speaker: usize, text: &str, to: impl IntoIterator<Item = usize>) {
-        let (from, deadline) = (self.now(), Instant::now() + NEWS);
-        let heard = |line: &Value| {
-            line["event"] == "broadcast" && line["from"] == *name(speaker) && line["text"] == text
+    pub fn broadcast(&mut self, origin: usize, text: &str, to: impl IntoIterator<Item = usize>) {
+        let from = self.now();
+        let deadline = Instant::now() + NEWS;
+        let is_receipt = |line: &Value| {
+            line["event"] == "broadcast" && line["from"] == *name(origin) && line["text"] == text
         };
-        let mut deaf: Vec<_> = to.into_iter().collect();
-        while !deaf.is_empty() {
+
+        let mut missing: Vec<_> = to.into_iter().collect();
+        while !missing.is_empty() {
             assert!(
                 Instant::now() < deadline,
-                "{deaf:?} did not receive the broadcast from {}",
-                name(speaker)
+                "{missing:?} did not receive the broadcast from {}",
+                name(origin)
             );
-            self.tell(speaker, text);
-            deaf = self.missing(from, deaf, ROUNDS, heard).into_iter().collect();
+            self.tell(origin, text);
+            missing = self.missing(from, missing, ROUNDS, is_receipt).into_iter().collect();
         }
     }
 
@@ -179,7 +189,7 @@ impl Agents {
     ) {
         let missing = self.missing(from, who, within, wanted);
         let since: Vec<_> =
-            self.read[from..].iter().map(|(agent, line)| format!("{agent}: {line}")).collect();
+            self.output[from..].iter().map(|(agent, line)| format!("{agent}: {line}")).collect();
         assert!(missing.is_empty(), "{missing:?} did not see that {what}; since then:\n{}", since.join("\n"));
     }
 
@@ -191,18 +201,18 @@ impl Agents {
         within: Duration,
         wanted: impl Fn(&Value) -> bool,
     ) -> BTreeSet<usize> {
-        let (mut missing, deadline): (BTreeSet<_>, _) = (who.into_iter().collect(), Instant::now() + within);
+        let mut missing: BTreeSet<_> = who.into_iter().collect();
+        let deadline = Instant::now() + within;
+
         for next in from.. {
-            while self.read.len() <= next && !missing.is_empty() {
-                match self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                    Ok(line) => self.read.push(line),
-                    Err(_) => return missing,
-                }
+            while self.output.len() <= next && !missing.is_empty() {
+                let time_left = deadline.saturating_duration_since(Instant::now());
+                let Ok(line) = self.lines.recv_timeout(time_left) else { return missing };
+                self.output.push(line);
             }
-            match self.read.get(next) {
-                Some((agent, line)) if wanted(line) => drop(missing.remove(agent)),
-                Some(_) => {}
-                None => break,
+            let Some((agent, line)) = self.output.get(next) else { break };
+            if wanted(line) {
+                missing.remove(agent);
             }
         }
         missing
@@ -210,8 +220,8 @@ impl Agents {
 
     /// Returns the number of lines so far, which is the index of the next line.
     pub fn now(&mut self) -> usize {
-        self.read.extend(self.lines.try_iter());
-        self.read.len()
+        self.output.extend(self.lines.try_iter());
+        self.output.len()
     }
 
     /// Stops all running agents gracefully. Returns the reporting agent and the member of each event of this
@@ -228,11 +238,14 @@ impl Agents {
         for number in running {
             assert_eq!(self.end(number).code(), Some(0), "{}", name(number));
         }
+
         // The channel closes when the processes exit and their reader threads end.
         drop(self.sender);
-        self.read.extend(self.lines.iter());
-        let of_kind = self.read.iter().filter(|(_, line)| line["event"] == kind);
-        of_kind
+        self.output.extend(self.lines.iter());
+
+        self.output
+            .iter()
+            .filter(|(_, line)| line["event"] == kind)
             .map(|(agent, line)| (*agent, line["member"].as_str().unwrap_or_default().to_owned()))
             .collect()
     }

@@ -45,8 +45,13 @@ pub struct Altered<N, A>(pub N, pub A);
 
 impl<N: Network, A: Alteration> Network for Altered<N, A> {
     fn bind(&self, addr: SocketAddr) -> Binding {
-        let (inner, alteration) = (self.0.bind(addr), self.1.clone());
-        Box::pin(async move { Ok(Arc::new(AlteredEndpoint(inner.await?, alteration)) as Arc<dyn Endpoint>) })
+        let Self(network, alteration) = self;
+        let binding = network.bind(addr);
+        let alteration = alteration.clone();
+        Box::pin(async move {
+            let endpoint = AlteredEndpoint { inner: binding.await?, alteration };
+            Ok(Arc::new(endpoint) as Arc<dyn Endpoint>)
+        })
     }
 
     fn host(&self) -> Host {
@@ -58,38 +63,40 @@ impl<N: Network, A: Alteration> Network for Altered<N, A> {
     }
 }
 
-struct AlteredEndpoint<A>(Arc<dyn Endpoint>, A);
+struct AlteredEndpoint<A> {
+    inner: Arc<dyn Endpoint>,
+    alteration: A,
+}
 
 impl<A: Alteration> Endpoint for AlteredEndpoint<A> {
     fn local_addr(&self) -> SocketAddr {
-        self.0.local_addr()
+        self.inner.local_addr()
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let readable = self.0.poll_readable(cx);
-        if self.1.is_readable() { Poll::Ready(Ok(())) } else { readable }
+        let readable = self.inner.poll_readable(cx);
+        if self.alteration.is_readable() { Poll::Ready(Ok(())) } else { readable }
     }
 
     fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        self.1.before_recv()?;
-        self.0.try_recv(buf)
+        self.alteration.before_recv()?;
+        self.inner.try_recv(buf)
     }
 
     fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        if self.1.before_send(to)? { self.0.try_send(datagram, to) } else { Ok(()) }
+        let is_allowed = self.alteration.before_send(to)?;
+        if is_allowed { self.inner.try_send(datagram, to) } else { Ok(()) }
     }
 
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        match self.1.before_accept() {
-            Ok(()) => self.0.poll_accept(cx).map_ok(|(stream, from)| (stream, self.1.source_of_stream(from))),
-            Err(error) => Poll::Ready(Err(error)),
-        }
+        self.alteration.before_accept()?;
+        self.inner.poll_accept(cx).map_ok(|(stream, from)| (stream, self.alteration.source_of_stream(from)))
     }
 
     fn dial(&self, to: SocketAddr) -> Dialing {
-        match self.1.dialled() {
+        match self.alteration.dialled() {
             Some(connection) => Box::pin(async move { Ok(connection) }),
-            None => self.0.dial(to),
+            None => self.inner.dial(to),
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use std::io;
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -32,32 +32,16 @@ impl Balancer {
     pub fn start(addrs: impl IntoIterator<Item = String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let addr = listener.local_addr().expect("the listener is bound").to_string();
-        let backends =
-            addrs.into_iter().map(|addr| Arc::new(Backend { addr, is_ready: AtomicBool::new(false) }));
-        let backends: Vec<_> = backends.collect();
-        let weak: Vec<_> = backends.iter().map(Arc::downgrade).collect();
-        for backend in weak.clone() {
-            thread::spawn(move || {
-                while backend.upgrade().map(|backend| probe(&backend)).is_some() {
-                    thread::sleep(PROBE_INTERVAL);
-                }
-            });
+        let backends: Vec<_> = addrs
+            .into_iter()
+            .map(|addr| Arc::new(Backend { addr, is_ready: AtomicBool::new(false) }))
+            .collect();
+
+        let weak_backends: Vec<_> = backends.iter().map(Arc::downgrade).collect();
+        for backend in weak_backends.clone() {
+            thread::spawn(move || probe_until_dropped(&backend));
         }
-        thread::spawn(move || {
-            for (number, client) in listener.incoming().map_while(Result::ok).enumerate() {
-                let Some(mut ready) =
-                    weak.iter().map(|backend| backend.upgrade()).collect::<Option<Vec<_>>>()
-                else {
-                    return;
-                };
-                ready.retain(|backend| backend.is_ready.load(Relaxed));
-                // Without a backend, or after an error, the client sees a closed connection.
-                if let Some(index) = number.checked_rem(ready.len()) {
-                    let addr = ready[index].addr.clone();
-                    thread::spawn(move || forward(&client, &addr));
-                }
-            }
-        });
+        thread::spawn(move || balance_until_dropped(&listener, &weak_backends));
         Self { addr, backends }
     }
 
@@ -80,16 +64,37 @@ impl Drop for Balancer {
     }
 }
 
-fn probe(backend: &Backend) {
-    let is_ready =
-        try_http(&backend.addr, "GET", "/readyz", "", "").is_ok_and(|response| response.status == 200);
-    backend.is_ready.store(is_ready, Relaxed);
+fn probe_until_dropped(backend: &Weak<Backend>) {
+    while let Some(backend) = backend.upgrade() {
+        let response = try_http(&backend.addr, "GET", "/readyz", "", "");
+        let is_ready = response.is_ok_and(|response| response.status == 200);
+        backend.is_ready.store(is_ready, Relaxed);
+
+        // A reference that is held during the sleep would hide that the balancer was dropped.
+        drop(backend);
+        thread::sleep(PROBE_INTERVAL);
+    }
+}
+
+fn balance_until_dropped(listener: &TcpListener, backends: &[Weak<Backend>]) {
+    for (number, client) in listener.incoming().map_while(Result::ok).enumerate() {
+        let backends: Option<Vec<_>> = backends.iter().map(Weak::upgrade).collect();
+        let Some(mut backends) = backends else { return };
+        backends.retain(|backend| backend.is_ready.load(Relaxed));
+
+        // Without a backend, or after an error, the client sees a closed connection.
+        if !backends.is_empty() {
+            let addr = backends[number % backends.len()].addr.clone();
+            thread::spawn(move || forward(&client, &addr));
+        }
+    }
 }
 
 fn forward(mut client: &TcpStream, addr: &str) -> io::Result<()> {
     let server = TcpStream::connect(addr)?;
     thread::scope(|scope| {
-        let (mut from, mut to) = (client, &server);
+        let mut from = client;
+        let mut to = &server;
         scope.spawn(move || io::copy(&mut from, &mut to));
         let copied = io::copy(&mut &server, &mut client);
         // Also ends the copy in the other direction.

@@ -91,7 +91,8 @@ impl Authority {
     /// Issues an expired certificate.
     pub fn expired(&self) -> Certified {
         self.sign(&[NAME], |params| {
-            (params.not_before, params.not_after) = (date_time_ymd(2000, 1, 1), date_time_ymd(2001, 1, 1));
+            params.not_before = date_time_ymd(2000, 1, 1);
+            params.not_after = date_time_ymd(2001, 1, 1);
         })
     }
 

@@ -55,6 +55,7 @@ impl DnsServer {
         let (addr, udp, tcp) = sockets();
         let zone: Arc<Mutex<Zone>> = Arc::default();
         let (stop, stopped) = oneshot::channel();
+
         let served = zone.clone();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -150,16 +151,20 @@ async fn converse(mut stream: TcpStream, zone: &Mutex<Zone>) -> io::Result<()> {
     }
 }
 
+/// Records a query, and returns the response. Returns `None` if the query is malformed or muted.
 fn answer(question: &[u8], zone: &Mutex<Zone>, tcp: bool) -> Option<Vec<u8>> {
     let question = Message::from_vec(question).ok()?;
     let query = question.queries.first()?.clone();
-    let (name, kind) = (query.name().to_lowercase().to_string(), query.query_type());
+    let name = query.name().to_lowercase().to_string();
+    let kind = query.query_type();
+
     let mut zone = lock(zone);
     zone.asked.push(Asked { name: name.clone(), kind, tcp });
     let key = (name, kind);
     if zone.mute.contains(&key) {
         return None;
     }
+
     let mut answer = Message::response(question.metadata.id, OpCode::Query);
     answer.metadata.recursion_desired = true;
     answer.metadata.recursion_available = true;
@@ -172,6 +177,7 @@ fn answer(question: &[u8], zone: &Mutex<Zone>, tcp: bool) -> Option<Vec<u8>> {
         }
         None => answer.metadata.response_code = ResponseCode::NXDomain,
     }
+
     let bytes = answer.to_vec().ok()?;
     if tcp || bytes.len() <= MAX_UDP { Some(bytes) } else { answer.truncate().to_vec().ok() }
 }

@@ -13,8 +13,8 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use actix_memberlist::internal::lock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -26,7 +26,14 @@ use tokio::time::sleep;
 use crate::loopback::sockets;
 
 /// Maximum number of bytes forwarded in one chunk. Longer messages are always split.
-const PIECE: usize = 1000;
+const MAX_CHUNK: usize = 1000;
+
+/// The indexes of the two directions of a stream.
+const FROM_DIALLER: usize = 0;
+const TO_DIALLER: usize = 1;
+
+/// The value of a stream's `bytes_left` until a [`Strike::Truncate`] sets a limit.
+const UNLIMITED: u64 = u64::MAX;
 
 /// The current network conditions.
 #[derive(Clone, Copy, Debug, Default)]
@@ -77,8 +84,9 @@ impl Proxy {
         thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(async {
-                let [a, b] = [Door::open(), Door::open()];
-                let doors = [a.addr, b.addr];
+                let first = Door::open();
+                let second = Door::open();
+                let doors = [first.addr, second.addr];
                 let shared = Arc::new(Shared {
                     doors,
                     nodes: Mutex::default(),
@@ -88,12 +96,13 @@ impl Proxy {
                     held: AtomicU64::new(0),
                 });
                 let _ = sender.send(Self(shared.clone()));
-                let sockets = [&a.udp, &b.udp];
+
+                let sockets = [&first.udp, &second.udp];
                 tokio::join!(
-                    shared.datagrams(sockets, 0),
-                    shared.datagrams(sockets, 1),
-                    shared.streams(&a.tcp, 0),
-                    shared.streams(&b.tcp, 1)
+                    shared.forward_datagrams(sockets, 0),
+                    shared.forward_datagrams(sockets, 1),
+                    shared.forward_streams(&first.tcp, 0),
+                    shared.forward_streams(&second.tcp, 1)
                 );
             });
         });
@@ -172,7 +181,7 @@ impl Shared {
     }
 
     /// Forwards datagrams to one node.
-    async fn datagrams(&self, sockets: [&UdpSocket; 2], node: usize) {
+    async fn forward_datagrams(&self, sockets: [&UdpSocket; 2], node: usize) {
         let mut buf = vec![0; 65_536];
         loop {
             // The socket reports an error if the receiver of an earlier datagram is gone. That datagram is
@@ -186,10 +195,11 @@ impl Shared {
 
     /// Forwards streams to one node.
     #[allow(clippy::disallowed_methods, reason = "no node of the library runs here")]
-    async fn streams(self: &Arc<Self>, door: &TcpListener, node: usize) {
+    async fn forward_streams(self: &Arc<Self>, door: &TcpListener, node: usize) {
         loop {
             let Ok((dialled, _)) = door.accept().await else { continue };
-            let (shared, strikes) = (self.clone(), self.strikes.subscribe());
+            let shared = self.clone();
+            let strikes = self.strikes.subscribe();
             tokio::spawn(async move {
                 let Some(to) = shared.node(node) else { return };
                 if let Ok(accepted) = TcpStream::connect(to).await {
@@ -199,82 +209,92 @@ impl Shared {
         }
     }
 
+    /// Forwards both directions of a stream, and applies the strikes, until the stream ends.
     async fn relay(
         &self,
         mut dialled: TcpStream,
         mut accepted: TcpStream,
         mut strikes: broadcast::Receiver<Strike>,
     ) {
-        let struck = {
-            let _ = (dialled.set_nodelay(true), accepted.set_nodelay(true));
-            let left = AtomicU64::new(u64::MAX);
+        let _ = dialled.set_nodelay(true);
+        let _ = accepted.set_nodelay(true);
+
+        let is_reset = {
+            let bytes_left = AtomicU64::new(UNLIMITED);
             let (open, _) = watch::channel([true; 2]);
-            let ((dr, dw), (ar, aw)) = (dialled.split(), accepted.split());
-            let both = async {
-                let words = self.carry(dr, aw, &left, open.subscribe(), 0);
-                tokio::join!(words, self.carry(ar, dw, &left, open.subscribe(), 1));
-            };
-            let mut both = std::pin::pin!(both);
+            let (from_dialler, to_dialler) = dialled.split();
+            let (from_acceptor, to_acceptor) = accepted.split();
+            let mut both_directions = std::pin::pin!(async {
+                tokio::join!(
+                    self.carry(from_dialler, to_acceptor, &bytes_left, open.subscribe(), FROM_DIALLER),
+                    self.carry(from_acceptor, to_dialler, &bytes_left, open.subscribe(), TO_DIALLER),
+                );
+            });
+
             loop {
                 tokio::select! {
                     biased;
                     strike = strikes.recv() => match strike {
-                        Ok(Strike::Truncate(bytes)) => left.store(bytes, Relaxed),
-                        Ok(Strike::CloseWords) => open.send_modify(|open| open[0] = false),
-                        Ok(Strike::CloseAnswers) => open.send_modify(|open| open[1] = false),
+                        Ok(Strike::Truncate(bytes)) => bytes_left.store(bytes, Relaxed),
+                        Ok(Strike::CloseWords) => open.send_modify(|open| open[FROM_DIALLER] = false),
+                        Ok(Strike::CloseAnswers) => open.send_modify(|open| open[TO_DIALLER] = false),
                         Ok(Strike::Reset) | Err(_) => break true,
                     },
-                    () = &mut both => break false,
+                    () = &mut both_directions => break false,
                     // The bytes of a `Truncate` are used up.
-                    () = spent(&left) => break false,
+                    () = spent(&bytes_left) => break false,
                 }
             }
         };
-        if struck {
-            let _ = (dialled.set_zero_linger(), accepted.set_zero_linger());
+
+        if is_reset {
+            let _ = dialled.set_zero_linger();
+            let _ = accepted.set_zero_linger();
         }
     }
 
-    /// Forwards one direction of a stream until EOF.
+    /// Forwards one direction of a stream until EOF, an error or a strike, and then closes that direction.
     async fn carry(
         &self,
         mut from: ReadHalf<'_>,
         mut to: WriteHalf<'_>,
-        left: &AtomicU64,
+        bytes_left: &AtomicU64,
         mut open: watch::Receiver<[bool; 2]>,
         direction: usize,
     ) {
-        let mut buf = [0; PIECE];
+        let mut buf = [0; MAX_CHUNK];
         let mut conditions = self.conditions.subscribe();
-        let carried: io::Result<()> = async {
-            loop {
-                let len = tokio::select! {
-                    biased;
-                    _ = open.wait_for(|open| !open[direction]) => return Ok(()),
-                    len = from.read(&mut buf) => len?,
-                };
-                if len == 0 {
-                    return Ok(());
-                }
-                let late = conditions.borrow().late;
-                if direction == 1 && !late.is_zero() {
-                    sleep(late).await;
-                }
-                if conditions.borrow().stalled {
-                    let _held = Held::new(&self.held);
-                    let _ = conditions.wait_for(|conditions| !conditions.stalled).await;
-                }
-                let room = left.load(Relaxed);
-                let len = len.min(usize::try_from(room).unwrap_or(usize::MAX));
-                to.write_all(&buf[..len]).await?;
-                self.carried.fetch_add(len as u64, Relaxed);
-                if room < u64::MAX {
-                    left.store(room - len as u64, Relaxed);
-                }
+        loop {
+            let read = tokio::select! {
+                biased;
+                _ = open.wait_for(|open| !open[direction]) => break,
+                read = from.read(&mut buf) => read,
+            };
+            let len = match read {
+                Ok(0) | Err(_) => break,
+                Ok(len) => len,
+            };
+
+            let delay = conditions.borrow().late;
+            if direction == TO_DIALLER && !delay.is_zero() {
+                sleep(delay).await;
+            }
+            if conditions.borrow().stalled {
+                let _held = Held::new(&self.held);
+                let _ = conditions.wait_for(|conditions| !conditions.stalled).await;
+            }
+
+            let limit = bytes_left.load(Relaxed);
+            let len = len.min(usize::try_from(limit).unwrap_or(usize::MAX));
+            if to.write_all(&buf[..len]).await.is_err() {
+                break;
+            }
+            self.carried.fetch_add(len as u64, Relaxed);
+            if limit != UNLIMITED {
+                bytes_left.store(limit - len as u64, Relaxed);
             }
         }
-        .await;
-        let _ = (carried, to.shutdown().await);
+        let _ = to.shutdown().await;
     }
 }
 
@@ -295,8 +315,8 @@ impl Drop for Held<'_> {
 }
 
 /// Waits until no bytes are left to carry.
-async fn spent(left: &AtomicU64) {
-    while left.load(Relaxed) > 0 {
+async fn spent(bytes_left: &AtomicU64) {
+    while bytes_left.load(Relaxed) > 0 {
         sleep(Duration::from_millis(1)).await;
     }
 }

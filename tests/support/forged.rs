@@ -29,8 +29,12 @@ impl World {
     /// Panics if the network does not accept the packet.
     pub fn accuse(&self, to: usize, of: usize, by: &str) {
         let local = self.nodes[of].view().local().clone();
-        let (id, incarnation, from) = (local.id.clone(), local.incarnation, by.into());
-        let suspect = Suspect { id, incarnation, from, evidence: Evidence::Hearsay };
+        let suspect = Suspect {
+            id: local.id.clone(),
+            incarnation: local.incarnation,
+            from: by.into(),
+            evidence: Evidence::Hearsay,
+        };
         let packet = packet("", &Message::Suspect(suspect));
         self.network.forge(&packet, addr(400), addr(to)).expect("the network rejected the packet");
     }

@@ -81,6 +81,7 @@ impl<S: Read + Write> Connection<S> {
             "{method} {path} HTTP/1.1\r\nhost: {host}\r\n{headers}content-length: {len}\r\n\r\n{body}"
         );
         self.stream.get_mut().write_all(request.as_bytes())?;
+
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             if self.stream.read_line(&mut head)? == 0 {

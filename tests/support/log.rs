@@ -25,7 +25,10 @@ pub struct Line {
 
 /// The lines logged on this thread.
 #[derive(Clone, Default)]
-pub struct Log(Arc<Mutex<Vec<Line>>>, Arc<Mutex<FailPoint>>);
+pub struct Log {
+    lines: Arc<Mutex<Vec<Line>>>,
+    fail_point: Arc<Mutex<FailPoint>>,
+}
 
 /// The substring that makes a log line panic, and the number of remaining panics.
 #[derive(Default)]
@@ -59,27 +62,29 @@ impl Log {
 
     /// Returns all captured lines.
     pub fn lines(&self) -> Vec<Line> {
-        self.0.lock().expect("lock poisoned").clone()
+        self.lines.lock().expect("lock poisoned").clone()
     }
 
     /// Discards the captured lines.
     pub fn clear(&self) {
-        self.0.lock().expect("lock poisoned").clear();
+        self.lines.lock().expect("lock poisoned").clear();
     }
 
     /// Makes the next `panics` lines whose message contains `words` panic in the task that logs them.
     pub fn panic_at(&self, words: &'static str, panics: usize) {
-        *self.1.lock().expect("lock poisoned") = FailPoint { words, panics };
+        *self.fail_point.lock().expect("lock poisoned") = FailPoint { words, panics };
     }
 
     /// Returns the number of injected panics that have not happened yet.
     pub fn pending_panics(&self) -> usize {
-        self.1.lock().expect("lock poisoned").panics
+        self.fail_point.lock().expect("lock poisoned").panics
     }
 
     /// Returns the lines whose message or fields contain `words`.
     pub fn with(&self, words: &str) -> Vec<Line> {
-        self.lines().into_iter().filter(|l| l.text.contains(words) || l.fields.contains(words)).collect()
+        let mut lines = self.lines();
+        lines.retain(|line| line.text.contains(words) || line.fields.contains(words));
+        lines
     }
 }
 
@@ -105,13 +110,13 @@ impl Subscriber for Log {
         event.record(&mut line);
         narrate(|| format!("{} {} {}", line.level, line.text, line.fields));
 
-        let mut fail_point = self.1.lock().expect("lock poisoned");
+        let mut fail_point = self.fail_point.lock().expect("lock poisoned");
         if fail_point.panics > 0 && line.text.contains(fail_point.words) {
             fail_point.panics -= 1;
             drop(fail_point);
             panic!("injected panic in the log");
         }
-        self.0.lock().expect("lock poisoned").push(line);
+        self.lines.lock().expect("lock poisoned").push(line);
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {

@@ -61,13 +61,13 @@ impl Fuzzer {
         bytes
     }
 
-    /// Changes one to `most` bytes: a bit flipped, a random byte, or a value that is common in lengths.
-    pub fn corrupted(&mut self, bytes: &[u8], most: usize) -> Vec<u8> {
+    /// Changes one to `max_changes` bytes: a bit flipped, a random byte, or a value that is common in lengths.
+    pub fn corrupted(&mut self, bytes: &[u8], max_changes: usize) -> Vec<u8> {
         let mut bytes = bytes.to_vec();
-        for _ in 0..=self.below(most) {
-            let at = self.below(bytes.len());
-            bytes[at] = match self.below(3) {
-                0 => bytes[at] ^ (1 << self.below(8)),
+        for _ in 0..=self.below(max_changes) {
+            let index = self.below(bytes.len());
+            bytes[index] = match self.below(3) {
+                0 => bytes[index] ^ (1 << self.below(8)),
                 1 => self.rng.random(),
                 _ => [0, 1, 127, 128, 250, 251, 252, 253, 254, 255][self.below(10)],
             };
@@ -130,7 +130,8 @@ impl Cast {
     }
 
     pub fn suspect(&self, incarnation: u32) -> Message {
-        let (id, from) = (self.about.clone(), self.from.shared_name().clone());
+        let id = self.about.clone();
+        let from = self.from.shared_name().clone();
         Message::Suspect(Suspect { id, incarnation, from, evidence: Evidence::Refused })
     }
 
@@ -151,7 +152,8 @@ impl Cast {
     }
 
     pub fn indirect_ping(&self, seq: u32) -> Message {
-        let (target, from) = (self.about.clone(), self.from.clone());
+        let target = self.about.clone();
+        let from = self.from.clone();
         Message::IndirectPing(IndirectPing { seq, target, addr: self.addr, from })
     }
 
@@ -184,8 +186,9 @@ impl Cast {
 
     /// Returns one message of each kind at its maximum size.
     pub fn each_kind_at_its_longest() -> Vec<Message> {
-        let long = |c: &str| c.repeat(MAX_NAME);
-        let cast = Self { addr: "[2001:db8::1]:65535".parse().unwrap(), ..Self::of(&long("a"), &long("b")) };
+        let mut cast = Self::of(&"a".repeat(MAX_NAME), &"b".repeat(MAX_NAME));
+        cast.addr = "[2001:db8::1]:65535".parse().unwrap();
+
         let mut messages = cast.each_kind();
         for message in &mut messages {
             match message {
@@ -208,8 +211,10 @@ pub fn written(message: &Message) -> Bytes {
 
 /// Builds a packet from arbitrary parts.
 pub fn packet_of(label: &str, parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
-    let kind = Envelope::new(label).unwrap().open_stream(StreamKind::Ping);
-    let mut packet = kind[..kind.len() - 1].to_vec();
+    // A packet begins like a stream, without the last byte, which is the stream's kind.
+    let stream_head = Envelope::new(label).unwrap().open_stream(StreamKind::Ping);
+    let mut packet = stream_head[..stream_head.len() - 1].to_vec();
+
     packet.push(u8::try_from(parts.len()).unwrap());
     for part in parts {
         packet.extend_from_slice(&u16::try_from(part.as_ref().len()).unwrap().to_le_bytes());
@@ -239,13 +244,13 @@ pub fn nested(cast: &Cast, label: &str, inner: &[u8]) -> Vec<Vec<u8>> {
 /// Decodes a datagram as a node does, and collects its messages.
 pub fn read(envelope: &Envelope, datagram: &[u8]) -> (Vec<Message>, Option<WireError>) {
     let mut messages = Vec::new();
-    let mut all = || {
+    let mut decode_all = || {
         for part in envelope.parts(datagram)? {
             messages.push(codec::decode(part?)?);
         }
         Ok(())
     };
-    let error = all().err();
+    let error = decode_all().err();
     (messages, error)
 }
 

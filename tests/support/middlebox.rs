@@ -30,7 +30,7 @@ struct Connections {
 
 impl Middlebox {
     pub fn in_front_of(&self, network: MemoryNetwork) -> impl Network + use<> {
-        Behind(network, self.clone())
+        Behind { inner: network, middlebox: self.clone() }
     }
 
     pub fn forget_connections(&self) {
@@ -54,60 +54,66 @@ impl Middlebox {
 }
 
 /// A network or an endpoint that dials through a middlebox.
-struct Behind<T>(T, Middlebox);
+struct Behind<T> {
+    inner: T,
+    middlebox: Middlebox,
+}
 
 impl Network for Behind<MemoryNetwork> {
     fn bind(&self, addr: SocketAddr) -> Binding {
-        let binding = self.0.bind(addr);
-        let middlebox = self.1.clone();
-        Box::pin(async move { Ok(Arc::new(Behind(binding.await?, middlebox)) as Arc<dyn Endpoint>) })
+        let binding = self.inner.bind(addr);
+        let middlebox = self.middlebox.clone();
+        Box::pin(async move {
+            let endpoint = Behind { inner: binding.await?, middlebox };
+            Ok(Arc::new(endpoint) as Arc<dyn Endpoint>)
+        })
     }
 
     fn host(&self) -> Host {
-        self.0.host()
+        self.inner.host()
     }
 
     fn source_address(&self, to: IpAddr) -> Option<IpAddr> {
-        self.0.source_address(to)
+        self.inner.source_address(to)
     }
 
     fn time_of_day(&self) -> SystemTime {
-        self.0.time_of_day()
+        self.inner.time_of_day()
     }
 
     fn note_start(&self, name: &str, rng_seed: u64) -> u64 {
-        self.0.note_start(name, rng_seed)
+        self.inner.note_start(name, rng_seed)
     }
 }
 
 impl Endpoint for Behind<Arc<dyn Endpoint>> {
     fn local_addr(&self) -> SocketAddr {
-        self.0.local_addr()
+        self.inner.local_addr()
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.poll_readable(cx)
+        self.inner.poll_readable(cx)
     }
 
     fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        self.0.try_recv(buf)
+        self.inner.try_recv(buf)
     }
 
     fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        self.0.try_send(datagram, to)
+        self.inner.try_send(datagram, to)
     }
 
     fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
-        self.0.poll_writable(cx)
+        self.inner.poll_writable(cx)
     }
 
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        self.0.poll_accept(cx)
+        self.inner.poll_accept(cx)
     }
 
     fn dial(&self, to: SocketAddr) -> Dialing {
-        let dialing = self.0.dial(to);
-        let middlebox = self.1.clone();
+        let dialing = self.inner.dial(to);
+        let middlebox = self.middlebox.clone();
         Box::pin(async move { Ok(middlebox.track(dialing.await?)) })
     }
 }
@@ -116,7 +122,10 @@ struct Tracked(Arc<Slot>);
 
 impl Tracked {
     fn poll_or<T>(&self, if_forgotten: T, poll: impl FnOnce(Pin<&mut Box<dyn Connection>>) -> T) -> T {
-        self.0.lock().unwrap().as_mut().map(Pin::new).map_or(if_forgotten, poll)
+        match self.0.lock().unwrap().as_mut() {
+            Some(connection) => poll(Pin::new(connection)),
+            None => if_forgotten,
+        }
     }
 }
 

@@ -59,11 +59,11 @@ impl Network for Machine {
     fn bind(&self, _: SocketAddr) -> Binding {
         let machine = self.clone();
         Box::pin(async move {
-            let mut ends = Vec::new();
+            let mut endpoints = Vec::new();
             for place in &machine.places {
-                ends.push(machine.network.bind(*place).await?);
+                endpoints.push(machine.network.bind(*place).await?);
             }
-            Ok(Arc::new(Ends(ends, machine)) as Arc<dyn Endpoint>)
+            Ok(Arc::new(WildcardEndpoint { endpoints, machine }) as Arc<dyn Endpoint>)
         })
     }
 
@@ -79,38 +79,55 @@ impl Network for Machine {
             (IpAddr::V6(ip), IpAddr::V6(to)) => ip.octets()[..8] == to.octets()[..8],
             _ => false,
         };
-        let on_link = host.interfaces.iter().map(|one| one.ip).find(is_on_link);
+        let on_link = host.interfaces.iter().map(|interface| interface.ip).find(is_on_link);
         on_link.or(host.routed.into_iter().find(|ip| ip.is_ipv4() == to.is_ipv4()))
     }
 }
 
-struct Ends(Vec<Arc<dyn Endpoint>>, Machine);
+/// A socket that is bound to all addresses of a machine.
+struct WildcardEndpoint {
+    /// One endpoint for each address, in the same order.
+    endpoints: Vec<Arc<dyn Endpoint>>,
+    machine: Machine,
+}
 
-impl Endpoint for Ends {
+impl Endpoint for WildcardEndpoint {
     fn local_addr(&self) -> SocketAddr {
-        "0.0.0.0:7946".parse().expect("invalid address")
+        anywhere()
     }
 
     fn poll_readable(&self, cx: &mut Cx<'_>) -> Poll<io::Result<()>> {
-        let ready = self.0.iter().filter(|end| end.poll_readable(cx).is_ready()).count();
-        if ready > 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
+        let mut is_readable = false;
+        for endpoint in &self.endpoints {
+            is_readable |= endpoint.poll_readable(cx).is_ready();
+        }
+        if is_readable { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let mut read = self.0.iter().map(|end| end.try_recv(buf));
-        read.find(Result::is_ok).unwrap_or_else(|| Err(io::ErrorKind::WouldBlock.into()))
+        for endpoint in &self.endpoints {
+            if let Ok(received) = endpoint.try_recv(buf) {
+                return Ok(received);
+            }
+        }
+        Err(io::ErrorKind::WouldBlock.into())
     }
 
     fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        self.0[self.1.place_for(to)].try_send(datagram, to)
+        self.endpoints[self.machine.place_for(to)].try_send(datagram, to)
     }
 
     fn poll_accept(&self, cx: &mut Cx<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        self.0.iter().map(|end| end.poll_accept(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+        for endpoint in &self.endpoints {
+            if let Poll::Ready(accepted) = endpoint.poll_accept(cx) {
+                return Poll::Ready(accepted);
+            }
+        }
+        Poll::Pending
     }
 
     fn dial(&self, to: SocketAddr) -> Dialing {
-        self.0[self.1.place_for(to)].dial(to)
+        self.endpoints[self.machine.place_for(to)].dial(to)
     }
 }
 

@@ -25,13 +25,17 @@ fn build_all(output: &Path) {
         Some(name) => name,
         None => panic!("{} is not the directory of a profile", output.display()),
     };
+
     let mut cargo = Command::new(env!("CARGO"));
     // Cargo sets these variables for a test. Passing them on would rebuild `ring` and all that depends on it.
     let describes_package =
         |name: &str| ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.starts_with(start));
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(describes_package)) {
-        cargo.env_remove(name);
+    for (name, _) in std::env::vars_os() {
+        if name.to_str().is_some_and(describes_package) {
+            cargo.env_remove(name);
+        }
     }
+
     // `--workspace --examples` selects the same features as the tests, so that their libraries are reused.
     let status = cargo
         .args(["build", "--quiet", "--workspace", "--examples", "--bins", "--profile", profile])

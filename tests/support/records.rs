@@ -44,8 +44,11 @@ impl Records {
     /// Returns the visible hosts, and caches them.
     pub fn look_up(&mut self) -> Vec<usize> {
         let hosts = self.visible();
-        self.cache.take_if(|(_, expiry)| *expiry <= Instant::now());
-        self.cache.get_or_insert_with(|| (hosts.clone(), Instant::now() + self.ttl));
+        let now = Instant::now();
+        let is_cached = self.cache.as_ref().is_some_and(|(_, expiry)| now < *expiry);
+        if !is_cached {
+            self.cache = Some((hosts.clone(), now + self.ttl));
+        }
         hosts
     }
 }

@@ -44,9 +44,13 @@ impl RunRecord {
 
 impl fmt::Debug for RunRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (occurrence, ago) = (unix_seconds(self.occurrence), self.start.elapsed());
+        let occurrence = unix_seconds(self.occurrence);
+        let ago = self.start.elapsed();
         write!(f, "run for {occurrence} on {}, token {:?}, started {ago:?} ago", self.replica, self.token)?;
-        self.end.map_or(Ok(()), |(end, ending)| write!(f, ", {ending:?} after {:?}", end - self.start))
+        if let Some((end, ending)) = self.end {
+            write!(f, ", {ending:?} after {:?}", end - self.start)?;
+        }
+        Ok(())
     }
 }
 
@@ -62,7 +66,8 @@ pub struct RunLedger(RefCell<Vec<RunRecord>>);
 impl RunLedger {
     /// Records the start of a run. The run counts as interrupted if the result is dropped before its `end`.
     pub fn start(&self, node: &Cluster, occurrence: SystemTime, token: Option<u64>) -> ActiveRun<'_> {
-        let (replica, mut runs) = (node.view().local().id.clone(), self.0.borrow_mut());
+        let replica = node.view().local().id.clone();
+        let mut runs = self.0.borrow_mut();
         runs.push(RunRecord {
             occurrence,
             replica,
@@ -94,19 +99,26 @@ impl RunLedger {
 
     /// Returns pairs of a complete run and a later run of the same occurrence.
     pub fn repeats(&self) -> Vec<(RunRecord, RunRecord)> {
-        let (runs, mut repeats) = (self.runs(), Vec::new());
-        let mut complete = BTreeMap::<_, Vec<&RunRecord>>::new();
+        let runs = self.runs();
+        let mut complete_runs = BTreeMap::<_, Vec<&RunRecord>>::new();
+        let mut repeats = Vec::new();
         for run in runs.iter() {
-            let earlier = complete.entry(run.occurrence).or_default();
-            repeats.extend(earlier.iter().map(|first| ((*first).clone(), run.clone())));
-            earlier.extend(run.is_complete().then_some(run));
+            let earlier_runs = complete_runs.entry(run.occurrence).or_default();
+            for &earlier in earlier_runs.iter() {
+                repeats.push((earlier.clone(), run.clone()));
+            }
+            if run.is_complete() {
+                earlier_runs.push(run);
+            }
         }
         repeats
     }
 
     /// Returns pairs of a run and a later run that started before the first had ended.
     pub fn overlaps(&self) -> Vec<(RunRecord, RunRecord)> {
-        let (runs, mut overlaps, mut active) = (self.runs(), Vec::new(), Vec::<&RunRecord>::new());
+        let runs = self.runs();
+        let mut active = Vec::<&RunRecord>::new();
+        let mut overlaps = Vec::new();
         for run in runs.iter() {
             active.retain(|earlier| earlier.end.is_none_or(|(end, _)| end > run.start));
             overlaps.extend(active.iter().map(|earlier| ((*earlier).clone(), run.clone())));
@@ -126,7 +138,9 @@ impl RunLedger {
         for run in runs.iter() {
             assert!(run.clock >= run.occurrence, "early, at {:?}: {run:?}", run.clock);
         }
-        for (before, run) in runs.iter().zip(runs.iter().skip(1)).filter(|(_, run)| run.token.is_some()) {
+
+        let consecutive_runs = runs.iter().zip(runs.iter().skip(1));
+        for (before, run) in consecutive_runs.filter(|(_, run)| run.token.is_some()) {
             let is_same_turn = run.token == before.token && run.replica == before.replica;
             assert!(
                 is_same_turn || run.token > before.token,

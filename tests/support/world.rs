@@ -165,32 +165,32 @@ impl World {
 
     /// Returns the state of node `of` in the view of node `i`.
     pub fn state(&self, i: usize, of: usize) -> Option<MemberState> {
-        self.nodes[i].view().get(&format!("n{of:03}")).map(|m| m.state)
+        self.nodes[i].view().get(&format!("n{of:03}")).map(|member| member.state)
     }
 
     /// Lists which of the first `n` nodes do not see each other as alive, for use in an assertion message.
     pub fn disagreements(&self, n: usize) -> String {
-        let mut text = String::new();
+        let nodes = &self.nodes[..n];
         let mut dropped = std::collections::BTreeMap::new();
-        for (name, count) in self.nodes[..n].iter().flat_map(|node| node.metrics().dropped) {
+        for (name, count) in nodes.iter().flat_map(|node| node.metrics().dropped) {
             *dropped.entry(name).or_insert(0) += count;
         }
         dropped.retain(|_, count| *count > 0);
-        text += &format!("dropped: {dropped:?}");
-        for (i, node) in self.nodes[..n].iter().enumerate() {
+
+        let mut lines = vec![format!("dropped: {dropped:?}")];
+        for (i, node) in nodes.iter().enumerate() {
             let view = node.view();
-            for (of, other) in self.nodes[..n].iter().enumerate() {
-                let own = other.view().local().incarnation;
-                match view.get(&format!("n{of:03}")) {
-                    Some(m) if m.state == MemberState::Alive => {}
-                    Some(m) => {
-                        text += &format!("\nn{i:03}: {} {} at {}, own {own}", m.id, m.state, m.incarnation)
-                    }
-                    None => text += &format!("\nn{i:03}: n{of:03} unknown, own {own}"),
-                }
+            for (of, other) in nodes.iter().enumerate() {
+                let own_incarnation = other.view().local().incarnation;
+                let entry = match view.get(&format!("n{of:03}")) {
+                    Some(member) if member.state == MemberState::Alive => continue,
+                    Some(member) => format!("{} {} at {}", member.id, member.state, member.incarnation),
+                    None => format!("n{of:03} unknown"),
+                };
+                lines.push(format!("n{i:03}: {entry}, own {own_incarnation}"));
             }
         }
-        text
+        lines.join("\n")
     }
 
     /// Returns whether every node in `whom` sees node `of` in `state`.
