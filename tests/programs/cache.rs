@@ -173,6 +173,7 @@ async fn read(
     if let Some(item) = found {
         return HttpResponse::Ok().insert_header(("x-cache", "hit")).body(item.value);
     }
+
     let mut answers = node.ask_all(Select::Others, &Lookup { key: key.clone() }, PEER_TIMEOUT);
     while let Some((from, answer)) = answers.next().await {
         // Nodes that are cut off, stop or have no such cache are skipped.
@@ -212,7 +213,8 @@ async fn peers(node: web::Data<Cluster>) -> impl Responder {
     let mut peers = node.peers();
     peers.sort_by(|a, b| a.id().name().cmp(b.id().name()));
     let row = |peer: &actix_memberlist::Peer| {
-        let (member, link) = (peer.member()?, peer.status());
+        let member = peer.member()?;
+        let link = peer.status();
         Some(json!({
             "name": member.name(), "addr": member.addr.to_string(), "state": member.state.to_string(),
             "rtt_us": link.rtt.map(|rtt| rtt.as_micros() as u64), "sent": link.sent, "queued": link.queued,
@@ -246,7 +248,8 @@ pub async fn main() -> Result<(), Error> {
     );
 
     // All worker threads share one node.
-    let (cluster, items) = (web::Data::new(node.clone()), web::Data::new(cache));
+    let cluster = web::Data::new(node.clone());
+    let items = web::Data::new(cache);
     let app = move || {
         let app = App::new().app_data(cluster.clone()).app_data(items.clone());
         app.app_data(web::PayloadConfig::new(MAX_VALUE_LEN)).service(read).service(write).service(peers)

@@ -66,7 +66,8 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
     })?;
     node.add_readiness_check(&carts);
 
-    let (node, carts) = (Data::new(node), Data::new(carts));
+    let node = Data::new(node);
+    let carts = Data::new(carts);
     let app =
         move || App::new().app_data(node.clone()).app_data(carts.clone()).service((add, list, readiness));
     let server = HttpServer::new(app).shutdown_signal(shutdown.stop_serving());

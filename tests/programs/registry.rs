@@ -135,9 +135,13 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let (sender, mut lines) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
-        let lines = std::io::stdin().lock().lines().map_while(Result::ok);
-        lines.map(|line| sender.send(line)).take_while(Result::is_ok).for_each(drop);
+        for line in std::io::stdin().lock().lines().map_while(Result::ok) {
+            if sender.send(line).is_err() {
+                return;
+            }
+        }
     });
+
     loop {
         let now = entries(&services);
         if now != known {

@@ -28,10 +28,12 @@ fn unix_millis(time: SystemTime) -> u128 {
 }
 
 async fn work(run: Run, term: Term) {
-    let (due, start) = (unix_millis(run.scheduled_for()), unix_millis(SystemTime::now()));
+    let due = unix_millis(run.scheduled_for());
+    let start = unix_millis(SystemTime::now());
     println!("{}", json!({ "event": "run_started", "due": due }));
     sleep(RUN_DURATION).await;
-    let (end, saw_stop) = (unix_millis(SystemTime::now()), run.is_stop_requested());
+    let end = unix_millis(SystemTime::now());
+    let saw_stop = run.is_stop_requested();
     let line = json!({
         "event": "run_completed", "due": due, "start": start, "end": end, "term": term, "saw_stop": saw_stop,
     });

@@ -123,7 +123,8 @@ async fn status(node: Data<Cluster>, flags: Data<Flags>) -> Json<Value> {
 async fn report(run: Run) {
     let seconds =
         |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    let (due, previous) = (seconds(run.scheduled_for()), run.previous_success().map(seconds));
+    let due = seconds(run.scheduled_for());
+    let previous = run.previous_success().map(seconds);
     println!("{}", json!({ "event": "run", "due": due, "previous": previous }));
 }
 
@@ -160,7 +161,8 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
     #[cfg(not(feature = "before_0_1_4"))]
     let limiter = services.rate_limiter("api", 6, Duration::from_secs(24 * 3600)).timeout(TIMEOUT).start()?;
 
-    let (cluster, flags) = (Data::new(node.clone()), Data::new(flags));
+    let cluster = Data::new(node.clone());
+    let flags = Data::new(flags);
     let server = HttpServer::new(move || {
         #[cfg(feature = "before_0_1_4")]
         let middleware = sessions.middleware().cookie_secure(false).build();

@@ -73,16 +73,16 @@ impl Actor for MessagePrinter {
 
 impl<const LANE: usize> Handler<FromPeer<Tell<LANE>>> for MessagePrinter {
     type Result = ();
-    fn handle(&mut self, m: FromPeer<Tell<LANE>>, _: &mut Context<Self>) {
-        self.heard(&m.from.to_string(), Tell::<LANE>::KIND, m.msg.number);
+    fn handle(&mut self, message: FromPeer<Tell<LANE>>, _: &mut Context<Self>) {
+        self.heard(&message.from.to_string(), Tell::<LANE>::KIND, message.msg.number);
     }
 }
 
 impl<const LANE: usize> Handler<FromPeer<Ask<LANE>>> for MessagePrinter {
     type Result = actix::MessageResult<FromPeer<Ask<LANE>>>;
-    fn handle(&mut self, m: FromPeer<Ask<LANE>>, _: &mut Context<Self>) -> Self::Result {
-        self.heard(&m.from.to_string(), Ask::<LANE>::KIND, m.msg.number);
-        actix::MessageResult(m.msg.number)
+    fn handle(&mut self, message: FromPeer<Ask<LANE>>, _: &mut Context<Self>) -> Self::Result {
+        self.heard(&message.from.to_string(), Ask::<LANE>::KIND, message.msg.number);
+        actix::MessageResult(message.msg.number)
     }
 }
 
@@ -179,11 +179,16 @@ async fn obey(node: &Cluster, order: &Value) {
         let joined = node.join(&[word("seed")]).await;
         return say(&json!({"event": "join", "ok": joined.is_ok()}));
     }
+
     let numbers = count("first")..count("first") + count("count");
     let member = node.view().get(word("to")).cloned();
     let Some(peer) = member.and_then(|member| node.peer(&member.id)) else {
-        return numbers.for_each(|number| refused(number, &SendError::Gone));
+        for number in numbers {
+            refused(number, &SendError::Gone);
+        }
+        return;
     };
+
     let size = usize::try_from(count("size")).unwrap_or_default();
     for number in numbers {
         match (word("do"), count("lane")) {
@@ -198,13 +203,13 @@ async fn obey(node: &Cluster, order: &Value) {
 }
 
 fn serve(node: &Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    let ear = MessagePrinter { at: node.view().local().id.to_string() }.start();
-    node.serve_from::<Tell<0>>(ear.clone().recipient())?.detach();
-    node.serve_from::<Tell<1>>(ear.clone().recipient())?.detach();
-    node.serve_from::<Tell<2>>(ear.clone().recipient())?.detach();
-    node.serve_from::<Ask<0>>(ear.clone().recipient())?.detach();
-    node.serve_from::<Ask<1>>(ear.clone().recipient())?.detach();
-    node.serve_from::<Ask<2>>(ear.recipient())?.detach();
+    let printer = MessagePrinter { at: node.view().local().id.to_string() }.start();
+    node.serve_from::<Tell<0>>(printer.clone().recipient())?.detach();
+    node.serve_from::<Tell<1>>(printer.clone().recipient())?.detach();
+    node.serve_from::<Tell<2>>(printer.clone().recipient())?.detach();
+    node.serve_from::<Ask<0>>(printer.clone().recipient())?.detach();
+    node.serve_from::<Ask<1>>(printer.clone().recipient())?.detach();
+    node.serve_from::<Ask<2>>(printer.recipient())?.detach();
     node.subscribe(MemberPrinter.start().recipient(), Replay::Snapshot)?.detach();
     Ok(())
 }
@@ -213,6 +218,7 @@ fn serve(node: &Cluster) -> Result<(), Box<dyn std::error::Error>> {
 pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().skip(2).collect();
     let [name, advertised] = &args[..] else { return Err("talker NAME ADVERTISED".into()) };
+
     let (sender, mut orders) = mpsc::channel(100);
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {
@@ -221,12 +227,14 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
         }
     });
+
     // The suspicion timeout allows for both processes waiting for a CPU.
     let config = Config { suspicion_mult: 5, ..Config::local() };
     let builder = Cluster::builder(name.as_str()).config(config).network(ReportingNetwork);
     let node = builder.bind("127.0.0.1:0".parse()?).advertise(advertised.parse()?).start().await?;
     serve(&node)?;
     say(&json!({"event": "started", "id": node.view().local().id.to_string()}));
+
     while let Some(line) = orders.recv().await {
         obey(&node, &serde_json::from_str(&line)?).await;
     }

@@ -172,7 +172,13 @@ async fn send_pings(node: Cluster) {
 async fn run_commands(node: Cluster, services: Services, release: Arc<Notify>) {
     // A pending read of tokio's standard input would keep the process from exiting.
     let (sender, mut lines) = mpsc::unbounded_channel();
-    thread::spawn(move || io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+    thread::spawn(move || {
+        for line in io::stdin().lines().map_while(Result::ok) {
+            if sender.send(line).is_err() {
+                return;
+            }
+        }
+    });
 
     let stop = Arc::new(Notify::new());
     while let Some(line) = lines.recv().await {

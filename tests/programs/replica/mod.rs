@@ -135,7 +135,11 @@ impl Replica {
 fn input_lines() -> mpsc::UnboundedReceiver<String> {
     let (sender, lines) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
-        std::io::stdin().lock().lines().map_while(|line| line.ok()).try_for_each(|line| sender.send(line))
+        for line in std::io::stdin().lock().lines().map_while(|line| line.ok()) {
+            if sender.send(line).is_err() {
+                return;
+            }
+        }
     });
     lines
 }
