@@ -11,12 +11,17 @@ use rand::{Rng, RngExt};
 const SECTOR: usize = 512;
 
 #[derive(Clone, Debug, Default)]
-pub struct Disk(Arc<Mutex<Medium>>, Arc<Condvar>);
+pub struct Disk {
+    medium: Arc<Mutex<Medium>>,
+    stall_ended: Arc<Condvar>,
+}
 
+/// A disk's only file, and the faults that a test has set.
 #[derive(Clone, Debug, Default)]
 pub struct Medium {
-    /// The file as the application sees it. `durable` is the file as of the last flush.
+    /// The file as the application sees it.
     cache: Vec<u8>,
+    /// The file as of the last flush.
     durable: Vec<u8>,
     /// The sectors written since the last flush.
     dirty: Vec<usize>,
@@ -39,7 +44,7 @@ pub struct Medium {
 
 impl Disk {
     pub fn medium(&self) -> MutexGuard<'_, Medium> {
-        self.0.lock().unwrap()
+        self.medium.lock().unwrap()
     }
 
     pub fn connect(&self) -> Connection {
@@ -48,7 +53,8 @@ impl Disk {
 
     /// Returns an independent copy, like a backup.
     pub fn copy(&self) -> Self {
-        Self(Arc::new(Mutex::new(self.medium().clone())), Arc::default())
+        let medium = self.medium().clone();
+        Self { medium: Arc::new(Mutex::new(medium)), stall_ended: Arc::default() }
     }
 
     /// Blocks all flushes until the guard is dropped. Virtual time does not advance by itself while a flush is
@@ -62,15 +68,20 @@ impl Disk {
     /// file's length, independently of the sectors.
     pub fn cut_power(&self, rng: &mut impl Rng) {
         let mut medium = self.medium();
-        let share = if medium.ignores_flushes { 0.0 } else { [0.0, 0.5, 0.95, 1.0][rng.random_range(0..4)] };
-        medium.dirty.retain(|_| rng.random_bool(share));
+        let surviving_share =
+            if medium.ignores_flushes { 0.0 } else { [0.0, 0.5, 0.95, 1.0][rng.random_range(0..4)] };
+        medium.dirty.retain(|_| rng.random_bool(surviving_share));
+
         let mut len = medium.cache.len();
         if medium.ignores_flushes {
             len = medium.durable.len();
         } else if !medium.lengths.is_empty() && rng.random_bool(0.5) {
             len = medium.lengths[rng.random_range(0..medium.lengths.len())];
-            medium.lost_lengths += u32::from(len < medium.cache.len());
+            if len < medium.cache.len() {
+                medium.lost_lengths += 1;
+            }
         }
+
         let tears = medium.tears_sectors;
         medium.persist(len, |sector| {
             // The torn part is short, so that it often separates the fields of one record.
@@ -78,8 +89,10 @@ impl Disk {
             let to = sector.end.min(from + rng.random_range(1..128));
             if tears && rng.random_bool(0.5) { from..to } else { sector }
         });
+
         medium.cache = medium.durable.clone();
-        (medium.cuts, medium.ops_until_power_cut) = (medium.cuts + 1, None);
+        medium.cuts += 1;
+        medium.ops_until_power_cut = None;
         medium.cuts_power_during_growth = false;
     }
 }
@@ -104,8 +117,9 @@ pub struct Stall(Disk);
 
 impl Drop for Stall {
     fn drop(&mut self) {
-        self.0.medium().is_stalled = false;
-        self.0.1.notify_all();
+        let Self(disk) = self;
+        disk.medium().is_stalled = false;
+        disk.stall_ended.notify_all();
     }
 }
 
@@ -126,7 +140,8 @@ impl Connection {
         }
     }
 
-    fn to_change(&self) -> io::Result<MutexGuard<'_, Medium>> {
+    /// Counts a write or a flush towards the next power cut. Fails if the disk is full.
+    fn begin_change(&self) -> io::Result<MutexGuard<'_, Medium>> {
         let mut medium = self.medium()?;
         medium.ops_until_power_cut = medium.ops_until_power_cut.map(|left| left - 1);
         if medium.is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(medium) }
@@ -146,7 +161,7 @@ impl StorageBackend for Connection {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut medium = self.to_change()?;
+        let mut medium = self.begin_change()?;
         let before = medium.cache.len();
         medium.lengths.push(before);
         medium.cache.resize(len as usize, 0);
@@ -154,7 +169,9 @@ impl StorageBackend for Connection {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut medium = self.disk.1.wait_while(self.to_change()?, |medium| medium.is_stalled).unwrap();
+        let medium = self.begin_change()?;
+        let mut medium = self.disk.stall_ended.wait_while(medium, |medium| medium.is_stalled).unwrap();
+
         if medium.cuts_power_during_growth && medium.cache.len() > medium.durable.len() {
             medium.ops_until_power_cut = Some(0);
             return Err(io::Error::other("no power"));
@@ -167,7 +184,8 @@ impl StorageBackend for Connection {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let (mut medium, range) = (self.to_change()?, offset as usize..offset as usize + data.len());
+        let mut medium = self.begin_change()?;
+        let range = offset as usize..offset as usize + data.len();
         medium.dirty.extend(range.start / SECTOR..range.end.div_ceil(SECTOR));
         medium.cache[range].copy_from_slice(data);
         Ok(())

@@ -26,10 +26,12 @@ struct Target {
 
 impl Target {
     async fn new(group: &Group, from: usize, to: usize) -> Self {
-        let id = u64::from_str_radix(&own_status(group, to).await.id.unwrap(), 16).unwrap();
+        let hex_id = own_status(group, to).await.id.unwrap();
+        let id = u64::from_str_radix(&hex_id, 16).unwrap();
         let handler = handler_id(group.client().voters());
-        let mut peers = group.processes[from].node.peers().into_iter();
-        Self { peer: peers.find(|peer| peer.name() == name(to)).unwrap().at(handler), handler, id }
+        let peers = group.processes[from].node.peers();
+        let peer = peers.into_iter().find(|peer| peer.name() == name(to)).unwrap();
+        Self { peer: peer.at(handler), handler, id }
     }
 
     /// Uploads a snapshot whose body follows after `delay`. Returns `true` if the voter responds.
@@ -75,7 +77,8 @@ async fn exclude_a_voter(is_leader: bool) {
     let mut group: Group =
         Group::with(1, 3, 1, |builder| builder.config(config.clone()).key(old.clone())).await;
     group.bootstrap().await;
-    let excluded = group.roles().await[usize::from(!is_leader)];
+    let [leader, follower, _] = group.roles().await;
+    let excluded = if is_leader { leader } else { follower };
     let others: Vec<_> = (0..3).filter(|i| *i != excluded).collect();
 
     // Open every kind of connection in both directions, and let each handle cache the leader.
@@ -87,7 +90,8 @@ async fn exclude_a_voter(is_leader: bool) {
     for target in &targets {
         assert_eq!(target.send_each_kind(0).await, [true; 4]);
     }
-    let (inside, outside) = (group.client(), group.processes[excluded].raft.clone());
+    let inside = group.client();
+    let outside = group.processes[excluded].raft.clone();
     let outside_reader = Raft::new(&group.processes[excluded].node, &group.initial_voters);
     assert_eq!(swap(&inside, "a", 0, "x").await, Ok(true));
     assert_eq!(swap(&outside, "a", 1, "y").await, Ok(true));
@@ -99,9 +103,16 @@ async fn exclude_a_voter(is_leader: bool) {
         sleep(ms(100)).await;
         let keyrings: Vec<_> =
             others.iter().chain(&[3]).map(|i| group.processes[*i].node.keyring().unwrap()).collect();
-        keyrings.iter().for_each(|keyring| keyring.install(new.clone()).unwrap());
-        keyrings.iter().for_each(|keyring| keyring.use_key(&new).unwrap());
-        keyrings.iter().for_each(|keyring| keyring.remove(&old).unwrap());
+        for keyring in &keyrings {
+            keyring.install(new.clone()).unwrap();
+        }
+        for keyring in &keyrings {
+            keyring.use_key(&new).unwrap();
+        }
+        for keyring in &keyrings {
+            keyring.remove(&old).unwrap();
+        }
+
         sleep(secs(1)).await;
         let last = own_status(&group, excluded).await.log.unwrap().last;
         let (responses, written, answer, committed) = tokio::join!(

@@ -23,26 +23,35 @@ enum End {
 fn longest_gap(seed: u64, voters: usize, end: End) -> Duration {
     paused(async {
         let mut group: Group = Group::bootstrapped(seed, voters).await;
-        let (leader, client) = (group.leader().await, group.client());
+        let leader = group.leader().await;
+        let client = group.client();
+
         let writer = spawn(async move {
-            let (start, mut last, mut longest) = (Instant::now(), Instant::now(), Duration::ZERO);
-            while last < start + ms(600) {
+            let start = Instant::now();
+            let mut last_commit = start;
+            let mut longest = Duration::ZERO;
+            while last_commit < start + ms(600) {
                 if swap(&client, "a", 7, "").await.is_ok() {
-                    longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+                    longest = longest.max(last_commit.elapsed());
+                    last_commit = Instant::now();
                     sleep(ms(20)).await;
                 }
                 assert!(start.elapsed() < secs(60), "there is no new leader");
             }
             longest
         });
+
         sleep(ms(100 + seed * 37 % 100)).await;
         match end {
             End::Killed => group.kill(leader).await,
             End::Unplugged => group.world.network.unplug(addr(leader)),
             End::Stopped => group.set_stopped(leader, true),
-            End::Leaves => drop(group.processes[leader].node.leave(secs(5)).await.unwrap()),
+            End::Leaves => {
+                group.processes[leader].node.leave(secs(5)).await.unwrap();
+            }
             End::StopsItsVoter => group.processes[leader].voter.take().unwrap().stop().await,
         }
+
         let longest = writer.await.unwrap();
         assert_ne!(group.leader().await, leader);
         longest
@@ -116,7 +125,7 @@ fn delayed_append_responses_do_not_confirm_a_read() {
         let stale = group.processes[leader].raft.clone();
         assert_eq!(swap(&stale, "a", 0, "old").await, Ok(true));
         let delay = |from, by| {
-            network.set_link(addr(from), addr(leader), Link { latency: by..by, ..Link::default() })
+            network.set_link(addr(from), addr(leader), Link { latency: by..by, ..Link::default() });
         };
         group.settle().await;
         sleep(ms(50)).await;

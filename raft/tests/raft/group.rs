@@ -92,9 +92,10 @@ impl<S: StateMachine> Group<S> {
     }
 
     pub async fn start_voter(&mut self, i: usize) {
-        let (process, disk) = (&mut self.processes[i], self.disks[i].clone());
-        let start =
-            process.raft.voter("simulated").log_size(self.log_size).start_here(move || disk.connect());
+        let process = &mut self.processes[i];
+        let disk = self.disks[i].clone();
+        let builder = process.raft.voter("simulated").log_size(self.log_size);
+        let start = builder.start_here(move || disk.connect());
         process.voter = Some(process.program.run(start).await.unwrap().unwrap());
     }
 
@@ -118,9 +119,9 @@ impl<S: StateMachine> Group<S> {
     pub fn set_stopped(&self, i: usize, is_stopped: bool) {
         self.processes[i].program.set_paused(is_stopped);
         if is_stopped {
-            self.world.network.stop(addr(i))
+            self.world.network.stop(addr(i));
         } else {
-            self.world.network.continue_process(addr(i))
+            self.world.network.continue_process(addr(i));
         }
     }
 
@@ -148,19 +149,14 @@ impl<S: StateMachine> Group<S> {
 
     /// Waits until there is a leader, and all other voters follow it and have applied its log.
     pub async fn settle(&self) -> Status {
-        self.until(|status| {
-            status.leader.is_some()
-                && status.voters.iter().filter(|voter| voter.lag.is_some()).all(|voter| {
-                    matches!(voter.role, Role::Leader | Role::Follower)
-                        && voter.lag == Some(0)
-                        && voter.log.is_some_and(|log| log.applied == Some(log.last))
-                })
-        })
-        .await
+        self.until(is_settled).await
     }
 
+    /// Waits until there is a leader, and returns its index.
     pub async fn leader(&self) -> usize {
-        self.until(|status| status.leader.is_some()).await.leader.unwrap()[1..].parse().unwrap()
+        let status = self.until(|status| status.leader.is_some()).await;
+        let name = status.leader.unwrap();
+        name.strip_prefix('n').unwrap().parse().unwrap()
     }
 
     /// Returns the indexes of the leader and the two followers in a group of three.
@@ -168,6 +164,15 @@ impl<S: StateMachine> Group<S> {
         let leader = self.leader().await;
         [leader, (leader + 1) % 3, (leader + 2) % 3]
     }
+}
+
+fn is_settled(status: &Status) -> bool {
+    let mut voters = status.voters.iter().filter(|voter| voter.lag.is_some());
+    let are_up_to_date = voters.all(|voter| {
+        let has_applied_log = voter.log.is_some_and(|log| log.applied == Some(log.last));
+        matches!(voter.role, Role::Leader | Role::Follower) && voter.lag == Some(0) && has_applied_log
+    });
+    status.leader.is_some() && are_up_to_date
 }
 
 pub async fn read(raft: &Raft<Rows>, key: &str) -> Result<(u64, Bytes), RaftError> {

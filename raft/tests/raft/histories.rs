@@ -1,10 +1,12 @@
 //! Checks that histories of reads and compare-and-swaps are linearizable under seeded random faults.
 //!
-//! A seed determines the faults and
-//! the calls but not openraft's election timeouts, so runs are not exactly reproducible.
+//! A seed determines the faults and the calls but not openraft's election timeouts, so runs are not exactly
+//! reproducible.
 
 use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
 use std::rc::Rc;
+use std::time::Duration;
 
 use actix_memberlist::network::memory::Link;
 use actix_memberlist_raft::RowChange::CompareAndSwap;
@@ -33,6 +35,7 @@ enum Operation {
     Swap { number: u64, value: Value, is_swapped: bool },
 }
 
+/// The sequential model of one row: a value, and a version number that each successful swap increments.
 struct Register;
 
 impl Specification for Register {
@@ -44,12 +47,15 @@ impl Specification for Register {
     }
 
     fn apply(operation: &Operation, state: &Self::State) -> (bool, Self::State) {
+        let (current_number, current_value) = state;
         match operation {
-            Operation::Read { number, value } => ((number, value) == (&state.0, &state.1), state.clone()),
-            Operation::Swap { number, value, is_swapped: true } => {
-                (*number == state.0, (number + 1, value.clone()))
+            Operation::Read { number, value } => {
+                (number == current_number && value == current_value, state.clone())
             }
-            Operation::Swap { number, is_swapped: false, .. } => (*number != state.0, state.clone()),
+            Operation::Swap { number, value, is_swapped: true } => {
+                (number == current_number, (number + 1, value.clone()))
+            }
+            Operation::Swap { number, is_swapped: false, .. } => (number != current_number, state.clone()),
         }
     }
 }
@@ -64,6 +70,7 @@ struct Call {
     end: Option<u64>,
 }
 
+/// The calls of all clients, on a common logical clock.
 #[derive(Clone, Default)]
 struct Calls {
     all: Rc<RefCell<Vec<Call>>>,
@@ -82,58 +89,102 @@ impl Calls {
 
     /// Issues reads, and swaps based on the last value seen, until the run ends.
     async fn make(self, raft: Raft<Rows>, seed: u64) {
-        let (mut rng, mut seen) =
-            (Xoshiro256PlusPlus::seed_from_u64(seed), [Register::init(), Register::init()]);
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut last_seen = [Register::init(), Register::init()];
         while !self.is_over.get() {
             sleep(ms(rng.random_range(0..500))).await;
-            let (k, within, start) = (rng.random_range(0..2), ms(rng.random_range(50..3000)), self.tick());
-            let key = KEYS[k];
-            let (operation, end) = if rng.random_bool(0.45) {
-                let Ok((number, bytes)) = raft.read(&key.to_owned(), within).await else { continue };
-                seen[k] = (number, ids(&bytes));
-                (Operation::Read { number, value: ids(&bytes) }, Some(self.tick()))
+
+            let index = rng.random_range(0..2);
+            let key = KEYS[index];
+            let timeout = ms(rng.random_range(50..3000));
+            let call = if rng.random_bool(0.45) {
+                self.read(&raft, key, &mut last_seen[index], timeout).await
             } else {
-                let (number, value) = (seen[k].0, [&seen[k].1[..], &[start as u16]].concat());
-                let bytes = value.iter().flat_map(|id| id.to_le_bytes()).collect();
-                let (is_swapped, end) =
-                    match raft.write(&CompareAndSwap(key.to_owned(), number, bytes), within).await {
-                        Ok(is_swapped) => (is_swapped.unwrap(), Some(self.tick())),
-                        Err(RaftError::Unknown(_)) => (true, None),
-                        // If this write takes effect anyway, the history cannot explain the value and the
-                        // check fails.
-                        Err(_) => continue,
-                    };
-                if is_swapped && end.is_some() {
-                    seen[k] = (number + 1, value.clone());
-                }
-                (Operation::Swap { number, value, is_swapped }, end)
+                self.swap(&raft, key, &mut last_seen[index], timeout).await
             };
-            self.all.borrow_mut().push(Call { key, operation, start, end });
+            if let Some(call) = call {
+                self.all.borrow_mut().push(call);
+            }
         }
+    }
+
+    /// Reads a key into `last_seen`. Returns `None` if the read fails.
+    async fn read(
+        &self,
+        raft: &Raft<Rows>,
+        key: &'static str,
+        last_seen: &mut (u64, Value),
+        timeout: Duration,
+    ) -> Option<Call> {
+        let start = self.tick();
+        let (number, bytes) = raft.read(&key.to_owned(), timeout).await.ok()?;
+        let end = Some(self.tick());
+
+        let value = ids(&bytes);
+        *last_seen = (number, value.clone());
+        Some(Call { key, operation: Operation::Read { number, value }, start, end })
+    }
+
+    /// Tries to append this call's id, which is its start time, to the value in `last_seen`. Returns `None` if
+    /// the error guarantees that the swap has no effect.
+    async fn swap(
+        &self,
+        raft: &Raft<Rows>,
+        key: &'static str,
+        last_seen: &mut (u64, Value),
+        timeout: Duration,
+    ) -> Option<Call> {
+        let start = self.tick();
+        let (number, mut value) = last_seen.clone();
+        value.push(start as u16);
+        let bytes = value.iter().flat_map(|id| id.to_le_bytes()).collect();
+
+        let result = raft.write(&CompareAndSwap(key.to_owned(), number, bytes), timeout).await;
+        let (is_swapped, end) = match result {
+            Ok(is_swapped) => (is_swapped.unwrap(), Some(self.tick())),
+            Err(RaftError::Unknown(_)) => (true, None),
+            // If this write takes effect anyway, the history cannot explain the value and the check fails.
+            Err(_) => return None,
+        };
+
+        if is_swapped && end.is_some() {
+            *last_seen = (number + 1, value.clone());
+        }
+        Some(Call { key, operation: Operation::Swap { number, value, is_swapped }, start, end })
     }
 
     /// Appends a final read to each key's history, and checks the histories.
     async fn are_linearizable(&self, raft: &Raft<Rows>) -> bool {
         let mut are_linearizable = true;
         for key in KEYS {
-            let (start, (number, bytes)) = (self.tick(), read(raft, key).await.unwrap());
-            let operation = Operation::Read { number, value: ids(&bytes) };
-            self.all.borrow_mut().push(Call { key, operation, start, end: Some(self.tick()) });
-            let (all, mut actions) = (self.all.borrow(), Vec::new());
-            // Drop unanswered swaps that had no effect, because each doubles the checker's work.
-            let matters = |call: &&Call| call.end.is_some() || ids(&bytes).contains(&(call.start as u16));
-            for (process, call) in all.iter().filter(|call| call.key == key).filter(matters).enumerate() {
-                actions.push((call.start, (process, Action::Call(call.operation.clone()))));
-                actions.push((
-                    call.end.unwrap_or(u64::MAX),
-                    (process, Action::Response(call.operation.clone())),
-                ));
-            }
-            actions.sort_by_key(|(at, _)| *at);
-            let history = History::from_actions(actions.into_iter().map(|(_, action)| action).collect());
+            let start = self.tick();
+            let (number, bytes) = read(raft, key).await.unwrap();
+            let end = Some(self.tick());
+            let final_value = ids(&bytes);
+            let operation = Operation::Read { number, value: final_value.clone() };
+            self.all.borrow_mut().push(Call { key, operation, start, end });
+
+            let history = self.history(key, &final_value);
             are_linearizable &= WGLChecker::<Register>::is_linearizable(history);
         }
         are_linearizable
+    }
+
+    /// Returns the starts and responses of the calls on one key, in order of time.
+    fn history(&self, key: &str, final_value: &[u16]) -> History<Operation> {
+        // Drop unanswered swaps that had no effect, because each doubles the checker's work.
+        let is_relevant = |call: &&Call| call.end.is_some() || final_value.contains(&(call.start as u16));
+        let all_calls = self.all.borrow();
+        let calls = all_calls.iter().filter(|call| call.key == key).filter(is_relevant);
+
+        let mut actions = Vec::new();
+        for (process, call) in calls.enumerate() {
+            let end = call.end.unwrap_or(u64::MAX);
+            actions.push((call.start, process, Action::Call(call.operation.clone())));
+            actions.push((end, process, Action::Response(call.operation.clone())));
+        }
+        actions.sort_by_key(|(time, ..)| *time);
+        History::from_actions(actions.into_iter().map(|(_, process, action)| (process, action)).collect())
     }
 }
 
@@ -162,69 +213,110 @@ const FAULTS: [Fault; 8] = {
 
 /// Injects a fault, and heals it after a random duration.
 async fn inject(group: &mut Group, fault: Fault) {
-    let (n, network) = (group.initial_voters.len(), group.world.network.clone());
-    let mut voters: Vec<_> = (0..n).collect();
-    voters.shuffle(&mut group.rng);
-    // The victims usually include the leader.
-    if let Some(leader) = group.status().await.leader.filter(|_| group.rng.random_bool(0.7)) {
-        voters.sort_by_key(|i| group.initial_voters[*i] != leader);
-    }
-    let count = match fault {
-        Fault::KillAll => n,
+    let voter_count = group.initial_voters.len();
+    let voters = shuffled_voters(group).await;
+    let victim_count = match fault {
+        Fault::KillAll => voter_count,
         Fault::LoseDisk => 1,
-        _ => group.rng.random_range(1..=n / 2 + 1),
+        _ => group.rng.random_range(1..=voter_count / 2 + 1),
     };
-    let ((victims, others), length) = (voters.split_at(count), ms(group.rng.random_range(100..4000)));
-    narrate(|| format!("{fault:?} {victims:?} for {length:?}"));
-    let addrs =
-        |nodes: &[usize], more: &[usize]| nodes.iter().chain(more).map(|i| addr(*i)).collect::<Vec<_>>();
+    let (victims, others) = voters.split_at(victim_count);
+    let duration = ms(group.rng.random_range(100..4000));
+    narrate(|| format!("{fault:?} {victims:?} for {duration:?}"));
+
+    let network = group.world.network.clone();
     match fault {
-        Fault::Kill | Fault::KillAll | Fault::LoseDisk => {
-            if let Fault::LoseDisk = fault {
-                // Losing a second disk before the previous voter has been replaced would lose the quorum.
-                group.settle().await;
-            }
-            for i in victims {
-                group.disks[*i].medium().ops_until_power_cut = Some(group.rng.random_range(0..40));
-            }
-            sleep(ms(group.rng.random_range(0..800))).await;
-            for i in victims {
-                group.kill(*i).await;
-            }
-            sleep(length).await;
-            for i in victims {
-                if let Fault::LoseDisk = fault {
-                    group.disks[*i] = Disk::default();
-                }
-                group.restart(*i).await;
+        Fault::Kill | Fault::KillAll => {
+            kill_during_writes(group, victims).await;
+            sleep(duration).await;
+            for victim in victims {
+                group.restart(*victim).await;
             }
             return;
         }
-        Fault::Freeze => victims.iter().for_each(|i| group.set_stopped(*i, true)),
-        Fault::Cut => network.partition(&addrs(victims, &[]), &addrs(others, &[])),
-        Fault::OneWayPartition => {
-            others.iter().for_each(|i| victims.iter().for_each(|j| network.cut(addr(*i), addr(*j))))
+        Fault::LoseDisk => {
+            // Losing a second disk before the previous voter has been replaced would lose the quorum.
+            group.settle().await;
+            kill_during_writes(group, victims).await;
+            sleep(duration).await;
+            for victim in victims {
+                group.disks[*victim] = Disk::default();
+                group.restart(*victim).await;
+            }
+            return;
         }
-        Fault::Partition => network.partition(&addrs(victims, &[n]), &addrs(others, &[n + 1])),
+        Fault::Freeze => {
+            for victim in victims {
+                group.set_stopped(*victim, true);
+            }
+        }
+        Fault::Cut => network.partition(&addrs(victims), &addrs(others)),
+        Fault::OneWayPartition => {
+            for other in others {
+                for victim in victims {
+                    network.cut(addr(*other), addr(*victim));
+                }
+            }
+        }
+        Fault::Partition => {
+            // The two nodes of the clients follow the voters.
+            let victims_side = [victims, &[voter_count]].concat();
+            let other_side = [others, &[voter_count + 1]].concat();
+            network.partition(&addrs(&victims_side), &addrs(&other_side));
+        }
         Fault::Loss => {
             network.set_default(Link { loss: 0.2, segment_loss: 0.1, reset: 0.02, ..Link::default() });
         }
     }
-    sleep(length).await;
-    victims.iter().for_each(|i| group.set_stopped(*i, false));
+    sleep(duration).await;
+
+    for victim in victims {
+        group.set_stopped(*victim, false);
+    }
     network.set_default(Link::default());
     network.heal();
+}
+
+/// Returns the indexes of the voters in random order, but usually with the leader first.
+async fn shuffled_voters(group: &mut Group) -> Vec<usize> {
+    let mut voters: Vec<_> = (0..group.initial_voters.len()).collect();
+    voters.shuffle(&mut group.rng);
+    if let Some(leader) = group.status().await.leader
+        && group.rng.random_bool(0.7)
+    {
+        voters.sort_by_key(|i| group.initial_voters[*i] != leader);
+    }
+    voters
+}
+
+/// Lets each victim's disk fail after a random number of operations, and kills the victims a little later.
+async fn kill_during_writes(group: &mut Group, victims: &[usize]) {
+    for victim in victims {
+        group.disks[*victim].medium().ops_until_power_cut = Some(group.rng.random_range(0..40));
+    }
+    sleep(ms(group.rng.random_range(0..800))).await;
+    for victim in victims {
+        group.kill(*victim).await;
+    }
+}
+
+fn addrs(nodes: &[usize]) -> Vec<SocketAddr> {
+    nodes.iter().copied().map(addr).collect()
 }
 
 /// Runs clients on two nodes while injecting the faults. Returns the number of successful swaps, or `None` if
 /// the history is not linearizable.
 async fn run(mut group: Group, faults: &[Fault]) -> Option<u64> {
-    let (calls, mut clients) = (Calls::default(), Vec::new());
-    for i in [0, 0, 0, 1, 1, 1] {
+    let calls = Calls::default();
+    let mut clients = Vec::new();
+    for client_node in [0, 0, 0, 1, 1, 1] {
+        let node = &group.processes[group.initial_voters.len() + client_node].node;
         // Each client has its own handle, so that clients can cache different leaders.
-        let raft = Raft::new(&group.processes[group.initial_voters.len() + i].node, &group.initial_voters);
-        clients.push(spawn(calls.clone().make(raft, group.rng.random())));
+        let raft = Raft::new(node, &group.initial_voters);
+        let seed = group.rng.random();
+        clients.push(spawn(calls.clone().make(raft, seed)));
     }
+
     for fault in faults {
         sleep(ms(group.rng.random_range(0..2500))).await;
         inject(&mut group, *fault).await;
@@ -232,10 +324,12 @@ async fn run(mut group: Group, faults: &[Fault]) -> Option<u64> {
     calls.is_over.set(true);
     futures_util::future::try_join_all(clients).await.unwrap();
     group.settle().await;
+
     let are_linearizable = calls.are_linearizable(&group.client()).await;
     narrate(|| calls.all.borrow().iter().map(|call| format!("\n{call:?}")).collect());
-    let swaps = read(&group.client(), "a").await.unwrap().0 + read(&group.client(), "b").await.unwrap().0;
-    are_linearizable.then_some(swaps)
+    let (swaps_of_a, _) = read(&group.client(), "a").await.unwrap();
+    let (swaps_of_b, _) = read(&group.client(), "b").await.unwrap();
+    are_linearizable.then_some(swaps_of_a + swaps_of_b)
 }
 
 #[test]
@@ -263,12 +357,16 @@ fn history_on_disks_that_ignore_flushes_is_not_linearizable() {
     paused(async {
         let mut group: Group = Group::bootstrapped(0, 3).await;
         let calls = Calls::default();
-        group.disks.iter().for_each(|disk| disk.medium().ignores_flushes = true);
+        for disk in &group.disks {
+            disk.medium().ignores_flushes = true;
+        }
+
         let client = spawn(calls.clone().make(group.client(), 0));
         sleep(secs(3)).await;
         calls.is_over.set(true);
         client.await.unwrap();
         assert!(calls.are_linearizable(&group.client()).await);
+
         for i in 0..3 {
             group.kill(i).await;
         }

@@ -18,19 +18,21 @@ async fn with_a_follower_far_behind(seed: u64) -> (Group, [usize; 3]) {
     let mut group = Group::new(seed, 3, 1).await;
     group.log_size = 1000;
     group.bootstrap().await;
-    let roles = group.roles().await;
-    group.kill(roles[2]).await;
+    let [leader, follower, behind] = group.roles().await;
+    group.kill(behind).await;
+
     for key in 0..3 {
         assert_eq!(swap(&group.client(), &key.to_string(), 0, vec![key; 400_000]).await, Ok(true));
     }
+
     // Write until the log is twice as large as the state, so that the next snapshot contains all values.
     let mut number = 0;
-    while group.status().await.voters[roles[0]].log.unwrap().first < 6 {
+    while group.status().await.voters[leader].log.unwrap().first < 6 {
         assert_eq!(swap(&group.client(), "filler", number, vec![0; 400_000]).await, Ok(true));
         number += 1;
         sleep(ms(500)).await;
     }
-    (group, roles)
+    (group, [leader, follower, behind])
 }
 
 /// Limits the traffic from node `from` to node `to` to `bytes` per second.
@@ -220,7 +222,9 @@ fn calls_fail_when_their_node_stops() {
         let group: Group = Group::bootstrapped(8, 3).await;
         let client = group.client();
         assert_eq!(swap(&client, "a", 0, "x").await, Ok(true));
-        (0..3).for_each(|i| group.set_stopped(i, true));
+        for i in 0..3 {
+            group.set_stopped(i, true);
+        }
         let (writer, reader) = (client.clone(), client.clone());
         let write = spawn(async move { swap(&writer, "a", 1, "y").await });
         let reading = spawn(async move { read(&reader, "a").await });

@@ -59,7 +59,9 @@ impl Acknowledged {
     async fn check(&mut self, log: &mut Log) {
         let term = log.read_vote().await.unwrap().map_or(0, |vote| vote.leader_id.term);
         assert!((self.term..=self.term + 1).contains(&term), "term {term} instead of {}", self.term);
-        let first = log.get_log_state().await.unwrap().last_purged_log_id.map_or(0, |id| id.index + 1);
+
+        let last_purged = log.get_log_state().await.unwrap().last_purged_log_id;
+        let first = last_purged.map_or(0, |id| id.index + 1);
         let entries = log.try_get_log_entries(..).await.unwrap();
         let found = first..first + entries.len() as u64;
         assert!(
@@ -70,31 +72,41 @@ impl Acknowledged {
         for (index, entry) in found.clone().zip(&entries) {
             assert!(entry.log_id.index == index && command(entry) == command(&expected(index)), "{index}");
         }
+
         *self = Self { entries: found, term };
     }
 }
 
 /// Returns the number of power cuts that lost the file's length, and the number that interrupted a recovery.
 async fn survive_power_cuts(seed: u64) -> (u32, u32) {
-    let (disk, mut rng) = (Disk::default(), Xoshiro256PlusPlus::seed_from_u64(seed));
+    let disk = Disk::default();
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     disk.medium().tears_sectors = seed % 2 == 1;
-    let ((id, mut log), mut acknowledged) = (open(&disk).await.unwrap(), Acknowledged::default());
+    let (id, mut log) = open(&disk).await.unwrap();
+    let mut acknowledged = Acknowledged::default();
+
     let mut interrupted = 0;
     for _ in 0..6 {
+        // Cut the power during a write.
         let during_growth = rng.random_bool(0.5);
         disk.medium().cuts_power_during_growth = during_growth;
         disk.medium().ops_until_power_cut = Some(if during_growth { 100 } else { rng.random_range(0..40) });
         acknowledged.write_until_the_power_fails(&mut log, &mut rng).await;
         disk.cut_power(&mut rng);
+
+        // Sometimes cut it again, during the recovery.
         while rng.random_bool(0.5) {
             disk.medium().ops_until_power_cut = Some(rng.random_range(0..12));
             let opened = open(&disk).await;
-            interrupted += u32::from(opened.is_err());
+            if opened.is_err() {
+                interrupted += 1;
+            }
             disk.cut_power(&mut rng);
         }
-        let reopened = open(&disk).await.unwrap_or_else(|why| panic!("the file {why}"));
-        assert_eq!(reopened.0, id, "the voter id has changed");
-        log = reopened.1;
+
+        let (reopened_id, reopened_log) = open(&disk).await.unwrap_or_else(|why| panic!("the file {why}"));
+        assert_eq!(reopened_id, id, "the voter id has changed");
+        log = reopened_log;
         acknowledged.check(&mut log).await;
     }
     (disk.medium().lost_lengths, interrupted)

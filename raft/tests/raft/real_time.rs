@@ -68,12 +68,20 @@ fn write_rows(file: &Path, meta: &[(&str, &[u8])], log: &[(u64, &[u8])], pieces:
     let transaction = database.begin_write().unwrap();
     {
         let mut table = transaction.open_table(TableDefinition::<&str, &[u8]>::new("meta")).unwrap();
-        meta.iter().for_each(|(key, value)| drop(table.insert(key, value).unwrap()));
+        for (key, value) in meta {
+            table.insert(key, value).unwrap();
+        }
+
         let mut table = transaction.open_table(TableDefinition::<u64, &[u8]>::new("log")).unwrap();
-        log.iter().for_each(|(key, value)| drop(table.insert(key, value).unwrap()));
+        for (key, value) in log {
+            table.insert(key, value).unwrap();
+        }
+
         let mut table =
             transaction.open_table(TableDefinition::<(u64, u64), &[u8]>::new("snapshots")).unwrap();
-        pieces.iter().for_each(|(key, value)| drop(table.insert(key, value).unwrap()));
+        for (key, value) in pieces {
+            table.insert(key, value).unwrap();
+        }
     }
     transaction.commit().unwrap();
 }
@@ -105,12 +113,14 @@ fn file_of_format_1_opens() {
 #[test]
 fn unusable_file_is_reported_with_the_reason() {
     real(async {
-        let (directory, node) = (Directory::new(), started(local("a")).await);
+        let directory = Directory::new();
+        let node = started(local("a")).await;
         let file = directory.file("voter");
         let voter = start(&node, &file).await.unwrap();
         swap(&RaftLeaseStore::new(&node, ["a"]), 0, "a value to be damaged").await;
         voter.stop().await;
         let whole = fs::read(&file).unwrap();
+
         let other = started(local("b")).await;
         assert_error_contains(
             start(&other, &file).await,
@@ -129,8 +139,26 @@ fn unusable_file_is_reported_with_the_reason() {
         }
         assert_eq!(fs::read(directory.file("damaged")).unwrap(), b"some text");
         assert_error_contains(start(&node, &directory.write("empty", "")).await, "empty is damaged");
+    });
+}
+
+#[test]
+fn path_that_cannot_be_a_file_is_reported() {
+    real(async {
+        let directory = Directory::new();
+        let node = started(local("a")).await;
+        let file = directory.write("voter", "some text");
+
         assert_error_contains(start(&node, directory.path()).await, "cannot be opened");
         assert_error_contains(start(&node, &file.join("below")).await, "below cannot be");
+    });
+}
+
+#[test]
+fn file_of_a_later_format_is_reported_with_both_versions() {
+    real(async {
+        let directory = Directory::new();
+        let node = started(local("a")).await;
         write_rows(&directory.file("later"), &[("format", b"\x02")], &[], &[]);
         assert_error_contains(
             start(&node, &directory.file("later")).await,
