@@ -33,7 +33,7 @@ impl FileStore {
 
     /// Returns a store whose path is this store's path with `suffix` appended.
     pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
-        let mut path: OsString = self.0.clone().into();
+        let mut path = OsString::from(self.path());
         path.push(suffix);
         Self(path.into())
     }
@@ -41,33 +41,42 @@ impl FileStore {
     /// Returns whether users other than the owner have access to the file.
     pub(crate) fn is_open(&self) -> bool {
         #[cfg(unix)]
-        return fs::metadata(&self.0)
-            .is_ok_and(|data| std::os::unix::fs::PermissionsExt::mode(&data.permissions()) & 0o077 != 0);
+        {
+            use std::os::unix::fs::PermissionsExt;
+
+            const GROUP_AND_OTHERS: u32 = 0o077;
+            fs::metadata(self.path())
+                .is_ok_and(|metadata| metadata.permissions().mode() & GROUP_AND_OTHERS != 0)
+        }
         #[cfg(not(unix))]
         false
     }
 
-    /// Reads at most `max + 1` bytes of the file. A result longer than `max` shows that the file exceeds the
-    /// limit. Returns `None` if the file does not exist.
-    pub(super) fn read(&self, max: usize) -> io::Result<Option<Vec<u8>>> {
-        let (file, len) = match fs::metadata(&self.0) {
-            // Opening a pipe would block until a writer connects.
-            Ok(data) if !data.is_file() => return Err(no_file()),
-            Ok(data) => (File::open(&self.0)?, data.len()),
+    /// Reads at most `max_len + 1` bytes of the file. A result longer than `max_len` shows that the file exceeds
+    /// the limit. Returns `None` if the file does not exist.
+    pub(super) fn read(&self, max_len: usize) -> io::Result<Option<Vec<u8>>> {
+        let metadata = match fs::metadata(self.path()) {
+            Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
+        // Opening a pipe would block until a writer connects.
+        if !metadata.is_file() {
+            return Err(not_a_file_error());
+        }
+        let file = File::open(self.path())?;
+
         // Allocate the full size up front. The record may contain keys, and a reallocation would leave a copy
         // in memory.
-        let mut record = Vec::with_capacity(len.min(max as u64) as usize + 1);
-        // Read one extra byte to detect an oversized file.
-        file.take(max as u64 + 1).read_to_end(&mut record)?;
+        let expected_len = metadata.len().min(max_len as u64) as usize;
+        let mut record = Vec::with_capacity(expected_len + 1);
+        file.take(max_len as u64 + 1).read_to_end(&mut record)?;
         Ok(Some(record))
     }
 }
 
 /// Returns the error for a path that is a directory, device, pipe or socket.
-pub(super) fn no_file() -> io::Error {
+pub(super) fn not_a_file_error() -> io::Error {
     io::Error::new(io::ErrorKind::IsADirectory, "not a regular file")
 }
 
@@ -78,14 +87,16 @@ impl Store for FileStore {
 
     fn save(&mut self, record: &[u8]) -> io::Result<()> {
         // Replacing a device or a socket would remove it for the whole host.
-        let there = fs::symlink_metadata(&self.0).map(|data| data.file_type());
-        if there.is_ok_and(|kind| !kind.is_file() && !kind.is_symlink()) {
-            return Err(no_file());
+        if let Ok(existing) = fs::symlink_metadata(self.path())
+            && !existing.is_file()
+            && !existing.is_symlink()
+        {
+            return Err(not_a_file_error());
         }
-        replace(&mut RealDisk, &self.0, record)
+        replace(&mut RealDisk, self.path(), record)
     }
 
     fn place(&self) -> String {
-        self.0.display().to_string()
+        self.path().display().to_string()
     }
 }

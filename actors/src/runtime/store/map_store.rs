@@ -1,12 +1,14 @@
-//! Access to the files of a persistent map: its base, and the journal of later changes.
+//! Asynchronous access to the files of a persistent map.
+//!
+//! The *base* is a file with a complete copy of the map, and the *journal* is a file with the changes since that copy.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use memberlist_protocol::sync::map_file::{MapFile, journal};
 
 use super::Store;
-use super::locked::{FileChange, LockedFile};
+use super::locked::{FileChange, LockedFile, check_len};
 use super::replace::{RealDisk, create};
 use crate::runtime::ThreadError;
 use crate::runtime::user_thread::{UserThread, on_own_thread};
@@ -14,6 +16,7 @@ use crate::runtime::user_thread::{UserThread, on_own_thread};
 const THREAD_NAME: &str = "shared map file";
 
 pub(crate) struct MapStore {
+    /// The name that identifies the store in log messages.
     place: String,
     access: Access,
 }
@@ -25,7 +28,7 @@ enum Access {
     Memory(super::MemoryStore, &'static str),
 }
 
-/// A base that has been written.
+/// The checksum and the size of a base that has been written.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Base {
     pub(crate) checksum: u32,
@@ -43,7 +46,9 @@ impl MapStore {
     /// seconds if they are already locked. Nothing can be written until a `load` has succeeded.
     pub(crate) fn on_disk(path: PathBuf) -> io::Result<Self> {
         let file = LockedFile::new(path);
-        Ok(Self { place: file.place(), access: Access::Thread(UserThread::start(THREAD_NAME, file)?) })
+        let place = file.place();
+        let thread = UserThread::start(THREAD_NAME, file)?;
+        Ok(Self { place, access: Access::Thread(thread) })
     }
 
     #[cfg(feature = "testing")]
@@ -62,7 +67,12 @@ impl MapStore {
     ) -> Result<R, ThreadError> {
         match &self.access {
             Access::Thread(thread) => {
-                thread.run(move |file, _| Ok(decode(file.load()?, file.load_journal()?))).await
+                let load = thread.run(move |file, _| {
+                    let base = file.load()?;
+                    let journal = file.load_journal()?;
+                    Ok(decode(base, journal))
+                });
+                load.await
             }
             #[cfg(feature = "testing")]
             Access::Memory(store, name) => {
@@ -76,12 +86,12 @@ impl MapStore {
     pub(crate) async fn replace_base(&self, contents: MapFile) -> Result<Base, ThreadError> {
         match &self.access {
             Access::Thread(thread) => {
-                let save = move |file: &mut LockedFile, _: &mut _| {
+                let save = thread.run(move |file, _| {
                     let bytes = contents.to_bytes();
                     file.save(&bytes)?;
                     Ok(Base::of(&bytes))
-                };
-                thread.run(save).await
+                });
+                save.await
             }
             #[cfg(feature = "testing")]
             Access::Memory(store, name) => {
@@ -97,15 +107,11 @@ impl MapStore {
     pub(crate) async fn prepare_base(&self, contents: MapFile) -> Result<Base, ThreadError> {
         match &self.access {
             Access::Thread(thread) => {
-                let (path, check_len) =
-                    thread.run(|file, _| Ok((file.next_base()?, file.len_check()))).await?;
-                let write = move || -> io::Result<Base> {
-                    let bytes = contents.to_bytes();
-                    check_len(bytes.len() as u64)?;
-                    create(&mut RealDisk, &path, &bytes)?;
-                    Ok(Base::of(&bytes))
-                };
-                Ok(on_own_thread(THREAD_NAME, write).await??)
+                let (path, max_len) =
+                    thread.run(|file, _| Ok((file.next_base_path()?, file.max_len))).await?;
+                let write = move || write_next_base(&path, &contents, max_len);
+                let written = on_own_thread(THREAD_NAME, write).await?;
+                Ok(written?)
             }
             #[cfg(feature = "testing")]
             Access::Memory(store, name) => {
@@ -124,4 +130,11 @@ impl MapStore {
             Access::Memory(store, name) => Ok(store.change_map(name, change).await?),
         }
     }
+}
+
+fn write_next_base(path: &Path, contents: &MapFile, max_len: usize) -> io::Result<Base> {
+    let bytes = contents.to_bytes();
+    check_len(bytes.len() as u64, max_len)?;
+    create(&mut RealDisk, path, &bytes)?;
+    Ok(Base::of(&bytes))
 }

@@ -98,9 +98,12 @@ pub trait Store: Send + 'static {
     fn place(&self) -> String;
 }
 
+/// A store as it was passed to the builder. [`RunningStore::start`] makes it usable.
 pub(crate) enum StorePlace {
+    /// A store whose methods may block, and which therefore gets a thread.
     Thread {
         thread_name: &'static str,
+        /// See [`Store::place`].
         place: String,
         store: Box<dyn Store>,
     },

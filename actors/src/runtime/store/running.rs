@@ -11,6 +11,7 @@ use crate::runtime::ThreadError;
 use crate::runtime::user_thread::UserThread;
 
 pub(crate) struct RunningStore {
+    /// The name that identifies the store in log messages.
     place: String,
     access: Access,
 }
@@ -24,14 +25,16 @@ enum Access {
 impl RunningStore {
     /// Starts the store's thread, unless the store is in memory.
     pub(crate) fn start(place: StorePlace) -> io::Result<Self> {
-        let (place, access) = match place {
+        match place {
             StorePlace::Thread { thread_name, place, store } => {
-                (place, Access::Thread(UserThread::start(thread_name, store)?))
+                let thread = UserThread::start(thread_name, store)?;
+                Ok(Self { place, access: Access::Thread(thread) })
             }
             #[cfg(feature = "testing")]
-            StorePlace::Memory(store) => ("memory".to_owned(), Access::Memory(store)),
-        };
-        Ok(Self { place, access })
+            StorePlace::Memory(store) => {
+                Ok(Self { place: "memory".to_owned(), access: Access::Memory(store) })
+            }
+        }
     }
 
     pub(crate) fn place(&self) -> &str {
@@ -42,14 +45,15 @@ impl RunningStore {
     pub(crate) fn wall(&self) -> u64 {
         match &self.access {
             Access::Thread(_) => {
-                SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
+                let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+                since_epoch.unwrap_or_default().as_secs()
             }
             #[cfg(feature = "testing")]
             Access::Memory(store) => store.wall(),
         }
     }
 
-    pub(crate) async fn load(&self, within: Duration) -> Result<Option<Vec<u8>>, ThreadError> {
+    pub(crate) async fn load(&self, time_limit: Duration) -> Result<Option<Vec<u8>>, ThreadError> {
         let load = async {
             match &self.access {
                 Access::Thread(thread) => thread.run(|store, _| Ok(store.load()?)).await,
@@ -57,7 +61,7 @@ impl RunningStore {
                 Access::Memory(store) => Ok(store.load().await?),
             }
         };
-        timeout(within, load).await.unwrap_or(Err(ThreadError::Late(within)))
+        timeout(time_limit, load).await.unwrap_or(Err(ThreadError::Late(time_limit)))
     }
 
     /// Saves a record. Dropping the future does not cancel the write.

@@ -1,17 +1,25 @@
-//! The files of a persistent shared map.
+//! Blocking access to the files of a persistent shared map, under an exclusive file lock.
+//!
+//! | file | content |
+//! |---|---|
+//! | `<path>` | the *base*, which is a complete copy of the map |
+//! | `<path>.journal` | the changes since the base was written |
+//! | `<path>.base.new` | the next base, while a compaction writes it |
+//! | `<path>.lock` | nothing; the file is only locked |
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::file::no_file;
+use super::file::not_a_file_error;
 use super::replace::{RealDisk, explain_missing_directory, owner_only, remove, rename, sibling};
 use super::{FileStore, Store};
 
 #[cfg(test)]
 mod tests;
 
+/// Maximum size of a base or a journal, in bytes.
 const MAX_LEN: usize = 1 << 30;
 
 /// How many times the node tries to lock a file that is already locked. The node retries because the process
@@ -37,13 +45,19 @@ pub(crate) enum FileChange {
 /// the last `load` succeeded. This prevents the store from overwriting a file that it could not read.
 pub(super) struct LockedFile {
     path: PathBuf,
-    max_len: usize,
-    /// The open lock file, paired with the store for the data file. `None` until the lock has been acquired.
+    pub(super) max_len: usize,
+    /// `None` until the lock has been acquired.
+    locked: Option<LockedBase>,
+    is_loaded: bool,
+}
+
+struct LockedBase {
+    /// Holds the lock for as long as it is open.
     ///
     /// The lock file is never deleted. If it were deleted, two processes could each lock a different file
     /// with the same name.
-    locked: Option<(File, FileStore)>,
-    is_loaded: bool,
+    _lock_file: File,
+    base: FileStore,
 }
 
 impl LockedFile {
@@ -51,56 +65,102 @@ impl LockedFile {
         Self { path, max_len: MAX_LEN, locked: None, is_loaded: false }
     }
 
-    pub(super) fn len_check(&self) -> impl Fn(u64) -> io::Result<()> + use<> {
-        let max = self.max_len;
-        move |len| {
-            if len <= max as u64 {
-                return Ok(());
-            }
-            let message = format!("too large for a shared map file: {len} bytes (max {max})");
-            Err(io::Error::new(ErrorKind::FileTooLarge, message))
+    /// Takes the lock, unless it is already held, and returns the base.
+    fn lock_base(&mut self) -> io::Result<FileStore> {
+        if let Some(locked) = &self.locked {
+            return Ok(locked.base.clone());
         }
+
+        let path = resolve(&self.path)?;
+        let lock_file = lock(&path)?;
+        let base = FileStore::new(path);
+        self.locked = Some(LockedBase { _lock_file: lock_file, base: base.clone() });
+        Ok(base)
     }
 
-    fn loaded(&self) -> io::Result<&FileStore> {
-        let file = self.locked.as_ref().filter(|_| self.is_loaded).map(|(_, file)| file);
-        file.ok_or_else(|| io::Error::other("refusing to replace a file that has not been read"))
+    /// Returns the base, or an error unless the last `load` succeeded.
+    fn loaded_base(&self) -> io::Result<&FileStore> {
+        match &self.locked {
+            Some(locked) if self.is_loaded => Ok(&locked.base),
+            _ => Err(io::Error::other("refusing to replace a file that has not been read")),
+        }
     }
 
     fn read(&self, file: &FileStore) -> io::Result<Option<Vec<u8>>> {
         // Check the size first, to avoid reading a gigabyte of a file that is then refused.
-        self.len_check()(fs::metadata(file.path()).map_or(0, |data| data.len()))?;
-        let record = file.read(self.max_len)?;
-        self.len_check()(record.as_ref().map_or(0, |record| record.len() as u64))?;
-        Ok(record)
+        if let Ok(metadata) = fs::metadata(file.path()) {
+            check_len(metadata.len(), self.max_len)?;
+        }
+
+        let Some(record) = file.read(self.max_len)? else { return Ok(None) };
+        check_len(record.len() as u64, self.max_len)?;
+        Ok(Some(record))
     }
 
     /// Reads the journal, and removes what an interrupted compaction has left.
     pub(super) fn load_journal(&self) -> io::Result<Option<Vec<u8>>> {
-        // The first save reports a directory that is not writable.
-        let _ = remove(&mut RealDisk, &self.next_base()?);
-        self.read(&self.loaded()?.with_suffix(JOURNAL_SUFFIX))
+        let next_base = self.next_base_path()?;
+        // A failure is ignored, because the first save reports a directory that is not writable.
+        let _ = remove(&mut RealDisk, &next_base);
+
+        let journal = self.loaded_base()?.with_suffix(JOURNAL_SUFFIX);
+        self.read(&journal)
     }
 
-    pub(super) fn next_base(&self) -> io::Result<PathBuf> {
-        sibling(self.loaded()?.path(), NEXT_BASE_SUFFIX)
+    pub(super) fn next_base_path(&self) -> io::Result<PathBuf> {
+        let base = self.loaded_base()?;
+        sibling(base.path(), NEXT_BASE_SUFFIX)
     }
 
     pub(super) fn change(&self, change: &FileChange) -> io::Result<()> {
-        let mut journal = self.loaded()?.with_suffix(JOURNAL_SUFFIX);
+        let base = self.loaded_base()?;
+        let mut journal = base.with_suffix(JOURNAL_SUFFIX);
         match change {
             FileChange::ReplaceJournal(bytes) => journal.save(bytes),
-            FileChange::Append(record) => {
-                // Opening the file each time detects that it was removed.
-                let mut file = File::options().append(true).open(journal.path())?;
-                self.len_check()(file.metadata()?.len() + record.len() as u64)?;
-                file.write_all(record)?;
-                file.sync_data()
-            }
+            FileChange::Append(record) => self.append(journal.path(), record),
             FileChange::RemoveJournal => remove(&mut RealDisk, journal.path()),
-            FileChange::SwitchBase => rename(&mut RealDisk, &self.next_base()?, self.loaded()?.path()),
+            FileChange::SwitchBase => rename(&mut RealDisk, &self.next_base_path()?, base.path()),
         }
     }
+
+    fn append(&self, journal: &Path, record: &[u8]) -> io::Result<()> {
+        // Opening the file each time detects that it was removed.
+        let mut file = File::options().append(true).open(journal)?;
+        let new_len = file.metadata()?.len() + record.len() as u64;
+        check_len(new_len, self.max_len)?;
+
+        file.write_all(record)?;
+        file.sync_data()
+    }
+}
+
+impl Store for LockedFile {
+    fn load(&mut self) -> io::Result<Option<Vec<u8>>> {
+        self.is_loaded = false;
+        let base = self.lock_base()?;
+        let record = self.read(&base)?;
+        self.is_loaded = true;
+        Ok(record)
+    }
+
+    fn save(&mut self, record: &[u8]) -> io::Result<()> {
+        check_len(record.len() as u64, self.max_len)?;
+        let mut base = self.loaded_base()?.clone();
+        base.save(record)
+    }
+
+    fn place(&self) -> String {
+        self.path.display().to_string()
+    }
+}
+
+/// Fails if a file of `len` bytes would exceed the limit.
+pub(super) fn check_len(len: u64, max: usize) -> io::Result<()> {
+    if len <= max as u64 {
+        return Ok(());
+    }
+    let message = format!("too large for a shared map file: {len} bytes (max {max})");
+    Err(io::Error::new(ErrorKind::FileTooLarge, message))
 }
 
 /// Returns the absolute path of the file, following a symbolic link if there is one. As a result, all paths
@@ -114,20 +174,24 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
         .map_err(|error| io::Error::new(error.kind(), format!("cannot follow the symbolic link: {error}")))
 }
 
+/// Opens and locks the lock file of the map at `path`.
 fn lock(path: &Path) -> io::Result<File> {
-    match fs::metadata(path) {
-        Ok(data) if data.is_dir() => {
+    if let Ok(metadata) = fs::metadata(path) {
+        if metadata.is_dir() {
             return Err(io::Error::new(ErrorKind::IsADirectory, "it is a directory"));
         }
-        Ok(data) if !data.is_file() => return Err(no_file()),
-        _ => {}
+        if !metadata.is_file() {
+            return Err(not_a_file_error());
+        }
     }
+
     let lock_path = sibling(path, ".lock")?;
     let cannot_lock = |error: io::Error| match error.kind() {
         ErrorKind::NotFound => explain_missing_directory(error),
         kind => io::Error::new(kind, format!("cannot lock {}: {error}", lock_path.display())),
     };
     let file = owner_only().read(true).create(true).truncate(false).open(&lock_path).map_err(cannot_lock)?;
+
     for _ in 0..LOCK_RETRIES {
         match file.try_lock() {
             Ok(()) => return Ok(file),
@@ -137,29 +201,4 @@ fn lock(path: &Path) -> io::Result<File> {
     }
     let message = "the file is in use by another process or map; give each map of each node its own path";
     Err(io::Error::new(ErrorKind::ResourceBusy, message))
-}
-
-impl Store for LockedFile {
-    fn load(&mut self) -> io::Result<Option<Vec<u8>>> {
-        self.is_loaded = false;
-        let file = match &self.locked {
-            Some((_, file)) => file.clone(),
-            None => {
-                let path = resolve(&self.path)?;
-                self.locked.insert((lock(&path)?, FileStore::new(path))).1.clone()
-            }
-        };
-        let record = self.read(&file)?;
-        self.is_loaded = true;
-        Ok(record)
-    }
-
-    fn save(&mut self, record: &[u8]) -> io::Result<()> {
-        self.len_check()(record.len() as u64)?;
-        self.loaded()?.clone().save(record)
-    }
-
-    fn place(&self) -> String {
-        self.path.display().to_string()
-    }
 }

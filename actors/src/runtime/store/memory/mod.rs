@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use memberlist_protocol::internal::lock;
@@ -18,24 +18,26 @@ const INITIAL_TIME: u64 = 1_700_000_000;
 /// The store uses tokio's time, which a test may pause. Clones share the same record, so the store can
 /// outlive a node. The node calls the store directly on the node's thread, which keeps tests deterministic.
 #[derive(Clone, Debug)]
-pub struct MemoryStore(Arc<Mutex<Inner>>);
+pub struct MemoryStore(Arc<Mutex<StoreState>>);
 
 #[derive(Debug)]
-struct Inner {
+struct StoreState {
     record: Option<Vec<u8>>,
     /// The files of maps other than `record`, by name.
     files: BTreeMap<String, Vec<u8>>,
-    saves: u64,
+    save_attempts: u64,
     saved_bytes: u64,
     power: maps::Power,
-    fails: Option<io::ErrorKind>,
+    /// The error with which every load and save fails.
+    injected_error: Option<io::ErrorKind>,
     delay: Duration,
+    /// The length to which every saved record is truncated.
     max_saved_len: usize,
     created_at: Instant,
     /// Offset of the store's clock, in seconds.
-    ahead: i64,
-    /// A companion store that simulates a second file next to this one. It is created on first use.
-    second: Option<MemoryStore>,
+    clock_offset: i64,
+    /// A store that simulates a second file next to this one. It is created on first use.
+    companion: Option<MemoryStore>,
 }
 
 impl Default for MemoryStore {
@@ -48,62 +50,68 @@ impl MemoryStore {
     /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
-        Self(Arc::new(Mutex::new(Inner {
+        let state = StoreState {
             record: None,
             files: BTreeMap::new(),
-            saves: 0,
+            save_attempts: 0,
             saved_bytes: 0,
             power: maps::Power::On,
-            fails: None,
+            injected_error: None,
             delay: Duration::ZERO,
             max_saved_len: usize::MAX,
             created_at: Instant::now(),
-            ahead: 0,
-            second: None,
-        })))
+            clock_offset: 0,
+            companion: None,
+        };
+        Self(Arc::new(Mutex::new(state)))
+    }
+
+    fn state(&self) -> MutexGuard<'_, StoreState> {
+        lock(&self.0)
     }
 
     /// Returns the stored record, if any.
     #[must_use]
     pub fn record(&self) -> Option<Vec<u8>> {
-        lock(&self.0).record.clone()
+        self.state().record.clone()
     }
 
     /// Replaces or removes the record.
     pub fn put(&self, record: Option<Vec<u8>>) {
-        lock(&self.0).record = record;
+        self.state().record = record;
     }
 
     /// Returns the number of attempts to save a record, including failed attempts.
     #[must_use]
     pub fn saves(&self) -> u64 {
-        lock(&self.0).saves
+        self.state().save_attempts
     }
 
     /// Makes every load and save fail with the given error kind. `None` stops the failures.
-    pub fn fail(&self, how: Option<io::ErrorKind>) {
-        lock(&self.0).fails = how;
+    pub fn fail(&self, error: Option<io::ErrorKind>) {
+        self.state().injected_error = error;
     }
 
     /// Delays every load and save by the given duration.
-    pub fn slow(&self, by: Duration) {
-        lock(&self.0).delay = by;
+    pub fn slow(&self, delay: Duration) {
+        self.state().delay = delay;
     }
 
-    /// Simulates torn writes by truncating every saved record to `at` bytes.
-    pub fn tear(&self, at: usize) {
-        lock(&self.0).max_saved_len = at;
+    /// Simulates torn writes by truncating every saved record to `max_len` bytes.
+    pub fn tear(&self, max_len: usize) {
+        self.state().max_saved_len = max_len;
     }
 
     /// Advances the store's wall clock, so that the record appears older.
-    pub fn age(&self, by: Duration) {
-        self.turn(i64::try_from(by.as_secs()).unwrap_or(i64::MAX));
+    pub fn age(&self, duration: Duration) {
+        let seconds = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
+        self.turn(seconds);
     }
 
-    /// Moves the store's wall clock by `by` seconds. A negative value moves the clock back.
-    pub fn turn(&self, by: i64) {
-        let mut inner = lock(&self.0);
-        inner.ahead = inner.ahead.saturating_add(by);
+    /// Moves the store's wall clock by `seconds`. A negative value moves the clock back.
+    pub fn turn(&self, seconds: i64) {
+        let mut state = self.state();
+        state.clock_offset = state.clock_offset.saturating_add(seconds);
     }
 
     /// Returns whether `self` and `other` are clones of the same store.
@@ -114,52 +122,60 @@ impl MemoryStore {
     /// Returns a companion store that simulates a second file next to this one, creating the store on first
     /// use.
     pub(crate) fn second(&self) -> Self {
-        lock(&self.0).second.get_or_insert_with(Self::new).clone()
+        self.state().companion.get_or_insert_with(Self::new).clone()
     }
 
+    /// Returns the time of the store's wall clock, in seconds since the Unix epoch.
     pub(crate) fn wall(&self) -> u64 {
-        let inner = lock(&self.0);
-        (INITIAL_TIME + inner.created_at.elapsed().as_secs()).saturating_add_signed(inner.ahead)
+        let state = self.state();
+        let unshifted = INITIAL_TIME + state.created_at.elapsed().as_secs();
+        unshifted.saturating_add_signed(state.clock_offset)
     }
 
     pub(crate) async fn load(&self) -> io::Result<Option<Vec<u8>>> {
-        self.pass().await?;
+        self.inject_delay_and_error().await?;
         Ok(self.record())
     }
 
     pub(crate) async fn save(&self, record: &[u8]) -> io::Result<()> {
-        lock(&self.0).saves += 1;
-        self.pass().await?;
-        self.keep(record);
+        self.state().save_attempts += 1;
+        self.inject_delay_and_error().await?;
+        self.write_record(record);
         Ok(())
     }
 
+    /// Like [`load`](Self::load), but without the delay.
     pub(crate) fn load_now(&self) -> io::Result<Option<Vec<u8>>> {
-        self.try_now()?;
+        self.inject_error()?;
         Ok(self.record())
     }
 
+    /// Like [`save`](Self::save), but without the delay.
     pub(crate) fn save_now(&self, record: &[u8]) -> io::Result<()> {
-        lock(&self.0).saves += 1;
-        self.try_now()?;
-        self.keep(record);
+        self.state().save_attempts += 1;
+        self.inject_error()?;
+        self.write_record(record);
         Ok(())
     }
 
-    fn keep(&self, record: &[u8]) {
-        let mut inner = lock(&self.0);
-        inner.record = Some(record[..record.len().min(inner.max_saved_len)].to_vec());
+    fn write_record(&self, record: &[u8]) {
+        let mut state = self.state();
+        let saved_len = record.len().min(state.max_saved_len);
+        state.record = Some(record[..saved_len].to_vec());
     }
 
-    fn try_now(&self) -> io::Result<()> {
-        lock(&self.0).fails.map_or(Ok(()), |kind| Err(kind.into()))
+    fn inject_error(&self) -> io::Result<()> {
+        match self.state().injected_error {
+            Some(kind) => Err(kind.into()),
+            None => Ok(()),
+        }
     }
 
-    async fn pass(&self) -> io::Result<()> {
-        let delay = lock(&self.0).delay;
+    async fn inject_delay_and_error(&self) -> io::Result<()> {
+        let delay = self.state().delay;
         if !delay.is_zero() {
             sleep(delay).await;
         }
-        self.try_now()
+        self.inject_error()
     }
 }

@@ -62,7 +62,10 @@ pub(super) fn owner_only() -> OpenOptions {
 
 /// Returns `path` with `suffix` appended to the file name.
 pub(super) fn sibling(path: &Path, suffix: &str) -> io::Result<PathBuf> {
-    path.file_name().ok_or(ErrorKind::InvalidInput)?;
+    if path.file_name().is_none() {
+        return Err(ErrorKind::InvalidInput.into());
+    }
+
     let mut sibling = path.as_os_str().to_owned();
     sibling.push(suffix);
     Ok(sibling.into())
@@ -90,26 +93,44 @@ pub(super) fn replace(disk: &mut impl Disk, path: &Path, record: &[u8]) -> io::R
 pub(super) fn create(disk: &mut impl Disk, temporary: &Path, record: &[u8]) -> io::Result<()> {
     // An existing file is not reused, because it might be a link to another file.
     remove(disk, temporary)?;
-    let written = disk.create_new(temporary).map_err(explain_missing_directory).and_then(|mut file| {
-        file.write_all(record)?;
-        disk.sync_file(&file)
-    });
-    // This frees the space on a full disk.
-    written.inspect_err(|_| drop(disk.remove(temporary)))
+
+    let result = write_new_file(disk, temporary, record);
+    if result.is_err() {
+        // This frees the space on a full disk.
+        let _ = disk.remove(temporary);
+    }
+    result
+}
+
+fn write_new_file(disk: &mut impl Disk, path: &Path, record: &[u8]) -> io::Result<()> {
+    let mut file = disk.create_new(path).map_err(explain_missing_directory)?;
+    file.write_all(record)?;
+    disk.sync_file(&file)
 }
 
 /// Moves a temporary file to `path`, and makes that durable.
 pub(super) fn rename(disk: &mut impl Disk, temporary: &Path, path: &Path) -> io::Result<()> {
-    disk.rename(temporary, path).inspect_err(|_| drop(disk.remove(temporary)))?;
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    disk.sync_directory(directory).or_else(|error| match error.kind() {
+    if let Err(error) = disk.rename(temporary, path) {
+        let _ = disk.remove(temporary);
+        return Err(error);
+    }
+
+    let directory = match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    };
+    let Err(error) = disk.sync_directory(directory) else { return Ok(()) };
+    match error.kind() {
         // The directory is unreadable, or its file system cannot sync directories. The record is written.
         ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported => Ok(()),
         _ => Err(error),
-    })
+    }
 }
 
 /// Removes a file if it exists.
 pub(super) fn remove(disk: &mut impl Disk, path: &Path) -> io::Result<()> {
-    disk.remove(path).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match disk.remove(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }

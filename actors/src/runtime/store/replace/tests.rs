@@ -24,18 +24,23 @@ impl Inode {
     /// Returns every possible content of this file after a power failure. Unsynced data may be truncated or
     /// read as zeros.
     fn outcomes(&self) -> Vec<Vec<u8>> {
-        let torn = (self.synced..=self.data.len()).flat_map(|len| {
-            let mut zero_filled = self.data[..len].to_vec();
+        let mut outcomes = Vec::new();
+        for surviving_len in self.synced..=self.data.len() {
+            let truncated = self.data[..surviving_len].to_vec();
+            let mut zero_filled = truncated.clone();
             zero_filled.resize(self.data.len(), 0);
-            [self.data[..len].to_vec(), zero_filled]
-        });
-        torn.collect()
+            outcomes.extend([truncated, zero_filled]);
+        }
+        outcomes
     }
 }
 
 /// An atomic update of directory entries. Each item links a file name to an inode, or removes the name if the
 /// inode is `None`.
 type DirectoryChange = Vec<(PathBuf, Option<usize>)>;
+
+/// The bit mask for [`State::names`] that selects all unsynced changes.
+const ALL_CHANGES: usize = usize::MAX;
 
 #[derive(Default)]
 struct State {
@@ -55,18 +60,26 @@ impl State {
     /// of `kept` is set if change `i` reaches the disk.
     fn names(&self, kept: usize) -> BTreeMap<PathBuf, usize> {
         let mut names = self.durable_names.clone();
-        let changes = self.unsynced_changes.iter().enumerate().filter(|(bit, _)| kept >> bit & 1 == 1);
-        for (path, inode) in changes.flat_map(|(_, change)| change) {
-            match inode {
-                Some(inode) => names.insert(path.clone(), *inode),
-                None => names.remove(path),
-            };
+        for (bit, change) in self.unsynced_changes.iter().enumerate() {
+            let reaches_disk = kept & (1 << bit) != 0;
+            if !reaches_disk {
+                continue;
+            }
+            for (path, inode) in change {
+                match inode {
+                    Some(inode) => names.insert(path.clone(), *inode),
+                    None => names.remove(path),
+                };
+            }
         }
         names
     }
 
     fn find(&self, path: &Path) -> io::Result<usize> {
-        Ok(*self.names(usize::MAX).get(path).ok_or(ErrorKind::NotFound)?)
+        match self.names(ALL_CHANGES).get(path) {
+            Some(inode) => Ok(*inode),
+            None => Err(ErrorKind::NotFound.into()),
+        }
     }
 
     /// Returns all states that a power cut could leave at this point. Any subset of the directory changes may
@@ -77,17 +90,25 @@ impl State {
             let mut outcomes = vec![Files::new()];
             for (path, inode) in self.names(kept) {
                 let contents = self.inodes[inode].outcomes();
-                let pairs = outcomes.iter().flat_map(|files| contents.iter().map(move |data| (files, data)));
-                outcomes = pairs
-                    .map(|(files, data)| {
-                        files.clone().into_iter().chain([(path.clone(), data.clone())]).collect()
-                    })
-                    .collect();
+                outcomes = with_each_content(&outcomes, &path, &contents);
             }
             all.extend(outcomes);
         }
         all
     }
+}
+
+/// Returns every combination of one of the `outcomes` with one of the `contents` for the file at `path`.
+fn with_each_content(outcomes: &[Files], path: &Path, contents: &[Vec<u8>]) -> Vec<Files> {
+    let mut combinations = Vec::new();
+    for files in outcomes {
+        for content in contents {
+            let mut files = files.clone();
+            files.insert(path.to_owned(), content.clone());
+            combinations.push(files);
+        }
+    }
+    combinations
 }
 
 #[derive(Clone, Default)]
@@ -97,14 +118,20 @@ impl SimulatedDisk {
     fn with(files: &Files) -> Self {
         let inodes = files.values().map(|data| Inode { data: data.clone(), synced: data.len() }).collect();
         let durable_names = files.keys().cloned().zip(0..).collect();
-        Self(Rc::new(RefCell::new(State { inodes, durable_names, ..State::default() })))
+        let state = State { inodes, durable_names, ..State::default() };
+        Self(Rc::new(RefCell::new(state)))
     }
 
+    /// Records what a power cut would leave now. Then performs one file system call, unless that call should fail.
     fn step<T>(&self, call: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         let state = &mut *self.0.borrow_mut();
         state.outcomes_so_far.extend(state.outcomes());
+
         state.steps += 1;
-        if state.failing_step == Some(state.steps) { Err(ErrorKind::StorageFull.into()) } else { call(state) }
+        if state.failing_step == Some(state.steps) {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        call(state)
     }
 }
 
@@ -116,7 +143,8 @@ struct SimulatedFile {
 impl Write for SimulatedFile {
     /// Writes only a few bytes per call, so that saving a record requires several calls.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.disk.step(|state| state.inodes[self.inode].data.write(&bytes[..bytes.len().min(5)]))
+        let chunk = &bytes[..bytes.len().min(5)];
+        self.disk.step(|state| state.inodes[self.inode].data.write(chunk))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -128,7 +156,11 @@ impl Disk for SimulatedDisk {
     type File = SimulatedFile;
 
     fn remove(&mut self, path: &Path) -> io::Result<()> {
-        self.step(|state| state.find(path).map(|_| state.unsynced_changes.push(vec![(path.into(), None)])))
+        self.step(|state| {
+            state.find(path)?;
+            state.unsynced_changes.push(vec![(path.into(), None)]);
+            Ok(())
+        })
     }
 
     fn create_new(&mut self, path: &Path) -> io::Result<SimulatedFile> {
@@ -162,13 +194,14 @@ impl Disk for SimulatedDisk {
     fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
         assert_eq!(Some(path), Path::new(PATH).parent());
         self.step(|state| {
-            state.durable_names = state.names(usize::MAX);
+            state.durable_names = state.names(ALL_CHANGES);
             state.unsynced_changes.clear();
             Ok(())
         })
     }
 }
 
+/// Returns the contents that the file at `PATH` has in the given outcomes. `None` stands for a missing file.
 fn records(outcomes: &BTreeSet<Files>) -> BTreeSet<Option<&[u8]>> {
     outcomes.iter().map(|files| files.get(Path::new(PATH)).map(Vec::as_slice)).collect()
 }
@@ -207,7 +240,7 @@ fn io_error_at_any_step_is_reported_and_leaves_a_complete_record() {
         {
             let state = disk.0.borrow();
             assert!(records(&state.outcomes()).is_subset(&[Some(OLD), Some(NEW)].into()), "step {step}");
-            assert_eq!(state.names(usize::MAX).len(), 1, "step {step} left a temporary file");
+            assert_eq!(state.names(ALL_CHANGES).len(), 1, "step {step} left a temporary file");
         }
         replace(&mut disk, Path::new(PATH), b"next").unwrap();
         assert_eq!(records(&disk.0.take().outcomes()), [Some(&b"next"[..])].into(), "step {step}");
