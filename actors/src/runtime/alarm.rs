@@ -16,46 +16,60 @@ use crate::supervisor::catch;
 pub(super) struct Alarm {
     round: Mutex<AlarmRound>,
     /// Notified when the alarm must ring earlier.
-    earlier: Notify,
+    rescheduled: Notify,
 }
 
 /// The waits since the alarm last rang.
 struct AlarmRound {
+    /// How often the alarm has rung.
     number: u64,
     rings_at: Option<Instant>,
+    /// One slot for the waker of each unfinished wait.
     wakers: Vec<Option<Waker>>,
-    /// The unused positions in `wakers`.
-    free: Vec<usize>,
+    /// The indices of the empty slots in `wakers`.
+    free_slots: Vec<usize>,
 }
 
 impl AlarmRound {
     const fn new(number: u64) -> Self {
-        Self { number, rings_at: None, wakers: Vec::new(), free: Vec::new() }
+        Self { number, rings_at: None, wakers: Vec::new(), free_slots: Vec::new() }
+    }
+
+    /// Stores a waker in a free or new slot, and returns the index of that slot.
+    #[inline]
+    fn add_waker(&mut self, waker: Waker) -> usize {
+        if let Some(slot) = self.free_slots.pop() {
+            self.wakers[slot] = Some(waker);
+            return slot;
+        }
+        self.wakers.push(Some(waker));
+        self.wakers.len() - 1
     }
 }
 
 impl Alarm {
     pub(super) const fn new() -> Self {
-        Self { round: Mutex::new(AlarmRound::new(0)), earlier: Notify::const_new() }
+        Self { round: Mutex::new(AlarmRound::new(0)), rescheduled: Notify::const_new() }
     }
 
     /// Returns a wait that ends at `deadline`, or at any earlier time.
     #[inline]
     pub(super) fn wait(&self, deadline: Instant) -> AlarmWait<'_> {
-        AlarmWait { alarm: self, deadline, place: None }
+        AlarmWait { alarm: self, deadline, registration: None }
     }
 
     /// Rings the alarm whenever it is due. Never returns.
     pub(super) async fn run(&self) {
         loop {
             let rings_at = lock(&self.round).rings_at;
-            match rings_at {
-                None => self.earlier.notified().await,
-                Some(at) => {
-                    if timeout_at(at, self.earlier.notified()).await.is_err() {
-                        self.ring();
-                    }
-                }
+            let Some(rings_at) = rings_at else {
+                self.rescheduled.notified().await;
+                continue;
+            };
+
+            let is_due = timeout_at(rings_at, self.rescheduled.notified()).await.is_err();
+            if is_due {
+                self.ring();
             }
         }
     }
@@ -67,60 +81,76 @@ impl Alarm {
         drop(round);
 
         for waker in wakers.into_iter().flatten() {
-            // A waker belongs to the application's executor.
+            // A waker is code of the application's executor, and may panic.
             let _ = catch(|| waker.wake());
         }
     }
 }
 
+/// One caller's wait for the alarm.
 pub(super) struct AlarmWait<'a> {
     alarm: &'a Alarm,
     deadline: Instant,
-    /// The number of the round and the position of the waker, after the first poll.
-    place: Option<(u64, usize)>,
+    /// `None` until the first poll.
+    registration: Option<Registration>,
+}
+
+/// Where the waker of a wait is stored.
+#[derive(Clone, Copy)]
+struct Registration {
+    round_number: u64,
+    slot: usize,
 }
 
 impl AlarmWait<'_> {
+    /// Returns `Ready` if the alarm has rung since the first poll.
     pub(super) fn poll(&mut self, cx: &Context<'_>) -> Poll<()> {
+        let Some(registration) = self.registration else {
+            self.register(cx.waker());
+            return Poll::Pending;
+        };
+
         let mut round = lock(&self.alarm.round);
-        match self.place {
-            Some((number, _)) if number != round.number => return Poll::Ready(()),
-            Some((_, index)) => {
-                // Dropping a task's last waker can drop another wait, which needs the lock.
-                let previous = round.wakers[index].replace(cx.waker().clone());
-                drop(round);
-                drop(previous);
-                return Poll::Pending;
-            }
-            None => {}
+        if round.number != registration.round_number {
+            return Poll::Ready(());
         }
 
-        let index = round.free.pop().unwrap_or(round.wakers.len());
-        if index == round.wakers.len() {
-            round.wakers.push(None);
-        }
-        round.wakers[index] = Some(cx.waker().clone());
-        self.place = Some((round.number, index));
+        let previous_waker = round.wakers[registration.slot].replace(cx.waker().clone());
+        // Unlock first, because dropping a task's last waker can drop another wait, which needs the lock.
+        drop(round);
+        drop(previous_waker);
+        Poll::Pending
+    }
 
-        if round.rings_at.is_none_or(|at| self.deadline < at) {
+    /// Joins the current round, and makes the alarm ring no later than this wait's deadline.
+    #[inline]
+    fn register(&mut self, waker: &Waker) {
+        let mut round = lock(&self.alarm.round);
+        let slot = round.add_waker(waker.clone());
+        self.registration = Some(Registration { round_number: round.number, slot });
+
+        let is_earliest = round.rings_at.is_none_or(|rings_at| self.deadline < rings_at);
+        if is_earliest {
             round.rings_at = Some(self.deadline);
             drop(round);
-            self.alarm.earlier.notify_one();
+            self.alarm.rescheduled.notify_one();
         }
-        Poll::Pending
     }
 }
 
 impl Drop for AlarmWait<'_> {
     fn drop(&mut self) {
-        let Some((number, index)) = self.place else { return };
+        let Some(Registration { round_number, slot }) = self.registration else { return };
         let mut round = lock(&self.alarm.round);
-        if round.number == number {
-            round.free.push(index);
-            let waker = round.wakers[index].take();
-            drop(round);
-            drop(waker);
+        if round.number != round_number {
+            return;
         }
+
+        round.free_slots.push(slot);
+        let waker = round.wakers[slot].take();
+        // Unlock first, for the same reason as in `poll`.
+        drop(round);
+        drop(waker);
     }
 }
 

@@ -17,33 +17,40 @@ pub(crate) fn is_paused() -> bool {
     // Enough for a clock with steps of 10 ms. The limit is for simulators that also stop the system's clock.
     const MAX_READINGS: usize = 1 << 22;
 
-    let before = now();
-    let real = Instant::now();
-    let _ = (0..MAX_READINGS).find(|_| Instant::now() > real);
-    now() == before
+    // Wait until the system's clock has advanced, and check whether tokio's clock has advanced too.
+    let tokio_start = now();
+    let system_start = Instant::now();
+    for _ in 0..MAX_READINGS {
+        if Instant::now() > system_start {
+            break;
+        }
+    }
+    now() == tokio_start
 }
 
-/// Returns the instant that is `time` from now. The duration is capped at 30 years.
-pub fn after(time: Duration) -> Instant {
-    now() + time.min(FAR)
+/// Returns the instant that is `duration` from now. The duration is capped at 30 years.
+pub fn after(duration: Duration) -> Instant {
+    now() + duration.min(FAR)
 }
 
 /// The clock whose readings a node sends to its peers. It counts milliseconds since the node started.
-pub(crate) struct NodeClock(Instant);
+pub(crate) struct NodeClock {
+    started_at: Instant,
+}
 
 impl NodeClock {
     pub(crate) fn start() -> Self {
-        Self(now())
+        Self { started_at: now() }
     }
 
     /// Returns the milliseconds since the node started.
     pub(crate) fn read(&self) -> u64 {
-        now().saturating_duration_since(self.0).as_millis() as u64
+        now().saturating_duration_since(self.started_at).as_millis() as u64
     }
 
     /// Returns the instant at which the clock shows `reading`.
     #[inline]
     pub(crate) fn instant_of(&self, reading: u64) -> Instant {
-        self.0 + Duration::from_millis(reading).min(FAR)
+        self.started_at + Duration::from_millis(reading).min(FAR)
     }
 }

@@ -3,11 +3,14 @@
 //! Actors read an inbox instead of their actix mailbox, because a full mailbox starves timers. The inbox is
 //! stored outside the actor, so queued messages survive a restart.
 //!
-//! An inbox has two priority classes:
+//! An actor takes the messages of its inbox in this order:
 //!
-//! - Control messages are handled first. They are acks, commands, and updates about this node. When the queue
-//!   is full, a new command is refused.
-//! - Updates are all other messages. When the queue is full, the oldest update is dropped.
+//! 1. An accusation, which reports this node as suspect or dead. Only one accusation is kept.
+//! 2. Control messages. They are acks, commands, and updates about this node. When the queue is full, a new
+//!    command is refused.
+//! 3. Updates, which are all other messages. When the queue is full, the oldest update is dropped.
+//!
+//! The stream [`Wakeups`] tells the actor when to read its inbox.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -79,14 +82,43 @@ pub(crate) enum InboxRefusal {
 struct Queues<T> {
     control: VecDeque<T>,
     updates: VecDeque<T>,
+    /// The total [weight](Item::weight) of `updates`.
     update_bytes: usize,
-    /// A queued message that reports this node as suspect or dead, together with the incarnation number in
-    /// that report. Only the report with the highest incarnation number is kept.
-    accusation: Option<(u32, T)>,
+    /// Of the accusations that the actor has not taken yet, the one with the highest incarnation number.
+    accusation: Option<QueuedAccusation<T>>,
     /// Whether the actor should run even if the inbox is empty.
-    nudged: bool,
+    is_nudged: bool,
     waker: Option<Waker>,
-    closed: bool,
+    is_closed: bool,
+}
+
+/// A message that reports this node as suspect or dead, and the incarnation number in that report.
+struct QueuedAccusation<T> {
+    incarnation: u32,
+    item: T,
+}
+
+impl<T: Item> Queues<T> {
+    /// Removes and returns the item with the highest priority.
+    #[inline]
+    fn pop(&mut self) -> Option<T> {
+        if let Some(accusation) = self.accusation.take() {
+            return Some(accusation.item);
+        }
+        if let Some(item) = pop_and_shrink(&mut self.control) {
+            return Some(item);
+        }
+        let update = pop_and_shrink(&mut self.updates)?;
+        self.update_bytes -= update.weight();
+        Some(update)
+    }
+
+    /// Returns whether the updates exceed one of their limits. A single update may exceed the memory limit.
+    #[inline]
+    fn has_excess_updates(&self, max_updates: usize) -> bool {
+        let count = self.updates.len();
+        count > max_updates || (self.update_bytes > MAX_UPDATE_BYTES && count > 1)
+    }
 }
 
 /// The counters of an inbox.
@@ -121,9 +153,9 @@ impl<T: Item> Inbox<T> {
             updates: VecDeque::new(),
             update_bytes: 0,
             accusation: None,
-            nudged: false,
+            is_nudged: false,
             waker: None,
-            closed: false,
+            is_closed: false,
         };
         Arc::new(Self { queues: Mutex::new(queues), max_control, max_updates, traffic: Traffic::default() })
     }
@@ -131,36 +163,37 @@ impl<T: Item> Inbox<T> {
     /// Queues a control message. If the inbox is full or closed, the message is dropped together with its
     /// [`Reply`].
     pub(crate) fn command(&self, item: T) -> Result<(), InboxRefusal> {
-        self.control(item, self.max_control)
+        self.push_control(item, self.max_control)
     }
 
     /// Queues a control message even if the inbox is full. Use this only for messages that originate in this
     /// process, so that peers cannot flood the inbox.
     pub(crate) fn push_unbounded(&self, item: T) -> Result<(), InboxRefusal> {
-        self.control(item, usize::MAX)
+        self.push_control(item, usize::MAX)
     }
 
     /// Returns a control message to the front of the inbox, so that it stays ahead of later commands.
     pub(crate) fn put_back(&self, item: T) {
         let mut queues = lock(&self.queues);
-        if !queues.closed {
+        if !queues.is_closed {
             queues.control.push_front(item);
-            self.wake(queues);
+            self.count_offer_and_wake(queues);
         }
     }
 
-    fn control(&self, item: T, max: usize) -> Result<(), InboxRefusal> {
+    fn push_control(&self, item: T, max_len: usize) -> Result<(), InboxRefusal> {
         let mut queues = lock(&self.queues);
-        if queues.closed {
+        if queues.is_closed {
             return Err(InboxRefusal::Closed);
         }
-        if queues.control.len() >= max {
+        if queues.control.len() >= max_len {
             drop(queues);
-            count(&self.traffic.refused);
+            increment(&self.traffic.refused);
             return Err(InboxRefusal::Busy);
         }
+
         queues.control.push_back(item);
-        self.wake(queues);
+        self.count_offer_and_wake(queues);
         Ok(())
     }
 
@@ -168,51 +201,55 @@ impl<T: Item> Inbox<T> {
     /// space.
     pub(crate) fn push_update(&self, item: T) -> bool {
         let mut queues = lock(&self.queues);
-        if queues.closed {
+        if queues.is_closed {
             return false;
         }
+
         queues.update_bytes += item.weight();
         queues.updates.push_back(item);
-        let mut old = Vec::new();
-        while queues.updates.len() > self.max_updates
-            || (queues.update_bytes > MAX_UPDATE_BYTES && queues.updates.len() > 1)
+
+        // The evicted updates are dropped after the lock has been released.
+        let mut evicted = Vec::new();
+        while queues.has_excess_updates(self.max_updates)
+            && let Some(oldest) = queues.updates.pop_front()
         {
-            let Some(oldest) = queues.updates.pop_front() else { break };
             queues.update_bytes -= oldest.weight();
-            old.push(oldest);
+            evicted.push(oldest);
         }
-        self.wake(queues);
-        self.traffic.dropped.fetch_add(old.len() as u64, Ordering::Relaxed);
-        !old.is_empty()
+
+        self.count_offer_and_wake(queues);
+        self.traffic.dropped.fetch_add(evicted.len() as u64, Ordering::Relaxed);
+        !evicted.is_empty()
     }
 
     /// Queues a message that reports this node as suspect or dead. The inbox keeps only the report with the
     /// highest incarnation number.
     pub(crate) fn accusation(&self, incarnation: u32, item: T) {
         let mut queues = lock(&self.queues);
-        if queues.closed {
+        if queues.is_closed {
             return;
         }
-        match &queues.accusation {
-            Some((known, _)) if *known >= incarnation => {
-                drop(queues);
-                count(&self.traffic.offered);
-                count(&self.traffic.coalesced);
-            }
-            waiting => {
-                if waiting.is_some() {
-                    count(&self.traffic.coalesced);
-                }
-                queues.accusation = Some((incarnation, item));
-                self.wake(queues);
-            }
+
+        let is_superseded =
+            queues.accusation.as_ref().is_some_and(|queued| queued.incarnation >= incarnation);
+        if is_superseded {
+            drop(queues);
+            increment(&self.traffic.offered);
+            increment(&self.traffic.coalesced);
+            return;
         }
+
+        if queues.accusation.is_some() {
+            increment(&self.traffic.coalesced);
+        }
+        queues.accusation = Some(QueuedAccusation { incarnation, item });
+        self.count_offer_and_wake(queues);
     }
 
     /// Wakes the actor without queueing an item.
     pub(crate) fn nudge(&self) {
         let mut queues = lock(&self.queues);
-        queues.nudged = true;
+        queues.is_nudged = true;
         let waker = queues.waker.take();
         drop(queues);
         if let Some(waker) = waker {
@@ -220,53 +257,49 @@ impl<T: Item> Inbox<T> {
         }
     }
 
-    /// Removes and returns the next item. Items are returned in this order of priority:
-    ///
-    /// 1. A report that this node is suspect or dead.
-    /// 2. Control messages.
-    /// 3. Updates.
+    /// Removes and returns the next item: an accusation first, then control messages, then updates.
     pub(crate) fn take(&self) -> Option<T> {
         let mut queues = lock(&self.queues);
-        queues.nudged = false;
-        let accusation = queues.accusation.take().map(|(_, item)| item);
-        let item = accusation.or_else(|| next(&mut queues.control)).or_else(|| {
-            let item = next(&mut queues.updates)?;
-            queues.update_bytes -= item.weight();
-            Some(item)
-        });
+        queues.is_nudged = false;
+        let item = queues.pop();
         drop(queues);
+
         if item.is_some() {
-            count(&self.traffic.taken);
+            increment(&self.traffic.taken);
         }
         item
     }
 
-    /// Removes and returns all queued control messages for which `wanted` returns true, regardless of their
+    /// Removes and returns all queued control messages for which `is_wanted` returns true, regardless of their
     /// position in the queue.
-    pub(crate) fn take_early(&self, mut wanted: impl FnMut(&T) -> bool) -> VecDeque<T> {
+    pub(crate) fn take_early(&self, mut is_wanted: impl FnMut(&T) -> bool) -> VecDeque<T> {
         let mut queues = lock(&self.queues);
-        if !queues.control.iter().any(&mut wanted) {
+        if !queues.control.iter().any(&mut is_wanted) {
             return VecDeque::new();
         }
-        let (early, rest): (VecDeque<T>, _) =
-            std::mem::take(&mut queues.control).into_iter().partition(wanted);
-        queues.control = rest;
+
+        let control = std::mem::take(&mut queues.control);
+        let (wanted, remaining): (VecDeque<T>, _) = control.into_iter().partition(is_wanted);
+        queues.control = remaining;
         drop(queues);
-        self.traffic.taken.fetch_add(early.len() as u64, Ordering::Relaxed);
-        early
+
+        self.traffic.taken.fetch_add(wanted.len() as u64, Ordering::Relaxed);
+        wanted
     }
 
     /// Closes the inbox and drops all items, so that callers waiting for a reply get an error.
     pub(crate) fn close(&self) {
         let mut queues = lock(&self.queues);
-        queues.closed = true;
-        let rest = (
-            std::mem::take(&mut queues.control),
-            std::mem::take(&mut queues.updates),
-            queues.accusation.take(),
-        );
+        queues.is_closed = true;
+        let control = std::mem::take(&mut queues.control);
+        let updates = std::mem::take(&mut queues.updates);
+        let accusation = queues.accusation.take();
         drop(queues);
-        drop(rest);
+
+        // Dropping an item wakes its caller, so do that without the lock.
+        drop(control);
+        drop(updates);
+        drop(accusation);
     }
 
     /// Returns the counters and the number of queued items.
@@ -285,41 +318,44 @@ impl<T: Item> Inbox<T> {
     /// Returns the number of queued items.
     pub(crate) fn len(&self) -> usize {
         let queues = lock(&self.queues);
-        queues.control.len() + queues.updates.len() + usize::from(queues.accusation.is_some())
+        let accusation_count = if queues.accusation.is_some() { 1 } else { 0 };
+        accusation_count + queues.control.len() + queues.updates.len()
     }
 
+    /// Returns whether the actor should run. If not, stores `waker`, which the next item or nudge then wakes.
     fn is_ready(&self, waker: &Waker) -> bool {
         let mut queues = lock(&self.queues);
         let has_items =
             !queues.control.is_empty() || !queues.updates.is_empty() || queues.accusation.is_some();
-        if has_items || queues.nudged {
+        if has_items || queues.is_nudged {
             return true;
         }
         keep_waker(&mut queues.waker, waker);
         false
     }
 
-    fn wake(&self, mut queues: MutexGuard<'_, Queues<T>>) {
+    /// Releases the lock, counts the item that was just queued, and wakes the actor.
+    fn count_offer_and_wake(&self, mut queues: MutexGuard<'_, Queues<T>>) {
         let waker = queues.waker.take();
         drop(queues);
-        count(&self.traffic.offered);
+        increment(&self.traffic.offered);
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 }
 
-/// Stores a clone of `waker` in `place`, unless an equivalent waker is already stored there.
-pub(crate) fn keep_waker(place: &mut Option<Waker>, waker: &Waker) {
-    match place {
-        Some(known) => known.clone_from(waker),
-        none => *none = Some(waker.clone()),
+/// Stores a clone of `waker` in `slot`, unless an equivalent waker is already stored there.
+pub(crate) fn keep_waker(slot: &mut Option<Waker>, waker: &Waker) {
+    match slot {
+        Some(stored) => stored.clone_from(waker),
+        None => *slot = Some(waker.clone()),
     }
 }
 
 /// Removes and returns the first item of the queue. If the queue becomes empty and has a large allocation,
 /// frees that memory.
-fn next<T>(queue: &mut VecDeque<T>) -> Option<T> {
+fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
     let item = queue.pop_front()?;
     if queue.is_empty() && queue.capacity() > IDLE_CAPACITY {
         *queue = VecDeque::new();
@@ -327,7 +363,7 @@ fn next<T>(queue: &mut VecDeque<T>) -> Option<T> {
     Some(item)
 }
 
-fn count(counter: &AtomicU64) {
+fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
@@ -337,12 +373,15 @@ pub(crate) struct Wakeup;
 
 /// A timer that wakes an actor at a set time, even if no item has arrived in its inbox.
 #[derive(Clone, Default)]
-pub(crate) struct Timer(Rc<Cell<Option<Instant>>>);
+pub(crate) struct Timer {
+    /// The actor sets this time, and its [`Wakeups`] stream reads it.
+    due: Rc<Cell<Option<Instant>>>,
+}
 
 impl Timer {
     /// Sets the time of the next wakeup. `None` cancels the timer.
     pub(crate) fn set(&self, due: Option<std::time::Instant>) {
-        self.0.set(due.map(Instant::from_std));
+        self.due.set(due.map(Instant::from_std));
     }
 }
 
@@ -355,34 +394,44 @@ pub(crate) type ReadyCheck = Box<dyn FnMut(&mut Context<'_>) -> bool>;
 pub(crate) struct Wakeups<T> {
     inbox: Arc<Inbox<T>>,
     timer: Timer,
-    armed: Option<Instant>,
+    /// The time to which `sleep` is set, unless it has fired since.
+    armed_for: Option<Instant>,
     sleep: Pin<Box<Sleep>>,
-    other: Option<ReadyCheck>,
+    extra_source: Option<ReadyCheck>,
+    /// Whether the previous poll has returned a wakeup.
     had_turn: bool,
 }
 
 impl<T: Item> Wakeups<T> {
-    /// Creates a stream that yields when `inbox` has items, `timer` fires, or `other` is ready.
-    pub(crate) fn new(inbox: Arc<Inbox<T>>, timer: Timer, other: Option<ReadyCheck>) -> Self {
+    /// Creates a stream that yields when `inbox` has items, `timer` fires, or `extra_source` is ready.
+    pub(crate) fn new(inbox: Arc<Inbox<T>>, timer: Timer, extra_source: Option<ReadyCheck>) -> Self {
         let sleep = Box::pin(tokio::time::sleep_until(Instant::now()));
-        Self { inbox, timer, armed: None, sleep, other, had_turn: false }
+        Self { inbox, timer, armed_for: None, sleep, extra_source, had_turn: false }
     }
 
-    fn is_ready(&mut self, cx: &mut Context<'_>) -> bool {
-        self.is_due(cx) | self.inbox.is_ready(cx.waker()) | self.other.as_mut().is_some_and(|ready| ready(cx))
+    /// Polls every source, even if an earlier source is ready, and returns whether any of them is ready.
+    fn poll_sources(&mut self, cx: &mut Context<'_>) -> bool {
+        let has_timer_fired = self.poll_timer(cx);
+        let is_inbox_ready = self.inbox.is_ready(cx.waker());
+        let is_extra_source_ready = self.extra_source.as_mut().is_some_and(|poll| poll(cx));
+        has_timer_fired || is_inbox_ready || is_extra_source_ready
     }
 
-    fn is_due(&mut self, cx: &mut Context<'_>) -> bool {
-        let Some(due) = self.timer.0.get() else { return false };
-        if self.armed != Some(due) {
-            self.armed = Some(due);
+    /// Returns whether the timer has fired.
+    fn poll_timer(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(due) = self.timer.due.get() else { return false };
+        if self.armed_for != Some(due) {
+            self.armed_for = Some(due);
             self.sleep.as_mut().reset(due);
         }
-        // The timer has millisecond resolution, and may fire before the clock reaches the deadline.
-        self.sleep.as_mut().poll(cx).is_ready() && {
-            self.armed = None;
-            true
+
+        let has_fired = self.sleep.as_mut().poll(cx).is_ready();
+        if has_fired {
+            // The timer has millisecond resolution, and may fire before the clock reaches `due`. The next poll
+            // must then arm the timer again for the same time.
+            self.armed_for = None;
         }
+        has_fired
     }
 }
 
@@ -390,31 +439,46 @@ impl<T: Item> Stream for Wakeups<T> {
     type Item = Wakeup;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Wakeup>> {
-        let this = &mut *self;
-        if !this.is_ready(cx) {
-            this.had_turn = false;
+        if !self.poll_sources(cx) {
+            self.had_turn = false;
             return Poll::Pending;
         }
-        if std::mem::take(&mut this.had_turn) {
+
+        if self.had_turn {
             // Yield to other actors between turns.
+            self.had_turn = false;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        this.had_turn = true;
+
+        self.had_turn = true;
         Poll::Ready(Some(Wakeup))
     }
 }
 
 /// Defines the enum of an actor's messages. Each variant has a name for traces and fail points. The optional
 /// `=> field` after the type selects the actor's inbox in `Mailboxes`.
+///
+/// ```text
+/// messages! {
+///     /// The documentation of the enum.
+///     ToActor => actor;
+///     "tick" Tick,
+///     "packet" Packet(Bytes),
+///     "ping" Ping { to: NodeId, reply: Reply<Duration> },
+/// }
+/// ```
 macro_rules! messages {
     (
-        $(#[$about:meta])* $type:ident $(=> $inbox:ident)?;
-        $( $(#[$doc:meta])* $name:literal $variant:ident $(($content:ty))? $({ $($field:ident: $of:ty),* })?, )*
+        $(#[$enum_doc:meta])* $type:ident $(=> $inbox:ident)?;
+        $(
+            $(#[$variant_doc:meta])*
+            $name:literal $variant:ident $(($content:ty))? $({ $($field:ident: $field_type:ty),* })?,
+        )*
     ) => {
-        $(#[$about])*
+        $(#[$enum_doc])*
         pub(crate) enum $type {
-            $( $(#[$doc])* $variant $(($content))? $({ $($field: $of),* })?, )*
+            $( $(#[$variant_doc])* $variant $(($content))? $({ $($field: $field_type),* })?, )*
         }
 
         impl Named for $type {

@@ -1,4 +1,8 @@
-//! Numbers and counts the messages for the application's handlers, and refuses them while the node leaves.
+//! Counts the messages that arrive for the application's handlers, and refuses new messages while the node leaves.
+//!
+//! A leave waits until every accepted message is finished. The handlers of those messages may need the node's other
+//! handlers, so a leaving node still accepts the messages that it sends to itself. A request of that kind is called a
+//! *nested request*.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -9,6 +13,7 @@ use memberlist_protocol::membership::NodeId;
 use super::Core;
 use crate::metrics::DropReason;
 
+/// The message counts of one node, and whether the node accepts new messages.
 #[derive(Default)]
 pub(crate) struct Intake {
     /// The number of messages that have arrived, which is also the arrival number of the latest message.
@@ -18,22 +23,24 @@ pub(crate) struct Intake {
     /// The number of accepted messages that were lost with their handlers.
     lost: AtomicU64,
     /// The number of leaves in progress that refuse messages.
-    refusals: AtomicUsize,
+    active_leaves: AtomicUsize,
     has_left: AtomicBool,
-    /// Each [`NestedRequest`] holds a clone.
-    nested: Arc<()>,
+    /// Counts the nested requests by its reference count: each [`NestedRequest`] holds a clone.
+    nested_token: Arc<()>,
     has_handlers: AtomicBool,
 }
 
 /// Marks a request that a leaving node has sent to itself, for as long as that request is unfinished.
 pub(crate) struct NestedRequest {
-    _counted: Arc<()>,
+    _token: Arc<()>,
 }
 
+/// The record of an accepted message.
 #[derive(Default)]
 pub(crate) struct Accepted {
-    /// The arrival numbers start at 1.
+    /// The position of the message in the order of arrival, starting at 1.
     pub(crate) arrival: u64,
+    /// Set if the message is a nested request.
     pub(crate) nested: Option<NestedRequest>,
 }
 
@@ -45,26 +52,27 @@ impl Core {
         // Count the message before the check, so that a concurrent leave either refuses it or waits for it.
         let arrival = self.intake.arrived.fetch_add(1, SeqCst) + 1;
         if self.intake.is_leaving() || self.intake.has_left.load(SeqCst) {
-            return self.accept_own_message(arrival, from, is_request);
+            return self.accept_only_own_message(arrival, from, is_request);
         }
         Some(Accepted { arrival, nested: None })
     }
 
-    /// Accepted work may need the node's other handlers, so a leaving node accepts its own messages. It refuses its own
-    /// requests once only such requests remain, because a steady local caller would otherwise prolong the leave.
+    /// Decides whether a node that is leaving, or has left, accepts a message.
     #[cold]
-    fn accept_own_message(&self, arrival: u64, from: Option<&NodeId>, is_request: bool) -> Option<Accepted> {
+    fn accept_only_own_message(
+        &self,
+        arrival: u64,
+        from: Option<&NodeId>,
+        is_request: bool,
+    ) -> Option<Accepted> {
         let intake = &self.intake;
-        if from == Some(&self.view.borrow().local().id) {
-            if !is_request || !intake.is_leaving() {
+        let is_from_this_node = from == Some(&self.view.borrow().local().id);
+        if is_from_this_node {
+            let is_nested_request = is_request && intake.is_leaving();
+            if !is_nested_request {
                 return Some(Accepted { arrival, nested: None });
             }
-
-            // Both numbers include the new request.
-            let nested = NestedRequest { _counted: intake.nested.clone() };
-            let unfinished = intake.unfinished();
-            let nested_count = Arc::strong_count(&intake.nested) as u64 - 1;
-            if unfinished > nested_count {
+            if let Some(nested) = intake.begin_nested_request() {
                 return Some(Accepted { arrival, nested: Some(nested) });
             }
         }
@@ -76,6 +84,17 @@ impl Core {
 }
 
 impl Intake {
+    /// Returns `None` if all unfinished messages are nested requests. Further requests are then refused, because a
+    /// steady local caller would otherwise prolong the leave.
+    fn begin_nested_request(&self) -> Option<NestedRequest> {
+        let request = NestedRequest { _token: self.nested_token.clone() };
+
+        // Both counts include the new request.
+        let unfinished_count = self.unfinished();
+        let nested_count = Arc::strong_count(&self.nested_token) as u64 - 1;
+        (unfinished_count > nested_count).then_some(request)
+    }
+
     pub(crate) fn note_handler(&self) {
         self.has_handlers.store(true, SeqCst);
     }
@@ -85,6 +104,7 @@ impl Intake {
         self.has_handlers.load(SeqCst)
     }
 
+    /// Records that `count` messages have been handled, refused or dropped.
     pub(crate) fn finish(&self, count: usize) {
         if count > 0 {
             self.finished.fetch_add(count as u64, SeqCst);
@@ -112,25 +132,29 @@ impl Intake {
 
     #[inline]
     fn is_leaving(&self) -> bool {
-        self.refusals.load(SeqCst) > 0
+        self.active_leaves.load(SeqCst) > 0
     }
 
     /// Refuses the messages of peers until the guard is dropped, so that a cancelled leave has no lasting effect.
     pub(crate) fn refuse(&self) -> RefusalGuard<'_> {
-        self.refusals.fetch_add(1, SeqCst);
-        RefusalGuard(self)
+        self.active_leaves.fetch_add(1, SeqCst);
+        RefusalGuard { intake: self }
     }
 
-    /// Refuses the messages of peers from the leave message until the next join.
+    /// Sets whether the node has left, which lasts from its leave message until its next join. The messages of peers
+    /// are refused during that time.
     pub(crate) fn set_left(&self, has_left: bool) {
         self.has_left.store(has_left, SeqCst);
     }
 }
 
-pub(crate) struct RefusalGuard<'a>(&'a Intake);
+/// The guard that [`Intake::refuse`] returns.
+pub(crate) struct RefusalGuard<'a> {
+    intake: &'a Intake,
+}
 
 impl Drop for RefusalGuard<'_> {
     fn drop(&mut self) {
-        self.0.refusals.fetch_sub(1, SeqCst);
+        self.intake.active_leaves.fetch_sub(1, SeqCst);
     }
 }

@@ -19,72 +19,84 @@ pub(crate) type TimeOfDay = Box<dyn Fn() -> SystemTime + Send + Sync>;
 /// wall clock is needed because it keeps running while the host is suspended.
 pub(crate) struct ContactClock {
     time_of_day: TimeOfDay,
-    last: Mutex<(LastContact, Option<SystemTime>)>,
+    last_contact: Mutex<ContactTimes>,
     /// Whether a peer has pinged this node since the last call to [`take_probed`](Self::take_probed).
-    probed: AtomicBool,
+    was_probed: AtomicBool,
+}
+
+/// The time of the last contact, on both clocks.
+#[derive(Clone, Copy, Default)]
+struct ContactTimes {
+    monotonic: LastContact,
+    wall: Option<SystemTime>,
 }
 
 impl ContactClock {
     pub(crate) fn new(time_of_day: TimeOfDay) -> Self {
-        Self { time_of_day, last: Mutex::default(), probed: AtomicBool::new(false) }
+        Self { time_of_day, last_contact: Mutex::default(), was_probed: AtomicBool::new(false) }
     }
 
-    /// Records a peer's answer to a message. `sent` is the time at which this node sent the message.
+    /// Records a peer's answer to a message that this node sent at `sent_at`.
     ///
     /// The answer may end an outage that was long enough for peers to declare this node dead. In that case,
     /// returns the duration of the outage. Otherwise, returns `None`.
-    pub(crate) fn answered(&self, sent: Instant, config: &Config, members: usize) -> Option<Duration> {
-        let wall = (self.time_of_day)();
-        let mut contact = lock(&self.last);
-        contact.0.answered(sent, now(), config, members);
-        let silent = long_silence(contact.1, wall, config, members);
-        if silent.is_some() {
-            contact.0.doubt(now(), config, members);
+    pub(crate) fn answered(
+        &self,
+        sent_at: Instant,
+        config: &Config,
+        member_count: usize,
+    ) -> Option<Duration> {
+        let wall_now = (self.time_of_day)();
+        let mut last_contact = lock(&self.last_contact);
+        last_contact.monotonic.answered(sent_at, now(), config, member_count);
+
+        let outage = last_contact.long_outage(wall_now, config, member_count);
+        if outage.is_some() {
+            last_contact.monotonic.doubt(now(), config, member_count);
         }
+
         // Always store the current time, even if it is earlier than the stored time. Keeping the later time
         // after the clock jumps backwards would hide every suspension until the clock catches up.
-        contact.1 = Some(wall);
-        silent
+        last_contact.wall = Some(wall_now);
+        outage
     }
 
     /// Records that peers have declared this node dead, although they still answer it.
-    pub(crate) fn doubt(&self, now: Instant, config: &Config, members: usize) {
-        lock(&self.last).0.doubt(now, config, members);
+    pub(crate) fn doubt(&self, now: Instant, config: &Config, member_count: usize) {
+        lock(&self.last_contact).monotonic.doubt(now, config, member_count);
     }
 
     /// Forgets the last contact, so that the time until the next contact does not count as an outage.
     pub(crate) fn forget(&self) {
-        *lock(&self.last) = Default::default();
+        *lock(&self.last_contact) = ContactTimes::default();
     }
 
     /// Records that a ping reached this node at its advertised address.
     pub(crate) fn probed(&self) {
-        self.probed.store(true, Relaxed);
+        self.was_probed.store(true, Relaxed);
     }
 
     /// Returns true if a ping has reached this node at its advertised address since the previous call to this
     /// method.
     pub(crate) fn take_probed(&self) -> bool {
-        self.probed.swap(false, Relaxed)
+        self.was_probed.swap(false, Relaxed)
     }
 
     /// Returns true if this node was recently in contact with a peer. A contact is recent if the other
     /// members cannot have declared the node dead since then.
-    pub(crate) fn is_recent(&self, config: &Config, members: usize) -> bool {
-        let (contact, since) = *lock(&self.last);
-        long_silence(since, (self.time_of_day)(), config, members).is_none()
-            && contact.is_sure(now(), config, members)
+    pub(crate) fn is_recent(&self, config: &Config, member_count: usize) -> bool {
+        let last_contact = *lock(&self.last_contact);
+        let wall_now = (self.time_of_day)();
+        let outage = last_contact.long_outage(wall_now, config, member_count);
+        outage.is_none() && last_contact.monotonic.is_sure(now(), config, member_count)
     }
 }
 
-/// Returns the wall-clock time that has elapsed since the last contact with a peer. Returns `None` if that
-/// time is too short for peers to have declared this node dead.
-fn long_silence(
-    since: Option<SystemTime>,
-    wall: SystemTime,
-    config: &Config,
-    members: usize,
-) -> Option<Duration> {
-    let passed = since.and_then(|since| wall.duration_since(since).ok());
-    passed.filter(|passed| *passed > LastContact::limit(config, members))
+impl ContactTimes {
+    /// Returns the wall-clock time that has elapsed since the last contact with a peer. Returns `None` if that
+    /// time is too short for peers to have declared this node dead.
+    fn long_outage(&self, wall_now: SystemTime, config: &Config, member_count: usize) -> Option<Duration> {
+        let elapsed = wall_now.duration_since(self.wall?).ok()?;
+        (elapsed > LastContact::limit(config, member_count)).then_some(elapsed)
+    }
 }

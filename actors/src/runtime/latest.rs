@@ -16,8 +16,9 @@ pub(crate) struct Gone;
 
 struct LatestState<T> {
     value: RwLock<T>,
-    changes: AtomicU64,
-    gone: AtomicBool,
+    change_count: AtomicU64,
+    /// Whether the [`Latest`] has been dropped.
+    is_gone: AtomicBool,
     changed: Notify,
 }
 
@@ -29,20 +30,23 @@ impl<T> LatestState<T> {
 
 /// The sending side of a watch channel. It holds the latest value and notifies receivers when the value
 /// changes.
-pub(crate) struct Latest<T>(Arc<LatestState<T>>);
+pub(crate) struct Latest<T> {
+    shared: Arc<LatestState<T>>,
+}
 
 impl<T> Latest<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self(Arc::new(LatestState {
+        let state = LatestState {
             value: RwLock::new(value),
-            changes: AtomicU64::new(0),
-            gone: AtomicBool::new(false),
+            change_count: AtomicU64::new(0),
+            is_gone: AtomicBool::new(false),
             changed: Notify::new(),
-        }))
+        };
+        Self { shared: Arc::new(state) }
     }
 
     pub(crate) fn borrow(&self) -> RwLockReadGuard<'_, T> {
-        self.0.borrow()
+        self.shared.borrow()
     }
 
     pub(crate) fn replace(&self, value: T) {
@@ -50,40 +54,42 @@ impl<T> Latest<T> {
     }
 
     pub(crate) fn modify(&self, change: impl FnOnce(&mut T)) {
-        let mut value = ignore_poison(self.0.value.write());
+        let mut value = ignore_poison(self.shared.value.write());
         change(&mut value);
         // Count under the lock, so that no thread sees the new value with the old count.
-        self.0.changes.fetch_add(1, Release);
+        self.shared.change_count.fetch_add(1, Release);
         drop(value);
-        self.0.changed.notify_waiters();
+
+        self.shared.changed.notify_waiters();
     }
 
     /// Returns the number of changes so far, without a lock.
     pub(crate) fn changes(&self) -> u64 {
-        self.0.changes.load(Acquire)
+        self.shared.change_count.load(Acquire)
     }
 
     pub(crate) fn has_followers(&self) -> bool {
-        Arc::strong_count(&self.0) > 1
+        Arc::strong_count(&self.shared) > 1
     }
 
     /// Creates a receiver for which the current value is marked as seen.
     pub(crate) fn follow(&self) -> Follower<T> {
-        Follower { shared: self.0.clone(), seen: self.0.changes.load(Acquire) }
+        Follower { shared: self.shared.clone(), seen_changes: self.changes() }
     }
 }
 
 impl<T> Drop for Latest<T> {
     fn drop(&mut self) {
-        self.0.gone.store(true, Release);
-        self.0.changed.notify_waiters();
+        self.shared.is_gone.store(true, Release);
+        self.shared.changed.notify_waiters();
     }
 }
 
 /// The receiving side of a watch channel. It reads the latest value and can wait for changes.
 pub(crate) struct Follower<T> {
     shared: Arc<LatestState<T>>,
-    seen: u64,
+    /// The change count at the time when this receiver last marked the value as seen.
+    seen_changes: u64,
 }
 
 impl<T> Follower<T> {
@@ -95,26 +101,27 @@ impl<T> Follower<T> {
     pub(crate) fn see(&mut self) -> RwLockReadGuard<'_, T> {
         // Read the counter before the value, so that a concurrent change is reported twice rather than
         // missed.
-        self.seen = self.shared.changes.load(Acquire);
+        self.seen_changes = self.shared.change_count.load(Acquire);
         self.shared.borrow()
     }
 
     /// Waits until the value has changed since this receiver last saw it, and marks the new value as seen.
     pub(crate) async fn changed(&mut self) -> Result<(), Gone> {
         loop {
-            let waits = self.shared.changed.notified();
-            let mut waits = std::pin::pin!(waits);
             // Register before checking, so that no change is missed.
-            waits.as_mut().enable();
-            let changes = self.shared.changes.load(Acquire);
-            if changes != self.seen {
-                self.seen = changes;
+            let mut notification = std::pin::pin!(self.shared.changed.notified());
+            notification.as_mut().enable();
+
+            let change_count = self.shared.change_count.load(Acquire);
+            if change_count != self.seen_changes {
+                self.seen_changes = change_count;
                 return Ok(());
             }
-            if self.shared.gone.load(Acquire) {
+            if self.shared.is_gone.load(Acquire) {
                 return Err(Gone);
             }
-            waits.await;
+
+            notification.await;
         }
     }
 
@@ -142,9 +149,9 @@ mod tests {
     use super::*;
 
     /// Polls a future once, and returns its output if it is ready.
-    fn poll_once<T>(what: impl Future<Output = T>) -> Option<T> {
-        match pin!(what).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(done) => Some(done),
+    fn poll_once<T>(future: impl Future<Output = T>) -> Option<T> {
+        match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(output) => Some(output),
             Poll::Pending => None,
         }
     }

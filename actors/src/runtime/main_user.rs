@@ -1,5 +1,9 @@
 //! Finds the application thread that sends or handles nearly all messages of a link's connection. The
 //! connection then runs on that thread, which saves two thread switches per message.
+//!
+//! That thread is called the connection's *main user*. Only one candidate thread is tracked at a time. The candidate's
+//! messages raise its score, and all other messages lower the score. When the score is used up, the thread of the
+//! latest message becomes the candidate.
 
 use std::thread::ThreadId;
 
@@ -24,68 +28,73 @@ const IGNORED_AFTER_BACKLOG: u32 = 8192;
 /// Tracks which thread uses a connection most.
 #[derive(Default)]
 pub(crate) struct MainUser {
-    thread: Option<ThreadId>,
+    candidate: Option<ThreadId>,
     score: u32,
-    /// The arbiter of `thread`, which is looked up when the thread becomes the main user.
+    /// The arbiter of the candidate, which is looked up when the candidate becomes the main user.
     arbiter: Option<ArbiterHandle>,
     /// Whether the main user has sent or handled a message since the last call to `take_active`.
     is_active: bool,
     /// The number of messages that are still ignored because of a recent backlog.
-    ignored: u32,
+    messages_to_ignore: u32,
 }
 
 impl MainUser {
-    /// Records a message of `len` bytes that `thread` has sent or will handle. `arbiter` returns the arbiter
+    /// Records a message of `len` bytes that `thread` has sent or will handle. `find_arbiter` returns the arbiter
     /// of that thread, if it has one.
     #[inline]
     pub(crate) fn note(
         &mut self,
         thread: Option<ThreadId>,
         len: usize,
-        arbiter: impl FnOnce() -> Option<ArbiterHandle>,
+        find_arbiter: impl FnOnce() -> Option<ArbiterHandle>,
     ) {
         if self.has_backlog() {
-            self.ignored -= 1;
+            self.messages_to_ignore -= 1;
             return;
         }
-        let thread = thread.filter(|_| len <= MAX_MESSAGE_SIZE);
-        if thread.is_some() && thread == self.thread {
+
+        // A large message is credited to no thread.
+        let thread = if len <= MAX_MESSAGE_SIZE { thread } else { None };
+        let is_from_candidate = thread.is_some() && thread == self.candidate;
+        if is_from_candidate {
             self.score = (self.score + 1).min(MAX_SCORE);
             if self.score == MIN_SCORE && self.arbiter.is_none() {
-                self.arbiter = arbiter();
+                self.arbiter = find_arbiter();
             }
             self.is_active = self.score >= MIN_SCORE;
         } else if self.score > PENALTY {
             self.score -= PENALTY;
         } else {
-            *self = Self { thread, ..Self::default() };
+            *self = Self { candidate: thread, ..Self::default() };
         }
     }
 
     /// Records a message for a handler that has a backlog and no flow control. Such a handler needs its thread
     /// for itself, or else it would fall further behind and lose messages.
     pub(crate) fn note_backlog(&mut self) {
-        *self = Self { ignored: IGNORED_AFTER_BACKLOG, ..Self::default() };
+        *self = Self { messages_to_ignore: IGNORED_AFTER_BACKLOG, ..Self::default() };
     }
 
     /// Returns whether a handler has recently had a backlog.
     pub(crate) fn has_backlog(&self) -> bool {
-        self.ignored > 0
+        self.messages_to_ignore > 0
     }
 
     /// Returns the main user's thread, if there is a main user and it has been active since the last call.
     pub(crate) fn take_active(&mut self) -> Option<ThreadId> {
-        self.thread.filter(|_| std::mem::take(&mut self.is_active) && self.arbiter.is_some())
+        let thread = self.candidate?;
+        let was_active = std::mem::take(&mut self.is_active);
+        (was_active && self.arbiter.is_some()).then_some(thread)
     }
 
     /// Returns the main user's thread and arbiter.
     pub(crate) fn arbiter(&self) -> Option<(ThreadId, ArbiterHandle)> {
-        self.thread.zip(self.arbiter.clone())
+        self.candidate.zip(self.arbiter.clone())
     }
 
     /// Resets the score, so that a connection with little traffic does not change threads for each message.
     pub(crate) fn reset(&mut self) {
-        *self = Self { ignored: self.ignored, ..Self::default() };
+        *self = Self { messages_to_ignore: self.messages_to_ignore, ..Self::default() };
     }
 }
 
@@ -98,14 +107,16 @@ mod tests {
 
     /// Records 1,000 messages, of which every `other_every`th comes from another thread.
     fn main_user_with(other_every: usize, len: usize) -> Option<ThreadId> {
-        let (mut user, other) = (MainUser::default(), std::thread::spawn(thread::id).join().unwrap());
+        let other_thread = std::thread::spawn(thread::id).join().unwrap();
+        let mut user = MainUser::default();
         for i in 0..1000 {
-            let thread = if i % other_every == 0 { other } else { thread::id() };
+            let thread = if i % other_every == 0 { other_thread } else { thread::id() };
             user.note(Some(thread), len, Arbiter::try_current);
         }
-        let main = user.take_active();
+
+        let main_user = user.take_active();
         assert_eq!(user.take_active(), None, "no message was recorded since the last call");
-        main
+        main_user
     }
 
     #[actix_rt::test]

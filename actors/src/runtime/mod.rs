@@ -42,6 +42,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
 
 use memberlist_protocol::config::Config;
 use memberlist_protocol::membership::{Member, NodeId, View};
@@ -71,8 +72,11 @@ pub(crate) struct Core {
     pub(crate) view: Latest<View>,
     pub(crate) counters: Counters,
     pub(crate) logs: Arc<Logs>,
+    /// The peers whose traffic this node has recently rejected.
     pub(crate) refused: RefusedPeers,
+    /// The recent signs that a proxy rewrites the source addresses of incoming traffic.
     pub(crate) rewritten: RewrittenSources,
+    /// The message types of which a peer has an incompatible version.
     pub(crate) mismatches: TypeMismatches,
     /// The random number generator for code that may run on any thread.
     pub(crate) shared_rng: Mutex<Xoshiro256PlusPlus>,
@@ -83,6 +87,7 @@ pub(crate) struct Core {
     pub(crate) clock: NodeClock,
     /// The timers that enforce the timeouts of API calls.
     pub(crate) timers: Timers,
+    /// The time of the last contact with any peer.
     pub(crate) contact: ContactClock,
     pub(crate) node_events: Publisher<NodeEvent>,
     pub(crate) link_events: Publisher<LinkEvent>,
@@ -90,13 +95,16 @@ pub(crate) struct Core {
     pub(crate) pings: Publisher<Pinged>,
     /// Whether the node's join state has ever been ready. Such a node belongs to a cluster that may have data.
     pub(crate) is_established: AtomicBool,
+    /// What a leave is currently waiting for, for the log.
     pub(crate) waits: Waits,
+    /// Counts the unfinished messages of the application's handlers.
     pub(crate) intake: Intake,
     /// Set when the node starts to shut down.
     pub(crate) closing: Latest<bool>,
     /// A copy of the `closing` flag that can be shared with handles that outlive the node.
     pub(crate) stopped: Arc<AtomicBool>,
-    numbers: AtomicU64,
+    /// The ID that [`Core::number`] returns next.
+    next_number: AtomicU64,
 }
 
 impl Core {
@@ -132,7 +140,7 @@ impl Core {
             intake: Intake::default(),
             closing: Latest::new(false),
             stopped: Arc::default(),
-            numbers: 1.into(),
+            next_number: AtomicU64::new(1),
         }
     }
 
@@ -147,7 +155,7 @@ impl Core {
 
     /// Returns the next value of a node-wide counter, for use as a unique ID.
     pub(crate) fn number(&self) -> u64 {
-        self.numbers.fetch_add(1, Relaxed)
+        self.next_number.fetch_add(1, Relaxed)
     }
 
     /// Returns the member with this ID (name and instance), if that member is alive or suspect.
@@ -166,7 +174,7 @@ impl Core {
     /// Returns up to `count` random peers that are alive or suspect.
     pub(crate) fn random_peers(&self, count: usize, rng: &mut Xoshiro256PlusPlus) -> Vec<Arc<Member>> {
         let view = self.view();
-        view.roster().sample(count, rng, |m| m.state.is_present() && m.id != view.local().id)
+        view.roster().sample(count, rng, |member| member.state.is_present() && member.id != view.local().id)
     }
 
     /// Returns the number of times that each broadcast is gossiped.
@@ -174,9 +182,10 @@ impl Core {
         self.config.retransmit_limit(self.view.borrow().alive_count())
     }
 
-    /// Publishes a link event.
+    /// Publishes a link event, and counts a drop if the queue of any subscriber is full.
     pub(crate) fn link_event(&self, event: &LinkEvent) {
-        if !self.link_events.publish(event) {
+        let is_queued_for_all = self.link_events.publish(event);
+        if !is_queued_for_all {
             self.counters.drop(DropReason::LinkUnheard);
         }
     }
@@ -190,16 +199,17 @@ impl Core {
         }
     }
 
-    /// Records a peer's answer to a message. `sent` is the time at which this node sent the message.
+    /// Records a peer's answer to a message that this node sent at `sent_at`. `member_count` is the number of live
+    /// members.
     ///
     /// The answer may end an outage that was long enough for peers to declare this node dead. In that case,
     /// returns the duration of the outage. Otherwise, returns `None`.
-    pub(crate) fn answered(&self, sent: std::time::Instant, members: usize) -> Option<std::time::Duration> {
-        self.contact.answered(sent, &self.config, members)
+    pub(crate) fn answered(&self, sent_at: Instant, member_count: usize) -> Option<Duration> {
+        self.contact.answered(sent_at, &self.config, member_count)
     }
 
-    /// Records that this node has just been in contact with a peer. `members` is the number of live members.
-    pub(crate) fn record_contact(&self, members: usize) {
-        let _ = self.answered(now(), members);
+    /// Records that this node has just been in contact with a peer.
+    pub(crate) fn record_contact(&self, member_count: usize) {
+        let _ = self.answered(now(), member_count);
     }
 }

@@ -1,7 +1,8 @@
 //! Decides which waiting requests to drop while their handler is overloaded.
 //!
 //! Under a lasting overload, the oldest request in a queue is always about to expire. A handler that took that
-//! request would be busy all the time, and answer nothing. So after an expiry, requests must start early.
+//! request would be busy all the time, and answer nothing in time. After a request has expired, the handler therefore
+//! counts as overloaded for a while, and a request may then spend only a fraction of its timeout in the queue.
 
 use std::time::{Duration, Instant};
 
@@ -21,32 +22,38 @@ impl RequestTimes {
 /// The overload of one handler. It lasts for one timeout after the latest expiry.
 #[derive(Default)]
 pub(crate) struct Overload {
-    end: Option<Instant>,
-    /// The timeout of the expired request. An impatient caller must not cost patient callers much of their time.
-    timeout: Duration,
+    ends_at: Option<Instant>,
+    /// The timeout of the request that has expired.
+    expired_timeout: Duration,
 }
 
 impl Overload {
+    /// Records that a request with this `timeout` has expired, which starts or prolongs the overload.
     pub(crate) fn note_expiry(&mut self, timeout: Duration, now: Instant) {
-        let end = now.checked_add(timeout);
-        if end > self.end {
-            *self = Self { end, timeout };
+        let ends_at = now.checked_add(timeout);
+        if ends_at > self.ends_at {
+            *self = Self { ends_at, expired_timeout: timeout };
         }
     }
 
     #[inline]
     pub(crate) fn is_active(&self, now: Instant) -> bool {
-        self.end.is_some_and(|end| now < end)
+        self.ends_at.is_some_and(|ends_at| now < ends_at)
     }
 
-    /// Returns the time by which a request must leave a queue, in which it may spend `1 / divisor` of its timeout.
+    /// Returns the time by which a request must leave its queue. Without an overload, that is the request's deadline.
+    /// During an overload, the request may spend only `1 / divisor` of its timeout in the queue.
     #[inline]
     pub(crate) fn start_by(&self, request: RequestTimes, divisor: u32, now: Instant) -> Instant {
         if !self.is_active(now) {
             return request.until;
         }
-        let timeout = self.timeout.min(request.timeout());
-        request.until - (timeout - timeout / divisor)
+
+        // The expiry of a short timeout must not cost a request with a long timeout much of its time.
+        let timeout = self.expired_timeout.min(request.timeout());
+        let time_for_queue = timeout / divisor;
+        let time_for_handler = timeout - time_for_queue;
+        request.until - time_for_handler
     }
 }
 
@@ -62,10 +69,11 @@ mod tests {
         overload.note_expiry(secs(10), start);
         overload.note_expiry(secs(2), start);
 
-        let longest_wait = |at, timeout| {
-            let since = start + secs(at);
-            (overload.start_by(RequestTimes { since, until: since + secs(timeout) }, 2, since) - since)
-                .as_secs()
+        let longest_wait = |queued_after, timeout| {
+            let since = start + secs(queued_after);
+            let request = RequestTimes { since, until: since + secs(timeout) };
+            let start_by = overload.start_by(request, 2, since);
+            (start_by - since).as_secs()
         };
         assert_eq!([4, 10, 100].map(|timeout| longest_wait(9, timeout)), [2, 5, 95]);
         assert_eq!([4, 10, 100].map(|timeout| longest_wait(10, timeout)), [4, 10, 100]);

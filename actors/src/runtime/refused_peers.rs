@@ -59,52 +59,74 @@ impl fmt::Display for RefusedPeer {
 }
 
 struct Entry {
-    who: Subject,
+    /// Identifies the peer.
+    subject: Subject,
     peer: RefusedPeer,
     reason_updated_at: Instant,
 }
 
+impl Entry {
+    /// Records a further refusal of this peer.
+    fn repeat(&mut self, port: Option<u16>, describe_reason: impl FnOnce() -> String, now: Instant) {
+        if now.saturating_duration_since(self.reason_updated_at) >= REASON_UPDATE_INTERVAL {
+            self.peer.why = describe_reason();
+            self.reason_updated_at = now;
+        }
+        self.peer.port = port.or(self.peer.port);
+        self.peer.times += 1;
+        self.peer.last = now;
+    }
+
+    fn time_since_refusal(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.peer.last)
+    }
+}
+
 /// The list of refused peers.
 #[derive(Default)]
-pub(crate) struct RefusedPeers(Mutex<Vec<Entry>>);
+pub(crate) struct RefusedPeers {
+    entries: Mutex<Vec<Entry>>,
+}
 
 impl RefusedPeers {
-    /// Records that this node rejected a packet or stream from a peer. `why` describes the reason. A named
-    /// node has one entry per host, and its port is 0 if unknown.
-    pub(crate) fn note(&self, who: &Subject, why: impl FnOnce() -> String) {
-        let (host, port, name) = match who {
+    /// Records that this node rejected a packet or stream from a peer.
+    ///
+    /// A [`Subject::Node`] has one entry for each host, whatever its port. The port 0 stands for an unknown port.
+    pub(crate) fn note(&self, subject: &Subject, describe_reason: impl FnOnce() -> String) {
+        let (host, port, name) = match subject {
             Subject::At(addr) => (addr.ip(), Some(addr.port()), None),
             Subject::Host(ip) => (*ip, None, None),
-            Subject::Node(name, addr) => {
-                (addr.ip(), Some(addr.port()).filter(|port| *port != 0), Some(&**name))
-            }
+            Subject::Node(name, addr) if addr.port() == 0 => (addr.ip(), None, Some(name)),
+            Subject::Node(name, addr) => (addr.ip(), Some(addr.port()), Some(name)),
             Subject::Source(_) | Subject::Messages(..) | Subject::Kind(_) | Subject::Map(..) => return,
         };
+
         let now = now();
-        let mut known = lock(&self.0);
-        if let Some(entry) = known.iter_mut().find(|entry| entry.who.is(who)) {
-            if now.saturating_duration_since(entry.reason_updated_at) >= REASON_UPDATE_INTERVAL {
-                (entry.peer.why, entry.reason_updated_at) = (why(), now);
-            }
-            entry.peer.port = port.or(entry.peer.port);
-            entry.peer.times += 1;
-            entry.peer.last = now;
+        let mut entries = lock(&self.entries);
+        if let Some(entry) = entries.iter_mut().find(|entry| entry.subject.is(subject)) {
+            entry.repeat(port, describe_reason, now);
             return;
         }
-        if known.len() == MAX_PEERS {
-            let rarest =
-                known.iter().enumerate().min_by_key(|(_, entry)| (entry.peer.times, entry.peer.last));
-            let rarest = rarest.map(|(place, _)| place);
-            rarest.map(|place| known.swap_remove(place));
+
+        if entries.len() == MAX_PEERS {
+            evict_least_refused(&mut entries);
         }
-        let name = name.map(str::to_owned);
-        let peer = RefusedPeer { host, port, name, why: why(), is_name_taken: false, times: 1, last: now };
-        known.push(Entry { who: who.clone(), peer, reason_updated_at: now });
+        let peer = RefusedPeer {
+            host,
+            port,
+            name: name.map(|name| str::to_owned(name)),
+            why: describe_reason(),
+            is_name_taken: false,
+            times: 1,
+            last: now,
+        };
+        entries.push(Entry { subject: subject.clone(), peer, reason_updated_at: now });
     }
 
     /// Records whether the latest refusal of a listed peer was due to its name.
-    pub(crate) fn set_name_taken(&self, who: &Subject, is_name_taken: bool) {
-        if let Some(entry) = lock(&self.0).iter_mut().find(|entry| entry.who.is(who)) {
+    pub(crate) fn set_name_taken(&self, subject: &Subject, is_name_taken: bool) {
+        let mut entries = lock(&self.entries);
+        if let Some(entry) = entries.iter_mut().find(|entry| entry.subject.is(subject)) {
             entry.peer.is_name_taken = is_name_taken;
         }
     }
@@ -112,21 +134,32 @@ impl RefusedPeers {
     /// Returns the peers that were refused within the last hour, most frequently refused first.
     pub(crate) fn list(&self) -> Vec<RefusedPeer> {
         let now = now();
-        let mut known = lock(&self.0);
-        known.retain(|entry| now.saturating_duration_since(entry.peer.last) < RETENTION);
-        let mut peers: Vec<_> = known.iter().map(|entry| entry.peer.clone()).collect();
-        drop(known);
+        let mut entries = lock(&self.entries);
+        entries.retain(|entry| entry.time_since_refusal(now) < RETENTION);
+        let mut peers: Vec<_> = entries.iter().map(|entry| entry.peer.clone()).collect();
+        drop(entries);
+
         sort_by_key(&mut peers, |peer| std::cmp::Reverse(peer.times));
         peers
     }
 
-    /// Returns the peers whose packets or streams this node has rejected recently. `time` specifies how far
-    /// back to look. The flag is [`RefusedPeer::is_name_taken`].
-    pub(crate) fn lately(&self, time: Duration) -> Vec<(Subject, bool)> {
+    /// Returns the peers that were refused less than `window` ago, each with its [`RefusedPeer::is_name_taken`].
+    pub(crate) fn lately(&self, window: Duration) -> Vec<(Subject, bool)> {
         let now = now();
-        let known = lock(&self.0);
-        let lately = known.iter().filter(|entry| now.saturating_duration_since(entry.peer.last) < time);
-        lately.map(|entry| (entry.who.clone(), entry.peer.is_name_taken)).collect()
+        lock(&self.entries)
+            .iter()
+            .filter(|entry| entry.time_since_refusal(now) < window)
+            .map(|entry| (entry.subject.clone(), entry.peer.is_name_taken))
+            .collect()
+    }
+}
+
+/// Removes the peer that was refused least often. Among equals, it removes the peer whose last refusal is oldest.
+fn evict_least_refused(entries: &mut Vec<Entry>) {
+    let least_refused =
+        entries.iter().enumerate().min_by_key(|(_, entry)| (entry.peer.times, entry.peer.last));
+    if let Some((index, _)) = least_refused {
+        entries.swap_remove(index);
     }
 }
 
@@ -152,8 +185,10 @@ mod tests {
     #[test]
     fn refused_peers_keep_the_most_frequent_ones_in_a_flood() {
         let peers = RefusedPeers::default();
-        let own = Subject::Host(Ipv4Addr::new(10, 0, 0, 9).into());
-        (0..10).for_each(|_| peers.note(&own, || "wrong key".to_owned()));
+        let frequent = Subject::Host(Ipv4Addr::new(10, 0, 0, 9).into());
+        for _ in 0..10 {
+            peers.note(&frequent, || "wrong key".to_owned());
+        }
         for i in 0..10_000_u32 {
             peers.note(&Subject::Host(Ipv4Addr::from_bits(i).into()), String::new);
         }

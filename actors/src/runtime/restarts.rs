@@ -25,15 +25,21 @@ pub(crate) struct Restarts {
     name: &'static str,
     escalation: RestartEscalation,
     history: PanicHistory,
-    panics: u32,
+    panic_count: u32,
 }
 
 impl Restarts {
     pub(crate) fn new(core: &Arc<Core>, name: &'static str) -> Self {
+        // Always restart, and never escalate to a restart of all actors.
         let policy =
             RestartPolicy { enabled: true, delayed_before_all: u32::MAX, ..core.config.restarts.clone() };
-        let (escalation, history) = (RestartEscalation::new(policy), PanicHistory::default());
-        Self { core: core.clone(), name, escalation, history, panics: 0 }
+        Self {
+            core: core.clone(),
+            name,
+            escalation: RestartEscalation::new(policy),
+            history: PanicHistory::default(),
+            panic_count: 0,
+        }
     }
 
     /// Runs a task to completion, restarting it after each panic. Any state that must survive a panic has to
@@ -47,7 +53,7 @@ impl Restarts {
     /// Spawns [`run_task`](Self::run_task) on the current arbiter.
     #[expect(clippy::disallowed_methods, reason = "the task catches and reports its panics")]
     pub(crate) fn spawn_task(self, task: impl AsyncFnMut() + 'static) {
-        drop(actix_rt::spawn(self.run_task(task)));
+        actix_rt::spawn(self.run_task(task));
     }
 
     /// Like [`run_task`](Self::run_task), but the returned future is `Send`.
@@ -79,24 +85,35 @@ impl Restarts {
     where
         A: Actor<Context = Context<A>> + Supervised,
     {
-        drop(actix_rt::spawn(self.run_actor(actor, mailbox)));
+        actix_rt::spawn(self.run_actor(actor, mailbox));
     }
 
     async fn report_and_wait(&mut self, panic: String) {
-        self.panics = self.panics.saturating_add(1);
-        let (core, task, nth) = (&self.core, self.name, self.panics);
-        core.counters.restarted(BACKGROUND);
-        core.counters.drop(DropReason::Panicked);
-        // The panic may have come from the application's log subscriber.
-        let _ = catch(|| {
-            let panic = logs::text(&panic);
-            log!(core, LogLine::Panicked(task), error, task, %panic, nth, "background task panicked; restarting it");
-        });
-        core.node_events.publish(&NodeEvent::Restarted { actor: task, panic, nth });
+        self.panic_count = self.panic_count.saturating_add(1);
+        self.report(panic);
+
         match self.escalation.panicked(&mut self.history, now()) {
             RestartDecision::After(backoff) => sleep(backoff).await,
             _ => yield_now().await,
         }
+    }
+
+    /// Counts, logs and publishes a panic.
+    fn report(&self, panic: String) {
+        let core = &self.core;
+        core.counters.restarted(BACKGROUND);
+        core.counters.drop(DropReason::Panicked);
+
+        // The panic may have come from the application's log subscriber.
+        let _ = catch(|| {
+            let panic = logs::text(&panic);
+            log!(
+                core, LogLine::Panicked(self.name), error, task = self.name, %panic, nth = self.panic_count,
+                "background task panicked; restarting it"
+            );
+        });
+
+        core.node_events.publish(&NodeEvent::Restarted { actor: self.name, panic, nth: self.panic_count });
     }
 }
 

@@ -20,8 +20,14 @@ const SIDECAR_ADDRESSES: [IpAddr; 2] =
 /// Returns whether a stream from `from` was probably opened by a proxy on this node's host. `bound` and
 /// `advertised` are this node's addresses.
 pub(crate) fn is_local_proxy(from: IpAddr, bound: IpAddr, advertised: IpAddr) -> bool {
+    if SIDECAR_ADDRESSES.contains(&from) {
+        return true;
+    }
     // In a cluster that runs on loopback, real peers have loopback addresses too.
-    SIDECAR_ADDRESSES.contains(&from) || !advertised.is_loopback() && (from.is_loopback() || from == bound)
+    if advertised.is_loopback() {
+        return false;
+    }
+    from.is_loopback() || from == bound
 }
 
 /// The current problems of a node that rewritten source addresses would explain.
@@ -39,23 +45,39 @@ pub struct SourceProblems {
 /// Keeps [`SourceProblems::unverified`] set while a connection from an unverified address is open. A
 /// connection is verified only once, but its messages are affected for as long as it stays open.
 #[derive(Clone, Default)]
-pub(crate) struct UnverifiedConnection(Arc<()>);
+pub(crate) struct UnverifiedConnection {
+    token: Arc<()>,
+}
 
 /// The most recent occurrence of each problem in [`SourceProblems`].
 #[derive(Default)]
 pub(crate) struct RewrittenSources {
-    refused: Mutex<Option<(IpAddr, Instant)>>,
-    unverified: Mutex<Option<(Name, IpAddr, Instant)>>,
+    refused: Mutex<Option<Occurrence<IpAddr>>>,
+    unverified: Mutex<Option<Occurrence<(Name, IpAddr)>>>,
+    /// Each open connection from an unverified address holds a clone of this value.
     connections: UnverifiedConnection,
+}
+
+/// Where the traffic that caused a problem came from, and when it arrived.
+#[derive(Clone, Copy)]
+struct Occurrence<T> {
+    source: T,
+    time: Instant,
+}
+
+impl<T> Occurrence<T> {
+    fn is_recent(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.time) < RETENTION
+    }
 }
 
 impl RewrittenSources {
     pub(crate) fn note_refused(&self, from: IpAddr) {
-        *lock(&self.refused) = Some((from, now()));
+        *lock(&self.refused) = Some(Occurrence { source: from, time: now() });
     }
 
     pub(crate) fn note_unverified(&self, member: Name, from: IpAddr) {
-        *lock(&self.unverified) = Some((member, from, now()));
+        *lock(&self.unverified) = Some(Occurrence { source: (member, from), time: now() });
     }
 
     pub(crate) fn unverified_connection(&self) -> UnverifiedConnection {
@@ -63,13 +85,15 @@ impl RewrittenSources {
     }
 
     pub(crate) fn problems(&self, now: Instant) -> SourceProblems {
-        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < RETENTION;
-        let is_connected = Arc::strong_count(&self.connections.0) > 1;
-        let refused = lock(&self.refused).filter(|(_, at)| is_recent(at));
-        let unverified = lock(&self.unverified).clone().filter(|(.., at)| is_connected || is_recent(at));
+        let has_unverified_connection = Arc::strong_count(&self.connections.token) > 1;
+        let last_refused = *lock(&self.refused);
+        let last_unverified = lock(&self.unverified).clone();
+
         SourceProblems {
-            refused: refused.map(|(from, _)| from),
-            unverified: unverified.map(|(member, from, _)| (member, from)),
+            refused: last_refused.filter(|last| last.is_recent(now)).map(|last| last.source),
+            unverified: last_unverified
+                .filter(|last| has_unverified_connection || last.is_recent(now))
+                .map(|last| last.source),
         }
     }
 }

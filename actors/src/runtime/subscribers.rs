@@ -21,14 +21,15 @@ pub(crate) enum Overflow {
 
 struct SubscriberQueueState<T> {
     items: BoundedQueue<T>,
-    lagged: bool,
-    closed: bool,
+    /// Whether items were dropped, and the subscriber has not yet received [`Next::Lagged`].
+    has_lagged: bool,
+    is_closed: bool,
     waker: Option<Waker>,
 }
 
 /// The queue of one subscriber.
 pub(crate) struct SubscriberQueue<T> {
-    waiting: Mutex<SubscriberQueueState<T>>,
+    state: Mutex<SubscriberQueueState<T>>,
     overflow: Overflow,
 }
 
@@ -40,82 +41,91 @@ pub(crate) enum Next<T> {
 }
 
 impl<T> SubscriberQueue<T> {
-    pub(crate) fn new(max: usize, max_bytes: usize, overflow: Overflow) -> Arc<Self> {
-        let waiting = SubscriberQueueState {
-            items: BoundedQueue::new(max, max_bytes),
-            lagged: false,
-            closed: false,
+    pub(crate) fn new(max_items: usize, max_bytes: usize, overflow: Overflow) -> Arc<Self> {
+        let state = SubscriberQueueState {
+            items: BoundedQueue::new(max_items, max_bytes),
+            has_lagged: false,
+            is_closed: false,
             waker: None,
         };
-        Arc::new(Self { waiting: Mutex::new(waiting), overflow })
+        Arc::new(Self { state: Mutex::new(state), overflow })
     }
 
     /// Adds an item, and charges `bytes` bytes against the queue's memory limit. Returns false if the queue
-    /// was full.
+    /// was full. A closed queue discards the item, and does not count as full.
     pub(crate) fn push(&self, item: T, bytes: usize) -> bool {
-        let mut waiting = lock(&self.waiting);
-        if waiting.closed {
+        let mut state = lock(&self.state);
+        if state.is_closed {
             return true;
         }
-        let fits = waiting.items.push(item, bytes).is_ok();
-        if !fits {
-            if self.overflow == Overflow::Refuse {
-                return false;
-            }
-            drop(waiting.items.take_all());
-            waiting.lagged = true;
-        }
-        wake(waiting);
-        fits
-    }
 
-    /// Adds a final item, ignoring the limits, and closes the queue.
-    fn push_last(&self, item: T) {
-        lock(&self.waiting).items.push_over(item, 0);
-        self.close();
+        let is_queued = state.items.push(item, bytes).is_ok();
+        if !is_queued {
+            match self.overflow {
+                Overflow::Refuse => return false,
+                Overflow::Restart => {
+                    let _ = state.items.take_all();
+                    state.has_lagged = true;
+                }
+            }
+        }
+
+        unlock_and_wake(state);
+        is_queued
     }
 
     /// Closes the queue. The subscriber still receives the queued items.
     pub(crate) fn close(&self) {
-        let mut waiting = lock(&self.waiting);
-        waiting.closed = true;
-        wake(waiting);
+        let mut state = lock(&self.state);
+        state.is_closed = true;
+        unlock_and_wake(state);
+    }
+
+    /// Adds `last_item`, if there is one, regardless of the limits. Then closes the queue.
+    fn close_with(&self, last_item: Option<T>) {
+        if let Some(item) = last_item {
+            lock(&self.state).items.push_over(item, 0);
+        }
+        self.close();
     }
 
     /// Closes the queue, drops the queued items, and returns their number.
     pub(crate) fn abandon(&self) -> usize {
-        let mut waiting = lock(&self.waiting);
-        let items = waiting.items.take_all();
-        waiting.lagged = false;
-        drop(waiting);
+        let mut state = lock(&self.state);
+        let items = state.items.take_all();
+        state.has_lagged = false;
+        drop(state);
+
         self.close();
         items.len()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        lock(&self.waiting).closed
+        lock(&self.state).is_closed
     }
 
     pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Next<T>>> {
-        let mut waiting = lock(&self.waiting);
-        if std::mem::take(&mut waiting.lagged) {
+        let mut state = lock(&self.state);
+        if state.has_lagged {
+            state.has_lagged = false;
             return Poll::Ready(Some(Next::Lagged));
         }
-        if let Some(item) = waiting.items.pop() {
+        if let Some(item) = state.items.pop() {
             return Poll::Ready(Some(Next::Item(item)));
         }
-        if waiting.closed {
+        if state.is_closed {
             return Poll::Ready(None);
         }
-        waiting.waker = Some(cx.waker().clone());
+
+        state.waker = Some(cx.waker().clone());
         Poll::Pending
     }
 }
 
 /// Releases the lock on the queue's state and then wakes the subscriber.
-fn wake<T>(mut waiting: MutexGuard<'_, SubscriberQueueState<T>>) {
-    let waker = waiting.waker.take();
-    drop(waiting);
+fn unlock_and_wake<T>(mut state: MutexGuard<'_, SubscriberQueueState<T>>) {
+    let waker = state.waker.take();
+    drop(state);
     if let Some(waker) = waker {
         waker.wake();
     }
@@ -126,7 +136,7 @@ pub(crate) type Subscribers<T> = Vec<(u64, Arc<SubscriberQueue<T>>)>;
 
 /// Removes a subscription and drops its queued items.
 pub(crate) fn unsubscribe<T>(queues: &mut Subscribers<T>, number: u64) {
-    for (_, queue) in queues.extract_if(.., |(n, _)| *n == number) {
+    for (_, queue) in queues.extract_if(.., |(id, _)| *id == number) {
         queue.abandon();
     }
 }
@@ -137,7 +147,9 @@ pub(crate) type Pump = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A request to register a new subscription. `pump` is the task that forwards queued events to the
 /// subscriber. It is `None` if the subscriber polls the queue directly.
 pub(crate) struct NewSubscription<T> {
+    /// The subscription ID.
     pub(crate) number: u64,
+    /// `None` once the subscription has been registered.
     pub(crate) queue: Option<Arc<SubscriberQueue<T>>>,
     pub(crate) replay: Replay,
     pub(crate) pump: Option<Pump>,
@@ -153,34 +165,36 @@ impl<T> Drop for NewSubscription<T> {
     }
 }
 
-/// Publishes node or link events to subscribers. The subscriber list is `None` after the publisher has been
-/// closed.
+/// Publishes node or link events to subscribers.
 ///
 /// Every part of the node publishes these events directly instead of through an actor. An event may report
 /// that an actor has failed, and the failed actor could not forward that event.
-pub(crate) struct Publisher<T>(Mutex<Option<Subscribers<T>>>);
+pub(crate) struct Publisher<T> {
+    /// `None` after the publisher has been closed.
+    subscribers: Mutex<Option<Subscribers<T>>>,
+}
 
 impl<T> Default for Publisher<T> {
     fn default() -> Self {
-        Self(Mutex::new(Some(Vec::new())))
+        Self { subscribers: Mutex::new(Some(Vec::new())) }
     }
 }
 
 impl<T: Clone> Publisher<T> {
     /// Adds a subscriber with the subscription ID `number`. If the publisher is already closed, the
-    /// subscriber receives only the final event `last`, if there is one.
-    pub(crate) fn add(&self, number: u64, queue: Arc<SubscriberQueue<T>>, last: Option<T>) {
-        match &mut *lock(&self.0) {
+    /// subscriber receives only `last_event`, if there is one.
+    pub(crate) fn add(&self, number: u64, queue: Arc<SubscriberQueue<T>>, last_event: Option<T>) {
+        match &mut *lock(&self.subscribers) {
             Some(queues) => {
                 queues.retain(|(_, queue)| !queue.is_closed());
                 queues.push((number, queue));
             }
-            None => end(&queue, last),
+            None => queue.close_with(last_event),
         }
     }
 
     pub(crate) fn has_subscribers(&self) -> bool {
-        lock(&self.0).as_ref().is_some_and(|queues| !queues.is_empty())
+        lock(&self.subscribers).as_ref().is_some_and(|queues| !queues.is_empty())
     }
 
     /// Publishes an event. Returns false if any queue was full.
@@ -191,31 +205,31 @@ impl<T: Clone> Publisher<T> {
     /// Publishes an event, charging `bytes` bytes against the memory limit of each subscriber's queue.
     /// Returns false if any queue was full.
     pub(crate) fn publish_sized(&self, event: &T, bytes: usize) -> bool {
-        let mut queues = lock(&self.0);
-        let Some(queues) = &mut *queues else { return true };
+        let mut subscribers = lock(&self.subscribers);
+        let Some(queues) = &mut *subscribers else { return true };
         queues.retain(|(_, queue)| !queue.is_closed());
-        queues.iter().fold(true, |all, (_, queue)| queue.push(event.clone(), bytes) && all)
+
+        let mut is_queued_for_all = true;
+        for (_, queue) in queues {
+            is_queued_for_all &= queue.push(event.clone(), bytes);
+        }
+        is_queued_for_all
     }
 
     /// Ends a subscription immediately, if it exists.
     pub(crate) fn remove(&self, number: u64) {
-        if let Some(queues) = &mut *lock(&self.0) {
+        if let Some(queues) = &mut *lock(&self.subscribers) {
             unsubscribe(queues, number);
         }
     }
 
     /// Publishes a final event, if given, and closes all queues.
-    pub(crate) fn close(&self, last: Option<T>) {
-        for (_, queue) in lock(&self.0).take().into_iter().flatten() {
-            end(&queue, last.clone());
+    pub(crate) fn close(&self, last_event: Option<T>) {
+        let mut subscribers = lock(&self.subscribers);
+        let Some(queues) = subscribers.take() else { return };
+        for (_, queue) in queues {
+            queue.close_with(last_event.clone());
         }
-    }
-}
-
-fn end<T>(queue: &SubscriberQueue<T>, last: Option<T>) {
-    match last {
-        Some(last) => queue.push_last(last),
-        None => queue.close(),
     }
 }
 
@@ -223,12 +237,21 @@ fn end<T>(queue: &SubscriberQueue<T>, last: Option<T>) {
 mod tests {
     use super::*;
 
-    fn next(queue: &SubscriberQueue<u32>) -> Option<Option<u32>> {
+    /// The result of one poll of a queue.
+    #[derive(Debug, PartialEq)]
+    enum Polled {
+        Item(u32),
+        Lagged,
+        Closed,
+        Pending,
+    }
+
+    fn next(queue: &SubscriberQueue<u32>) -> Polled {
         match queue.poll_next(&mut Context::from_waker(Waker::noop())) {
-            Poll::Pending => None,
-            Poll::Ready(None) => Some(None),
-            Poll::Ready(Some(Next::Item(n))) => Some(Some(n)),
-            Poll::Ready(Some(Next::Lagged)) => Some(Some(u32::MAX)),
+            Poll::Ready(Some(Next::Item(item))) => Polled::Item(item),
+            Poll::Ready(Some(Next::Lagged)) => Polled::Lagged,
+            Poll::Ready(None) => Polled::Closed,
+            Poll::Pending => Polled::Pending,
         }
     }
 
@@ -236,16 +259,22 @@ mod tests {
     fn restarting_queue_drops_its_items_and_reports_it_once() {
         let queue = SubscriberQueue::new(2, 100, Overflow::Restart);
         assert_eq!([1, 2, 3, 4].map(|n| queue.push(n, 1)), [true, true, false, true]);
-        assert_eq!([next(&queue), next(&queue), next(&queue)], [Some(Some(u32::MAX)), Some(Some(4)), None]);
+        assert_eq!(
+            [next(&queue), next(&queue), next(&queue)],
+            [Polled::Lagged, Polled::Item(4), Polled::Pending]
+        );
     }
 
     #[test]
     fn refusing_queue_keeps_its_items() {
         let queue = SubscriberQueue::new(5, 2, Overflow::Refuse);
         assert_eq!([1, 2, 3].map(|n| queue.push(n, 1)), [true, true, false]);
-        assert_eq!(next(&queue), Some(Some(1)));
+        assert_eq!(next(&queue), Polled::Item(1));
         assert!(queue.push(4, 1));
         queue.close();
-        assert_eq!([next(&queue), next(&queue), next(&queue)], [Some(Some(2)), Some(Some(4)), Some(None)]);
+        assert_eq!(
+            [next(&queue), next(&queue), next(&queue)],
+            [Polled::Item(2), Polled::Item(4), Polled::Closed]
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Boxed tasks. Boxing avoids monomorphizing the runtime's task code for each of the application's message
-//! types.
+//! Boxed tasks, and a function that runs several futures concurrently.
+//!
+//! Boxing avoids monomorphizing the runtime's task code for each of the application's message types.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -13,16 +14,24 @@ pub(crate) type SendTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Runs futures concurrently, and returns their outputs in order.
 pub(crate) async fn join_all<T>(futures: impl IntoIterator<Item = impl Future<Output = T>>) -> Vec<T> {
-    let mut running: Vec<_> = futures.into_iter().map(|future| Some(Box::pin(future))).collect();
-    let mut done: Vec<Option<T>> = running.iter().map(|_| None).collect();
+    // When a future completes, its slot is emptied, and its output is stored at the same index.
+    let mut slots: Vec<_> = futures.into_iter().map(|future| Some(Box::pin(future))).collect();
+    let mut outputs: Vec<Option<T>> = slots.iter().map(|_| None).collect();
+
     poll_fn(|cx| {
-        for (future, done) in running.iter_mut().zip(&mut done) {
-            if let Some(Poll::Ready(output)) = future.as_mut().map(|f| Pin::new(f).poll(cx)) {
-                (*future, *done) = (None, Some(output));
+        for (slot, output) in slots.iter_mut().zip(&mut outputs) {
+            if let Some(future) = slot
+                && let Poll::Ready(value) = future.as_mut().poll(cx)
+            {
+                *slot = None;
+                *output = Some(value);
             }
         }
-        if running.iter().all(Option::is_none) { Poll::Ready(()) } else { Poll::Pending }
+
+        let are_all_done = slots.iter().all(Option::is_none);
+        if are_all_done { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    done.into_iter().flatten().collect()
+
+    outputs.into_iter().flatten().collect()
 }

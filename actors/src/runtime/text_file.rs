@@ -18,8 +18,11 @@ const INITIAL_CAPACITY: usize = 4096;
 /// Fails if the file is unreadable, too large, or in another encoding. The error never quotes the file.
 pub fn read_text_file(path: &Path) -> io::Result<Zeroizing<String>> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(INITIAL_CAPACITY));
+    // Read one extra byte to detect an oversized file.
     File::open(path)?.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
-    decode(&bytes).map(Zeroizing::new).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+
+    let text = decode(&bytes).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
+    Ok(Zeroizing::new(text))
 }
 
 fn decode(bytes: &[u8]) -> Result<String, String> {
@@ -35,27 +38,41 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 /// Fails if the encoding is invalid or unsupported. The error never quotes the file.
 pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     match bytes {
+        // A byte order mark identifies the encoding. The mark of UTF-32LE begins with that of UTF-16LE.
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             Err("the file is in UTF-32; save it as UTF-8".into())
         }
-        [0xff, 0xfe, rest @ ..] | rest @ [1..=0x7f, 0, 1..=0x7f, 0, ..] => {
-            decode_utf16(rest, u16::from_le_bytes)
-        }
-        [0xfe, 0xff, rest @ ..] | rest @ [0, 1..=0x7f, 0, 1..=0x7f, ..] => {
-            decode_utf16(rest, u16::from_be_bytes)
-        }
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => str::from_utf8(rest).map(str::to_owned).map_err(|error| {
-            let line = rest[..error.valid_up_to()].split(|&byte| byte == b'\n').count();
-            format!("line {line} is not valid UTF-8; save the file as UTF-8")
-        }),
+        [0xff, 0xfe, content @ ..] => decode_utf16(content, u16::from_le_bytes),
+        [0xfe, 0xff, content @ ..] => decode_utf16(content, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, content @ ..] => decode_utf8(content),
+
+        // Without a mark, UTF-16 is recognized if it begins with two ASCII characters.
+        [1..=0x7f, 0, 1..=0x7f, 0, ..] => decode_utf16(bytes, u16::from_le_bytes),
+        [0, 1..=0x7f, 0, 1..=0x7f, ..] => decode_utf16(bytes, u16::from_be_bytes),
+        _ => decode_utf8(bytes),
     }
 }
 
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let (units, rest) = bytes.as_chunks();
-    let units = Zeroizing::new(units.iter().copied().map(unit).collect::<Vec<_>>());
-    let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-    text.ok_or_else(|| "the file begins as UTF-16, but is not valid UTF-16; save it as UTF-8".into())
+fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
+    match str::from_utf8(bytes) {
+        Ok(text) => Ok(text.to_owned()),
+        Err(error) => {
+            let valid_prefix = &bytes[..error.valid_up_to()];
+            let line = valid_prefix.split(|&byte| byte == b'\n').count();
+            Err(format!("line {line} is not valid UTF-8; save the file as UTF-8"))
+        }
+    }
+}
+
+fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+    let (byte_pairs, remainder) = bytes.as_chunks();
+    let code_units: Vec<u16> = byte_pairs.iter().copied().map(to_code_unit).collect();
+    let code_units = Zeroizing::new(code_units);
+
+    match String::from_utf16(&code_units) {
+        Ok(text) if remainder.is_empty() => Ok(text),
+        _ => Err("the file begins as UTF-16, but is not valid UTF-16; save it as UTF-8".into()),
+    }
 }
 
 #[cfg(test)]

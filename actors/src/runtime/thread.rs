@@ -25,9 +25,11 @@ where
     // Build the runtime on this thread, so that a failure is returned as an error instead of panicking the
     // new thread.
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(move || System::with_tokio_rt(move || runtime).block_on(async move { main().await }))
+
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let system = System::with_tokio_rt(move || runtime);
+        system.block_on(async move { main().await });
+    })
 }
 
 /// Calls `setup` on a new thread with its own actix system, and returns the first of its results. The thread runs
@@ -39,14 +41,19 @@ pub fn start_system<T: Send + 'static, F: Future<Output = ()> + 'static>(
     name: &str,
     setup: impl FnOnce() -> (T, F) + Send + 'static,
 ) -> io::Result<T> {
-    let (report, result) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let thread = start(name, async move || {
-        let (result, end) = setup();
-        drop(report.send(result));
-        end.await;
+        let (value, until_done) = setup();
+        let _ = sender.send(value);
+        until_done.await;
     })?;
-    result.recv().or_else(|error| match thread.join() {
-        Ok(()) => Err(io::Error::other(error)),
-        Err(panic) => std::panic::resume_unwind(panic),
-    })
+
+    match receiver.recv() {
+        Ok(value) => Ok(value),
+        // The thread has ended before `setup` returned.
+        Err(error) => match thread.join() {
+            Ok(()) => Err(io::Error::other(error)),
+            Err(panic) => std::panic::resume_unwind(panic),
+        },
+    }
 }

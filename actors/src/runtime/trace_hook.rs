@@ -1,4 +1,4 @@
-//! Calls the application's [`TraceHook`], and catches any panic in the hook.
+//! Calls the application's [`TraceHook`](crate::TraceHook), and catches any panic in the hook.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use memberlist_protocol::trace_context::TraceContext;
 use super::{Core, LogLine, log, logs};
 use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
-use crate::public_types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
+use crate::public_types::trace_hook::{IncomingTrace, SpanRelation};
 use crate::supervisor::catch;
 
 /// The attributes of the tracing spans that are created for one message handler.
@@ -28,8 +28,8 @@ impl Core {
     /// hook is installed. Also returns `None` if the hook reports no context or panics.
     #[inline]
     pub(crate) fn inject_trace(&self) -> Option<TraceContext> {
-        self.trace_hook.as_ref()?;
-        self.call_hook(|hook| hook.inject()).flatten()
+        let hook = self.trace_hook.as_ref()?;
+        self.catch_hook_panic(|| hook.inject()).flatten()
     }
 
     /// Creates the tracing span for an incoming message, using the trace context `context` that arrived with
@@ -41,19 +41,35 @@ impl Core {
         from: &Sender,
         is_request: bool,
     ) -> HandlerSpan {
-        let span = self.call_hook(|hook| {
-            let node = self.view.borrow().local().id.clone();
+        let Some(hook) = &self.trace_hook else { return HandlerSpan::NONE };
+
+        let span = self.catch_hook_panic(|| {
+            let local_id = self.view.borrow().local().id.clone();
+            // A link starts a new trace, which would discard the decision not to sample.
             let relation = if context.is_sampled() { label.relation } else { SpanRelation::Child };
-            let (kind, name, from) = (label.kind, label.name.as_deref(), from.id());
-            hook.extract(&IncomingTrace { context, relation, kind, name, is_request, from, node: &node })
+            hook.extract(&IncomingTrace {
+                context,
+                relation,
+                kind: label.kind,
+                name: label.name.as_deref(),
+                is_request,
+                from: from.id(),
+                node: &local_id,
+            })
         });
         span.map_or(HandlerSpan::NONE, HandlerSpan::new)
     }
 
+    /// Returns the result of `call`, or logs its panic and returns `None`.
     #[inline]
-    fn call_hook<T>(&self, call: impl FnOnce(&dyn TraceHook) -> T) -> Option<T> {
-        let hook = &*self.trace_hook.as_ref()?.0;
-        catch(|| call(hook)).inspect_err(|panic| self.log_hook_panic(panic)).ok()
+    fn catch_hook_panic<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
+        match catch(call) {
+            Ok(result) => Some(result),
+            Err(panic) => {
+                self.log_hook_panic(&panic);
+                None
+            }
+        }
     }
 
     #[cold]

@@ -37,28 +37,41 @@ pub struct TypeMismatch {
     pub why: Arc<str>,
 }
 
+/// The table of the known differences between this node's message types and those of its peers.
 #[derive(Default)]
-pub(crate) struct TypeMismatches(Mutex<SortedMap<(NodeId, &'static str, Direction), RecordedMismatch>>);
+pub(crate) struct TypeMismatches {
+    entries: Mutex<SortedMap<MismatchKey, RecordedMismatch>>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct MismatchKey {
+    peer: NodeId,
+    kind: &'static str,
+    direction: Direction,
+}
 
 struct RecordedMismatch {
+    /// See [`TypeMismatch::why`].
     why: Arc<str>,
+    /// When the entry was last recorded or looked up.
     used_at: Instant,
+    /// When the difference last made a message fail.
     refused_at: Option<Instant>,
 }
 
 impl TypeMismatches {
     /// Records a difference that can make messages fail. It is not listed until a message is refused.
     pub(crate) fn note_difference(&self, peer: &NodeId, kind: &'static str, direction: Direction, why: &str) {
-        let key = (peer.clone(), kind, direction);
+        let key = MismatchKey { peer: peer.clone(), kind, direction };
         let why = logs::text(why).to_string().into();
 
-        let mut entries = lock(&self.0);
-        let refused_at = entries.remove(&key).and_then(|entry| entry.refused_at);
+        let mut entries = lock(&self.entries);
+        let refused_at = entries.remove(&key).and_then(|previous| previous.refused_at);
         if entries.len() >= MAX_ENTRIES
-            && let Some((oldest, _)) = entries.iter().min_by_key(|(_, entry)| entry.used_at)
+            && let Some((oldest_key, _)) = entries.iter().min_by_key(|(_, entry)| entry.used_at)
         {
-            let oldest = oldest.clone();
-            entries.remove(&oldest);
+            let oldest_key = oldest_key.clone();
+            entries.remove(&oldest_key);
         }
         entries.insert(key, RecordedMismatch { why, used_at: now(), refused_at });
     }
@@ -70,24 +83,29 @@ impl TypeMismatches {
         kind: &'static str,
         direction: Direction,
     ) -> Option<Arc<str>> {
-        let mut entries = lock(&self.0);
-        let entry = entries.get_mut(&(peer.clone(), kind, direction))?;
-        entry.used_at = now();
-        entry.refused_at = Some(entry.used_at);
+        let key = MismatchKey { peer: peer.clone(), kind, direction };
+        let mut entries = lock(&self.entries);
+        let entry = entries.get_mut(&key)?;
+
+        let now = now();
+        entry.used_at = now;
+        entry.refused_at = Some(now);
         Some(entry.why.clone())
     }
 
     /// Returns the differences because of which a message was refused less than `window` ago.
     pub(crate) fn recent(&self, window: Duration) -> Vec<TypeMismatch> {
         let now = now();
-        let is_recent = |at| now.saturating_duration_since(at) < window;
+        let is_recent = |refused_at| now.saturating_duration_since(refused_at) < window;
 
-        let entries = lock(&self.0);
-        let recent = entries.iter().filter(|(_, entry)| entry.refused_at.is_some_and(is_recent));
-        recent
-            .map(|(key, entry)| {
-                let (peer, kind, direction) = key.clone();
-                TypeMismatch { peer, kind, direction, why: entry.why.clone() }
+        lock(&self.entries)
+            .iter()
+            .filter(|(_, entry)| entry.refused_at.is_some_and(is_recent))
+            .map(|(key, entry)| TypeMismatch {
+                peer: key.peer.clone(),
+                kind: key.kind,
+                direction: key.direction,
+                why: entry.why.clone(),
             })
             .collect()
     }
@@ -98,7 +116,9 @@ pub(crate) fn report_undecodable(core: &Core, peer: &NodeId, kind: &'static str,
     const TEXT: &str = "peer cannot decode a message; it serves a different type under this KIND";
 
     let why = core.mismatches.note_refusal(peer, kind, Direction::Outgoing);
-    let line = LogLine::Unread.of(Subject::Messages(kind, peer.shared_name().clone()));
+
+    let subject = Subject::Messages(kind, peer.shared_name().clone());
+    let line = LogLine::Unread.of(subject);
     let peer = logs::node(peer);
     match why {
         Some(why) => log!(core, line, warn[MessageTypes], kind, sent, %peer, %why, "{TEXT}"),

@@ -29,19 +29,21 @@ type Job<T> = Box<dyn FnOnce(&mut T) + Send>;
 /// A handle to a dedicated thread. The thread owns a value, such as a store or a seed source, and runs jobs
 /// on that value. One job can be queued while another runs. When the handle is dropped, the thread finishes
 /// its remaining jobs and then exits.
-pub(crate) struct UserThread<T>(mpsc::Sender<Job<T>>);
+pub(crate) struct UserThread<T> {
+    jobs: mpsc::Sender<Job<T>>,
+}
 
 impl<T: Send + 'static> UserThread<T> {
     pub(crate) fn start(name: &str, mut value: T) -> io::Result<Self> {
-        let (jobs, mut waiting) = mpsc::channel::<Job<T>>(1);
-        let run = move || {
-            while let Some(job) = waiting.blocking_recv() {
+        let (jobs, mut job_receiver) = mpsc::channel::<Job<T>>(1);
+        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            while let Some(job) = job_receiver.blocking_recv() {
                 job(&mut value);
             }
+            // The value's `Drop` may be application code, and may panic.
             let _ = catch(|| drop(value));
-        };
-        std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
-        Ok(Self(jobs))
+        })?;
+        Ok(Self { jobs })
     }
 
     /// Queues a job and waits for its result. Once queued, the job runs even if the returned future is
@@ -50,13 +52,17 @@ impl<T: Send + 'static> UserThread<T> {
         &self,
         job: impl FnOnce(&mut T, &mut ResultSender<R>) -> Result<R, ThreadError> + Send + 'static,
     ) -> Result<R, ThreadError> {
-        let (mut sender, result) = oneshot::channel();
-        let job = move |value: &mut T| {
-            let done = catch(|| job(value, &mut sender));
-            let _ = sender.send(done.unwrap_or_else(|panic| Err(ThreadError::Panicked(panic))));
+        let (mut sender, receiver) = oneshot::channel();
+        let run_and_reply = move |value: &mut T| {
+            let result = match catch(|| job(value, &mut sender)) {
+                Ok(result) => result,
+                Err(panic) => Err(ThreadError::Panicked(panic)),
+            };
+            let _ = sender.send(result);
         };
-        self.0.send(Box::new(job)).await.map_err(|_| ThreadError::Gone)?;
-        result.await.unwrap_or(Err(ThreadError::Gone))
+
+        self.jobs.send(Box::new(run_and_reply)).await.map_err(|_| ThreadError::Gone)?;
+        receiver.await.unwrap_or(Err(ThreadError::Gone))
     }
 }
 
@@ -65,8 +71,10 @@ pub(crate) async fn on_own_thread<R: Send + 'static>(
     name: &str,
     job: impl FnOnce() -> R + Send + 'static,
 ) -> Result<R, ThreadError> {
-    let (sender, result) = oneshot::channel();
-    let run = move || drop(sender.send(catch(job).map_err(ThreadError::Panicked)));
-    std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
-    result.await.unwrap_or(Err(ThreadError::Gone))
+    let (sender, receiver) = oneshot::channel();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let result = catch(job).map_err(ThreadError::Panicked);
+        let _ = sender.send(result);
+    })?;
+    receiver.await.unwrap_or(Err(ThreadError::Gone))
 }

@@ -14,16 +14,19 @@ use super::Core;
 /// A leave that is shorter than this logs no wait.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Maximum number of waits that one log line describes.
 const MAX_LISTED: usize = 5;
 
-/// Lists something that a leave waits for, until this value is dropped.
+/// A guard that keeps one description in the list of what a leave waits for, until the guard is dropped.
 #[derive(Debug)]
 pub struct Wait {
     _description: Arc<str>,
 }
 
+/// The list of what a leave waits for.
 #[derive(Default)]
 pub(crate) struct Waits {
+    /// Each description is owned by its [`Wait`], so the entry of a finished wait cannot be upgraded.
     descriptions: Mutex<Vec<Weak<str>>>,
     /// Whether Ctrl-C skips the waits.
     pub(crate) can_skip: AtomicBool,
@@ -34,18 +37,18 @@ pub(crate) struct Waits {
 impl Waits {
     pub(crate) fn begin(&self, description: String) -> Wait {
         let description = Arc::from(description);
-        let mut all = lock(&self.descriptions);
-        all.retain(|description| description.strong_count() > 0);
-        all.push(Arc::downgrade(&description));
+        let mut descriptions = lock(&self.descriptions);
+        descriptions.retain(|description| description.strong_count() > 0);
+        descriptions.push(Arc::downgrade(&description));
         Wait { _description: description }
     }
 
     fn describe(&self) -> String {
-        let all: Vec<_> = lock(&self.descriptions).iter().filter_map(Weak::upgrade).collect();
-        match all.len() {
+        let active: Vec<_> = lock(&self.descriptions).iter().filter_map(Weak::upgrade).collect();
+        match active.len() {
             0 => "queued messages, or handlers of `BeforeLeave`".to_owned(),
-            1..=MAX_LISTED => all.join(", "),
-            count => format!("{} and {} more", all[..MAX_LISTED].join(", "), count - MAX_LISTED),
+            1..=MAX_LISTED => active.join(", "),
+            count => format!("{} and {} more", active[..MAX_LISTED].join(", "), count - MAX_LISTED),
         }
     }
 }

@@ -44,7 +44,7 @@ pub enum LogCause {
 }
 
 impl LogCause {
-    const NAMED: [Self; 15] = [
+    const ALL: [Self; 15] = [
         Self::RefusedPeer,
         Self::UdpBlocked,
         Self::DatagramNotSent,
@@ -85,7 +85,10 @@ impl LogCause {
 
     /// Returns the `LogCause` that is attached to a `tracing` event, if any.
     pub fn of(event: &Metadata<'_>) -> Option<Self> {
-        let named = Self::NAMED.into_iter().find(|cause| cause.event_name() == event.name());
-        named.or_else(|| event.target().starts_with("actix_memberlist::joining::").then_some(Self::Joining))
+        if let Some(cause) = Self::ALL.into_iter().find(|cause| cause.event_name() == event.name()) {
+            return Some(cause);
+        }
+        let is_from_joining = event.target().starts_with("actix_memberlist::joining::");
+        is_from_joining.then_some(Self::Joining)
     }
 }

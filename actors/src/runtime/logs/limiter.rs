@@ -1,4 +1,4 @@
-//! Limits repeated log lines outside the node's own log.
+//! A rate limit for repeated log lines, for the crates that cannot use the node's own rate-limited log.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -8,26 +8,40 @@ use memberlist_protocol::util::rate_limit::LogRateLimit;
 
 /// A [`LogRateLimit`] that threads can share, and whose categories have names instead of numbers.
 pub struct LogLimiter {
-    lines: u32,
-    /// The names of the categories, in the order of their numbers, and their limits.
-    state: Mutex<(Vec<&'static str>, LogRateLimit<{ usize::MAX }>)>,
+    max_lines: u32,
+    state: Mutex<LimiterState>,
+}
+
+struct LimiterState {
+    /// The names of the categories. The index of a name is the category's number in `rate_limit`.
+    categories: Vec<&'static str>,
+    rate_limit: LogRateLimit<{ usize::MAX }>,
 }
 
 impl LogLimiter {
-    /// Allows `lines` log lines of each category per `interval`.
-    pub fn new(lines: u32, interval: Duration) -> Self {
-        Self { lines, state: Mutex::new((Vec::new(), LogRateLimit::new(interval))) }
+    /// Allows `max_lines` log lines of each category per `interval`.
+    pub fn new(max_lines: u32, interval: Duration) -> Self {
+        let state = LimiterState { categories: Vec::new(), rate_limit: LogRateLimit::new(interval) };
+        Self { max_lines, state: Mutex::new(state) }
     }
 
     /// Returns `None` if a line of `category` must be suppressed at `now`. Otherwise returns how many lines of
     /// that category were suppressed since the last one was logged.
     pub fn allow(&self, category: &'static str, now: Instant) -> Option<u64> {
-        let (names, limit) = &mut *lock(&self.state);
-        let number = names.iter().position(|name| *name == category).unwrap_or_else(|| {
-            names.push(category);
-            names.len() - 1
-        });
-        limit.say(number, self.lines, now)
+        let mut state = lock(&self.state);
+        let number = state.find_or_add(category);
+        state.rate_limit.say(number, self.max_lines, now)
+    }
+}
+
+impl LimiterState {
+    /// Returns the number of a category.
+    fn find_or_add(&mut self, category: &'static str) -> usize {
+        if let Some(number) = self.categories.iter().position(|name| *name == category) {
+            return number;
+        }
+        self.categories.push(category);
+        self.categories.len() - 1
     }
 }
 

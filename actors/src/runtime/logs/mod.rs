@@ -9,7 +9,7 @@ use std::fmt::{Display, Write};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Member, Name, NodeId, View};
@@ -28,7 +28,7 @@ mod subjects;
 
 pub use cause::LogCause;
 pub(crate) use subjects::Subject;
-use subjects::Subjects;
+use subjects::{MAX_LINES_PER_INTERVAL, Subjects};
 
 use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, REPLICATOR, STATE, TRANSPORT};
 use crate::runtime::clock::now;
@@ -51,6 +51,9 @@ const MAX_COMMAND_LINES: u32 = 20;
 /// node names.
 const MAX_TEXT_LEN: usize = 200;
 
+/// Maximum number of node names that are listed in one log line.
+const MAX_NAMES: usize = 5;
+
 /// Defines [`LogLine`] from a table. Each row gives a variant, its log level, and the text that describes the
 /// variant in the summary of suppressed lines.
 macro_rules! log_lines {
@@ -62,16 +65,22 @@ macro_rules! log_lines {
             Packet(WireError),
             /// A log line about a stream that was dropped because of invalid content.
             Stream(WireError),
-            /// A log line about a panic in the named actor. Actors that are not listed in [`PANICKING`] share
+            /// A log line about a panic in the named actor. Actors that are not listed in [`PANIC_SOURCES`] share
             /// one rate limit with background tasks.
             Panicked(&'static str),
             $( $line, )*
         }
 
-        /// The `LogLine` variants that have no fields. Each entry holds the variant, its log level, and its
-        /// description for the summary of suppressed lines.
-        const PLAIN: &[(LogLine, Level, &str)] = &[$( (LogLine::$line, Level::$level, $summary), )*];
+        const PLAIN_LINES: &[PlainLine] =
+            &[$( PlainLine { line: LogLine::$line, level: Level::$level, summary: $summary }, )*];
     };
+}
+
+/// A [`LogLine`] variant that has no fields, with the level and the text of its summary of suppressed lines.
+struct PlainLine {
+    line: LogLine,
+    level: Level,
+    summary: &'static str,
 }
 
 log_lines! {
@@ -174,23 +183,29 @@ log_lines! {
 
 /// The names of the actors that have their own rate limit for log lines about panics. The last entry covers
 /// all other actors and tasks.
-const PANICKING: [&str; 8] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, NODE, "a task"];
+const PANIC_SOURCES: [&str; 8] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, NODE, "a task"];
 
-const STREAM: usize = WireError::ALL.len();
-const PANICKED: usize = STREAM + WireError::ALL.len();
-const OTHERS: usize = PANICKED + PANICKING.len();
-const LINES: usize = OTHERS + PLAIN.len();
+// The rate limiter identifies each category by an index. The indices form four consecutive ranges: packet errors,
+// stream errors, panics and plain lines.
+const FIRST_STREAM_INDEX: usize = WireError::ALL.len();
+const FIRST_PANIC_INDEX: usize = FIRST_STREAM_INDEX + WireError::ALL.len();
+const FIRST_PLAIN_INDEX: usize = FIRST_PANIC_INDEX + PANIC_SOURCES.len();
+const CATEGORY_COUNT: usize = FIRST_PLAIN_INDEX + PLAIN_LINES.len();
 
 impl LogLine {
     fn index(self) -> usize {
-        let place = |error| WireError::ALL.iter().position(|each| *each == error).unwrap_or(0);
+        let error_offset = |error| WireError::ALL.iter().position(|known| *known == error).unwrap_or(0);
         match self {
-            Self::Packet(error) => place(error),
-            Self::Stream(error) => STREAM + place(error),
-            Self::Panicked(who) => {
-                PANICKED + PANICKING.iter().position(|each| *each == who).unwrap_or(PANICKING.len() - 1)
+            Self::Packet(error) => error_offset(error),
+            Self::Stream(error) => FIRST_STREAM_INDEX + error_offset(error),
+            Self::Panicked(actor) => {
+                let offset = PANIC_SOURCES.iter().position(|source| *source == actor);
+                FIRST_PANIC_INDEX + offset.unwrap_or(PANIC_SOURCES.len() - 1)
             }
-            plain => OTHERS + PLAIN.iter().position(|(each, ..)| *each == plain).unwrap_or(0),
+            line => {
+                let offset = PLAIN_LINES.iter().position(|plain| plain.line == line);
+                FIRST_PLAIN_INDEX + offset.unwrap_or(0)
+            }
         }
     }
 
@@ -206,8 +221,8 @@ impl LogLine {
 
     /// Attaches a subject, such as the peer that the log line is about. Each subject is rate-limited
     /// separately, so lines about other subjects do not suppress this line.
-    pub(crate) fn of(self, who: Subject) -> LogKey {
-        LogKey { line: self, who: Some(who) }
+    pub(crate) fn of(self, subject: Subject) -> LogKey {
+        LogKey { line: self, subject: Some(subject) }
     }
 }
 
@@ -215,31 +230,38 @@ impl LogLine {
 /// line's subject, such as a peer.
 pub(crate) struct LogKey {
     line: LogLine,
-    who: Option<Subject>,
+    subject: Option<Subject>,
 }
 
 impl From<LogLine> for LogKey {
     fn from(line: LogLine) -> Self {
-        Self { line, who: None }
+        Self { line, subject: None }
     }
 }
 
 /// Returns the log level and the summary text for the log line category at `index`.
 fn summary(index: usize) -> (Level, String) {
     match index {
-        0..STREAM => (Level::WARN, format!("packets dropped: {}", WireError::ALL[index])),
-        STREAM..PANICKED => (Level::WARN, format!("streams dropped: {}", WireError::ALL[index - STREAM])),
-        PANICKED..OTHERS => (Level::ERROR, format!("panics in {}", PANICKING[index - PANICKED])),
+        0..FIRST_STREAM_INDEX => (Level::WARN, format!("packets dropped: {}", WireError::ALL[index])),
+        FIRST_STREAM_INDEX..FIRST_PANIC_INDEX => {
+            let error = WireError::ALL[index - FIRST_STREAM_INDEX];
+            (Level::WARN, format!("streams dropped: {error}"))
+        }
+        FIRST_PANIC_INDEX..FIRST_PLAIN_INDEX => {
+            let source = PANIC_SOURCES[index - FIRST_PANIC_INDEX];
+            (Level::ERROR, format!("panics in {source}"))
+        }
         _ => {
-            let (_, level, text) = PLAIN[(index - OTHERS).min(PLAIN.len() - 1)];
-            (level, text.to_owned())
+            let offset = (index - FIRST_PLAIN_INDEX).min(PLAIN_LINES.len() - 1);
+            let plain = &PLAIN_LINES[offset];
+            (plain.level, plain.summary.to_owned())
         }
     }
 }
 
 /// The state of the log's rate limiter for the current interval.
 struct LogState {
-    throttle: LogRateLimit<LINES>,
+    rate_limit: LogRateLimit<CATEGORY_COUNT>,
     /// The subjects, such as peers, that log lines have mentioned in the current rate-limit interval. The
     /// subjects are grouped by log line category, and the map key is the category's index.
     subjects: SortedMap<usize, Subjects>,
@@ -248,8 +270,27 @@ struct LogState {
 impl LogState {
     /// Starts the next rate-limit interval for one log line category. Returns a formatted list of the
     /// subjects whose lines were suppressed in the previous interval.
-    fn begin(&mut self, index: usize, view: &View) -> String {
-        self.subjects.get_mut(&index).map(|subjects| subjects.begin(view)).unwrap_or_default()
+    fn start_interval(&mut self, index: usize, view: &View) -> String {
+        match self.subjects.get_mut(&index) {
+            Some(subjects) => subjects.start_interval(view),
+            None => String::new(),
+        }
+    }
+
+    /// Applies the rate limit to one line of the category at `index`. Returns `None` if the line must be suppressed.
+    /// Otherwise, returns the number of suppressed lines that no summary has reported yet.
+    fn admit(&mut self, index: usize, key: LogKey, now: Instant) -> Option<u64> {
+        let Some(subject) = key.subject else {
+            return self.rate_limit.say(index, key.line.limit(), now);
+        };
+
+        let subjects = self.subjects.entry(index).or_default();
+        let max_lines = if subjects.must_suppress(&subject) { 0 } else { MAX_LINES_PER_INTERVAL };
+        let unreported = self.rate_limit.say(index, max_lines, now);
+
+        let was_suppressed = unreported.is_none();
+        subjects.note(subject, was_suppressed);
+        unreported
     }
 }
 
@@ -260,19 +301,20 @@ pub(crate) struct Logs {
     state: Mutex<LogState>,
     /// Wakes the task that writes summaries of suppressed log lines. The task is notified when the first line
     /// in a category is suppressed. It then writes a summary at the end of the interval.
-    wake: Notify,
-    left_out: AtomicU64,
+    summary_needed: Notify,
+    suppressed_total: AtomicU64,
 }
 
 impl Logs {
     pub(crate) fn new(view: Follower<View>) -> Self {
         let node = view.borrow().local().id.shared_name().clone();
+        let state = LogState { rate_limit: LogRateLimit::new(INTERVAL), subjects: SortedMap::new() };
         Self {
             node,
             view,
-            state: Mutex::new(LogState { throttle: LogRateLimit::new(INTERVAL), subjects: SortedMap::new() }),
-            wake: Notify::new(),
-            left_out: AtomicU64::new(0),
+            state: Mutex::new(state),
+            summary_needed: Notify::new(),
+            suppressed_total: AtomicU64::new(0),
         }
     }
 
@@ -283,61 +325,61 @@ impl Logs {
 
     /// Returns the total number of log lines that the rate limit has suppressed.
     pub(crate) fn left_out(&self) -> u64 {
-        self.left_out.load(Relaxed)
+        self.suppressed_total.load(Relaxed)
     }
 
     /// Applies the rate limit to one log line, and returns true if the line may be written. Otherwise,
     /// records the line as suppressed and returns false.
-    pub(crate) fn may_write(&self, about: impl Into<LogKey>) -> bool {
-        let LogKey { line, who } = about.into();
-        let (index, now) = (line.index(), now());
+    pub(crate) fn may_write(&self, key: impl Into<LogKey>) -> bool {
+        let key = key.into();
+        let index = key.line.index();
+        let now = now();
+
         let mut state = lock(&self.state);
-        let before = if state.throttle.is_over(index, now) {
-            state.begin(index, &self.view.borrow())
+        let previous_subjects = if state.rate_limit.is_over(index, now) {
+            state.start_interval(index, &self.view.borrow())
         } else {
             String::new()
         };
-        let limit = match &who {
-            None => line.limit(),
-            Some(who) if state.subjects.get(&index).is_some_and(|subjects| subjects.is_done(who)) => 0,
-            Some(_) => subjects::MAX_LINES_PER_INTERVAL,
+
+        let Some(unreported) = state.admit(index, key, now) else {
+            self.suppressed_total.fetch_add(1, Relaxed);
+            let is_first_suppressed_line = state.rate_limit.unsaid(index) == 1;
+            if is_first_suppressed_line {
+                self.summary_needed.notify_one();
+            }
+            return false;
         };
-        let left_out = state.throttle.say(index, limit, now);
-        if let Some(who) = who {
-            state.subjects.entry(index).or_default().note(who, left_out.is_some());
+        drop(state);
+
+        // This line may have started a new interval before the previous interval was summarized.
+        if unreported > 0 {
+            self.write_summary(index, unreported, &previous_subjects);
         }
-        match left_out {
-            Some(left_out) => {
-                drop(state);
-                if left_out > 0 {
-                    self.write_summary(index, left_out, &before);
-                }
-                true
-            }
-            None => {
-                self.left_out.fetch_add(1, Relaxed);
-                if state.throttle.unsaid(index) == 1 {
-                    self.wake.notify_one();
-                }
-                false
-            }
-        }
+        true
     }
 
-    /// Looks up the member that a log line is about, and returns the member's name. `who` is the subject of
-    /// the line. Returns `None` if no such member is known.
-    pub(crate) fn member(&self, who: &Subject) -> Option<DisplayValue<String>> {
-        who.member(&self.view.borrow()).map(|member| display(name(member.name()).to_string()))
+    /// Returns the name of the member that a log line's subject refers to, or `None` if no such member is known.
+    pub(crate) fn member(&self, subject: &Subject) -> Option<DisplayValue<String>> {
+        let view = self.view.borrow();
+        let member = subject.member(&view)?;
+        let escaped_name = name(member.name()).to_string();
+        Some(display(escaped_name))
     }
 
     /// Logs how many lines in one log line category were suppressed during the last rate-limit interval.
-    fn write_summary(&self, index: usize, left_out: u64, subject_list: &str) {
-        let (level, what) = summary(index);
-        let (node, seconds) = (self.node(), INTERVAL.as_secs());
+    fn write_summary(&self, index: usize, suppressed: u64, subject_list: &str) {
+        let (level, description) = summary(index);
+        let node = self.node();
+        let seconds = INTERVAL.as_secs();
+
         // The `tracing` macros require a constant level.
         macro_rules! summarize {
             ($level:ident) => {
-                tracing::$level!(name: LogCause::Summary.event_name(), %node, left_out, "suppressed {left_out} similar log lines in the last {seconds} s: {what}{subject_list}")
+                tracing::$level!(
+                    name: LogCause::Summary.event_name(), %node, left_out = suppressed,
+                    "suppressed {suppressed} similar log lines in the last {seconds} s: {description}{subject_list}"
+                )
             };
         }
         match level {
@@ -351,13 +393,14 @@ impl Logs {
     /// Logs summaries of suppressed lines. Calls `next` repeatedly until it returns `None`, and writes one
     /// summary per result. Each result holds the index of a log line category, and the number of suppressed
     /// lines in that category.
-    fn write_summaries(&self, next: impl Fn(&mut LogRateLimit<LINES>) -> Option<(usize, u64)>) {
+    fn write_summaries(&self, next: impl Fn(&mut LogRateLimit<CATEGORY_COUNT>) -> Option<(usize, u64)>) {
         loop {
             let mut state = lock(&self.state);
-            let Some((index, left_out)) = next(&mut state.throttle) else { return };
-            let subject_list = state.begin(index, &self.view.borrow());
+            let Some((index, suppressed)) = next(&mut state.rate_limit) else { return };
+            let subject_list = state.start_interval(index, &self.view.borrow());
             drop(state);
-            self.write_summary(index, left_out, &subject_list);
+
+            self.write_summary(index, suppressed, &subject_list);
         }
     }
 
@@ -370,15 +413,16 @@ impl Logs {
 /// Runs the task that writes a summary after each interval in which lines were suppressed.
 pub(crate) async fn summarize(logs: Arc<Logs>) {
     loop {
-        logs.write_summaries(|throttle| throttle.left_out(now()));
-        let due = lock(&logs.state).throttle.due();
-        match due {
-            Some(at) => tokio::select! {
+        logs.write_summaries(|rate_limit| rate_limit.left_out(now()));
+
+        let next_summary_at = lock(&logs.state).rate_limit.due();
+        match next_summary_at {
+            Some(due) => tokio::select! {
                 biased;
-                () = logs.wake.notified() => {}
-                () = sleep_until(at.into()) => {}
+                () = logs.summary_needed.notified() => {}
+                () = sleep_until(due.into()) => {}
             },
-            None => logs.wake.notified().await,
+            None => logs.summary_needed.notified().await,
         }
     }
 }
@@ -386,15 +430,15 @@ pub(crate) async fn summarize(logs: Arc<Logs>) {
 /// Logs an event, subject to the rate limit of its log line category. To attach a [`LogCause`] to the event,
 /// write `warn[Cause]` instead of `warn`.
 macro_rules! log {
-    ($core:expr, $line:expr, $level:ident[$cause:ident], $($what:tt)+) => {
+    ($core:expr, $line:expr, $level:ident[$cause:ident], $($fields_and_message:tt)+) => {
         if $core.logs.may_write($line) {
             const NAME: &str = $crate::runtime::logs::LogCause::$cause.event_name();
-            tracing::$level!(name: NAME, node = %$core.logs.node(), $($what)+);
+            tracing::$level!(name: NAME, node = %$core.logs.node(), $($fields_and_message)+);
         }
     };
-    ($core:expr, $line:expr, $level:ident, $($what:tt)+) => {
+    ($core:expr, $line:expr, $level:ident, $($fields_and_message:tt)+) => {
         if $core.logs.may_write($line) {
-            tracing::$level!(node = %$core.logs.node(), $($what)+);
+            tracing::$level!(node = %$core.logs.node(), $($fields_and_message)+);
         }
     };
 }
@@ -402,33 +446,39 @@ pub(crate) use log;
 
 /// Formats a [`NodeId`] as its `Display` implementation does, but with the name escaped and truncated.
 pub(crate) fn node(id: &NodeId) -> impl Display + '_ {
-    struct ShownId<'a>(&'a NodeId);
-    impl Display for ShownId<'_> {
-        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            write!(f, "{}#{:04x}", name(self.0.name()), self.0.run() & 0xffff)
-        }
-    }
     ShownId(id)
+}
+
+struct ShownId<'a>(&'a NodeId);
+
+impl Display for ShownId<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(id) = self;
+        write!(f, "{}#{:04x}", name(id.name()), id.run() & 0xffff)
+    }
 }
 
 /// Formats a list of names for the log. Shows at most five names, followed by a count of any omitted names.
 pub(crate) fn names(names: &[Name]) -> impl Display + '_ {
-    /// Maximum number of node names that are listed in one log line.
-    const MAX_NAMES: usize = 5;
-    struct Names<'a>(&'a [Name]);
-    impl Display for Names<'_> {
-        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_char('[')?;
-            for (i, each) in self.0.iter().take(MAX_NAMES).enumerate() {
-                write!(f, "{}{}", if i == 0 { "" } else { ", " }, name(each))?;
-            }
-            match self.0.len().saturating_sub(MAX_NAMES) {
-                0 => f.write_char(']'),
-                more => write!(f, ", and {more} more]"),
-            }
+    ShownNames(names)
+}
+
+struct ShownNames<'a>(&'a [Name]);
+
+impl Display for ShownNames<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(names) = self;
+        f.write_char('[')?;
+        for (index, listed_name) in names.iter().take(MAX_NAMES).enumerate() {
+            let separator = if index == 0 { "" } else { ", " };
+            write!(f, "{separator}{}", name(listed_name))?;
+        }
+
+        match names.len().saturating_sub(MAX_NAMES) {
+            0 => f.write_char(']'),
+            omitted => write!(f, ", and {omitted} more]"),
         }
     }
-    Names(names)
 }
 
 /// Describes, for the log, which fields differ between two versions of a member's record. For metadata, only
@@ -442,15 +492,24 @@ pub(crate) fn difference(before: &Member, after: &Member) -> impl Display {
         parts.push(format!("meta {} -> {} bytes", before.meta.len(), after.meta.len()));
     }
     if before.tags != after.tags {
-        let keys: SortedSet<_> = before.tags.keys().chain(after.tags.keys()).collect();
-        let keys = keys.iter().copied().filter(|key| before.tags.get(*key) != after.tags.get(*key));
-        let keys: Vec<Name> = keys.map(|key| key.as_str().into()).collect();
+        let keys = changed_tag_keys(before, after);
         parts.push(format!("tags {}", names(&keys)));
     }
     if before.versions != after.versions {
         parts.push("versions".to_owned());
     }
     parts.join(", ")
+}
+
+/// Returns the keys of the tags that were added, removed or changed, in order.
+fn changed_tag_keys(before: &Member, after: &Member) -> Vec<Name> {
+    let all_keys: SortedSet<_> = before.tags.keys().chain(after.tags.keys()).collect();
+    all_keys
+        .iter()
+        .copied()
+        .filter(|key| before.tags.get(*key) != after.tags.get(*key))
+        .map(|key| key.as_str().into())
+        .collect()
 }
 
 /// Escapes and truncates untrusted text.
@@ -466,10 +525,11 @@ mod tests {
     fn log_lines_are_counted_by_kind() {
         let wire =
             WireError::ALL.into_iter().flat_map(|error| [LogLine::Packet(error), LogLine::Stream(error)]);
-        let lines = wire.chain(PANICKING.map(LogLine::Panicked)).chain(PLAIN.iter().map(|(line, ..)| *line));
+        let plain = PLAIN_LINES.iter().map(|plain| plain.line);
+        let lines = wire.chain(PANIC_SOURCES.map(LogLine::Panicked)).chain(plain);
         let mut indices: Vec<_> = lines.map(LogLine::index).collect();
         indices.sort_unstable();
-        assert_eq!(indices, (0..LINES).collect::<Vec<_>>());
+        assert_eq!(indices, (0..CATEGORY_COUNT).collect::<Vec<_>>());
         assert_eq!(LogLine::Panicked("stream ping").index(), LogLine::Panicked("a task").index());
         assert_eq!(summary(LogLine::UdpLost.index()).1, "members that answer pings only over TCP");
     }

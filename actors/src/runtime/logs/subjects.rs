@@ -49,14 +49,7 @@ impl Subject {
     pub(crate) fn member<'a>(&self, view: &'a View) -> Option<&'a Arc<Member>> {
         match self {
             Self::At(addr) => view.all().find(|member| member.addr == *addr),
-            // A host identifies a member only if exactly one peer runs on it. On this node's own host, a further
-            // node is a likelier sender than a healthy peer.
-            Self::Host(ip) => {
-                let mut there =
-                    view.all().filter(|member| member.addr.ip() == *ip && member.id != view.local().id);
-                let only = there.next().filter(|_| there.next().is_none());
-                only.filter(|member| *ip != view.local().addr.ip() || member.state != MemberState::Alive)
-            }
+            Self::Host(ip) => sole_peer_on_host(view, *ip),
             Self::Node(name, _) | Self::Messages(_, name) | Self::Map(_, Some(name)) => view.get(name),
             Self::Source(_) | Self::Kind(_) | Self::Map(_, None) => None,
         }
@@ -66,58 +59,83 @@ impl Subject {
     /// ephemeral port of a stream.
     pub(crate) fn is(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Node(name, addr), Self::Node(other, there)) => name == other && addr.ip() == there.ip(),
+            (Self::Node(name, addr), Self::Node(other_name, other_addr)) => {
+                name == other_name && addr.ip() == other_addr.ip()
+            }
             _ => self == other,
         }
     }
 
     /// Describes the subject for the log. An address is shown with the name of the member at that address.
     fn description(&self, view: &View) -> String {
-        let known = |at: String| match self.member(view) {
-            Some(member) => format!("{} at {at}", name(member.name())),
-            None => at,
-        };
         match self {
-            Self::At(addr) => known(addr.to_string()),
-            Self::Host(ip) => known(ip.to_string()),
-            Self::Node(id, addr) => format!("{} at {addr}", name(id)),
+            Self::At(addr) => self.with_member_name(addr.to_string(), view),
+            Self::Host(ip) => self.with_member_name(ip.to_string(), view),
+            Self::Node(node, addr) => format!("{} at {addr}", name(node)),
             Self::Source(source) => source.to_string(),
             Self::Map(map, None) => name(map).to_string(),
             Self::Map(map, Some(holder)) => format!("{} with {}", name(map), name(holder)),
             Self::Kind(kind) => (*kind).to_owned(),
-            Self::Messages(kind, to) => format!("{kind} with {}", name(to)),
+            Self::Messages(kind, peer) => format!("{kind} with {}", name(peer)),
         }
     }
+
+    fn with_member_name(&self, address: String, view: &View) -> String {
+        match self.member(view) {
+            Some(member) => format!("{} at {address}", name(member.name())),
+            None => address,
+        }
+    }
+}
+
+/// Returns the peer that a host's address identifies, which requires that exactly one peer runs on that host.
+fn sole_peer_on_host(view: &View, host: IpAddr) -> Option<&Arc<Member>> {
+    let local = view.local();
+    let mut peers_on_host = view.all().filter(|member| member.addr.ip() == host && member.id != local.id);
+    let peer = peers_on_host.next()?;
+    if peers_on_host.next().is_some() {
+        return None;
+    }
+
+    // On this node's own host, an unknown node is a likelier sender than a healthy peer.
+    if host == local.addr.ip() && peer.state == MemberState::Alive {
+        return None;
+    }
+    Some(peer)
 }
 
 /// The subjects, such as peers, of the log lines in one category. Covers only the current rate-limit
 /// interval.
 #[derive(Debug, Default)]
 pub(super) struct Subjects {
-    /// The subjects recorded so far, each with the number of log lines about it that were suppressed.
-    known: Vec<(Subject, u64)>,
+    listed: Vec<ListedSubject>,
     /// Whether a log line was suppressed without recording its subject, because `MAX_LISTED` subjects had
     /// already been recorded.
-    others: bool,
+    has_unlisted: bool,
+}
+
+#[derive(Debug)]
+struct ListedSubject {
+    subject: Subject,
+    /// Whether a log line about the subject was suppressed in this interval.
+    was_suppressed: bool,
 }
 
 impl Subjects {
-    /// Returns true if further log lines about `who` must be suppressed in this interval. This is the case if
-    /// `who` is already in the list of recorded subjects. It is also the case if that list is full
-    /// (`MAX_LISTED` entries).
-    pub(super) fn is_done(&self, who: &Subject) -> bool {
-        self.known.len() == MAX_LISTED || self.known.iter().any(|(known, _)| known.is(who))
+    /// Returns true if further log lines about `subject` must be suppressed in this interval. This is the case if
+    /// the subject is already listed, or if the list is full.
+    pub(super) fn must_suppress(&self, subject: &Subject) -> bool {
+        self.listed.len() == MAX_LISTED || self.listed.iter().any(|entry| entry.subject.is(subject))
     }
 
-    /// Records that a log line was about the subject `who`. `written` is true if the line was written, and
-    /// false if it was suppressed.
-    pub(super) fn note(&mut self, who: Subject, written: bool) {
-        let left_out = u64::from(!written);
-        let room = self.known.len() < MAX_LISTED;
-        match self.known.iter_mut().find(|(known, _)| known.is(&who)) {
-            Some((_, count)) => *count += left_out,
-            None if room => self.known.push((who, left_out)),
-            None => self.others |= !written,
+    /// Records that a log line about `subject` was written or suppressed.
+    pub(super) fn note(&mut self, subject: Subject, was_suppressed: bool) {
+        if let Some(entry) = self.listed.iter_mut().find(|entry| entry.subject.is(&subject)) {
+            entry.was_suppressed |= was_suppressed;
+        } else if self.listed.len() < MAX_LISTED {
+            self.listed.push(ListedSubject { subject, was_suppressed });
+        } else {
+            self.has_unlisted |= was_suppressed;
         }
     }
 
@@ -126,14 +144,20 @@ impl Subjects {
     ///
     /// Returns those subjects formatted for the summary, for example
     /// ` (n4 at 10.0.0.4:7946, 10.0.0.5:7946 and others)`.
-    pub(super) fn begin(&mut self, view: &View) -> String {
-        self.known.retain(|(_, left_out)| *left_out > 0);
-        self.known.iter_mut().for_each(|(_, left_out)| *left_out = 0);
-        let mut named: Vec<_> = self.known.iter().map(|(who, _)| who.description(view)).collect();
-        if std::mem::take(&mut self.others) {
-            named.push("others".to_owned());
+    pub(super) fn start_interval(&mut self, view: &View) -> String {
+        self.listed.retain(|entry| entry.was_suppressed);
+        for entry in &mut self.listed {
+            entry.was_suppressed = false;
         }
-        match named.split_last() {
+
+        let mut descriptions: Vec<_> =
+            self.listed.iter().map(|entry| entry.subject.description(view)).collect();
+        if self.has_unlisted {
+            self.has_unlisted = false;
+            descriptions.push("others".to_owned());
+        }
+
+        match descriptions.split_last() {
             None => String::new(),
             Some((last, [])) => format!(" ({last})"),
             Some((last, rest)) => format!(" ({} and {last})", rest.join(", ")),
