@@ -2,10 +2,10 @@
 
 use metrics::{Label, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge};
 
-use super::{Histogram, Kind, Metrics, TABLE, Value};
+use super::{Described, Histogram, Kind, Metrics, TABLE, Value};
 
 /// Converts the application's labels to the facade's type.
-pub(super) fn labels(labels: &[(&str, &str)]) -> Vec<Label> {
+pub(super) fn to_labels(labels: &[(&str, &str)]) -> Vec<Label> {
     labels.iter().map(|(key, value)| Label::new(key.to_string(), value.to_string())).collect()
 }
 
@@ -24,23 +24,23 @@ impl Metrics {
     /// exporter that renames counters, such as the Prometheus exporter with recommended naming, therefore
     /// breaks the histogram. Use a [`Reporter`](super::Reporter) to record real histograms.
     pub fn record(&self, labels: &[(&str, &str)]) {
-        self.record_in(&self::labels(labels), buckets);
+        self.record_with(&to_labels(labels), record_as_plain_series);
     }
 
-    /// Writes all counters and gauges to the metrics recorder. Histograms are passed to the `histogram`
-    /// callback instead.
-    pub(super) fn record_in(
+    /// Writes all counters and gauges to the metrics recorder. Histograms are passed to `record_histogram` instead.
+    pub(super) fn record_with(
         &self,
-        common: &[Label],
-        mut histogram: impl FnMut(&'static str, Vec<Label>, &Histogram),
+        common_labels: &[Label],
+        mut record_histogram: impl FnMut(&'static str, Vec<Label>, &Histogram),
     ) {
         for sample in self.samples() {
-            let mut labels = common.to_vec();
+            let mut labels = common_labels.to_vec();
             labels.extend(sample.labels.into_iter().map(|(key, value)| Label::new(key, value)));
+
             match sample.value {
-                Value::Counter(n) => counter!(sample.name, labels).absolute(n),
-                Value::Gauge(n) => gauge!(sample.name, labels).set(n),
-                Value::Histogram(values) => histogram(sample.name, labels, &values),
+                Value::Counter(count) => counter!(sample.name, labels).absolute(count),
+                Value::Gauge(value) => gauge!(sample.name, labels).set(value),
+                Value::Histogram(histogram) => record_histogram(sample.name, labels, &histogram),
             }
         }
     }
@@ -49,12 +49,13 @@ impl Metrics {
     /// once.
     pub fn describe() {
         for metric in TABLE {
-            let (name, help) = (metric.name, metric.help);
+            let Described { name, help, .. } = *metric;
             let unit = match metric.unit {
                 "seconds" => Unit::Seconds,
                 "bytes" => Unit::Bytes,
                 _ => Unit::Count,
             };
+
             match metric.kind {
                 Kind::Counter => describe_counter!(name, unit, help),
                 Kind::Gauge => describe_gauge!(name, unit, help),
@@ -70,15 +71,17 @@ impl Metrics {
     }
 }
 
-fn buckets(name: &'static str, labels: Vec<Label>, histogram: &Histogram) {
-    let mut below = 0;
-    let bounds = histogram.bounds.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
-    for (bound, n) in bounds.zip(&histogram.counts) {
-        below += n;
-        let mut labels = labels.clone();
-        labels.push(Label::new("le", bound));
-        counter!(format!("{name}_bucket"), labels).absolute(below);
+/// Records a histogram as the counters and the gauge that [`Metrics::record`] describes.
+fn record_as_plain_series(name: &'static str, labels: Vec<Label>, histogram: &Histogram) {
+    let upper_bounds = histogram.bounds.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
+    let mut cumulative_count = 0;
+    for (upper_bound, count) in upper_bounds.zip(&histogram.counts) {
+        cumulative_count += count;
+        let mut bucket_labels = labels.clone();
+        bucket_labels.push(Label::new("le", upper_bound));
+        counter!(format!("{name}_bucket"), bucket_labels).absolute(cumulative_count);
     }
-    counter!(format!("{name}_count"), labels.clone()).absolute(below);
+
+    counter!(format!("{name}_count"), labels.clone()).absolute(cumulative_count);
     gauge!(format!("{name}_sum"), labels).set(histogram.sum);
 }

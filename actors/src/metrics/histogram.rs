@@ -8,22 +8,26 @@ use std::time::Duration;
 
 /// Defines the upper bounds of a histogram's buckets, in nanoseconds or bytes.
 pub(crate) trait Scale {
-    const BOUNDS: [u64; BOUNDS];
+    const BOUNDS: [u64; BOUND_COUNT];
     /// The divisor that converts a value to the exported unit (seconds or bytes).
     const UNIT: f64;
 }
 
 /// The number of bucket bounds in each histogram. An extra bucket holds values above the last bound.
-const BOUNDS: usize = 16;
+const BOUND_COUNT: usize = 16;
 
-/// Nanoseconds in a second.
-const SECOND: f64 = 1e9;
+const NANOS_PER_MICROSECOND: u64 = 1000;
+const NANOS_PER_MILLISECOND: u64 = 1_000_000;
+const NANOS_PER_SECOND: f64 = 1e9;
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
 
 /// Converts histogram bucket bounds to nanoseconds. `unit` is the number of nanoseconds in one unit of
 /// `bounds`.
-const fn times(unit: u64, mut bounds: [u64; BOUNDS]) -> [u64; BOUNDS] {
+const fn to_nanos(unit: u64, mut bounds: [u64; BOUND_COUNT]) -> [u64; BOUND_COUNT] {
     let mut i = 0;
-    while i < BOUNDS {
+    while i < BOUND_COUNT {
         bounds[i] *= unit;
         i += 1;
     }
@@ -35,14 +39,14 @@ const fn times(unit: u64, mut bounds: [u64; BOUNDS]) -> [u64; BOUNDS] {
 pub(crate) struct ShortTimes;
 
 impl Scale for ShortTimes {
-    const BOUNDS: [u64; BOUNDS] = times(
-        1000,
+    const BOUNDS: [u64; BOUND_COUNT] = to_nanos(
+        NANOS_PER_MICROSECOND,
         [
             100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
             2_500_000, 5_000_000, 10_000_000,
         ],
     );
-    const UNIT: f64 = SECOND;
+    const UNIT: f64 = NANOS_PER_SECOND;
 }
 
 /// Histogram buckets from 50 ms to 5 minutes, for timing processes that span several gossip or probe rounds.
@@ -50,14 +54,14 @@ impl Scale for ShortTimes {
 pub(crate) struct LongTimes;
 
 impl Scale for LongTimes {
-    const BOUNDS: [u64; BOUNDS] = times(
-        1_000_000,
+    const BOUNDS: [u64; BOUND_COUNT] = to_nanos(
+        NANOS_PER_MILLISECOND,
         [
             50, 100, 250, 500, 1000, 2000, 3000, 5000, 7500, 10_000, 15_000, 20_000, 30_000, 60_000, 120_000,
             300_000,
         ],
     );
-    const UNIT: f64 = SECOND;
+    const UNIT: f64 = NANOS_PER_SECOND;
 }
 
 /// Histogram buckets for sizes from 64 bytes to 64 MiB.
@@ -65,34 +69,47 @@ impl Scale for LongTimes {
 pub(crate) struct ByteSizes;
 
 impl Scale for ByteSizes {
-    const BOUNDS: [u64; BOUNDS] = {
-        let (mut bounds, mut i) = ([64; BOUNDS], 1);
-        while i < BOUNDS {
-            // Bounds double up to 64 KiB, then quadruple.
-            bounds[i] = bounds[i - 1] * if i <= 10 { 2 } else { 4 };
-            i += 1;
-        }
-        bounds
-    };
+    // Bounds double up to 64 KiB, then quadruple.
+    const BOUNDS: [u64; BOUND_COUNT] = [
+        64,
+        128,
+        256,
+        512,
+        KIB,
+        2 * KIB,
+        4 * KIB,
+        8 * KIB,
+        16 * KIB,
+        32 * KIB,
+        64 * KIB,
+        256 * KIB,
+        MIB,
+        4 * MIB,
+        16 * MIB,
+        64 * MIB,
+    ];
     const UNIT: f64 = 1.0;
 }
 
 /// The atomic counters behind a [`Histogram`].
 #[derive(Debug, Default)]
 pub(crate) struct Buckets<S> {
-    counts: [AtomicU64; BOUNDS + 1],
+    counts: [AtomicU64; BOUND_COUNT + 1],
     sum: AtomicU64,
     scale: PhantomData<S>,
 }
 
 impl<S: Scale> Buckets<S> {
-    pub(crate) fn observe(&self, time: Duration) {
-        self.observe_value(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+    /// Records a duration.
+    pub(crate) fn observe(&self, duration: Duration) {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        self.observe_value(nanos);
     }
 
+    /// Records a value in the unit of the scale's bounds.
     pub(crate) fn observe_value(&self, value: u64) {
-        let at = S::BOUNDS.iter().position(|bound| value <= *bound).unwrap_or(BOUNDS);
-        self.counts[at].fetch_add(1, Relaxed);
+        let bucket = S::BOUNDS.iter().position(|bound| value <= *bound).unwrap_or(BOUND_COUNT);
+        self.counts[bucket].fetch_add(1, Relaxed);
         self.sum.fetch_add(value, Relaxed);
     }
 
@@ -137,14 +154,19 @@ impl Histogram {
     /// Returns infinity if the quantile is above the last bound, and `None` if the histogram is empty.
     #[must_use]
     pub fn quantile(&self, share: f64) -> Option<f64> {
-        let count = self.count();
-        let wanted = (count as f64 * share.clamp(0.0, 1.0)).ceil().max(1.0) as u64;
-        let mut seen = 0;
-        let at = self.counts.iter().position(|n| {
-            seen += n;
-            seen >= wanted
-        })?;
-        Some(self.bounds.get(at).copied().unwrap_or(f64::INFINITY))
+        // The position of the quantile among the sorted values, starting at 1.
+        let exact_rank = self.count() as f64 * share.clamp(0.0, 1.0);
+        let rank = exact_rank.ceil().max(1.0) as u64;
+
+        let mut cumulative_count = 0;
+        for (bucket, count) in self.counts.iter().enumerate() {
+            cumulative_count += count;
+            if cumulative_count >= rank {
+                let upper_bound = self.bounds.get(bucket).copied();
+                return Some(upper_bound.unwrap_or(f64::INFINITY));
+            }
+        }
+        None
     }
 }
 
@@ -158,7 +180,7 @@ mod tests {
             assert!(S::BOUNDS.is_sorted_by(|a, b| a < b));
             let Histogram { bounds, counts, .. } = Buckets::<S>::default().read();
             assert_eq!(counts.len(), bounds.len() + 1);
-            (bounds[0], bounds[BOUNDS - 1])
+            (bounds[0], bounds[BOUND_COUNT - 1])
         }
         assert_eq!(of::<ShortTimes>(), (0.0001, 10.0));
         assert_eq!(of::<LongTimes>(), (0.05, 300.0));
@@ -173,7 +195,7 @@ mod tests {
         }
         let histogram = buckets.read();
         assert_eq!(histogram.counts[..4], [2, 1, 0, 1]);
-        assert_eq!(histogram.counts[BOUNDS], 1);
+        assert_eq!(histogram.counts[BOUND_COUNT], 1);
         assert_eq!(histogram.count(), 5);
         assert!((histogram.sum - 20.001_201).abs() < 1e-9);
     }

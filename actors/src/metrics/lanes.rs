@@ -10,6 +10,7 @@ use super::up;
 /// The lane names, in order of priority.
 pub(super) const NAMES: [&str; 3] = ["urgent", "ordered", "bulk"];
 
+/// The counters behind [`LaneMetrics`], which documents the fields.
 #[derive(Debug, Default)]
 pub(crate) struct LaneCounters {
     queued: AtomicU64,
@@ -22,21 +23,23 @@ pub(crate) struct LaneCounters {
 }
 
 impl LaneCounters {
+    /// Counts one message of this size that was queued for sending.
     pub(crate) fn queued(&self, bytes: usize) {
         up(&self.queued);
         self.queued_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Counts messages with a total of `bytes`. `receipt` belongs to the last message, and all others were accepted.
-    pub(crate) fn received(&self, count: u64, bytes: usize, receipt: Receipt) {
+    /// Counts a series of received messages with a total of `bytes`. Only the last message of a series can have been
+    /// refused, which `last_receipt` tells.
+    pub(crate) fn received(&self, count: u64, bytes: usize, last_receipt: Receipt) {
         self.received.fetch_add(count, Relaxed);
         self.received_bytes.fetch_add(bytes as u64, Relaxed);
-        if receipt != Receipt::Taken {
+        if last_receipt != Receipt::Taken {
             up(&self.refused);
         }
     }
 
-    pub(super) fn both_ways(&self) -> u64 {
+    pub(super) fn delivered_and_received(&self) -> u64 {
         self.delivered.load(Relaxed) + self.received.load(Relaxed)
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Metrics are defined in `metrics/table.rs`, and drop reasons in `metrics/reasons.rs`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -30,6 +31,7 @@ mod table;
 pub(crate) mod topics;
 
 pub use histogram::Histogram;
+use lanes::LaneCounters;
 pub use lanes::LaneMetrics;
 pub use maps::MapMetrics;
 pub(crate) use reasons::DropReason;
@@ -56,6 +58,14 @@ impl<const N: usize> Default for LabelledCounters<N> {
     }
 }
 
+impl<const N: usize> LabelledCounters<N> {
+    /// Returns the counts by label value. The `label_values` must be in the order of the counters.
+    fn read(&self, label_values: impl IntoIterator<Item = &'static str>) -> BTreeMap<&'static str, u64> {
+        let counts = self.iter().map(|counter| counter.load(Relaxed));
+        btree_map(label_values.into_iter().zip(counts))
+    }
+}
+
 impl<const N: usize> std::ops::Deref for LabelledCounters<N> {
     type Target = [AtomicU64];
 
@@ -72,18 +82,18 @@ pub(crate) fn up(counter: &AtomicU64) {
 impl Counters {
     /// Increments the drop counter for `reason`.
     pub(crate) fn drop(&self, reason: impl Into<Reason>) {
-        up(&self.dropped[reason.into().0]);
+        up(&self.dropped[reason.into().index]);
     }
 
-    /// Returns the sum of two counts: the messages that this node received over links, and the messages that
-    /// it delivered to peers over links. The bulk lane is excluded.
+    /// Adds `count` to the drop counter for `reason`.
+    pub(crate) fn drop_many(&self, reason: impl Into<Reason>, count: usize) {
+        self.dropped[reason.into().index].fetch_add(count as u64, Relaxed);
+    }
+
+    /// Returns the number of messages that this node has received or delivered over links, excluding the bulk lane.
     pub(crate) fn small(&self) -> u64 {
-        self.lanes[..2].iter().map(lanes::LaneCounters::both_ways).sum()
-    }
-
-    /// Adds `n` to the drop counter for `reason`.
-    pub(crate) fn drop_many(&self, reason: impl Into<Reason>, n: usize) {
-        self.dropped[reason.into().0].fetch_add(n as u64, Relaxed);
+        let [urgent, ordered, _bulk] = &self.lanes;
+        urgent.delivered_and_received() + ordered.delivered_and_received()
     }
 
     pub(crate) fn sent(&self, message: &Message) {
@@ -94,11 +104,13 @@ impl Counters {
         up(&self.received[message.kind()]);
     }
 
-    /// Counts the messages that a peer has accepted, by lane.
-    pub(crate) fn delivered(&self, counts: [u64; 3]) {
-        for (lane, count) in self.lanes.iter().zip(counts).filter(|(_, count)| *count > 0) {
-            lane.delivered.fetch_add(count, Relaxed);
-            self.user_messages_sent.fetch_add(count, Relaxed);
+    /// Counts the messages that a peer has accepted.
+    pub(crate) fn delivered(&self, counts_by_lane: [u64; 3]) {
+        for (lane, count) in self.lanes.iter().zip(counts_by_lane) {
+            if count > 0 {
+                lane.delivered.fetch_add(count, Relaxed);
+                self.user_messages_sent.fetch_add(count, Relaxed);
+            }
         }
     }
 
@@ -108,27 +120,26 @@ impl Counters {
     }
 
     pub(crate) fn restarted(&self, actor: &str) {
-        if let Some(at) = ACTORS.iter().position(|name| *name == actor) {
-            up(&self.restarts[at]);
+        if let Some(index) = ACTORS.iter().position(|name| *name == actor) {
+            up(&self.restarts[index]);
         }
     }
 
     /// Returns a snapshot of all counters. Values that `Counters` does not track, such as queue lengths, are
     /// left at their defaults and must be filled in afterwards.
     pub(crate) fn read(&self) -> Metrics {
-        let by_kind = |counters: &[AtomicU64]| btree_map(Message::NAMES.into_iter().zip(values(counters)));
-        let [suspicions_own, suspicions_heard] = self.accusers.by_evidence();
+        let lane_metrics = self.lanes.iter().map(LaneCounters::read);
+        let drop_reasons = Reason::all_labels().map(|labels| labels.reason);
+
         Metrics {
-            lanes: btree_map(
-                lanes::NAMES.into_iter().zip(self.lanes.each_ref().map(lanes::LaneCounters::read)),
-            ),
-            messages_sent: by_kind(&self.sent),
-            messages_received: by_kind(&self.received),
-            dropped: btree_map(Reason::queues().map(|(name, _)| name).zip(values(&self.dropped))),
-            restarts: btree_map(ACTORS.into_iter().zip(values(&self.restarts))),
-            suspicions_own,
-            suspicions_heard,
-            accusers: self.accusers.names(),
+            lanes: btree_map(lanes::NAMES.into_iter().zip(lane_metrics)),
+            messages_sent: self.sent.read(Message::NAMES),
+            messages_received: self.received.read(Message::NAMES),
+            dropped: self.dropped.read(drop_reasons),
+            restarts: self.restarts.read(ACTORS),
+            suspicions_own: self.accusers.raised_by_this_node(),
+            suspicions_heard: self.accusers.raised_by_peers(),
+            accusers: self.accusers.by_name(),
             keyed: self.keyed.read(),
             jobs: self.jobs.read(),
             schedules: self.schedules.read(),
@@ -136,7 +147,7 @@ impl Counters {
             topics: self.topics.read(),
             registry: *lock(&self.registry),
             longest_stall: self.recent_stalls.longest(Instant::now()),
-            other_accusers: self.accusers.others(),
+            other_accusers: self.accusers.unnamed(),
             suspicion_time: btree_map([
                 ("refuted", self.suspicion_refuted.read()),
                 ("dead", self.suspicion_dead.read()),
@@ -146,10 +157,6 @@ impl Counters {
             ..self.read_table()
         }
     }
-}
-
-fn values(counters: &[AtomicU64]) -> Vec<u64> {
-    counters.iter().map(|counter| counter.load(Relaxed)).collect()
 }
 
 /// The counters of one actor's inbox. Each message that was added to the inbox is counted in exactly one of
@@ -174,7 +181,7 @@ pub struct InboxMetrics {
 
 #[cfg(test)]
 mod tests {
-    use super::reasons::REASONS;
+    use super::reasons::REASON_COUNT;
     use memberlist_protocol::detector::probe::Unheard;
     use memberlist_protocol::membership::table::UpdateDropReason;
     use memberlist_protocol::wire::WireError;
@@ -193,11 +200,11 @@ mod tests {
         for unheard in Unheard::ALL {
             counters.drop(unheard);
         }
-        for (reason, ..) in DropReason::ALL {
+        for reason in DropReason::ALL {
             counters.drop(*reason);
         }
         let dropped = counters.read().dropped;
-        assert_eq!(dropped.len(), REASONS);
+        assert_eq!(dropped.len(), REASON_COUNT);
         assert!(dropped.values().all(|n| *n == 1), "{dropped:?}");
     }
 }

@@ -21,10 +21,20 @@ macro_rules! drop_reasons {
         }
 
         impl DropReason {
-            /// All reasons in declaration order, each with its `queue` and `reason` labels.
-            pub(super) const ALL: &[(Self, &str, &str)] = &[$( (Self::$reason, $queue, $name), )*];
+            #[cfg(test)]
+            pub(super) const ALL: &[Self] = &[$( Self::$reason, )*];
+
+            /// The labels of all reasons, in declaration order.
+            const LABELS: &[DropLabels] = &[$( DropLabels { queue: $queue, reason: $name }, )*];
         }
     };
+}
+
+/// The values of the metric labels of one drop counter.
+#[derive(Clone, Copy)]
+pub(super) struct DropLabels {
+    pub(super) queue: &'static str,
+    pub(super) reason: &'static str,
 }
 
 drop_reasons! {
@@ -155,54 +165,58 @@ impl DropReason {
     }
 }
 
-/// The index of a drop counter. Each [`DropReason`] has a counter. So does each kind of decoding error, each
-/// reason for ignoring a membership update, and each reason for ignoring a probe message.
+/// Identifies a drop counter. The counters form four consecutive ranges, one for each type of reason:
+///
+/// 1. [`WireError`]: a packet or stream could not be decoded.
+/// 2. [`UpdateDropReason`]: a membership update was ignored.
+/// 3. [`Unheard`]: a probe message was ignored.
+/// 4. [`DropReason`]: all other reasons.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reason(pub(super) usize);
+pub(crate) struct Reason {
+    pub(super) index: usize,
+}
+
+const FIRST_UPDATE_INDEX: usize = WireError::ALL.len();
+const FIRST_PROBE_INDEX: usize = FIRST_UPDATE_INDEX + UpdateDropReason::ALL.len();
+const FIRST_OTHER_INDEX: usize = FIRST_PROBE_INDEX + Unheard::ALL.len();
+pub(crate) const REASON_COUNT: usize = FIRST_OTHER_INDEX + DropReason::LABELS.len();
 
 impl From<WireError> for Reason {
     fn from(error: WireError) -> Self {
-        Self(index_of(&WireError::ALL, error))
+        Self { index: index_of(&WireError::ALL, error) }
     }
 }
 
 impl From<UpdateDropReason> for Reason {
-    fn from(ignored: UpdateDropReason) -> Self {
-        Self(WIRE_END + index_of(&UpdateDropReason::ALL, ignored))
+    fn from(reason: UpdateDropReason) -> Self {
+        Self { index: FIRST_UPDATE_INDEX + index_of(&UpdateDropReason::ALL, reason) }
     }
 }
 
 impl From<Unheard> for Reason {
-    fn from(unheard: Unheard) -> Self {
-        Self(UPDATES_END + index_of(&Unheard::ALL, unheard))
+    fn from(reason: Unheard) -> Self {
+        Self { index: FIRST_PROBE_INDEX + index_of(&Unheard::ALL, reason) }
     }
 }
 
 impl From<DropReason> for Reason {
     fn from(reason: DropReason) -> Self {
-        Self(PROBES_END + reason as usize)
+        Self { index: FIRST_OTHER_INDEX + reason as usize }
     }
 }
-
-const WIRE_END: usize = WireError::ALL.len();
-
-const UPDATES_END: usize = WIRE_END + UpdateDropReason::ALL.len();
-
-const PROBES_END: usize = UPDATES_END + Unheard::ALL.len();
-
-pub(crate) const REASONS: usize = PROBES_END + DropReason::ALL.len();
 
 impl Reason {
-    /// Returns the `reason` and `queue` labels of all reasons, in counter order.
-    pub(super) fn queues() -> impl Iterator<Item = (&'static str, &'static str)> {
-        let wire = WireError::ALL.iter().map(|error| (error.name(), "wire"));
-        let ignored = UpdateDropReason::ALL.iter().map(|ignored| (ignored.name(), "members"));
-        let unheard = Unheard::ALL.iter().map(|unheard| (unheard.name(), "probes"));
-        let node = DropReason::ALL.iter().map(|(_, queue, name)| (*name, *queue));
-        wire.chain(ignored).chain(unheard).chain(node)
+    /// Returns the labels of all drop counters, in the order of their indices.
+    pub(super) fn all_labels() -> impl Iterator<Item = DropLabels> {
+        let wire = WireError::ALL.iter().map(|error| DropLabels { queue: "wire", reason: error.name() });
+        let updates =
+            UpdateDropReason::ALL.iter().map(|reason| DropLabels { queue: "members", reason: reason.name() });
+        let probes = Unheard::ALL.iter().map(|reason| DropLabels { queue: "probes", reason: reason.name() });
+        let others = DropReason::LABELS.iter().copied();
+        wire.chain(updates).chain(probes).chain(others)
     }
 }
 
-fn index_of<T: PartialEq>(all: &[T], one: T) -> usize {
-    all.iter().position(|each| *each == one).unwrap_or(0)
+fn index_of<T: PartialEq>(all: &[T], wanted: T) -> usize {
+    all.iter().position(|item| *item == wanted).unwrap_or(0)
 }

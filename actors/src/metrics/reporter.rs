@@ -30,6 +30,7 @@ const MAX_VALUES_PER_CALL: u64 = 100_000;
 #[derive(Debug)]
 pub struct Reporter {
     labels: Vec<Label>,
+    /// What has been recorded of each histogram so far, by metric name and labels.
     reported: Mutex<SortedMap<(&'static str, Vec<Label>), Reported>>,
     /// The shared maps that were open at the previous call to `record`.
     open_maps: Mutex<Vec<Name>>,
@@ -41,7 +42,7 @@ impl Reporter {
     /// Creates a reporter that adds `labels` to every metric. Nodes in the same process need distinct labels.
     pub fn new(labels: &[(&str, &str)]) -> Self {
         Self {
-            labels: facade::labels(labels),
+            labels: facade::to_labels(labels),
             reported: Mutex::default(),
             open_maps: Mutex::default(),
             pending_jobs: Mutex::default(),
@@ -56,27 +57,51 @@ impl Reporter {
     /// run is set to NaN when the job has no further runs.
     pub fn record(&self, metrics: &Metrics) {
         let mut reported = lock(&self.reported);
-        metrics.record_in(&self.labels, |name, labels, now| {
-            let histogram = histogram!(name, labels.clone());
-            for (value, times) in reported.entry((name, labels)).or_default().new_values(now) {
-                histogram.record_many(value, times);
+        metrics.record_with(&self.labels, |name, labels, current| {
+            let exported = histogram!(name, labels.clone());
+            let progress = reported.entry((name, labels)).or_default();
+            for (value, count) in progress.new_values(current) {
+                exported.record_many(value, count);
             }
         });
+
+        self.clear_closed_maps(metrics);
+        self.clear_ended_schedules(metrics);
+    }
+
+    fn clear_closed_maps(&self, metrics: &Metrics) {
         let mut open_maps = lock(&self.open_maps);
-        let previous = std::mem::replace(&mut *open_maps, metrics.maps.keys().cloned().collect());
-        for name in previous.iter().filter(|name| !metrics.maps.contains_key(*name)) {
-            self.clear_gauges("memberlist_map_", name);
-        }
-        let pending = metrics.schedules.iter().filter(|(_, job)| job.next_occurrence.is_some());
-        let mut pending_jobs = lock(&self.pending_jobs);
-        let previous = std::mem::replace(&mut *pending_jobs, pending.map(|(name, _)| name.clone()).collect());
-        for name in previous.iter().filter(|name| !pending_jobs.contains(name)) {
-            self.clear_gauges("memberlist_schedule_next_occurrence_", name);
+        let currently_open = metrics.maps.keys().cloned().collect();
+        let previously_open = std::mem::replace(&mut *open_maps, currently_open);
+
+        for name in &previously_open {
+            if !metrics.maps.contains_key(name) {
+                self.clear_gauges("memberlist_map_", name);
+            }
         }
     }
 
+    fn clear_ended_schedules(&self, metrics: &Metrics) {
+        let mut pending_jobs = lock(&self.pending_jobs);
+        let currently_pending = metrics
+            .schedules
+            .iter()
+            .filter(|(_, job)| job.next_occurrence.is_some())
+            .map(|(name, _)| name.clone())
+            .collect();
+        let previously_pending = std::mem::replace(&mut *pending_jobs, currently_pending);
+
+        for name in &previously_pending {
+            if !pending_jobs.contains(name) {
+                self.clear_gauges("memberlist_schedule_next_occurrence_", name);
+            }
+        }
+    }
+
+    /// Sets the gauges of one map or job to NaN, in all metrics whose names begin with `prefix`.
     fn clear_gauges(&self, prefix: &str, name: &Name) {
-        let labels = [&self.labels[..], &[Label::new("name", name.text())]].concat();
+        let name_label = Label::new("name", name.text());
+        let labels = [self.labels.as_slice(), &[name_label]].concat();
         for metric in TABLE {
             if metric.kind == Kind::Gauge && metric.name.starts_with(prefix) {
                 gauge!(metric.name, labels.clone()).set(f64::NAN);
@@ -92,6 +117,13 @@ struct Reported {
     sum: f64,
 }
 
+/// The bounds of one bucket, and the number of its values that must be recorded now.
+struct BucketGrowth {
+    lower: f64,
+    upper: f64,
+    count: u64,
+}
+
 impl Reported {
     /// Returns the new histogram values to pass to the metrics recorder. The real values are not stored, so
     /// each bucket that has grown since the last call yields one substitute value and a repeat count.
@@ -99,35 +131,59 @@ impl Reported {
     /// Together, the substitutes have the same count and sum as the real values. All substitutes lie at the
     /// same relative position between their bucket's bounds. If no such position produces the right sum, the
     /// substitute in the overflow bucket is adjusted to make up the difference.
-    fn new_values(&mut self, now: &Histogram) -> Vec<(f64, usize)> {
-        self.counts.resize(now.counts.len(), 0);
-        let counts = now.counts.iter().zip(&self.counts);
-        let new: Vec<u64> =
-            counts.map(|(now, reported)| now.saturating_sub(*reported).min(MAX_VALUES_PER_CALL)).collect();
-        let last = now.bounds.last().copied().unwrap_or_default();
-        let lower = std::iter::once(0.0).chain(now.bounds.iter().copied());
-        let upper = now.bounds.iter().copied().chain([last]);
-        let buckets: Vec<(f64, f64, u64)> =
-            lower.zip(upper).zip(&new).map(|((lower, upper), n)| (lower, upper, *n)).collect();
-        let total = |of: fn(&(f64, f64, u64)) -> f64| buckets.iter().map(|b| of(b) * b.2 as f64).sum::<f64>();
-        let (least, most) = (total(|b| b.0), total(|b| b.1));
+    fn new_values(&mut self, current: &Histogram) -> Vec<(f64, usize)> {
+        self.counts.resize(current.counts.len(), 0);
+        let buckets = self.growth(current);
         // The count and the sum are not read atomically. The next call corrects any mismatch.
-        let sum = now.sum - self.sum;
-        let share = if most > least { ((sum - least) / (most - least)).clamp(0.0, 1.0) } else { 0.0 };
+        let new_sum = current.sum - self.sum;
+
+        // Find the position between the lower bounds (0) and the upper bounds (1) that gives the new sum.
+        let min_sum: f64 = buckets.iter().map(|bucket| bucket.lower * bucket.count as f64).sum();
+        let max_sum: f64 = buckets.iter().map(|bucket| bucket.upper * bucket.count as f64).sum();
+        let position =
+            if max_sum > min_sum { ((new_sum - min_sum) / (max_sum - min_sum)).clamp(0.0, 1.0) } else { 0.0 };
+        let excess_sum = (new_sum - max_sum).max(0.0);
+
         let mut values = Vec::new();
-        for (at, (lower, upper, n)) in buckets.into_iter().enumerate().filter(|(_, bucket)| bucket.2 > 0) {
-            let value = if at < now.bounds.len() {
-                (lower + share * (upper - lower)).min(upper)
+        for (index, BucketGrowth { lower, upper, count }) in buckets.into_iter().enumerate() {
+            if count == 0 {
+                continue;
+            }
+
+            let is_overflow_bucket = index == current.bounds.len();
+            let mut value = if is_overflow_bucket {
+                lower + excess_sum / count as f64
             } else {
-                lower + (sum - most).max(0.0) / n as f64
+                (lower + position * (upper - lower)).min(upper)
             };
             // Lower bounds are exclusive, except in the first bucket.
-            let value = if at == 0 { value } else { value.max(lower.next_up()) };
-            self.counts[at] += n;
-            self.sum += value * n as f64;
-            values.push((value, n as usize));
+            if index > 0 {
+                value = value.max(lower.next_up());
+            }
+
+            self.counts[index] += count;
+            self.sum += value * count as f64;
+            values.push((value, count as usize));
         }
         values
+    }
+
+    /// Returns the growth of each bucket. Both bounds of the overflow bucket are the histogram's last bound.
+    fn growth(&self, current: &Histogram) -> Vec<BucketGrowth> {
+        let last_bound = current.bounds.last().copied().unwrap_or_default();
+        let lower_bounds = std::iter::once(0.0).chain(current.bounds.iter().copied());
+        let upper_bounds = current.bounds.iter().copied().chain([last_bound]);
+        let new_counts = current
+            .counts
+            .iter()
+            .zip(&self.counts)
+            .map(|(total, reported)| total.saturating_sub(*reported).min(MAX_VALUES_PER_CALL));
+
+        lower_bounds
+            .zip(upper_bounds)
+            .zip(new_counts)
+            .map(|((lower, upper), count)| BucketGrowth { lower, upper, count })
+            .collect()
     }
 }
 
@@ -138,13 +194,13 @@ mod tests {
     use super::*;
     use crate::metrics::histogram::{Buckets, ShortTimes};
 
-    /// Sorts `values` into buckets that have the same bounds as the histogram `like`, and returns the count
-    /// for each bucket.
-    fn counted(values: &[(f64, usize)], like: &Histogram) -> Vec<u64> {
-        let mut counts = vec![0; like.counts.len()];
-        for (value, n) in values {
-            counts[like.bounds.iter().position(|bound| value <= bound).unwrap_or(like.bounds.len())] +=
-                *n as u64;
+    /// Sorts `values` into the buckets of `histogram`, and returns the count for each bucket.
+    fn counted(values: &[(f64, usize)], histogram: &Histogram) -> Vec<u64> {
+        let bounds = &histogram.bounds;
+        let mut counts = vec![0; histogram.counts.len()];
+        for (value, count) in values {
+            let bucket = bounds.iter().position(|bound| value <= bound).unwrap_or(bounds.len());
+            counts[bucket] += *count as u64;
         }
         counts
     }
@@ -157,11 +213,15 @@ mod tests {
         for round in
             [&[100, 100, 250][..], &[], &[0], &[70, 9_000_000, 10_000_000], &[10_000_001, 60_000_000, 3]]
         {
-            round.iter().for_each(|micros| buckets.observe(Duration::from_micros(*micros)));
+            for micros in round {
+                buckets.observe(Duration::from_micros(*micros));
+            }
             let now = buckets.read();
             let values = reported.new_values(&now);
             sum += values.iter().map(|(value, n)| value * *n as f64).sum::<f64>();
-            counts.iter_mut().zip(counted(&values, &now)).for_each(|(all, new)| *all += new);
+            for (total, new) in counts.iter_mut().zip(counted(&values, &now)) {
+                *total += new;
+            }
             assert_eq!(counts, now.counts, "{values:?}");
             assert!((sum - now.sum).abs() < 1e-9, "{sum} of {} by {values:?}", now.sum);
             assert_eq!(reported.new_values(&now), [], "no value is reported twice");

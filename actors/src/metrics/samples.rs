@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 
 use memberlist_protocol::internal::btree_map;
 use memberlist_protocol::membership::Name;
+use memberlist_protocol::util::text::name;
 
 use super::{Counters, Histogram, InboxMetrics, LaneMetrics};
-use memberlist_protocol::util::text::name;
 
 /// The kind of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,8 +54,8 @@ impl Described {
 /// advance.
 #[must_use]
 pub fn histograms() -> BTreeMap<&'static str, Vec<f64>> {
-    let samples = Counters::default().read().samples().into_iter();
-    let bounds = samples.filter_map(|sample| match sample.value {
+    let empty_metrics = Counters::default().read();
+    let bounds = empty_metrics.samples().into_iter().filter_map(|sample| match sample.value {
         Value::Histogram(histogram) => Some((sample.name, histogram.bounds)),
         _ => None,
     });
@@ -87,106 +87,120 @@ pub struct Sample {
 
 /// A value that can be converted to exported samples for one row of the metrics table.
 pub(super) trait ToSamples {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>);
+    /// Appends this value's samples to `samples`.
+    ///
+    /// `row` describes the metrics of the table row, including their label keys. `label_values` starts empty, and each
+    /// enclosing map or list adds the key under which it holds this value.
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>);
 }
 
 impl ToSamples for Value {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        samples.extend(row.iter().map(|metric| Sample {
-            name: metric.name,
-            labels: metric.labels.iter().copied().zip(labels.iter().cloned()).collect(),
-            value: self.clone(),
-        }));
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        for metric in row {
+            let label_keys = metric.labels.iter().copied();
+            let labels = label_keys.zip(label_values.iter().cloned()).collect();
+            samples.push(Sample { name: metric.name, labels, value: self.clone() });
+        }
     }
 }
 
 impl ToSamples for u64 {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         let is_gauge = row.first().is_some_and(|metric| metric.kind == Kind::Gauge);
         let value = if is_gauge { Value::Gauge(*self as f64) } else { Value::Counter(*self) };
-        value.export(row, labels, samples);
+        value.export(row, label_values, samples);
     }
 }
 
 /// Exports a duration as a gauge, in seconds.
 impl ToSamples for Duration {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        Value::Gauge(self.as_secs_f64()).export(row, labels, samples);
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        Value::Gauge(self.as_secs_f64()).export(row, label_values, samples);
     }
 }
 
 /// Exports a time as a Unix timestamp, in seconds.
 impl ToSamples for SystemTime {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        self.duration_since(Self::UNIX_EPOCH).ok().export(row, labels, samples);
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        if let Ok(since_epoch) = self.duration_since(Self::UNIX_EPOCH) {
+            since_epoch.export(row, label_values, samples);
+        }
     }
 }
 
 /// Exports the contained value. `None` produces no sample.
 impl<T: ToSamples> ToSamples for Option<T> {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         if let Some(value) = self {
-            value.export(row, labels, samples);
+            value.export(row, label_values, samples);
         }
     }
 }
 
 impl ToSamples for Histogram {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        Value::Histogram(self.clone()).export(row, labels, samples);
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        Value::Histogram(self.clone()).export(row, label_values, samples);
     }
 }
 
 /// Exports each array element as a separate metric. The first element belongs to the first metric in the
 /// table row, and so on.
 impl<const N: usize> ToSamples for [u64; N] {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        row.chunks(1).zip(self).for_each(|(metric, value)| value.export(metric, labels, samples));
-    }
-}
-
-impl ToSamples for LaneMetrics {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        let Self { queued, queued_bytes, delivered, undelivered, received, received_bytes, refused } = *self;
-        [queued, queued_bytes, delivered, undelivered, received, received_bytes, refused]
-            .export(row, labels, samples);
-    }
-}
-
-impl ToSamples for InboxMetrics {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        let Self { offered, taken, dropped, coalesced, refused, waiting } = *self;
-        [offered, taken, dropped, coalesced, refused, waiting].export(row, labels, samples);
-    }
-}
-
-impl<K: LabelValue, V: ToSamples> ToSamples for BTreeMap<K, V> {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        for (label, value) in self {
-            value.export(row, &[labels, &[label.text()]].concat(), samples);
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        for (metric, value) in row.iter().zip(self) {
+            value.export(std::slice::from_ref(metric), label_values, samples);
         }
     }
 }
 
+impl ToSamples for LaneMetrics {
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        let Self { queued, queued_bytes, delivered, undelivered, received, received_bytes, refused } = *self;
+        let values = [queued, queued_bytes, delivered, undelivered, received, received_bytes, refused];
+        values.export(row, label_values, samples);
+    }
+}
+
+impl ToSamples for InboxMetrics {
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        let Self { offered, taken, dropped, coalesced, refused, waiting } = *self;
+        let values = [offered, taken, dropped, coalesced, refused, waiting];
+        values.export(row, label_values, samples);
+    }
+}
+
+/// Exports each value, with its key as a further label value.
+impl<K: LabelValue, V: ToSamples> ToSamples for BTreeMap<K, V> {
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        for (key, value) in self {
+            let with_key = [label_values, &[key.text()]].concat();
+            value.export(row, &with_key, samples);
+        }
+    }
+}
+
+/// Exports each value, with its key as a further label value.
 impl<K: LabelValue, V: ToSamples> ToSamples for Vec<(K, V)> {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        for (label, value) in self {
-            value.export(row, &[labels, &[label.text()]].concat(), samples);
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        for (key, value) in self {
+            let with_key = [label_values, &[key.text()]].concat();
+            value.export(row, &with_key, samples);
         }
     }
 }
 
 /// Exports the samples of the tuple's first element, followed by those of its second element.
 impl<A: ToSamples, B: ToSamples> ToSamples for (A, B) {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        self.0.export(row, labels, samples);
-        self.1.export(row, labels, samples);
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        let (first, second) = self;
+        first.export(row, label_values, samples);
+        second.export(row, label_values, samples);
     }
 }
 
 impl<T: ToSamples> ToSamples for &T {
-    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        (**self).export(row, labels, samples);
+    fn export(&self, row: &[Described], label_values: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        (**self).export(row, label_values, samples);
     }
 }
 

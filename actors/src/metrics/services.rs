@@ -107,18 +107,25 @@ pub struct RateLimitMetrics {
     pub forgotten: u64,
 }
 
+/// The metrics of all services of one kind, by name. Each service updates its entry through a shared handle.
 #[derive(Debug, Default)]
-pub(crate) struct ByName<T>(Mutex<SortedMap<Name, Arc<Mutex<T>>>>);
+pub(crate) struct ByName<T> {
+    entries: Mutex<SortedMap<Name, Arc<Mutex<T>>>>,
+}
 
 impl<T: Clone + Default> ByName<T> {
+    /// Returns the handle for `name`. After the first [`MAX_NAMES`] names, further names share one entry.
     pub(crate) fn entry(&self, name: &str) -> Arc<Mutex<T>> {
-        let mut all = lock(&self.0);
-        let name = if all.len() < MAX_NAMES || all.contains_key(name) { name } else { OTHER };
-        all.entry(name.into()).or_default().clone()
+        let mut entries = lock(&self.entries);
+        let has_own_entry = entries.len() < MAX_NAMES || entries.contains_key(name);
+        let key = if has_own_entry { name } else { OTHER };
+        entries.entry(key.into()).or_default().clone()
     }
 
     pub(crate) fn read(&self) -> BTreeMap<Name, T> {
-        btree_map(lock(&self.0).iter().map(|(name, metrics)| (name.clone(), lock(metrics).clone())))
+        let entries = lock(&self.entries);
+        let snapshots = entries.iter().map(|(name, metrics)| (name.clone(), lock(metrics).clone()));
+        btree_map(snapshots)
     }
 }
 
@@ -126,12 +133,17 @@ impl ByName<ScheduleMetrics> {
     /// Recomputes how long each job has been overdue, and whether its pause has ended. The job's own thread cannot do
     /// this, because it may be blocked.
     pub(crate) fn update_overdue(&self, now: SystemTime) {
-        for metrics in lock(&self.0).values() {
-            let mut metrics = lock(metrics);
-            metrics.overdue =
-                metrics.overdue_at.and_then(|at| now.duration_since(at).ok()).unwrap_or_default();
-            if metrics.paused_until.take_if(|end| *end <= now).is_some() {
-                metrics.is_paused = false;
+        for entry in lock(&self.entries).values() {
+            let mut job = lock(entry);
+            job.overdue = match job.overdue_at {
+                Some(overdue_at) => now.duration_since(overdue_at).unwrap_or_default(),
+                None => Duration::ZERO,
+            };
+
+            let has_pause_ended = job.paused_until.is_some_and(|end| end <= now);
+            if has_pause_ended {
+                job.paused_until = None;
+                job.is_paused = false;
             }
         }
     }
@@ -164,10 +176,12 @@ impl ByName<KeyedMetrics> {
     }
 }
 
-/// Extracts one value from each entry of `all` by calling `select`, and returns each value with the entry's
-/// name.
-pub(super) fn part<'m, T, V>(all: &'m BTreeMap<Name, T>, select: impl Fn(&'m T) -> V) -> Vec<(Name, V)> {
-    all.iter().map(|(name, metrics)| (name.clone(), select(metrics))).collect()
+/// Calls `select` to extract one value from the metrics of each name, and returns each name with its value.
+pub(super) fn per_name<'m, T, V>(
+    by_name: &'m BTreeMap<Name, T>,
+    select: impl Fn(&'m T) -> V,
+) -> Vec<(Name, V)> {
+    by_name.iter().map(|(name, metrics)| (name.clone(), select(metrics))).collect()
 }
 
 #[cfg(test)]
@@ -177,7 +191,10 @@ mod tests {
     #[test]
     fn names_beyond_the_limit_share_one_entry() {
         let jobs = ByName::<JobMetrics>::default();
-        (0..MAX_NAMES + 10).chain([0]).for_each(|name| lock(&jobs.entry(&name.to_string())).running += 1);
+        for name in (0..MAX_NAMES + 10).chain([0]) {
+            let job = jobs.entry(&name.to_string());
+            lock(&job).running += 1;
+        }
         let read = jobs.read();
         assert_eq!((read.len(), read[OTHER].running, read["0"].running), (MAX_NAMES + 1, 10, 2));
     }

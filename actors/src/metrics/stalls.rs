@@ -1,4 +1,4 @@
-//! The longest recent stall of the node's thread.
+//! The longest recent stall of the node's thread. A stall is a time during which one actor or task keeps that thread.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -9,23 +9,35 @@ use memberlist_protocol::internal::lock;
 /// How long a stall is reported. This covers the usual scrape intervals.
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// The recent stalls that no later stall has exceeded, with the times at which they ended. The oldest is therefore
-/// the longest.
 #[derive(Debug, Default)]
-pub(crate) struct RecentStalls(Mutex<VecDeque<(Instant, Duration)>>);
+pub(crate) struct RecentStalls {
+    /// The recent stalls that are longer than all later stalls, oldest first. The oldest is therefore the longest.
+    stalls: Mutex<VecDeque<Stall>>,
+}
+
+#[derive(Debug)]
+struct Stall {
+    duration: Duration,
+    ended_at: Instant,
+}
+
+impl Stall {
+    fn is_recent(&self, now: Instant) -> bool {
+        now < self.ended_at + WINDOW
+    }
+}
 
 impl RecentStalls {
     pub(crate) fn record(&self, duration: Duration, now: Instant) {
-        let mut stalls = lock(&self.0);
-        stalls.retain(|(at, earlier)| *earlier > duration && now < *at + WINDOW);
-        stalls.push_back((now, duration));
+        let mut stalls = lock(&self.stalls);
+        stalls.retain(|earlier| earlier.duration > duration && earlier.is_recent(now));
+        stalls.push_back(Stall { duration, ended_at: now });
     }
 
     pub(crate) fn longest(&self, now: Instant) -> Duration {
-        lock(&self.0)
-            .iter()
-            .find(|(at, _)| now < *at + WINDOW)
-            .map_or(Duration::ZERO, |(_, longest)| *longest)
+        let stalls = lock(&self.stalls);
+        let longest = stalls.iter().find(|stall| stall.is_recent(now));
+        longest.map_or(Duration::ZERO, |stall| stall.duration)
     }
 }
 

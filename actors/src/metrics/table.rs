@@ -15,23 +15,24 @@ use memberlist_protocol::wire::message::Message;
 use super::accusers::{Accusers, OTHER};
 use super::histogram::{Buckets, ByteSizes, LongTimes, ShortTimes};
 use super::lanes::LaneCounters;
-use super::reasons::REASONS;
+use super::reasons::REASON_COUNT;
 use super::samples::{Described, Kind, Sample, ToSamples};
-use super::services::{ByName, JobMetrics, KeyedMetrics, RateLimitMetrics, ScheduleMetrics, part};
+use super::services::{ByName, JobMetrics, KeyedMetrics, RateLimitMetrics, ScheduleMetrics, per_name};
 use super::stalls::RecentStalls;
 use super::topics::{RegistryMetrics, TopicMetrics, TopicsByKind};
 use super::{ACTORS, Histogram, InboxMetrics, LabelledCounters, LaneMetrics, MapMetrics, Reason};
 
 /// Expands to the storage type of a counter: `AtomicU64`, unless the row specifies a type.
-macro_rules! store {
+macro_rules! counter_type {
     () => {
         AtomicU64
     };
-    ($store:ty) => {
-        $store
+    ($type:ty) => {
+        $type
     };
 }
 
+/// Gives `AtomicU64` the same `read` method that histograms have, so that the table can read every counter alike.
 trait Read {
     fn read(&self) -> u64;
 }
@@ -42,22 +43,37 @@ impl Read for AtomicU64 {
     }
 }
 
-/// Defines [`Counters`], [`Metrics`], [`TABLE`] and [`Metrics::samples`] from rows of this form:
+/// Defines [`Counters`], [`Metrics`], [`TABLE`] and [`Metrics::samples`] from a table.
+///
+/// The braces in each row describe the exported metrics as `Kind "name" "unit" ["label keys"] "help"`. A row
+/// has one of four forms:
 ///
 /// ```text
-/// /// The documentation of the field.
-/// field of Metrics: type = field of Counters: type { kind "exported name" "unit" ["labels"] "help" }
-/// ```
+/// // A field of `Metrics`, which is read from the field `pings_sent` of `Counters`. That counter is an
+/// // `AtomicU64`, unless a type follows its name.
+/// pings: u64 = pings_sent { Counter "memberlist_pings" "" [] "pings sent" }
 ///
-/// If a row declares a field but no counter, [`Counters::read`] or its caller sets the field. If a row
-/// declares no field, the metric's value comes from an expression in the row.
+/// // A field without a counter. `Counters::read` or its caller sets the field.
+/// links: u64 { Gauge "memberlist_links" "" [] "peers with a link" }
+///
+/// // A field that this row does not export.
+/// refutations: u64 = refutations {}
+///
+/// // A metric without a field. Its value is an expression, which `ToSamples` turns into samples.
+/// { Counter "memberlist_refutations" "" ["by"] "suspicions refuted" } = vec![("self", metrics.refutations)];
+/// ```
 macro_rules! metrics_table {
     (
+        // The fields of `Counters` that no row declares.
         counters { $($counters:tt)* }
+        // The name under which the expressions in the rows see the `Metrics`.
         |$metrics:ident|
         $(
-            $( $(#[$doc:meta])+ $field:ident: $type:ty $( = $counter:ident $(: $store:ty)? )? )?
+            // The field of `Metrics` and its counter, which are both optional.
+            $( $(#[$doc:meta])+ $field:ident: $type:ty $( = $counter:ident $(: $counter_type:ty)? )? )?
+            // The exported metrics.
             { $( $kind:ident $name:literal $unit:literal $labels:tt $help:literal )* }
+            // The value, in a row without a field.
             $( = $value:expr; )?
         )*
     ) => {
@@ -65,7 +81,7 @@ macro_rules! metrics_table {
         #[derive(Debug, Default)]
         pub(crate) struct Counters {
             $($counters)*
-            $($($( pub(crate) $counter: store!($($store)?), )?)?)*
+            $($($( pub(crate) $counter: counter_type!($($counter_type)?), )?)?)*
         }
 
         impl Counters {
@@ -144,10 +160,12 @@ metrics_table! {
         pub(crate) lanes: [LaneCounters; 3],
         pub(super) sent: LabelledCounters<{ Message::KINDS }>,
         pub(super) received: LabelledCounters<{ Message::KINDS }>,
-        pub(super) dropped: LabelledCounters<REASONS>,
+        pub(super) dropped: LabelledCounters<REASON_COUNT>,
         pub(super) restarts: LabelledCounters<{ ACTORS.len() }>,
     }
     |metrics|
+
+    // Membership, and the metrics that HashiCorp's memberlist has too.
 
     /// The number of accepted "alive" messages, which report that a member has joined, returned or changed.
     /// This also counts the times that this node refuted an "alive" message about itself.
@@ -216,6 +234,9 @@ metrics_table! {
     /// The number of [unreachable](crate::View::is_unreachable) members. These members are also included in
     /// the number of suspect members.
     unreachable: u64 { Gauge "memberlist_unreachable" "" [] "members whose hosts are unreachable" }
+
+    // Streams, links and packets.
+
     /// Bytes received on streams.
     stream_bytes_received: u64 = stream_bytes_received {
         Counter "memberlist_tcp_received" "bytes" [] "bytes received on streams"
@@ -306,6 +327,9 @@ metrics_table! {
     messages_received: BTreeMap<&'static str, u64> {
         Counter "memberlist_messages_received" "" ["kind"] "messages received in datagrams"
     }
+
+    // Failure detection and gossip.
+
     /// Suspicions raised by this node, by kind of evidence.
     suspicions_own: BTreeMap<&'static str, u64> {}
     /// Suspicions raised by peers, by kind of evidence.
@@ -350,12 +374,13 @@ metrics_table! {
     spread_time: BTreeMap<&'static str, Histogram> {
         Histogram "memberlist_spread_seconds" "seconds" ["kind"] "time from queueing a broadcast to its last transmission"
     }
+
+    // Drops, inboxes and restarts.
+
     /// Packets, messages, streams and events that were dropped, by reason.
     dropped: BTreeMap<&'static str, u64> {}
     { Counter "memberlist_dropped" "" ["queue", "reason"] "dropped packets, messages, streams and events" }
-        = Reason::queues()
-            .map(|(reason, queue)| (queue, vec![(reason, metrics.dropped.get(reason).copied().unwrap_or(0))]))
-            .collect::<Vec<_>>();
+        = drops_by_queue(metrics);
     /// Inbox counters, by actor.
     inboxes: BTreeMap<&'static str, InboxMetrics> {
         Counter "memberlist_inbox_offered" "" ["actor"] "messages added to an inbox"
@@ -369,6 +394,9 @@ metrics_table! {
     restarts: BTreeMap<&'static str, u64> {
         Counter "memberlist_restarts" "" ["actor"] "restarts after panics"
     }
+
+    // Joining, reconnecting and the rejoin file.
+
     /// Queries of seed sources.
     discoveries: u64 = discoveries {
         Counter "memberlist_discoveries" "" [] "queries of seed sources"
@@ -404,6 +432,9 @@ metrics_table! {
     rejoin_failing: u64 = rejoin_failing {
         Gauge "memberlist_rejoin_failing" "" [] "1 while the rejoin file cannot be written"
     }
+
+    // Application messages.
+
     /// Application messages delivered over a stream.
     user_messages_sent: u64 = user_messages_sent {
         Counter "memberlist_user_messages_sent" "" [] "application messages delivered over a stream"
@@ -412,6 +443,9 @@ metrics_table! {
     user_messages_waiting: u64 {
         Gauge "memberlist_user_messages_waiting" "" [] "application messages to individual peers waiting to be sent"
     }
+
+    // Stalls, the certificate and the log.
+
     /// Times that one of the node's internal handlers stalled.
     stalls: u64 = stalls { Counter "memberlist_stalls" "" [] "stalls of the node's internal handlers" }
     /// The longest time in the last minute for which one actor or task of the node kept the node's thread. Zero if
@@ -433,55 +467,67 @@ metrics_table! {
     log_lines_left_out: u64 {
         Counter "memberlist_log_lines_left_out" "" [] "log lines suppressed by rate limiting"
     }
+
+    // Keyed actors.
+
     { Gauge "memberlist_keyed_slots" "" ["name", "state"] "slots of keyed actors that this node owns" }
-    = part(&metrics.keyed, |keyed| &keyed.slots);
+    = per_name(&metrics.keyed, |keyed| &keyed.slots);
     {
         Gauge "memberlist_keyed_keys" "" ["name"] "keys with an actor, a kept state or pending requests"
         Gauge "memberlist_keyed_requests" "" ["name"] "requests to keyed actors that are queued or being handled"
         Gauge "memberlist_keyed_states" "" ["name"] "states of keyed actors that a crash would lose"
         Counter "memberlist_keyed_refused_states" "" ["name"] "handed-off states that the new owner could not read"
-    } = part(&metrics.keyed, |keyed| [keyed.keys, keyed.requests, keyed.states, keyed.refused_states]);
+    } = per_name(&metrics.keyed, |keyed| [keyed.keys, keyed.requests, keyed.states, keyed.refused_states]);
     {
         Gauge "memberlist_keyed_unprotected_states" "" ["name"] "kept states that have no backup"
         Gauge "memberlist_keyed_backups" "" ["name"] "kept states of which this node holds a backup"
         Gauge "memberlist_keyed_state_bytes" "bytes" ["name"] "size of the kept states and backups on this node"
-    } = part(&metrics.keyed, |keyed| [keyed.unprotected_states, keyed.backups, keyed.state_bytes]);
+    } = per_name(&metrics.keyed, |keyed| [keyed.unprotected_states, keyed.backups, keyed.state_bytes]);
     { Counter "memberlist_keyed_events" "" ["name", "event"] "starts, moves and failures of keyed actors" }
-    = part(&metrics.keyed, |keyed| &keyed.events);
+    = per_name(&metrics.keyed, |keyed| &keyed.events);
     { Counter "memberlist_keyed_lost_states" "" ["name", "reason"] "states of keyed actors that were lost" }
-    = part(&metrics.keyed, |keyed| &keyed.lost_states);
+    = per_name(&metrics.keyed, |keyed| &keyed.lost_states);
+
+    // Singletons and scheduled jobs.
+
     { Gauge "memberlist_job_running" "" ["name"] "1 while the singleton or job runs on this node" }
-    = part(&metrics.jobs, |job| job.running);
+    = per_name(&metrics.jobs, |job| job.running);
     { Counter "memberlist_job_events" "" ["name", "event"] "runs of a singleton or job that started, finished, were interrupted or panicked" }
-    = part(&metrics.jobs, |job| &job.events);
+    = per_name(&metrics.jobs, |job| &job.events);
     { Gauge "memberlist_schedule_last_success_timestamp_seconds" "seconds" ["name"] "Unix time at which the last successful run of a scheduled job ended" }
-    = part(&metrics.schedules, |job| job.last_success);
+    = per_name(&metrics.schedules, |job| job.last_success);
     { Gauge "memberlist_schedule_last_duration_seconds" "seconds" ["name"] "duration of the last successful run of a scheduled job" }
-    = part(&metrics.schedules, |job| job.last_success.map(|_| job.last_duration));
+    = per_name(&metrics.schedules, |job| job.last_success.map(|_| job.last_duration));
     { Gauge "memberlist_schedule_next_occurrence_timestamp_seconds" "seconds" ["name"] "Unix time of the next occurrence of a scheduled job" }
-    = part(&metrics.schedules, |job| job.next_occurrence);
+    = per_name(&metrics.schedules, |job| job.next_occurrence);
     { Gauge "memberlist_schedule_overdue_seconds" "seconds" ["name"] "how long a scheduled job has been overdue" }
-    = part(&metrics.schedules, |job| job.overdue);
+    = per_name(&metrics.schedules, |job| job.overdue);
     { Counter "memberlist_schedule_failures" "" ["name", "reason"] "failed runs of a scheduled job" }
-    = part(&metrics.schedules, |job| &job.failures);
+    = per_name(&metrics.schedules, |job| &job.failures);
     { Counter "memberlist_schedule_skipped" "" ["name", "reason"] "skipped occurrences of a scheduled job" }
-    = part(&metrics.schedules, |job| &job.skipped);
+    = per_name(&metrics.schedules, |job| &job.skipped);
     { Gauge "memberlist_schedule_record_ahead" "" ["name"] "1 while the record of a scheduled job is over an hour ahead of this node's clock" }
-    = part(&metrics.schedules, |job| u64::from(job.is_record_ahead));
+    = per_name(&metrics.schedules, |job| u64::from(job.is_record_ahead));
     { Gauge "memberlist_schedule_paused" "" ["name"] "1 while an operator has paused a scheduled job" }
-    = part(&metrics.schedules, |job| u64::from(job.is_paused));
+    = per_name(&metrics.schedules, |job| u64::from(job.is_paused));
     { Gauge "memberlist_schedule_open_pause_seconds" "seconds" ["name"] "how long a scheduled job has been paused without a limit" }
-    = part(&metrics.schedules, |job| job.open_pause);
+    = per_name(&metrics.schedules, |job| job.open_pause);
+
+    // Rate limiters.
+
     { Counter "memberlist_rate_limit_allowed" "" ["name"] "checks of a rate limiter that were allowed" }
-    = part(&metrics.rate_limits, |limiter| limiter.allowed);
+    = per_name(&metrics.rate_limits, |limiter| limiter.allowed);
     { Counter "memberlist_rate_limit_refused" "" ["name"] "checks of a rate limiter that were refused" }
-    = part(&metrics.rate_limits, |limiter| limiter.refused);
+    = per_name(&metrics.rate_limits, |limiter| limiter.refused);
     { Counter "memberlist_rate_limit_fallbacks" "" ["name"] "checks of a rate limiter that were decided without the key's owner" }
-    = part(&metrics.rate_limits, |limiter| limiter.fallbacks);
+    = per_name(&metrics.rate_limits, |limiter| limiter.fallbacks);
     { Gauge "memberlist_rate_limit_keys" "" ["name"] "keys that a rate limiter stores on this node" }
-    = part(&metrics.rate_limits, |limiter| limiter.keys);
+    = per_name(&metrics.rate_limits, |limiter| limiter.keys);
     { Counter "memberlist_rate_limit_forgotten" "" ["name"] "keys whose usage a rate limiter has forgotten" }
-    = part(&metrics.rate_limits, |limiter| limiter.forgotten);
+    = per_name(&metrics.rate_limits, |limiter| limiter.forgotten);
+
+    // Shared maps, topics and the registry.
+
     {
         Gauge "memberlist_map_entries" "" ["name"] "live entries of a shared map"
         Gauge "memberlist_map_tombstones" "" ["name"] "tombstones of a shared map"
@@ -496,7 +542,7 @@ metrics_table! {
         Gauge "memberlist_map_save_failing" "" ["name"] "1 while a shared map cannot be saved"
         Counter "memberlist_map_evictions" "" ["name"] "entries that a session store has evicted without logging a user out"
         Counter "memberlist_map_evictions_in_use" "" ["name"] "sessions that were evicted although they had been used"
-    } = part(&metrics.maps, MapMetrics::values);
+    } = per_name(&metrics.maps, MapMetrics::values);
     {
         Gauge "memberlist_topic_open" "" ["kind"] "topics that have subscribers on this node"
         Gauge "memberlist_topic_subscribers" "" ["kind"] "subscribers on this node"
@@ -505,11 +551,21 @@ metrics_table! {
         Counter "memberlist_topic_received" "" ["kind"] "messages that this node has received for its subscribers"
         Counter "memberlist_topic_lost" "" ["kind"] "published messages that did not reach this node"
         Counter "memberlist_topic_skipped" "" ["kind"] "messages that were skipped for a slow subscriber"
-    } = part(&metrics.topics, TopicMetrics::values);
+    } = per_name(&metrics.topics, TopicMetrics::values);
     {
         Gauge "memberlist_registry_entries" "" [] "entries in the registry"
         Gauge "memberlist_registry_bytes" "bytes" [] "size of the registry"
         Gauge "memberlist_registry_budget_bytes" "bytes" [] "size limit of the registry"
         Counter "memberlist_registry_refused" "" [] "registrations that were refused because the registry was full"
     } = metrics.registry.map(|registry| [registry.entries, registry.bytes, registry.budget, registry.refused]);
+}
+
+/// Returns each drop count under its two label values, as `(queue, [(reason, count)])`.
+fn drops_by_queue(metrics: &Metrics) -> Vec<(&'static str, Vec<(&'static str, u64)>)> {
+    let mut drops = Vec::new();
+    for labels in Reason::all_labels() {
+        let count = metrics.dropped.get(labels.reason).copied().unwrap_or(0);
+        drops.push((labels.queue, vec![(labels.reason, count)]));
+    }
+    drops
 }

@@ -33,6 +33,7 @@ pub struct TopicMetrics {
 }
 
 impl TopicMetrics {
+    /// Returns the values for export, in the order in which the metrics table lists them.
     pub(super) fn values(&self) -> [u64; 7] {
         let Self { topics, subscribers, backlog, published, received, lost, skipped } = *self;
         [topics, subscribers, backlog, published, received, lost, skipped]
@@ -69,17 +70,23 @@ impl TopicCounters {
 /// The counters of topics, by the KIND of their messages. A label for each topic would have no bound, because
 /// applications open a topic for each user or room.
 #[derive(Debug, Default)]
-pub(crate) struct TopicsByKind(Mutex<SortedMap<&'static str, Arc<TopicCounters>>>);
+pub(crate) struct TopicsByKind {
+    entries: Mutex<SortedMap<&'static str, Arc<TopicCounters>>>,
+}
 
 impl TopicsByKind {
+    /// Returns the counters for `kind`. After the first [`MAX_NAMES`] kinds, further kinds share one entry.
     pub(crate) fn entry(&self, kind: &'static str) -> Arc<TopicCounters> {
-        let mut all = lock(&self.0);
-        let kind = if all.len() < MAX_NAMES || all.contains_key(kind) { kind } else { OTHER };
-        all.entry(kind).or_default().clone()
+        let mut entries = lock(&self.entries);
+        let has_own_entry = entries.len() < MAX_NAMES || entries.contains_key(kind);
+        let key = if has_own_entry { kind } else { OTHER };
+        entries.entry(key).or_default().clone()
     }
 
     pub(super) fn read(&self) -> BTreeMap<Name, TopicMetrics> {
-        btree_map(lock(&self.0).iter().map(|(kind, counters)| ((*kind).into(), counters.read())))
+        let entries = lock(&self.entries);
+        let snapshots = entries.iter().map(|(kind, counters)| (Name::from(*kind), counters.read()));
+        btree_map(snapshots)
     }
 }
 
