@@ -22,6 +22,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// address behaves like an address that has ended.
 #[doc(alias = "ActorRef", alias = "pid")]
 pub struct Address<M> {
+    /// Has the form `<handler number>.<node instance>@<node name>`. Both numbers have 16 hexadecimal digits.
     text: Arc<str>,
     message: PhantomData<fn(M)>,
 }
@@ -41,9 +42,14 @@ impl<M> Address<M> {
         let (run, name) = node.split_once('@')?;
         check_name(name).ok()?;
 
-        // The numbers of served and registered handlers are easy to guess.
-        let number = parse_hex(number).filter(|number| ADDRESS_NUMBERS.contains(number))?;
-        Some((NodeId::new(name, parse_hex(run)?), number))
+        let number = parse_hex(number)?;
+        // An address must not reach served or registered handlers, whose numbers are easy to guess.
+        if !ADDRESS_NUMBERS.contains(&number) {
+            return None;
+        }
+
+        let run = parse_hex(run)?;
+        Some((NodeId::new(name, run), number))
     }
 }
 
@@ -51,7 +57,10 @@ impl<M> Address<M> {
 fn parse_hex(text: &str) -> Option<u64> {
     let is_canonical =
         text.len() == 16 && text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-    u64::from_str_radix(text, 16).ok().filter(|_| is_canonical)
+    if !is_canonical {
+        return None;
+    }
+    u64::from_str_radix(text, 16).ok()
 }
 
 impl<M> Serialize for Address<M> {
@@ -76,7 +85,7 @@ impl<M> fmt::Debug for Address<M> {
     }
 }
 
-// The derive macros would require each of the following traits of `M`.
+// The following traits are not derived, because the derive macros would require `M` to implement them too.
 
 impl<M> Clone for Address<M> {
     fn clone(&self) -> Self {

@@ -24,10 +24,11 @@ impl Display for MemberEvent {
         if let Some(member) = self.member() {
             write!(f, "{} ", name(member.name()))?;
         }
+
         match self {
             Self::Snapshot(view) => Display::fmt(view, f),
             Self::Joined { member, .. } => write!(f, "joined at {}", member.addr),
-            Self::Updated { member, before, .. } => changes(f, member, before),
+            Self::Updated { member, before, .. } => f.write_str(&describe_update(before, member)),
             Self::Suspected { why, .. } => write!(f, "is suspected by {}: {}", name(&why.by), why.evidence),
             Self::Unreachable { why, .. } => write!(f, "is unreachable: {}", why.evidence),
             Self::Refuted { .. } => f.write_str("refuted the suspicion"),
@@ -46,34 +47,47 @@ impl Display for MemberEvent {
     }
 }
 
-/// Formats the changes of a member, such as `changed its tags: role=web and no zone; its metadata: "v2"`.
-fn changes(f: &mut fmt::Formatter<'_>, member: &Member, before: &Member) -> fmt::Result {
+/// Describes the changes of a member, such as `changed its tags: role=web and no zone; its metadata: "v2"`.
+fn describe_update(before: &Member, after: &Member) -> String {
     let mut parts = Vec::new();
-    if member.addr != before.addr {
-        parts.push(format!("its address: {}", member.addr));
+    if after.addr != before.addr {
+        parts.push(format!("its address: {}", after.addr));
     }
-    if member.tags != before.tags {
-        let (now, then) = (member.tags(), before.tags());
-        let set = now.iter().filter(|(key, value)| then.get(*key) != Some(value));
-        let set = set.map(|(key, value)| format!("{}={}", name(key), name(value)));
-        let gone = then.keys().filter(|key| !now.contains_key(*key));
-        let tags: Vec<_> = set.chain(gone.map(|key| format!("no {}", name(key)))).collect();
-        parts.push(format!("its tags: {}", list(tags.iter())));
+    if after.tags != before.tags {
+        parts.push(format!("its tags: {}", describe_tag_changes(before, after)));
     }
-    if member.meta != before.meta {
-        parts.push(match str::from_utf8(member.meta()) {
+    if after.meta != before.meta {
+        parts.push(match str::from_utf8(after.meta()) {
             Ok(text) => format!("its metadata: \"{}\"", Shown(text, MAX_META_CHARS)),
-            Err(_) => format!("its metadata: {} bytes", member.meta().len()),
+            Err(_) => format!("its metadata: {} bytes", after.meta().len()),
         });
     }
-    if member.versions != before.versions {
-        let (protocol, delegate) = (member.versions.protocol.current, member.versions.delegate.current);
+    if after.versions != before.versions {
+        let protocol = after.versions.protocol.current;
+        let delegate = after.versions.delegate.current;
         parts.push(format!("its versions: protocol {protocol}, delegate {delegate}"));
     }
+
     if parts.is_empty() {
-        return f.write_str("was updated");
+        return "was updated".to_owned();
     }
-    write!(f, "changed {}", parts.join("; "))
+    format!("changed {}", parts.join("; "))
+}
+
+/// Lists the tags that were set, followed by those that were removed, such as `role=web and no zone`.
+fn describe_tag_changes(before: &Member, after: &Member) -> String {
+    let mut changes = Vec::new();
+    for (key, value) in after.tags() {
+        if before.tags().get(key) != Some(value) {
+            changes.push(format!("{}={}", name(key), name(value)));
+        }
+    }
+    for key in before.tags().keys() {
+        if !after.tags().contains_key(key) {
+            changes.push(format!("no {}", name(key)));
+        }
+    }
+    list(changes.iter())
 }
 
 /// Formats the event as one line of text, such as `this node has joined: it sees 3 members`.
@@ -97,11 +111,8 @@ impl Display for NodeEvent {
                 )
             }
             Self::Restarted { actor, panic, nth } => {
-                write!(
-                    f,
-                    "{actor} panicked and was restarted (panic {nth}): {}",
-                    Shown(panic, MAX_PANIC_CHARS)
-                )
+                let panic = Shown(panic, MAX_PANIC_CHARS);
+                write!(f, "{actor} panicked and was restarted (panic {nth}): {panic}")
             }
             Self::Stalled { actor, since } => {
                 write!(f, "a handler of {actor} has been running for {since:.1?}")
@@ -132,16 +143,18 @@ pub(crate) struct Unreachable<'a>(pub(crate) &'a Accusation);
 impl Display for Unreachable<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Accusation { by, confirmed_by, evidence, .. } = self.0;
-        let all: Vec<_> = std::iter::once(by).chain(confirmed_by).map(|by| name(by)).collect();
-        let noun = if all.len() == 1 { "member" } else { "members" };
-        write!(f, "{} {noun} failed to reach this node ({}); {evidence}", all.len(), list(all.iter()))
+        let names: Vec<_> = std::iter::once(by).chain(confirmed_by).map(|member| name(member)).collect();
+        let count = names.len();
+        let noun = if count == 1 { "member" } else { "members" };
+        write!(f, "{count} {noun} failed to reach this node ({}); {evidence}", list(names.iter()))
     }
 }
 
 /// Formats the result as text such as `joined through n1 and n2; failed: 10.0.0.9:7946: timed out`.
 impl Display for Joined {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "joined through {}", list(self.reached.iter().map(|id| name(id.name()))))?;
+        let reached_names = self.reached.iter().map(|id| name(id.name()));
+        write!(f, "joined through {}", list(reached_names))?;
         if !self.failed.is_empty() {
             write!(f, "; failed: {}", failures(&self.failed))?;
         }

@@ -1,4 +1,7 @@
-//! An application's message or result as a field of a library message.
+//! Embeds an application's message or result as a field of one of the library's own messages.
+//!
+//! A message type chooses between bincode and JSON for itself and for its result. [`Embedded`] applies that choice to
+//! the field, so that the value has the same encoding as when it is sent directly.
 
 use std::marker::PhantomData;
 
@@ -32,7 +35,8 @@ impl<M, T> Embedded<M, T> {
 impl<M: Encoding, T: Serialize> Serialize for Embedded<M, T> {
     #[inline]
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if M::USES_JSON { Json(&self.0).serialize(serializer) } else { self.0.serialize(serializer) }
+        let Self(value, _) = self;
+        if M::USES_JSON { Json(value).serialize(serializer) } else { value.serialize(serializer) }
     }
 }
 

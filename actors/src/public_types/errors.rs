@@ -147,19 +147,23 @@ pub(crate) fn failures(failed: &[(String, JoinError)]) -> String {
     const MAX_SEEDS: usize = 10;
     const MAX_SEED_CHARS: usize = 80;
     const MAX_ERROR_CHARS: usize = 200;
-    let mut text: Vec<String> = failed
-        .iter()
-        .take(MAX_SEEDS)
-        .map(|(seed, error)| match error.to_string() {
-            // Some errors already begin with the seed's address. Do not repeat it.
-            error if error.starts_with(&format!("{seed} ")) => Shown(&error, MAX_ERROR_CHARS).to_string(),
-            error => format!("{}: {}", Shown(seed, MAX_SEED_CHARS), Shown(&error, MAX_ERROR_CHARS)),
-        })
-        .collect();
-    if failed.len() > MAX_SEEDS {
-        text.push(format!("and {} more", failed.len() - MAX_SEEDS));
+
+    let mut parts = Vec::new();
+    for (seed, error) in failed.iter().take(MAX_SEEDS) {
+        let message = error.to_string();
+        let shown_message = Shown(&message, MAX_ERROR_CHARS);
+        // Some errors already begin with the seed's address. Do not repeat it.
+        if message.starts_with(&format!("{seed} ")) {
+            parts.push(shown_message.to_string());
+        } else {
+            parts.push(format!("{}: {shown_message}", Shown(seed, MAX_SEED_CHARS)));
+        }
     }
-    text.join("; ")
+
+    if failed.len() > MAX_SEEDS {
+        parts.push(format!("and {} more", failed.len() - MAX_SEEDS));
+    }
+    parts.join("; ")
 }
 
 /// The error returned when an operation fails because the node has stopped.

@@ -1,7 +1,8 @@
 //! Passes the span of a received message to the handler's mailbox.
 //!
 //! `Recipient::send` has no parameter for a span. However, that method packs the message into an envelope on
-//! the calling thread, so this library's mailboxes can read the span from a thread-local variable.
+//! the calling thread, so this library's mailboxes can read the span from a thread-local variable. The sender
+//! [*offers*](HandlerSpan::offer) the span in that variable for the duration of the call.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -23,7 +24,10 @@ impl HandlerSpan {
     pub(crate) const NONE: Self = Self(None);
 
     pub(crate) fn new(span: Span) -> Self {
-        Self((!span.is_disabled()).then(|| Arc::new(AssertUnwindSafe(span))))
+        if span.is_disabled() {
+            return Self::NONE;
+        }
+        Self(Some(Arc::new(AssertUnwindSafe(span))))
     }
 
     /// Returns the tracing span of the message that this thread is currently sending to a mailbox. The span
@@ -33,7 +37,8 @@ impl HandlerSpan {
     }
 
     pub(crate) fn get(&self) -> Option<&Span> {
-        self.0.as_deref().map(|span| &span.0)
+        let AssertUnwindSafe(span) = self.0.as_deref()?;
+        Some(span)
     }
 
     pub(crate) fn to_span(&self) -> Span {
@@ -41,15 +46,16 @@ impl HandlerSpan {
     }
 
     /// Stores this span in a thread-local, so that [`offered`](Self::offered) returns it until the returned
-    /// guard is dropped.
+    /// guard is dropped. Does nothing if there is no span.
     #[inline]
     pub(crate) fn offer(&self) -> Option<Offer> {
-        self.0.is_some().then(|| self.replace_offered())
+        if self.0.is_some() { Some(self.replace_offered()) } else { None }
     }
 
     #[inline(never)]
     fn replace_offered(&self) -> Offer {
-        Offer(OFFERED.replace(self.clone()))
+        let previous = OFFERED.replace(self.clone());
+        Offer { previous }
     }
 }
 
@@ -58,7 +64,7 @@ impl HandlerSpan {
 pub struct SavedSpan(HandlerSpan);
 
 impl SavedSpan {
-    /// Returns the span of the message that this thread is handling in place.
+    /// Returns the span of the message that this thread is handling in place, which means without a mailbox.
     pub fn current() -> Self {
         Self(HandlerSpan::offered())
     }
@@ -72,11 +78,14 @@ impl SavedSpan {
 }
 
 /// A guard that restores the previous value of the thread-local span when it is dropped.
-pub(crate) struct Offer(HandlerSpan);
+pub(crate) struct Offer {
+    previous: HandlerSpan,
+}
 
 impl Drop for Offer {
     fn drop(&mut self) {
-        OFFERED.replace(std::mem::replace(&mut self.0, HandlerSpan::NONE));
+        let previous = std::mem::replace(&mut self.previous, HandlerSpan::NONE);
+        OFFERED.replace(previous);
     }
 }
 

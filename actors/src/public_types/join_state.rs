@@ -85,7 +85,9 @@ pub enum Until {
 pub struct Condition(pub(crate) Awaited);
 
 pub(crate) enum Awaited {
+    /// The membership has not changed for this long.
     Settled(Duration),
+    /// The view satisfies this predicate.
     View(Box<dyn FnMut(&View) -> bool + Send>),
 }
 
@@ -98,7 +100,7 @@ impl std::fmt::Debug for Condition {
 impl From<Until> for Condition {
     fn from(until: Until) -> Self {
         match until {
-            Until::Members(n) => Self::from(move |view: &View| view.alive_count() >= n),
+            Until::Members(count) => Self::from(move |view: &View| view.alive_count() >= count),
             Until::Settled { quiet } => Self(Awaited::Settled(quiet)),
         }
     }

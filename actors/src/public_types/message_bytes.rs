@@ -22,6 +22,7 @@ thread_local! {
 pub struct MessageBytes(Storage);
 
 enum Storage {
+    /// A buffer that becomes a spare buffer of the thread that drops it.
     Short(Vec<u8>),
     Shared(Bytes),
 }
@@ -43,14 +44,20 @@ impl From<&[u8]> for MessageBytes {
             return Bytes::copy_from_slice(bytes).into();
         }
 
-        let spare = SPARE_BUFFERS.try_with(|spare| spare.borrow_mut().pop()).ok().flatten();
-        let Some(mut buffer) = spare.filter(|buffer| buffer.capacity() >= bytes.len()) else {
+        let Some(mut buffer) = take_spare_buffer(bytes.len()) else {
             return Self(Storage::Short(bytes.to_vec()));
         };
         buffer.clear();
         buffer.extend_from_slice(bytes);
         Self(Storage::Short(buffer))
     }
+}
+
+/// Takes this thread's most recent spare buffer. If that buffer is too small, frees it and returns `None`.
+#[inline]
+fn take_spare_buffer(min_capacity: usize) -> Option<Vec<u8>> {
+    let spare = SPARE_BUFFERS.try_with(|buffers| buffers.borrow_mut().pop()).ok()?;
+    spare.filter(|buffer| buffer.capacity() >= min_capacity)
 }
 
 impl From<Bytes> for MessageBytes {
@@ -119,6 +126,7 @@ impl fmt::Debug for MessageBytes {
 mod tests {
     use super::*;
 
+    /// Returns a message of `len` bytes, each of which has the value `len`.
     fn of(len: usize) -> MessageBytes {
         vec![len as u8; len].as_slice().into()
     }

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::wire::schema::compare::{Difference, Mismatch, compare};
+use memberlist_protocol::wire::schema::compare::{Difference, Mismatch, compare as compare_shapes};
 use memberlist_protocol::wire::schema::trace::Tracer;
 use memberlist_protocol::wire::schema::{Schema, Shape};
 use memberlist_protocol::wire::tagged_kind;
@@ -16,6 +16,9 @@ use serde::de::DeserializeOwned;
 use crate::public_types::json::Json;
 use crate::public_types::peer_message::PeerMessage;
 use crate::supervisor::catch;
+
+/// Maximum number of differences that one log line lists.
+const MAX_LISTED_CHANGES: usize = 5;
 
 /// A description (schema) of a message type: its name, its `KIND`, and the encoded fields of the message and
 /// its result.
@@ -81,24 +84,51 @@ use crate::supervisor::catch;
 /// - the most deeply nested parts of a type whose description exceeds 8 KiB.
 #[derive(Clone)]
 #[doc(alias = "schema")]
-pub struct MessageType(Arc<Described>);
+pub struct MessageType(Arc<TypeDescription>);
 
-struct Described {
+struct TypeDescription {
     id: TypeId,
     kind: &'static str,
     name: &'static str,
     schema: Schema,
+    /// See [`PeerMessage::IS_ENVELOPE`].
     is_envelope: bool,
     is_json: bool,
-    bytes: Vec<u8>,
+    encoded_schema: Vec<u8>,
+    /// See [`MessageType::tagged_kind`].
     tagged_kind: Option<String>,
 }
 
-/// A process-wide cache of the message type descriptions that have been created so far.
-static KNOWN: Mutex<Option<HashMap<TypeId, MessageType>>> = Mutex::new(None);
+impl TypeDescription {
+    fn of<M: PeerMessage>() -> Self {
+        let name = type_name::<M>();
+        let message = if M::IS_JSON { json_shape() } else { shape::<M>() };
+        let result = if M::IS_JSON { message.clone() } else { shape::<M::Result>() };
+        let traced_schema = Schema { name: name.into(), message, result };
 
-fn known() -> MutexGuard<'static, Option<HashMap<TypeId, MessageType>>> {
-    lock(&KNOWN)
+        // Decode the schema again, so that it is identical to what a peer sees.
+        let encoded_schema = traced_schema.to_bytes();
+        let schema = Schema::read(&encoded_schema).unwrap_or(traced_schema);
+
+        let tagged_kind = tagged_kind::tag(M::KIND, &schema.message);
+        Self {
+            id: TypeId::of::<M>(),
+            kind: M::KIND,
+            name,
+            schema,
+            is_envelope: M::IS_ENVELOPE,
+            is_json: M::IS_JSON,
+            encoded_schema,
+            tagged_kind,
+        }
+    }
+}
+
+/// A process-wide cache of the message type descriptions that have been created so far.
+static CACHE: Mutex<Option<HashMap<TypeId, MessageType>>> = Mutex::new(None);
+
+fn lock_cache() -> MutexGuard<'static, Option<HashMap<TypeId, MessageType>>> {
+    lock(&CACHE)
 }
 
 /// A function that looks up the cached [description](MessageType::of) of a message type.
@@ -111,41 +141,29 @@ impl MessageType {
     /// discovered this way are unknown, and match any type. The fields inside
     /// [JSON](PeerMessage::IS_JSON) are not described, so they are not compared either.
     pub fn of<M: PeerMessage>() -> Self {
-        if let Some(known) = Self::find::<M>() {
-            return known;
+        if let Some(cached) = Self::find::<M>() {
+            return cached;
         }
 
-        let name = type_name::<M>();
-        // All JSON values have the same shape.
-        let message = if M::IS_JSON { shape::<Json<()>>() } else { shape::<M>() };
-        let result = if M::IS_JSON { message.clone() } else { shape::<M::Result>() };
-        let schema = Schema { name: name.into(), message, result };
-        let bytes = schema.to_bytes();
-        // Decode the schema again, so that it is identical to what a peer sees.
-        let schema = Schema::read(&bytes).unwrap_or(schema);
-        let (id, tagged_kind) = (TypeId::of::<M>(), tagged_kind::tag(M::KIND, &schema.message));
-        let new = Self(Arc::new(Described {
-            id,
-            kind: M::KIND,
-            is_envelope: M::IS_ENVELOPE,
-            is_json: M::IS_JSON,
-            name,
-            schema,
-            bytes,
-            tagged_kind,
-        }));
-        known().get_or_insert_default().entry(new.0.id).or_insert(new).clone()
+        let described = Self(Arc::new(TypeDescription::of::<M>()));
+
+        // Another thread may have described the type in the meantime.
+        let mut cache = lock_cache();
+        let entry = cache.get_or_insert_default().entry(described.id());
+        entry.or_insert(described).clone()
     }
 
     /// Returns the description of `M` if it has already been created.
     pub(crate) fn find<M: PeerMessage>() -> Option<Self> {
-        known().as_ref()?.get(&TypeId::of::<M>()).cloned()
+        lock_cache().as_ref()?.get(&TypeId::of::<M>()).cloned()
     }
 
     /// Looks up a previously described type by its [tagged KIND](Self::tagged_kind), which is its `KIND`
     /// followed by a fingerprint of its fields.
     pub(crate) fn with_tagged_kind(tagged: &[u8]) -> Option<Self> {
-        known().as_ref()?.values().find(|of| of.tagged_kind().map(str::as_bytes) == Some(tagged)).cloned()
+        let cache = lock_cache();
+        let mut types = cache.as_ref()?.values();
+        types.find(|cached| cached.tagged_kind().map(str::as_bytes) == Some(tagged)).cloned()
     }
 
     /// Returns the type's `KIND` followed by a fingerprint of the type's fields. Returns `None` if the `KIND`
@@ -170,7 +188,8 @@ impl MessageType {
     ///
     /// A difference in the result type affects only requests. The `KIND`s are not compared.
     pub fn differs_from(&self, served: &Self) -> Option<String> {
-        refusal_reason(&self.0.schema.against(&served.0.schema))
+        let mismatch = self.schema().against(served.schema());
+        refusal_reason(&mismatch)
     }
 
     /// Returns the encoded description of the type's fields.
@@ -178,7 +197,7 @@ impl MessageType {
     /// Store or send the description with encoded values, so that a later release can
     /// [check](Self::check_written_as) compatibility before decoding.
     pub fn description(&self) -> &[u8] {
-        &self.0.bytes
+        &self.0.encoded_schema
     }
 
     /// Checks that values encoded from another type can be safely decoded as this type. Pass the other type's
@@ -195,26 +214,34 @@ impl MessageType {
             return Ok(());
         }
         let Ok(written) = Schema::read(description) else { return Ok(()) };
-        written.against(&self.0.schema).message.map_or(Ok(()), |difference| Err(difference.to_string()))
+
+        match written.against(self.schema()).message {
+            Some(difference) => Err(difference.to_string()),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether both types have the same fields and result, regardless of the type names. A
     /// [JSON message](PeerMessage::IS_JSON) is like no other type, because its fields are not described.
     pub fn is_like(&self, other: &Self) -> bool {
-        let are_described = !self.0.is_json && !other.0.is_json;
-        self.0.id == other.0.id
-            || are_described && self.0.schema.against(&other.0.schema) == Mismatch::default()
+        if self.id() == other.id() {
+            return true;
+        }
+        if self.0.is_json || other.0.is_json {
+            return false;
+        }
+        self.schema().against(other.schema()) == Mismatch::default()
     }
 
     /// Compares the sender's schema for this message type (`sent`) with the receiver's schema (`served`), and
     /// returns the differences. Either `sent` or `served` must be this node's own schema for the type.
     pub(crate) fn compare(&self, sent: &Schema, served: &Schema) -> Mismatch {
         let outer = sent.against(served);
-        let Some((sent, served)) = self.payloads(sent, served) else { return outer };
+        let Some((sent_payload, served_payload)) = self.payload_schemas(sent, served) else { return outer };
 
         // An envelope declares its payload in an `Option`, where a missing last field would seem to affect
         // only some messages. The payload's differences also have the field names that the application knows.
-        let inner = sent.against(&served);
+        let inner = sent_payload.against(&served_payload);
         Mismatch {
             message: inner.message.or(outer.message),
             result: inner.result.or(outer.result),
@@ -225,35 +252,44 @@ impl MessageType {
     /// Describes the differences that can make the receiver refuse all or only some messages. Returns `None`
     /// if there are none. The arguments are those of [`compare`](Self::compare).
     pub(crate) fn why_messages_may_fail(&self, sent: &Schema, served: &Schema) -> Option<String> {
-        if let Some(why) = refusal_reason(&self.compare(sent, served)) {
-            return Some(why);
+        let mismatch = self.compare(sent, served);
+        if let Some(reason) = refusal_reason(&mismatch) {
+            return Some(reason);
         }
 
-        let mut changes = match self.payloads(sent, served) {
-            Some((sent, served)) => compare(&sent.message, &served.message).harmless,
-            None => compare(&sent.message, &served.message).harmless,
+        // Of the accepted differences in the message, all but renames can make individual messages fail.
+        let comparison = match self.payload_schemas(sent, served) {
+            Some((sent_payload, served_payload)) => {
+                compare_shapes(&sent_payload.message, &served_payload.message)
+            }
+            None => compare_shapes(&sent.message, &served.message),
         };
+        let mut changes = comparison.harmless;
         changes.retain(|change| !matches!(change, Difference::Renamed { .. }));
-        (!changes.is_empty()).then(|| list_changes(&changes))
+        if changes.is_empty() { None } else { Some(list_changes(&changes)) }
     }
 
     /// Returns whether this type is JSON or an envelope for JSON, and `sent` has another Rust path. No other difference
     /// between two JSON types is visible.
     pub(crate) fn is_json_with_other_path(&self, sent: &Schema) -> bool {
-        let own = &self.0.schema;
+        let local = self.schema();
         if !self.0.is_envelope {
-            return self.0.is_json && sent.name != own.name;
+            return self.0.is_json && sent.name != local.name;
         }
 
         // The path of the envelope itself differs between versions of this library.
-        let [sent_payload, own_payload] =
-            [sent, own].map(|schema| schema.name.split_once('<').map(|(_, rest)| rest));
-        sent_payload != own_payload
-            && payloads(own).is_some_and(|payload| payload.message == shape::<Json<()>>())
+        if type_arguments(&sent.name) == type_arguments(&local.name) {
+            return false;
+        }
+        payload_schema(local).is_some_and(|payload| payload.message == json_shape())
     }
 
-    fn payloads(&self, sent: &Schema, served: &Schema) -> Option<(Schema, Schema)> {
-        if self.0.is_envelope { payloads(sent).zip(payloads(served)) } else { None }
+    /// If this type is an envelope, returns the schemas of the payloads in `sent` and `served`.
+    fn payload_schemas(&self, sent: &Schema, served: &Schema) -> Option<(Schema, Schema)> {
+        if !self.0.is_envelope {
+            return None;
+        }
+        payload_schema(sent).zip(payload_schema(served))
     }
 
     pub(crate) fn id(&self) -> TypeId {
@@ -273,39 +309,56 @@ impl fmt::Debug for MessageType {
 
 /// Describes the difference that makes the receiver refuse all messages or all requests, if there is one.
 pub(crate) fn refusal_reason(mismatch: &Mismatch) -> Option<String> {
-    let in_result = || Some(format!("in the result {}", mismatch.result.as_ref()?));
-    mismatch.message.as_ref().map(ToString::to_string).or_else(in_result)
+    if let Some(difference) = &mismatch.message {
+        return Some(difference.to_string());
+    }
+    let difference = mismatch.result.as_ref()?;
+    Some(format!("in the result {difference}"))
 }
 
 /// Formats the first few differences for a log line.
 pub(crate) fn list_changes(changes: &[Difference]) -> String {
-    let changes: Vec<_> = changes.iter().take(5).map(ToString::to_string).collect();
+    let changes: Vec<_> = changes.iter().take(MAX_LISTED_CHANGES).map(ToString::to_string).collect();
     changes.join("; ")
 }
 
 /// Returns the schema of the payloads inside an [envelope](PeerMessage::IS_ENVELOPE). The schema describes
 /// both the wrapped message and the wrapped result.
-fn payloads(envelope: &Schema) -> Option<Schema> {
-    let payload = |shape: &Shape| match shape {
-        Shape::Fields(fields) => match fields.last()? {
-            (_, Shape::Optional(payload)) => Some((**payload).clone()),
-            _ => None,
-        },
-        _ => None,
-    };
+fn payload_schema(envelope: &Schema) -> Option<Schema> {
     Some(Schema {
         name: envelope.name.clone(),
-        message: payload(&envelope.message)?,
-        result: payload(&envelope.result)?,
+        message: payload_shape(&envelope.message)?,
+        result: payload_shape(&envelope.result)?,
     })
+}
+
+/// Returns the shape of the payload, which an envelope declares as an `Option` in its last field.
+fn payload_shape(envelope: &Shape) -> Option<Shape> {
+    let Shape::Fields(fields) = envelope else { return None };
+    let (_, Shape::Optional(payload)) = fields.last()? else { return None };
+    Some(Shape::clone(payload))
+}
+
+/// Returns the part of a generic type's name that follows the first `<`.
+fn type_arguments(name: &str) -> Option<&str> {
+    let (_path, arguments) = name.split_once('<')?;
+    Some(arguments)
+}
+
+/// Returns the shape that all JSON values have in common.
+fn json_shape() -> Shape {
+    shape::<Json<()>>()
 }
 
 /// Discovers the serialized structure of `T` by running its `Deserialize` implementation on sample values.
 /// Parts that cannot be discovered this way are marked as unknown.
 pub(crate) fn shape<T: DeserializeOwned>() -> Shape {
     let mut tracer = Tracer::default();
-    // If the type's `Deserialize` panics, the rest of the shape stays unknown.
-    while catch(|| tracer.pass::<T>()).unwrap_or(false) {}
+    let mut needs_pass = true;
+    while needs_pass {
+        // If the type's `Deserialize` panics, the rest of the shape stays unknown.
+        needs_pass = catch(|| tracer.pass::<T>()).unwrap_or(false);
+    }
     tracer.shape()
 }
 

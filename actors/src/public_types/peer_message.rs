@@ -182,8 +182,8 @@ pub(crate) const fn check_numbered<M: PeerMessage>() {
         assert!(
             M::KIND.len() <= MAX_NUMBERED_KIND,
             "the KIND of a numbered handler must be at most 46 bytes long"
-        )
-    };
+        );
+    }
 }
 
 /// Encodes a message in the format that nodes exchange. Use [`from_bytes`](crate::from_bytes) to decode it.
@@ -219,9 +219,10 @@ pub(crate) fn collect_bytes<B: From<Vec<u8>>, E>(
     if bytes.len() > MAX_RETAINED_BUFFER_BYTES {
         return Ok(bytes.into());
     }
-    let short = copy(&bytes);
+
+    let copied = copy(&bytes);
     keep_buffer(bytes);
-    Ok(short)
+    Ok(copied)
 }
 
 /// Decodes a message that was encoded with [`to_bytes`](crate::to_bytes).
@@ -234,8 +235,8 @@ pub fn decode<M: PeerMessage>(bytes: &[u8]) -> Result<M, String> {
     }
 
     // `Deserialize` is application code, and may panic.
-    let read = catch(|| codec::decode_payload(bytes))?;
-    read.map_err(|error| readable::why_not::<M>(bytes).unwrap_or_else(|| error.to_string()))
+    let decoded = catch(|| codec::decode_payload(bytes))?;
+    decoded.map_err(|error| readable::why_not::<M>(bytes).unwrap_or_else(|| error.to_string()))
 }
 
 /// Decodes a message like [`decode`], but neither catches a panic nor explains a failure.
@@ -260,14 +261,18 @@ pub(crate) fn decode_result<M: PeerMessage>(bytes: &[u8]) -> Result<M::Result, A
     }
 }
 
+/// Encodes a message into `out`, and checks that a receiver could decode it.
 fn write<M: PeerMessage>(msg: &M, out: &mut Vec<u8>) -> Result<(), SendError> {
-    let is_first = if M::IS_JSON {
-        codec::encode_payload(&Json(msg), out).and_then(|()| readable::check::<Json<M>>(out))
+    let is_first_of_type = if M::IS_JSON {
+        codec::encode_payload(&Json(msg), out).map_err(SendError::Encode)?;
+        readable::check::<Json<M>>(out).map_err(SendError::Encode)?
     } else {
-        codec::encode_payload(msg, out).and_then(|()| readable::check::<M>(out))
+        codec::encode_payload(msg, out).map_err(SendError::Encode)?;
+        readable::check::<M>(out).map_err(SendError::Encode)?
     };
-    if is_first.map_err(SendError::Encode)? {
-        // Links send this description of the type to their peers.
+
+    if is_first_of_type {
+        // This caches the description of the type, which links then send to their peers.
         MessageType::of::<M>();
     }
     Ok(())
@@ -289,6 +294,7 @@ fn take_buffer() -> Vec<u8> {
     bytes
 }
 
+/// Stores a buffer for the next call to [`take_buffer`], unless the buffer has grown too large.
 #[inline]
 fn keep_buffer(bytes: Vec<u8>) {
     if bytes.capacity() <= MAX_RETAINED_BUFFER_BYTES {
@@ -296,23 +302,26 @@ fn keep_buffer(bytes: Vec<u8>) {
     }
 }
 
-/// Encodes any value as [`encode`] would encode a message, and passes the bytes to `then`.
+/// Encodes any value as [`encode`] would encode a message, and passes the bytes to `use_bytes`.
 ///
 /// # Errors
 /// Returns the reason if the value cannot be encoded.
-pub fn encode_value(value: &impl Serialize, then: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+pub fn encode_value(value: &impl Serialize, use_bytes: &mut dyn FnMut(&[u8])) -> Result<(), String> {
     let mut bytes = take_buffer();
-    let result = codec::encode_payload(value, &mut bytes).map(|()| then(&bytes));
+    let result = codec::encode_payload(value, &mut bytes);
+    if result.is_ok() {
+        use_bytes(&bytes);
+    }
     keep_buffer(bytes);
     result
 }
 
-/// Encodes a message into a reusable buffer, and passes the bytes to `then`.
+/// Encodes a message into a reusable buffer, and returns the result of passing the bytes to `use_bytes`.
 #[inline]
-pub fn encode_in<M: PeerMessage, T>(msg: &M, then: impl FnOnce(&[u8]) -> T) -> Result<T, SendError> {
+pub fn encode_in<M: PeerMessage, T>(msg: &M, use_bytes: impl FnOnce(&[u8]) -> T) -> Result<T, SendError> {
     check::<M>();
     let mut bytes = take_buffer();
-    let result = write(msg, &mut bytes).map(|()| then(&bytes));
+    let result = write(msg, &mut bytes).map(|()| use_bytes(&bytes));
     keep_buffer(bytes);
     result
 }

@@ -33,29 +33,31 @@ const MAX_SAMPLE_BYTES: usize = 4096;
 /// A pass-through hasher for `TypeId`, which is already a hash. With this hasher, a lookup takes 3 ns. With a
 /// general-purpose hasher or a tree, a lookup would take as long as encoding a short message.
 #[derive(Default)]
-struct TypeIdHasher(u64);
+struct TypeIdHasher {
+    hash: u64,
+}
 
 impl Hasher for TypeIdHasher {
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
+        for byte in bytes {
+            self.hash = self.hash.rotate_left(8) ^ u64::from(*byte);
+        }
     }
 
     #[inline]
     fn write_u64(&mut self, hash: u64) {
-        self.0 = hash;
+        self.hash = hash;
     }
 
     #[inline]
     fn finish(&self) -> u64 {
-        self.0
+        self.hash
     }
 }
 
 thread_local! {
-    /// Records which sample classes this thread has already test-decoded. A sample class is a group of
-    /// messages of one type with a similar first byte and length. Each message type has a bitmask with one
-    /// bit per class.
-    static READ_BACK: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> =
+    /// For each message type, a bitmask of the sample classes that this thread has already test-decoded.
+    static CHECKED_CLASSES: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> =
         const { RefCell::new(HashMap::with_hasher(BuildHasherDefault::new())) };
 }
 
@@ -68,62 +70,93 @@ thread_local! {
 /// Returns the reason why no node could decode the message.
 #[inline]
 pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool, String> {
-    // Variants of an enum differ in the first byte, optional fields in the length.
-    let first = bytes.first().copied().unwrap_or_default();
-    let class = 1 << ((usize::from(first) * 7 + bytes.len()) % SAMPLE_CLASSES);
     let id = TypeId::of::<T>();
+    let lookup = CHECKED_CLASSES.try_with(|types| types.borrow().get(&id).copied().unwrap_or_default());
     // The thread-local is unavailable while the thread exits.
-    let known = READ_BACK.try_with(|types| types.borrow().get(&id).copied().unwrap_or_default());
-    if known.map_or(true, |known| known & class != 0 || known != 0 && bytes.len() > MAX_SAMPLE_BYTES) {
+    let Ok(checked_classes) = lookup else { return Ok(false) };
+
+    let class_bit = sample_class_bit(bytes);
+    if checked_classes & class_bit != 0 {
         return Ok(false);
     }
-    read_back::<T>(bytes, class).map(|()| known == Ok(0))
+
+    let is_first_of_type = checked_classes == 0;
+    if !is_first_of_type && bytes.len() > MAX_SAMPLE_BYTES {
+        return Ok(false);
+    }
+
+    test_decode::<T>(bytes, class_bit)?;
+    Ok(is_first_of_type)
 }
 
+/// Returns the bit that stands for the sample class of an encoded message.
+#[inline]
+fn sample_class_bit(bytes: &[u8]) -> u64 {
+    // Variants of an enum differ in the first byte, optional fields in the length.
+    let first_byte = bytes.first().copied().unwrap_or_default();
+    let hash = usize::from(first_byte) * 7 + bytes.len();
+    1 << (hash % SAMPLE_CLASSES)
+}
+
+/// Decodes a message, and marks its sample class as checked unless no node could decode the message.
 #[cold]
-fn read_back<T: DeserializeOwned + 'static>(bytes: &[u8], class: u64) -> Result<(), String> {
-    // `Deserialize` is application code, and may panic.
-    match catch(|| codec::diagnose::<T>(bytes)) {
-        Ok(Ok(Some(why))) => return Err(format!("{} ({})", unsupported(why), std::any::type_name::<T>())),
-        Ok(Err(why)) if is_decoding_error(&why) => {
-            return Err(format!("the value cannot be read back: {why}"));
+fn test_decode<T: DeserializeOwned + 'static>(bytes: &[u8], class_bit: u64) -> Result<(), String> {
+    // `Deserialize` is application code, and may panic. A panic does not fail the check.
+    if let Ok(diagnosis) = catch(|| codec::diagnose::<T>(bytes)) {
+        match diagnosis {
+            Ok(Some(cause)) => {
+                return Err(format!("{} ({})", describe_unsupported(cause), std::any::type_name::<T>()));
+            }
+            Err(message) if is_decoding_error(&message) => {
+                return Err(format!("the value cannot be read back: {message}"));
+            }
+            // Any other failure is unrelated to the format.
+            Ok(None) | Err(_) => {}
         }
-        _ => {}
     }
-    let _ = READ_BACK.try_with(|types| *types.borrow_mut().entry(TypeId::of::<T>()).or_default() |= class);
+
+    let _ = CHECKED_CLASSES.try_with(|types| {
+        *types.borrow_mut().entry(TypeId::of::<T>()).or_default() |= class_bit;
+    });
     Ok(())
 }
 
 /// Records that this thread has used the message type `T`. Returns `true` on the first use of the type.
 pub(crate) fn is_new<T: 'static>() -> bool {
-    let add = |types: &RefCell<HashMap<_, _, _>>| match types.borrow_mut().entry(TypeId::of::<T>()) {
-        Entry::Vacant(new) => *new.insert(0) == 0,
+    let was_added = CHECKED_CLASSES.try_with(|types| match types.borrow_mut().entry(TypeId::of::<T>()) {
+        Entry::Vacant(entry) => {
+            entry.insert(0);
+            true
+        }
         Entry::Occupied(_) => false,
-    };
-    READ_BACK.try_with(add).unwrap_or(true)
+    });
+    was_added.unwrap_or(true)
 }
 
 /// Decodes the response to a request.
 pub(crate) fn decode_response<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, AskError> {
     codec::decode_payload(bytes).map_err(|error| {
-        let why = why_not::<R>(bytes).unwrap_or_else(|| error.to_string());
-        AskError::Reply(why)
+        let reason = why_not::<R>(bytes).unwrap_or_else(|| error.to_string());
+        AskError::Reply(reason)
     })
 }
 
 /// Explains why `bytes` cannot be decoded as `T`. An explanation is available if bincode does not support the
 /// type, or if a [`Json`](crate::Json) value failed to decode. Returns `None` for any other decoding failure.
 pub(crate) fn why_not<T: DeserializeOwned>(bytes: &[u8]) -> Option<String> {
-    match catch(|| codec::diagnose::<T>(bytes)).ok()? {
+    let diagnosis = catch(|| codec::diagnose::<T>(bytes)).ok()?;
+    match diagnosis {
+        Ok(Some(cause @ Unreadable::Undescribed)) => Some(describe_unsupported(cause)),
+        Err(message) if is_decoding_error(&message) => Some(message),
         // Other failures may simply mean that the bytes encode a different type.
-        Ok(why) => why.filter(|why| *why == Unreadable::Undescribed).map(unsupported),
+        Ok(_) => None,
         // Errors of the application's own `Deserialize` may quote values.
-        Err(why) => is_decoding_error(&why).then_some(why),
+        Err(_) => None,
     }
 }
 
-fn unsupported(why: Unreadable) -> String {
-    // The remedy for `Uneven` is to fix the type's attributes.
-    let remedy = if why == Unreadable::Undescribed { "; wrap it in `Json`" } else { "" };
-    format!("bincode cannot decode this type: {why}{remedy}")
+fn describe_unsupported(cause: Unreadable) -> String {
+    // `Json` helps only a type that needs a self-describing format. For `Uneven`, the type's attributes must be fixed.
+    let remedy = if cause == Unreadable::Undescribed { "; wrap it in `Json`" } else { "" };
+    format!("bincode cannot decode this type: {cause}{remedy}")
 }

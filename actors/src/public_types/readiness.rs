@@ -92,10 +92,10 @@ impl ReadinessCheck {
     ///
     /// Each probe calls `condition` until it returns true, so the closure must not block. If the replica has
     /// keyed actors, singletons, jobs or a `GracefulShutdown`, a background thread also calls it ten times a second.
-    /// The node owns the check,
-    /// so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.
+    /// The node owns the check, so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.
     pub fn new(description: impl Into<String>, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self { description: description.into().into(), condition: Arc::new(condition), needs_work: false }
+        let description: String = description.into();
+        Self { description: description.into(), condition: Arc::new(condition), needs_work: false }
     }
 
     /// Returns whether the condition is true now.
@@ -107,6 +107,7 @@ impl ReadinessCheck {
         &self.description
     }
 
+    /// Returns whether `self` and `other` are clones of the same check.
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.condition, &other.condition)
     }

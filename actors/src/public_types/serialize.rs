@@ -16,13 +16,14 @@ use crate::public_types::join_state::{JoinState, Joined};
 /// - In `reaped`, `member` has only `name` and `run`.
 /// - `snapshot` has `view` instead of `member`.
 impl Serialize for MemberEvent {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut event = to.serialize_map(None)?;
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut event = serializer.serialize_map(None)?;
         event.serialize_entry("event", self.kind())?;
         event.serialize_entry("rev", &self.rev())?;
         if let Some(member) = self.member() {
             event.serialize_entry("member", member)?;
         }
+
         match self {
             Self::Joined { .. } | Self::Refuted { .. } => {}
             Self::Snapshot(view) => event.serialize_entry("view", view)?,
@@ -44,9 +45,10 @@ impl Serialize for MemberEvent {
 /// `{"event":"stalled","actor":"Transport","seconds":5.0}`. The `event` field is the
 /// [`kind`](NodeEvent::kind).
 impl Serialize for NodeEvent {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut event = to.serialize_map(None)?;
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut event = serializer.serialize_map(None)?;
         event.serialize_entry("event", self.kind())?;
+
         match self {
             Self::Joined { members } => event.serialize_entry("members", members)?,
             Self::Alone { failed } => event.serialize_entry("failed", &Failures(failed))?,
@@ -77,21 +79,23 @@ impl Serialize for NodeEvent {
 struct Failures<'a>(&'a [(String, JoinError)]);
 
 impl Serialize for Failures<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
         struct Failed<'a> {
             seed: &'a str,
             error: &'a JoinError,
         }
-        to.collect_seq(self.0.iter().map(|(seed, error)| Failed { seed, error }))
+
+        let Self(failures) = self;
+        serializer.collect_seq(failures.iter().map(|(seed, error)| Failed { seed, error }))
     }
 }
 
 /// Serializes as an object such as
 /// `{"reached":[{"name":"n1","run":".."}],"failed":[{"seed":"10.0.0.9:7946","error":"timed out"}]}`.
 impl Serialize for Joined {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut joined = to.serialize_struct("Joined", 2)?;
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut joined = serializer.serialize_struct("Joined", 2)?;
         joined.serialize_field("reached", &self.reached)?;
         joined.serialize_field("failed", &Failures(&self.failed))?;
         joined.end()
@@ -101,29 +105,29 @@ impl Serialize for Joined {
 /// Serializes as an object with a `state` field. The state `alone` adds `failed`, and `unreachable` adds
 /// `why`.
 impl Serialize for JoinState {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let (state, failed) = match self {
-            Self::Joining => ("joining", None),
-            Self::Joined => ("joined", None),
-            Self::Alone { failed, .. } => ("alone", Some(Failures(failed))),
-            Self::Unreachable { .. } => ("unreachable", None),
-            Self::Left => ("left", None),
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let state = match self {
+            Self::Joining => "joining",
+            Self::Joined => "joined",
+            Self::Alone { .. } => "alone",
+            Self::Unreachable { .. } => "unreachable",
+            Self::Left => "left",
         };
-        let mut map = to.serialize_map(None)?;
+        let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("state", state)?;
-        if let Some(failed) = failed {
-            map.serialize_entry("failed", &failed)?;
-        }
-        if let Self::Unreachable { why } = self {
-            map.serialize_entry("why", why)?;
+
+        match self {
+            Self::Alone { failed, .. } => map.serialize_entry("failed", &Failures(failed))?,
+            Self::Unreachable { why } => map.serialize_entry("why", why)?,
+            Self::Joining | Self::Joined | Self::Left => {}
         }
         map.end()
     }
 }
 
 impl Serialize for JoinError {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(self)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
     }
 }
 
@@ -154,7 +158,6 @@ mod tests {
             evidence: Evidence::Refused,
             at: later,
         };
-        let all = || (member.clone(), why.clone());
         let (before, view) = (member.clone(), View::new(rev, member.clone(), MemberMap::new(1)));
         let (record, accusation) = (read(&member), read(&why));
         let about = |kind: &str, key: &str, value: &Value| {
@@ -165,7 +168,6 @@ mod tests {
             event
         };
         let with_why = |kind| about(kind, "why", &accusation);
-        let ((m1, w1), (m2, w2), (m3, w3)) = (all(), all(), all());
         for (event, json) in [
             (
                 MemberEvent::Snapshot(view.clone()),
@@ -176,10 +178,10 @@ mod tests {
                 MemberEvent::Updated { rev, member: member.clone(), before },
                 about("updated", "before", &record),
             ),
-            (MemberEvent::Suspected { rev, member: m1, why: w1 }, with_why("suspected")),
+            (MemberEvent::Suspected { rev, member: member.clone(), why: why.clone() }, with_why("suspected")),
             (MemberEvent::Refuted { rev, member: member.clone() }, about("refuted", "", &Value::Null)),
-            (MemberEvent::Left { rev, member: m2, why: w2 }, with_why("left")),
-            (MemberEvent::Dead { rev, member: m3, why: w3 }, with_why("dead")),
+            (MemberEvent::Left { rev, member: member.clone(), why: why.clone() }, with_why("left")),
+            (MemberEvent::Dead { rev, member: member.clone(), why }, with_why("dead")),
             (
                 MemberEvent::Reaped { rev, id: member.id.clone() },
                 json!({ "event": "reaped", "rev": rev, "member": { "name": "n4", "run": "0000000000000007" } }),
@@ -194,15 +196,23 @@ mod tests {
     }
 
     #[test]
-    fn node_event_serializes_with_kind_and_details() {
-        let (actor, panic, since) = ("NodeState", "boom\n".to_owned(), Duration::from_millis(5_500));
+    fn join_state_serializes_with_state_and_failed_seeds() {
         let failed = vec![("db".to_owned(), JoinError::Timeout)];
         let failures = json!([{ "seed": "db", "error": "timed out" }]);
         assert_eq!(
-            read(&JoinState::Alone { failed: failed.clone(), was_joined: false }),
+            read(&JoinState::Alone { failed, was_joined: false }),
             json!({ "state": "alone", "failed": failures })
         );
         assert_eq!(read(&JoinState::Joined), json!({ "state": "joined" }));
+    }
+
+    #[test]
+    fn node_event_serializes_with_kind_and_details() {
+        let actor = "NodeState";
+        let panic = "boom\n".to_owned();
+        let since = Duration::from_millis(5_500);
+        let failed = vec![("db".to_owned(), JoinError::Timeout)];
+        let failures = json!([{ "seed": "db", "error": "timed out" }]);
         for (event, json) in [
             (NodeEvent::Joined { members: 3 }, json!({ "event": "found_cluster", "members": 3 })),
             (NodeEvent::Alone { failed }, json!({ "event": "alone", "failed": failures })),

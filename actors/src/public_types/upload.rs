@@ -41,6 +41,7 @@ impl<M: PeerMessage> Message for Upload<M> {
 #[derive(Debug)]
 pub struct Body {
     pub(crate) pieces: mpsc::Receiver<BodyPiece>,
+    /// Whether the stream has yielded its end or its error.
     pub(crate) over: bool,
 }
 
@@ -58,12 +59,19 @@ impl Stream for Body {
         if self.over {
             return Poll::Ready(None);
         }
-        let piece = std::task::ready!(self.pieces.poll_recv(cx));
-        self.over = !matches!(piece, Some(BodyPiece::Bytes(_)));
-        Poll::Ready(match piece {
-            Some(BodyPiece::Bytes(bytes)) => Some(Ok(bytes)),
-            Some(BodyPiece::End) => None,
-            None => Some(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the upload was interrupted"))),
-        })
+
+        match std::task::ready!(self.pieces.poll_recv(cx)) {
+            Some(BodyPiece::Bytes(bytes)) => Poll::Ready(Some(Ok(bytes))),
+            Some(BodyPiece::End) => {
+                self.over = true;
+                Poll::Ready(None)
+            }
+            // The channel has closed before the end of the body.
+            None => {
+                self.over = true;
+                let error = io::Error::new(io::ErrorKind::UnexpectedEof, "the upload was interrupted");
+                Poll::Ready(Some(Err(error)))
+            }
+        }
     }
 }

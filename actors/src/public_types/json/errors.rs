@@ -5,11 +5,11 @@ use std::any::type_name;
 
 use serde_json::Error;
 
-const DECODING: &str = "cannot decode JSON as ";
+const DECODING_PREFIX: &str = "cannot decode JSON as ";
 
 /// Prefixes of the serde error messages that are safe to log. These messages contain only names from the
 /// target type, and no input values.
-const WITHOUT_VALUES: [&str; 6] = [
+const PREFIXES_WITHOUT_VALUES: [&str; 6] = [
     "missing field `",
     "duplicate field `",
     "data did not match any variant of untagged enum ",
@@ -20,9 +20,10 @@ const WITHOUT_VALUES: [&str; 6] = [
 
 /// Prefixes of serde error messages that must be redacted because they quote an input value. Each such
 /// message consists of the prefix, the input value, and a description of the expected value.
-const WITH_VALUES: [&str; 5] =
+const PREFIXES_WITH_VALUES: [&str; 5] =
     ["invalid type", "invalid value", "invalid length", "unknown variant", "unknown field"];
 
+/// The words with which serde introduces an input value, as in `integer 7`.
 const VALUE_KINDS: [&str; 7] = ["boolean", "integer", "floating point", "string", "null", "sequence", "map"];
 
 pub(super) fn encoding<T>(error: &Error) -> String {
@@ -30,36 +31,56 @@ pub(super) fn encoding<T>(error: &Error) -> String {
 }
 
 pub(super) fn decoding<T>(error: &Error) -> String {
-    format!("{DECODING}{}: {}", type_name::<T>(), redacted(error))
+    format!("{DECODING_PREFIX}{}: {}", type_name::<T>(), redacted(error))
 }
 
 pub(super) fn not_json<T>() -> String {
-    format!("{DECODING}{}: the value was not written as `Json`", type_name::<T>())
+    format!("{DECODING_PREFIX}{}: the value was not written as `Json`", type_name::<T>())
 }
 
 /// Returns whether a deserialization error message was produced by this module. Such a message quotes no
 /// values, so it is safe to log.
 pub(crate) fn is_decoding_error(message: &str) -> bool {
-    message.starts_with(DECODING)
+    message.starts_with(DECODING_PREFIX)
 }
 
+/// Returns the message of a decoding error without the input value. For example,
+/// `invalid type: string "secret", expected u64` becomes `invalid type: string, expected u64`.
 pub(super) fn redacted(error: &Error) -> String {
     let message = error.to_string();
     // Syntax errors consist of a constant message and a position.
-    if !error.is_data() || WITHOUT_VALUES.iter().any(|start| message.starts_with(start)) {
+    if !error.is_data() || find_prefix(&message, &PREFIXES_WITHOUT_VALUES).is_some() {
         return message;
     }
-    let Some(problem) = WITH_VALUES.iter().find(|start| message.starts_with(*start)) else {
+
+    // An unrecognized message may come from the application's code, and may quote a value anywhere.
+    let Some(problem) = find_prefix(&message, &PREFIXES_WITH_VALUES) else {
         return format!(
             "the type's `Deserialize` rejected a value at line {} column {}",
             error.line(),
             error.column()
         );
     };
-    let rest = message[problem.len()..].trim_start_matches([':', ' ']);
-    let kind = VALUE_KINDS.iter().find(|kind| rest.starts_with(*kind));
-    let kind = kind.map(|kind| format!(": {kind}")).unwrap_or_default();
-    // The value may also contain these separators, so search from the end.
-    let expected = rest.rfind(", expected ").max(rest.rfind(", there are no "));
-    format!("{problem}{kind}{}", expected.map_or("", |at| &rest[at..]))
+
+    let details = message[problem.len()..].trim_start_matches([':', ' ']);
+    let expectation = expectation(details);
+    match find_prefix(details, &VALUE_KINDS) {
+        Some(value_kind) => format!("{problem}: {value_kind}{expectation}"),
+        None => format!("{problem}{expectation}"),
+    }
+}
+
+fn find_prefix(text: &str, prefixes: &[&'static str]) -> Option<&'static str> {
+    prefixes.iter().copied().find(|prefix| text.starts_with(prefix))
+}
+
+/// Returns the end of an error message, which describes the expected value. The result is empty if there is none.
+fn expectation(message: &str) -> &str {
+    // The value may also contain these separators, so use the last separator of either kind.
+    let last_expected = message.rfind(", expected ");
+    let last_there_are_no = message.rfind(", there are no ");
+    match last_expected.max(last_there_are_no) {
+        Some(start) => &message[start..],
+        None => "",
+    }
 }

@@ -33,21 +33,32 @@ pub fn unknown_fields<S: DeserializeOwned>(bytes: &[u8]) -> Vec<String> {
     }
 }
 
+/// Reads an encoded `Json` again, to find the field at which decoding fails.
 #[cold]
 fn explain<T: DeserializeOwned>(bytes: &[u8]) -> Option<String> {
-    // `T` can read the bare text, because `Json` is transparent in a human-readable format.
     let (result, position) = read_tracked::<T>(bytes)?;
-    let cause = errors::redacted(&result.err()?);
+    let error = result.err()?;
+
+    let cause = errors::redacted(&error);
     let path = position.path();
-    Some(if path.is_empty() { cause } else { format!("field `{path}`: {cause}") })
+    if path.is_empty() {
+        return Some(cause);
+    }
+    Some(format!("field `{path}`: {cause}"))
 }
 
-/// Reads the text of an encoded `Json`. Returns `None` for other bytes, and after a panic.
+/// Reads the text of an encoded `Json`, and returns the outcome and the position at which reading ended. Returns
+/// `None` for other bytes, and after a panic.
 fn read_tracked<T: DeserializeOwned>(bytes: &[u8]) -> Option<(serde_json::Result<()>, Position)> {
     let Ok((MARKER, text)) = decode_payload::<(char, String)>(bytes) else { return None };
 
     let position = RefCell::default();
     let mut reader = serde_json::Deserializer::from_str(&text);
-    let result = catch(|| T::deserialize(Tracker(&mut reader, &position)).map(drop)).ok()?;
-    Some((result.and_then(|()| reader.end()), position.into_inner()))
+    // `T` can read the bare text, because `Json` is transparent in a human-readable format.
+    let tracker = Tracker::new(&mut reader, &position);
+    let value_result = catch(|| T::deserialize(tracker).map(drop)).ok()?;
+
+    // Nothing but whitespace may follow the value.
+    let result = value_result.and_then(|()| reader.end());
+    Some((result, position.into_inner()))
 }

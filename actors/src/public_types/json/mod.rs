@@ -132,19 +132,26 @@ impl<A: Actor, M: Message<Result = Self>, T: 'static> MessageResponse<A, M> for 
 /// without the marker. A handler for `T` would then receive the JSON text in that field.
 const MARKER: char = 'J';
 
-const FIELDS: &[&str] = &["json_marker", "json_text"];
+// In a binary format, `Json` is a struct with these two fields. The struct's name, `OPAQUE`, tells the schema tracer
+// that the content has an encoding of its own.
+const MARKER_FIELD: &str = "json_marker";
+const TEXT_FIELD: &str = "json_text";
+const FIELDS: &[&str] = &[MARKER_FIELD, TEXT_FIELD];
 
 impl<T: Serialize> Serialize for Json<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(value) = self;
         if serializer.is_human_readable() {
-            return self.0.serialize(serializer);
+            return value.serialize(serializer);
         }
+
         // The length precedes the text, so the text needs a buffer of its own.
         let text =
-            writer::to_vec(&self.0).map_err(|error| ser::Error::custom(errors::encoding::<T>(&error)))?;
+            writer::to_vec(value).map_err(|error| ser::Error::custom(errors::encoding::<T>(&error)))?;
+
         let mut fields = serializer.serialize_struct(OPAQUE, FIELDS.len())?;
-        fields.serialize_field(FIELDS[0], &MARKER)?;
-        fields.serialize_field(FIELDS[1], &Text(&text))?;
+        fields.serialize_field(MARKER_FIELD, &MARKER)?;
+        fields.serialize_field(TEXT_FIELD, &Text(&text))?;
         fields.end()
     }
 }
@@ -168,34 +175,35 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
     }
 }
 
+/// Reads the marker and the text of a `Json` in a binary format.
 struct FieldsVisitor<T>(PhantomData<T>);
 
 impl<'de, T: DeserializeOwned> Visitor<'de> for FieldsVisitor<T> {
     type Value = Json<T>;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a value that was written as `Json`")
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a value that was written as `Json`")
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<Json<T>, A::Error> {
         // Both fields are read before the marker is checked, so that the schema tracer sees both.
-        let (marker, parsed) = (fields.next_element()?, fields.next_element()?);
-        checked(marker, parsed)
+        let marker = fields.next_element()?;
+        let parsed = fields.next_element()?;
+        from_fields(marker, parsed)
     }
 
     // CBOR and some other binary formats write a struct as a map.
     fn visit_map<A: de::MapAccess<'de>>(self, mut fields: A) -> Result<Json<T>, A::Error> {
         let marker = fields.next_entry::<de::IgnoredAny, _>()?.map(|(_, marker)| marker);
         let parsed = fields.next_entry::<de::IgnoredAny, _>()?.map(|(_, parsed)| parsed);
-        checked(marker, parsed)
+        from_fields(marker, parsed)
     }
 }
 
-fn checked<T, E: de::Error>(marker: Option<char>, parsed: Option<Parsed<T>>) -> Result<Json<T>, E> {
+fn from_fields<T, E: de::Error>(marker: Option<char>, parsed: Option<Parsed<T>>) -> Result<Json<T>, E> {
     match (marker, parsed) {
-        (Some(MARKER), Some(Parsed(value))) => {
-            value.map(Json).map_err(|error| E::custom(errors::decoding::<T>(&error)))
-        }
+        (Some(MARKER), Some(Parsed(Ok(value)))) => Ok(Json(value)),
+        (Some(MARKER), Some(Parsed(Err(error)))) => Err(E::custom(errors::decoding::<T>(&error))),
         _ => Err(E::custom(errors::not_json::<T>())),
     }
 }
@@ -215,15 +223,16 @@ struct TextVisitor<T>(PhantomData<T>);
 impl<T: DeserializeOwned> Visitor<'_> for TextVisitor<T> {
     type Value = Parsed<T>;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the bytes of a JSON text")
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("the bytes of a JSON text")
     }
 
-    fn visit_bytes<E: de::Error>(self, text: &[u8]) -> Result<Parsed<T>, E> {
-        // One check of the whole text is quicker than a check of each string.
-        Ok(Parsed(match str::from_utf8(text) {
+    fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Parsed<T>, E> {
+        // One UTF-8 check of the whole text is quicker than a check of each string.
+        let result = match str::from_utf8(bytes) {
             Ok(text) => serde_json::from_str(text),
-            Err(_) => serde_json::from_slice(text),
-        }))
+            Err(_) => serde_json::from_slice(bytes),
+        };
+        Ok(Parsed(result))
     }
 }

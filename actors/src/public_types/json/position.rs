@@ -22,36 +22,40 @@ impl Position {
     /// Returns a path such as `items.*.price`, which is empty at the top level.
     pub(super) fn path(&self) -> String {
         let path = self.path.trim_start_matches('.');
-        match path.len().saturating_sub(MAX_PATH_BYTES) {
-            0 => path.to_owned(),
-            excess => format!("...{}", &path[excess..]),
+        if path.len() <= MAX_PATH_BYTES {
+            return path.to_owned();
         }
+        let tail = &path[path.len() - MAX_PATH_BYTES..];
+        format!("...{tail}")
     }
 
+    /// Called before each key of an object. The key counts as user data unless [`set_field`](Self::set_field) follows.
     pub(super) fn begin_key(&mut self) {
         self.field.clear();
     }
 
+    /// Records that the current key is the name of a struct's field.
     pub(super) fn set_field(&mut self, name: &str) {
         // The writer may have had a map where the reader has a struct, so an unknown name may be user data.
-        let is_plain = name.len() <= MAX_NAME_BYTES
-            && name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'));
-        self.field.push_str(if is_plain { name } else { HIDDEN });
+        let shown_name = if looks_like_field_name(name) { name } else { HIDDEN };
+        self.field.push_str(shown_name);
     }
 
     /// Moves to the value of the most recent key. Returns the argument for [`return_to`](Self::return_to).
     pub(super) fn enter_value(&mut self) -> usize {
-        let parent = self.path.len();
+        let parent_len = self.path.len();
+        let segment = if self.field.is_empty() { HIDDEN } else { &self.field };
         self.path.push('.');
-        self.path.push_str(if self.field.is_empty() { HIDDEN } else { &self.field });
-        parent
+        self.path.push_str(segment);
+        parent_len
     }
 
-    pub(super) fn return_to(&mut self, parent: usize) {
-        self.path.truncate(parent);
+    /// Moves back to the object that contains the current value.
+    pub(super) fn return_to(&mut self, parent_len: usize) {
+        self.path.truncate(parent_len);
     }
 
+    /// Records that the reader ignores the current value, if that value belongs to a field.
     pub(super) fn record_ignored(&mut self) {
         if self.field.is_empty() || self.ignored.len() == MAX_IGNORED_FIELDS {
             return;
@@ -62,4 +66,10 @@ impl Position {
             self.ignored.push(path);
         }
     }
+}
+
+fn looks_like_field_name(name: &str) -> bool {
+    name.len() <= MAX_NAME_BYTES
+        && name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'))
 }

@@ -1,3 +1,5 @@
+//! Tests of the encoding, the errors and the schema of [`Json`].
+
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
 
@@ -18,8 +20,12 @@ fn encode<T: Serialize + DeserializeOwned + 'static>(value: T) -> Result<Vec<u8>
     Ok(bytes)
 }
 
+/// Decodes a value, or returns the explanation that a receiving node would log.
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    decode_payload(bytes).map(Json::into_inner).map_err(|_| readable::why_not::<Json<T>>(bytes).unwrap())
+    match decode_payload(bytes) {
+        Ok(Json(value)) => Ok(value),
+        Err(_) => Err(readable::why_not::<Json<T>>(bytes).unwrap()),
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -2,6 +2,9 @@
 //!
 //! `serde_path_to_error` and `serde_ignored` cannot tell the name of a field from the key of a map, and keys are user
 //! data. This adapter can, because only a struct reads its keys with `deserialize_identifier`.
+//!
+//! Most methods only forward the call, and wrap their argument so that nested values are tracked too. The
+//! [`Position`] changes in `deserialize_identifier`, in `deserialize_ignored_any` and in the methods of `MapAccess`.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -13,21 +16,31 @@ use serde::de::{
 use super::position::Position;
 
 /// Wraps a JSON deserializer, and each visitor, seed and accessor that takes part in its work.
-pub(super) struct Tracker<'p, T>(pub(super) T, pub(super) &'p RefCell<Position>);
+pub(super) struct Tracker<'p, T> {
+    inner: T,
+    position: &'p RefCell<Position>,
+}
 
+impl<'p, T> Tracker<'p, T> {
+    pub(super) fn new(inner: T, position: &'p RefCell<Position>) -> Self {
+        Self { inner, position }
+    }
+}
+
+/// Defines methods that forward the call with a wrapped visitor.
 macro_rules! track_visitor {
     ($($method:ident($($argument:ident: $type:ty),*))*) => {$(
         fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, Self::Error> {
-            self.0.$method($($argument,)* Tracker(visitor, self.1))
+            self.inner.$method($($argument,)* Tracker::new(visitor, self.position))
         }
     )*};
 }
 
-/// Scalars contain no fields, so their visitors need no wrapper.
+/// Defines methods that forward the call unchanged. Scalars contain no fields, so their visitors need no wrapper.
 macro_rules! pass_visitor {
     ($($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
-            self.0.$method(visitor)
+            self.inner.$method(visitor)
         }
     )*};
 }
@@ -56,34 +69,39 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracker<'_, D> {
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.0.deserialize_identifier(FieldName(visitor, self.1))
+        self.inner.deserialize_identifier(FieldNameVisitor { inner: visitor, position: self.position })
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.1.borrow_mut().record_ignored();
-        self.0.deserialize_ignored_any(visitor)
+        self.position.borrow_mut().record_ignored();
+        self.inner.deserialize_ignored_any(visitor)
     }
 }
 
-struct FieldName<'p, V>(V, &'p RefCell<Position>);
+/// Wraps the visitor of a struct's key, and records the key as the current field.
+struct FieldNameVisitor<'p, V> {
+    inner: V,
+    position: &'p RefCell<Position>,
+}
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for FieldName<'_, V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for FieldNameVisitor<'_, V> {
     type Value = V::Value;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.expecting(f)
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(formatter)
     }
 
     fn visit_str<E: de::Error>(self, name: &str) -> Result<V::Value, E> {
-        self.1.borrow_mut().set_field(name);
-        self.0.visit_str(name)
+        self.position.borrow_mut().set_field(name);
+        self.inner.visit_str(name)
     }
 }
 
+/// Defines visitor methods that forward a scalar value unchanged.
 macro_rules! pass_value {
     ($($method:ident($($value:ident: $type:ty)?))*) => {$(
         fn $method<E: de::Error>(self, $($value: $type)?) -> Result<Self::Value, E> {
-            self.0.$method($($value)?)
+            self.inner.$method($($value)?)
         }
     )*};
 }
@@ -91,8 +109,8 @@ macro_rules! pass_value {
 impl<'de, V: Visitor<'de>> Visitor<'de> for Tracker<'_, V> {
     type Value = V::Value;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.expecting(f)
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(formatter)
     }
 
     pass_value! {
@@ -106,32 +124,32 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Tracker<'_, V> {
         visit_borrowed_str(value: &'de str)
     }
 
-    fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.0.visit_some(Tracker(inner, self.1))
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<V::Value, D::Error> {
+        self.inner.visit_some(Tracker::new(deserializer, self.position))
     }
 
-    fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.0.visit_newtype_struct(Tracker(inner, self.1))
+    fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<V::Value, D::Error> {
+        self.inner.visit_newtype_struct(Tracker::new(deserializer, self.position))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, elements: A) -> Result<V::Value, A::Error> {
-        self.0.visit_seq(Tracker(elements, self.1))
+        self.inner.visit_seq(Tracker::new(elements, self.position))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
-        self.0.visit_map(Tracker(entries, self.1))
+        self.inner.visit_map(Tracker::new(entries, self.position))
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
-        self.0.visit_enum(Tracker(variant, self.1))
+        self.inner.visit_enum(Tracker::new(variant, self.position))
     }
 }
 
 impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Tracker<'_, S> {
     type Value = S::Value;
 
-    fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<S::Value, D::Error> {
-        self.0.deserialize(Tracker(inner, self.1))
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
+        self.inner.deserialize(Tracker::new(deserializer, self.position))
     }
 }
 
@@ -139,7 +157,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Tracker<'_, A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_element_seed(Tracker(seed, self.1))
+        self.inner.next_element_seed(Tracker::new(seed, self.position))
     }
 }
 
@@ -147,15 +165,15 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Tracker<'_, A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        self.1.borrow_mut().begin_key();
-        self.0.next_key_seed(Tracker(seed, self.1))
+        self.position.borrow_mut().begin_key();
+        self.inner.next_key_seed(Tracker::new(seed, self.position))
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        let parent = self.1.borrow_mut().enter_value();
+        let parent = self.position.borrow_mut().enter_value();
         // After an error, the position stays at the value that has caused the error.
-        let value = self.0.next_value_seed(Tracker(seed, self.1))?;
-        self.1.borrow_mut().return_to(parent);
+        let value = self.inner.next_value_seed(Tracker::new(seed, self.position))?;
+        self.position.borrow_mut().return_to(parent);
         Ok(value)
     }
 }
@@ -166,8 +184,8 @@ impl<'de, 'p, A: EnumAccess<'de>> EnumAccess<'de> for Tracker<'p, A> {
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
         // The seed is not tracked, because the choice of a variant is a value.
-        let (variant, content) = self.0.variant_seed(seed)?;
-        Ok((variant, Tracker(content, self.1)))
+        let (variant, content) = self.inner.variant_seed(seed)?;
+        Ok((variant, Tracker::new(content, self.position)))
     }
 }
 
@@ -175,11 +193,11 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Tracker<'_, A> {
     type Error = A::Error;
 
     fn unit_variant(self) -> Result<(), A::Error> {
-        self.0.unit_variant()
+        self.inner.unit_variant()
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.newtype_variant_seed(Tracker(seed, self.1))
+        self.inner.newtype_variant_seed(Tracker::new(seed, self.position))
     }
 
     track_visitor! {

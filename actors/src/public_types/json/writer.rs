@@ -20,33 +20,36 @@ const INITIAL_CAPACITY: usize = 1024;
 
 pub(super) fn to_vec<T: Serialize>(value: &T) -> serde_json::Result<Vec<u8>> {
     let mut text = Vec::with_capacity(INITIAL_CAPACITY);
-    Finite(value).serialize(&mut serde_json::Serializer::with_formatter(&mut text, DepthLimit(0)))?;
+    let mut serializer = serde_json::Serializer::with_formatter(&mut text, DepthLimit { depth: 0 });
+    Finite(value).serialize(&mut serializer)?;
     Ok(text)
 }
 
 /// A compact JSON formatter that tracks the current nesting depth, and fails if the depth would exceed
 /// `MAX_DEPTH`.
-struct DepthLimit(usize);
+struct DepthLimit {
+    depth: usize,
+}
 
 impl DepthLimit {
     fn open<W: Write + ?Sized>(&mut self, out: &mut W, bracket: &[u8]) -> io::Result<()> {
-        if self.0 == MAX_DEPTH {
-            return Err(io::Error::other(format!(
-                "arrays and objects are nested too deeply (max {MAX_DEPTH} levels)"
-            )));
+        if self.depth == MAX_DEPTH {
+            let message = format!("arrays and objects are nested too deeply (max {MAX_DEPTH} levels)");
+            return Err(io::Error::other(message));
         }
-        self.0 += 1;
+        self.depth += 1;
         out.write_all(bracket)
     }
 
     fn close<W: Write + ?Sized>(&mut self, out: &mut W, bracket: &[u8]) -> io::Result<()> {
-        self.0 -= 1;
+        self.depth -= 1;
         out.write_all(bracket)
     }
 }
 
 impl Formatter for DepthLimit {
-    // Binary fields are long arrays of these. A write of a constant length needs no call of `memcpy`.
+    // This override is only faster than the default. Binary fields are long arrays of `u8`, and a write of a
+    // constant length needs no call of `memcpy`.
     #[inline]
     fn write_u8<W: Write + ?Sized>(&mut self, out: &mut W, value: u8) -> io::Result<()> {
         let digit = |place: u8| b'0' + value / place % 10;
@@ -76,6 +79,9 @@ impl Formatter for DepthLimit {
 
 /// Wraps a value or a serializer so that serializing a NaN or infinite float fails. A serde_json formatter
 /// cannot perform this check, because it receives such a float as `null`.
+///
+/// A wrapped value wraps its serializer, and a wrapped serializer wraps each nested value, so the check reaches every
+/// float. Only `serialize_f32` and `serialize_f64` do more than forward the call.
 struct Finite<T>(T);
 
 impl<T: Serialize + ?Sized> Serialize for Finite<&T> {
@@ -92,6 +98,7 @@ fn check_finite<E: Error>(is_finite: bool) -> Result<(), E> {
     }
 }
 
+/// Defines methods that forward the call unchanged.
 macro_rules! forward_scalars {
     ($($method:ident($($name:ident: $type:ty),*))*) => {
         $(fn $method(self, $($name: $type),*) -> Result<S::Ok, S::Error> {
@@ -100,6 +107,7 @@ macro_rules! forward_scalars {
     };
 }
 
+/// Defines methods that forward the call with its one nested value wrapped.
 macro_rules! forward_wrappers {
     ($($method:ident($($name:ident: $type:ty),*))*) => {
         $(fn $method<T: Serialize + ?Sized>(self, $($name: $type,)* value: &T) -> Result<S::Ok, S::Error> {
@@ -108,6 +116,8 @@ macro_rules! forward_wrappers {
     };
 }
 
+/// Defines methods that begin a sequence, a map or a struct, and wrap the serializer of its elements. Each row ends
+/// with the associated type of that serializer.
 macro_rules! forward_compounds {
     ($($method:ident($($name:ident: $type:ty),*) $compound:ident)*) => {
         $(type $compound = Finite<S::$compound>;
@@ -174,6 +184,7 @@ impl<S: Serializer> Serializer for Finite<S> {
     }
 }
 
+/// Implements the serializers of sequences, maps and structs, whose listed methods wrap each element.
 macro_rules! forward_elements {
     ($($compound:ident: $($method:ident($($name:ident: $type:ty),*))*;)*) => {
         $(impl<S: $compound> $compound for Finite<S> {
