@@ -7,6 +7,22 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::cluster::leave::time_before_leave;
+use crate::cluster::registration::Registration;
+use crate::context::actor_messages::{Backlog, ToDelegates, WhenAlone};
+use crate::messaging::send_queues::losses;
+use crate::messaging::{answers, handlers};
+use crate::metrics::{DropReason, RateLimitMetrics, RegistryMetrics};
+use crate::public_types::trace_hook::SpanRelation;
+use crate::runtime::Restarts;
+use crate::runtime::trace_hook::SpanLabel;
+use crate::runtime::type_mismatches;
+use crate::supervisor::{Event, RestartPolicy, Supervisor};
+use crate::{
+    AskError, BroadcastSent, Cluster, FromPeer, MapOptions, MessageType, NodeId, Peer, PeerMessage,
+    SendError, Sender, Stopped, Subscription, UpdateError,
+};
+
 pub use memberlist_protocol::internal::{
     Backoff, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
 };
@@ -23,24 +39,17 @@ pub use crate::cluster::join_hooks::{
     absent_seeds, is_barred_from_work, is_new, is_only_seed, is_presumed_alone, is_probed, join_decision,
     join_health, lacks_seeds,
 };
-use crate::cluster::leave::time_before_leave;
 pub use crate::cluster::library_handlers::LibraryHandlers;
 pub use crate::cluster::probes::{Probe, ProbeResponse, liveness};
 pub use crate::cluster::readiness::{eligibility, is_stopping, peek_eligibility, phase_changed, readiness};
-use crate::cluster::registration::Registration;
 pub use crate::cluster::shutdown::requested::{RequestedShutdown, request_shutdown};
-use crate::context::actor_messages::Backlog;
-use crate::context::actor_messages::{ToDelegates, WhenAlone};
 pub use crate::joining::decision::{Basis, Decision};
 pub use crate::joining::health::{JoinHealth, OddSide, START_PERIOD};
 pub use crate::maps::handles::LocalCopy;
-use crate::messaging::answers;
 pub use crate::messaging::handlers::{Batch, Call, CallReply, FlowGate};
 pub use crate::messaging::relay::{Forwarder, Relayed, Waiting};
-use crate::messaging::send_queues::losses;
 pub use crate::messaging::transfers::Transfer;
 pub use crate::metrics::topics::TopicCounters;
-use crate::metrics::{DropReason, RateLimitMetrics, RegistryMetrics};
 pub use crate::public_types::embedded::{Embedded, Encoding};
 pub use crate::public_types::handler_span::SavedSpan;
 pub use crate::public_types::json::fields::{decode_value, unknown_fields};
@@ -48,44 +57,119 @@ pub use crate::public_types::link_observer::LinkObserver;
 pub use crate::public_types::message_bytes::MessageBytes;
 pub use crate::public_types::peer_message::{encode_in, encode_message, encode_value, why_undecodable};
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
-use crate::public_types::trace_hook::SpanRelation;
-use crate::runtime::Restarts;
 pub use crate::runtime::clock::{after, now};
 pub use crate::runtime::logs::limiter::LogLimiter;
 pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
 pub use crate::runtime::text_file::{decode_text, read_text_file};
 pub use crate::runtime::thread::start_system;
-use crate::runtime::trace_hook::SpanLabel;
-use crate::runtime::type_mismatches;
 pub use crate::runtime::type_mismatches::{Direction, TypeMismatch};
 pub use crate::runtime::waits::Wait;
 pub use crate::supervisor::spawn::can_run_actors;
-use crate::supervisor::{Event, RestartPolicy, Supervisor};
-use crate::{
-    AskError, BroadcastSent, Cluster, FromPeer, MapOptions, NodeId, Peer, PeerMessage, SendError, Stopped,
-    Subscription, UpdateError,
-};
+
+// Settings and state of the node.
 
 /// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).
-pub fn max_message_size(node: &Cluster) -> usize {
-    node.node().core.config.max_message_size
+pub fn max_message_size(cluster: &Cluster) -> usize {
+    cluster.node().core.config.max_message_size
+}
+
+/// Returns the name that was passed to [`ClusterBuilder::machine`](crate::ClusterBuilder::machine).
+pub fn machine(cluster: &Cluster) -> Option<&str> {
+    cluster.node().states.machine.as_deref()
+}
+
+/// Returns whether the node was built with
+/// [`accept_unreadable_states`](crate::ClusterBuilder::accept_unreadable_states).
+pub fn accepts_unreadable_states(cluster: &Cluster) -> bool {
+    cluster.node().states.accepts_unreadable
+}
+
+/// Returns whether the application's code has chosen the node's key and label, without variables or a settings file.
+pub fn is_configured_in_code(cluster: &Cluster) -> bool {
+    !cluster.node().shared.credentials.are_from_settings
 }
 
 /// Returns a number that increases whenever the node's view changes. This takes no lock.
-pub fn view_changes(node: &Cluster) -> u64 {
-    node.node().core.view.changes()
+pub fn view_changes(cluster: &Cluster) -> u64 {
+    cluster.node().core.view.changes()
 }
+
+/// Sets the tags that have a value and removes those without, in one step. `drain` also begins or ends a drain.
+///
+/// # Errors
+/// Returns the errors of [`Cluster::set_tags`].
+pub async fn change_tags(
+    cluster: &Cluster,
+    changes: Vec<(String, Option<String>)>,
+    drain: Option<bool>,
+) -> Result<(), UpdateError> {
+    cluster.node().change_tags(changes, drain).await
+}
+
+/// Saves whether an operator has drained the node. Returns `false` if the node has no rejoin file.
+///
+/// # Errors
+/// The error names the file that could not be written.
+pub async fn save_drain(cluster: &Cluster) -> std::io::Result<bool> {
+    cluster.node().joining.drain.save().await
+}
+
+// Tasks and simulations.
+
+/// Runs a task on the node's thread until the task ends or the node stops. After a panic, `start` is called again.
+///
+/// # Errors
+/// Returns [`Stopped`] if the node has stopped.
+pub fn spawn_supervised(
+    cluster: &Cluster,
+    name: &'static str,
+    start: impl Fn() -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> + Send + 'static,
+) -> Result<(), Stopped> {
+    let task = Restarts::new(&cluster.node().core, name).run_send_task(start);
+    let work = ToDelegates::Work(Box::pin(task));
+    let delegates = &cluster.node().shared.mailboxes.delegates;
+    delegates.push_unbounded(work).map_err(|_| Stopped)
+}
+
+/// Starts a supervisor on the node's thread. The node measures the stalls of its actors.
+pub fn start_supervisor(
+    cluster: &Cluster,
+    policy: RestartPolicy,
+    observer: impl FnMut(Event) + 'static,
+) -> Supervisor {
+    Supervisor::with_pulse(policy, observer, cluster.node().heartbeat.get().cloned())
+}
+
+/// Returns a new generator that follows from the node's `rng_seed`, for values that are otherwise unpredictable.
+/// Returns `None` unless the node has a seed, an in-memory network and a paused clock.
+pub fn simulation_rng(cluster: &Cluster) -> Option<rand::rngs::Xoshiro256PlusPlus> {
+    let simulation_rng = cluster.node().simulation_rng.as_ref()?;
+    Some(simulation_rng.next_generator())
+}
+
+/// Returns whether the node runs in a test with a paused clock, which a new thread would not share.
+pub fn is_clock_paused(cluster: &Cluster) -> bool {
+    cluster.node().network_kind.is_clock_paused()
+}
+
+// Sending messages.
 
 /// Returns the handle for a numbered handler of any node, including this node. The caller must check that `id` is a
 /// member.
 #[inline]
-pub fn peer_at(node: &Cluster, id: NodeId, number: u64) -> Peer {
-    Peer::new(id, node.node().messaging.clone()).into_numbered(number)
+pub fn peer_at(cluster: &Cluster, id: NodeId, number: u64) -> Peer {
+    Peer::new(id, cluster.node().messaging.clone()).into_numbered(number)
 }
 
 /// Returns a handle for one-way messages whose losses the caller repairs or reports, so that the node does not log them.
 pub fn unlogged(peer: Peer) -> Peer {
     peer.into_unlogged()
+}
+
+/// Returns whether `peer` is a member that supports version 5 of the wire protocol.
+pub fn has_version_5(peer: &Peer) -> bool {
+    let wire = peer.node.core.config.wire;
+    peer.member().is_some_and(|member| wire.has_version_5(member.versions))
 }
 
 /// Works like [`Peer::ask`], for a caller that has already read the clock.
@@ -96,64 +180,10 @@ pub fn unlogged(peer: Peer) -> Peer {
 pub async fn ask_until<M: PeerMessage>(
     peer: &Peer,
     msg: &M,
-    until: tokio::time::Instant,
+    deadline: tokio::time::Instant,
 ) -> Result<M::Result, AskError> {
-    let response = peer.begin_ask(msg, until)?;
-    peer.node.response::<M>(response, until).await
-}
-
-/// Returns the name that was passed to [`ClusterBuilder::machine`](crate::ClusterBuilder::machine).
-pub fn machine(node: &Cluster) -> Option<&str> {
-    node.node().states.machine.as_deref()
-}
-
-/// Returns whether the node was built with
-/// [`accept_unreadable_states`](crate::ClusterBuilder::accept_unreadable_states).
-pub fn accepts_unreadable_states(node: &Cluster) -> bool {
-    node.node().states.accepts_unreadable
-}
-
-/// Returns whether the application's code has chosen the node's key and label, without variables or a settings file.
-pub fn is_configured_in_code(node: &Cluster) -> bool {
-    !node.node().shared.credentials.are_from_settings
-}
-
-/// Sets the tags that have a value and removes those without, in one step. `drain` also begins or ends a drain.
-///
-/// # Errors
-/// Returns the errors of [`Cluster::set_tags`].
-pub async fn change_tags(
-    node: &Cluster,
-    changes: Vec<(String, Option<String>)>,
-    drain: Option<bool>,
-) -> Result<(), UpdateError> {
-    node.node().change_tags(changes, drain).await
-}
-
-/// Saves whether an operator has drained the node. Returns `false` if the node has no rejoin file.
-///
-/// # Errors
-/// The error names the file that could not be written.
-pub async fn save_drain(node: &Cluster) -> std::io::Result<bool> {
-    node.node().joining.drain.save().await
-}
-
-/// Runs a task on the node's thread until the task ends or the node stops. After a panic, `start` is called again.
-///
-/// # Errors
-/// Returns [`Stopped`] if the node has stopped.
-pub fn spawn_supervised(
-    node: &Cluster,
-    name: &'static str,
-    start: impl Fn() -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> + Send + 'static,
-) -> Result<(), Stopped> {
-    let task = Restarts::new(&node.node().core, name).run_send_task(start);
-    node.node()
-        .shared
-        .mailboxes
-        .delegates
-        .push_unbounded(ToDelegates::Work(Box::pin(task)))
-        .map_err(|_| Stopped)
+    let response = peer.begin_ask(msg, deadline)?;
+    peer.node.response::<M>(response, deadline).await
 }
 
 /// Returns a `Recipient` whose messages are passed to `forwarder` on the node's thread.
@@ -161,35 +191,19 @@ pub fn spawn_supervised(
 /// # Errors
 /// Returns [`Stopped`] if the node has stopped.
 pub fn recipient<M: PeerMessage<Result: Send>>(
-    node: &Cluster,
+    cluster: &Cluster,
     forwarder: impl Forwarder<M>,
 ) -> Result<actix::Recipient<M>, Stopped> {
-    node.node().messaging.relays.recipient(&node.node().shared, forwarder)
+    let node = cluster.node();
+    node.messaging.relays.recipient(&node.shared, forwarder)
 }
 
-/// Makes a leave wait for a message that is not queued yet.
-pub fn begin_transfer(node: &Cluster) -> Transfer {
-    node.node().messaging.transfers.begin(&node.node().core)
-}
-
-/// Counts and logs a result that could not be sent to its `caller`.
-pub fn report_lost_response(caller: &Peer, why: &str) {
-    answers::report_lost(&caller.node.core, caller.id(), why);
-}
-
-/// Counts and logs a request to `peer` that has finally failed with `error`, if a limit is the cause.
-pub fn report_refused(node: &Cluster, peer: &NodeId, kind: &'static str, error: &SendError) {
-    losses::report_refused(&node.node().core, peer, kind, error);
-}
-
-/// Counts a message that a `Recipient` has dropped before it reached a link.
-pub fn count_undelivered(node: &Cluster) {
-    node.node().core.counters.drop(DropReason::Undelivered);
-}
-
-/// Removes a handler, and fails the messages that have not reached its mailbox.
-pub fn cancel_handler(mut serving: Subscription) {
-    serving.end(Backlog::Discard);
+/// Broadcasts a message like [`Cluster::broadcast`], but does not hold it for the node's first peer.
+///
+/// # Errors
+/// Returns the same errors as [`Cluster::broadcast`].
+pub fn broadcast_now<M: PeerMessage>(cluster: &Cluster, msg: &M) -> Result<BroadcastSent, SendError> {
+    cluster.node().messaging.broadcast_message(msg, WhenAlone::Discard)
 }
 
 /// Returns whether messages of `kind` wait for the peer's handler; see [`Forwarder::is_at_limit`].
@@ -198,68 +212,12 @@ pub fn is_at_limit(peer: &Peer, kind: &'static str) -> bool {
     link.is_some_and(|link| link.is_at_limit(&peer.node.core, peer.handler(kind)))
 }
 
-/// Broadcasts a message like [`Cluster::broadcast`], but does not hold it for the node's first peer.
-///
-/// # Errors
-/// Returns the same errors as [`Cluster::broadcast`].
-pub fn broadcast_now<M: PeerMessage>(node: &Cluster, msg: &M) -> Result<BroadcastSent, SendError> {
-    node.node().messaging.broadcast_message(msg, WhenAlone::Discard)
+/// Sets the observer of the node's links, unless the node already has one.
+pub fn observe_links(cluster: &Cluster, observer: Box<dyn LinkObserver>) {
+    let _ = cluster.node().core.link_observer.set(observer);
 }
 
-/// Returns a future that completes when the node has stopped.
-pub fn stopped(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
-    let mut done = node.node().done.follow();
-    async move { _ = done.until(|done| *done).await }
-}
-
-/// Returns a new generator that follows from the node's `rng_seed`, for values that are otherwise unpredictable.
-/// Returns `None` unless the node has a seed, an in-memory network and a paused clock.
-pub fn simulation_rng(node: &Cluster) -> Option<rand::rngs::Xoshiro256PlusPlus> {
-    Some(node.node().simulation_rng.as_ref()?.next_generator())
-}
-
-/// Returns whether the node runs in a test with a paused clock, which a new thread would not share.
-pub fn is_clock_paused(node: &Cluster) -> bool {
-    node.node().network_kind.is_clock_paused()
-}
-
-/// Returns whether a graceful shutdown has begun. A plain [`Cluster::leave`] does not count.
-pub fn is_shutting_down(node: &Cluster) -> bool {
-    node.node().life.borrow().shutdown.is_some()
-}
-
-/// During a graceful shutdown, returns the time that [`BeforeLeave`](crate::BeforeLeave) would allow if the node began
-/// its leave now.
-pub fn expected_handoff_time(node: &Cluster) -> Option<Duration> {
-    let life = *node.node().life.borrow();
-    let end = life.shutdown?.at + life.shutdown_deadline?;
-    Some(time_before_leave(end.saturating_duration_since(now())))
-}
-
-/// Returns whether Ctrl-C has stopped a node without seeds and peers. The node then waits for no successor, and logs
-/// all unsaved state in one line.
-pub fn stops_alone(node: &Cluster) -> bool {
-    node.node().core.waits.stops_alone.load(Relaxed)
-}
-
-/// Adds `description` to the log line that lists what a slow leave waits for.
-pub fn begin_wait(node: &Cluster, description: String) -> Wait {
-    node.node().core.waits.begin(description)
-}
-
-/// Returns the same future as [`GracefulShutdown::close_stream`](crate::GracefulShutdown::close_stream).
-pub fn close_stream(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
-    node.node().client_streams.closing()
-}
-
-/// Starts a supervisor on the node's thread. The node measures the stalls of its actors.
-pub fn start_supervisor(
-    node: &Cluster,
-    policy: RestartPolicy,
-    observer: impl FnMut(Event) + 'static,
-) -> Supervisor {
-    Supervisor::with_pulse(policy, observer, node.node().heartbeat.get().cloned())
-}
+// Handling messages.
 
 /// Registers a function like [`Cluster::serve_topic_in_place`], with flow control. `call` also gets the size of the
 /// encoded message.
@@ -267,14 +225,15 @@ pub fn start_supervisor(
 /// # Errors
 /// Returns [`Stopped`] if the node has stopped.
 pub fn serve_topic<M: PeerMessage<Result = ()>>(
-    node: &Cluster,
+    cluster: &Cluster,
     number: u64,
     (topic, kind): (Arc<str>, &'static str),
     gate: Arc<FlowGate>,
     call: impl FnMut(FromPeer<M>, usize) -> bool + Send + 'static,
 ) -> Result<Subscription, Stopped> {
     let label = SpanLabel { kind, name: Some(topic), relation: SpanRelation::Link };
-    node.node().register(Registration::in_place(number, label, Some(gate), Box::new(call)))
+    let registration = Registration::in_place(number, label, Some(gate), Box::new(call));
+    cluster.node().register(registration)
 }
 
 /// Answers the requests for the handler `number` on the thread that reads them, which saves two thread switches.
@@ -283,33 +242,33 @@ pub fn serve_topic<M: PeerMessage<Result = ()>>(
 /// # Errors
 /// Returns [`Stopped`] if the node has stopped.
 pub fn respond_in_place<M: PeerMessage>(
-    node: &Cluster,
+    cluster: &Cluster,
     number: u64,
     respond: impl Fn(M) -> M::Result + Send + Sync + 'static,
 ) -> Result<Subscription, Stopped> {
-    node.node().register(Registration::responder(number, respond))
+    cluster.node().register(Registration::responder(number, respond))
 }
 
-/// Returns the metrics of the rate limiter called `name`.
-pub fn rate_limit_metrics(node: &Cluster, name: &str) -> Arc<Mutex<RateLimitMetrics>> {
-    node.node().core.counters.rate_limits.entry(name)
+/// Removes a handler, and fails the messages that have not reached its mailbox.
+pub fn cancel_handler(mut subscription: Subscription) {
+    subscription.end(Backlog::Discard);
 }
 
-/// Sets the observer of the node's links, unless the node already has one.
-pub fn observe_links(node: &Cluster, observer: Box<dyn LinkObserver>) {
-    let _ = node.node().core.link_observer.set(observer);
+// Failed messages and type mismatches.
+
+/// Counts and logs a result that could not be sent to its `caller`.
+pub fn report_lost_response(caller: &Peer, reason: &str) {
+    answers::report_lost(&caller.node.core, caller.id(), reason);
 }
 
-/// Returns whether `peer` is a member that supports version 5 of the wire protocol.
-pub fn has_version_5(peer: &Peer) -> bool {
-    peer.member().is_some_and(|member| peer.node.core.config.wire.has_version_5(member.versions))
+/// Counts and logs a request to `peer` that has finally failed with `error`, if a limit is the cause.
+pub fn report_refused(cluster: &Cluster, peer: &NodeId, kind: &'static str, error: &SendError) {
+    losses::report_refused(&cluster.node().core, peer, kind, error);
 }
 
-/// Returns the type mismatches with live members that have made a message fail less than `window` ago.
-pub fn type_mismatches(node: &Cluster, window: Duration) -> Vec<TypeMismatch> {
-    let mut recent = node.node().core.mismatches.recent(window);
-    recent.retain(|mismatch| node.node().core.present(&mismatch.peer).is_some());
-    recent
+/// Counts a message that a `Recipient` has dropped before it reached a link.
+pub fn count_undelivered(cluster: &Cluster) {
+    cluster.node().core.counters.drop(DropReason::Undelivered);
 }
 
 /// Records and logs that `peer` could not decode an `M` that this node has sent inside an envelope.
@@ -318,37 +277,93 @@ pub fn report_undecodable<M: PeerMessage>(peer: &Peer) {
 }
 
 /// Counts and logs that the `bytes`, which `from` has sent in pieces, are not a valid `M`.
-pub fn report_unreadable<M: PeerMessage>(node: &Cluster, from: &crate::NodeId, bytes: &[u8]) {
-    let from = crate::Sender::Member(from.clone());
-    crate::messaging::handlers::report_unreadable::<M>(
-        &node.node().core,
-        &crate::MessageType::of::<M>(),
-        &from,
-        bytes,
-    );
+pub fn report_unreadable<M: PeerMessage>(cluster: &Cluster, from: &NodeId, bytes: &[u8]) {
+    let sender = Sender::Member(from.clone());
+    handlers::report_unreadable::<M>(&cluster.node().core, &MessageType::of::<M>(), &sender, bytes);
 }
 
 /// Records that a request has failed because the keyed actors on `peer` do not handle its `kind`.
-pub fn report_unhandled(node: &Cluster, peer: &crate::NodeId, kind: &'static str) {
-    let mismatches = &node.node().core.mismatches;
-    mismatches.note_difference(
-        peer,
-        kind,
-        Direction::Outgoing,
-        "the keyed actors have no handler for this KIND",
-    );
+pub fn report_unhandled(cluster: &Cluster, peer: &NodeId, kind: &'static str) {
+    let mismatches = &cluster.node().core.mismatches;
+    let difference = "the keyed actors have no handler for this KIND";
+    mismatches.note_difference(peer, kind, Direction::Outgoing, difference);
     mismatches.note_refusal(peer, kind, Direction::Outgoing);
 }
 
+/// Returns the type mismatches with live members that have made a message fail less than `window` ago.
+pub fn type_mismatches(cluster: &Cluster, window: Duration) -> Vec<TypeMismatch> {
+    let core = &cluster.node().core;
+    let mut recent = core.mismatches.recent(window);
+    recent.retain(|mismatch| core.present(&mismatch.peer).is_some());
+    recent
+}
+
+// Leaving and shutting down.
+
+/// Returns whether a graceful shutdown has begun. A plain [`Cluster::leave`] does not count.
+pub fn is_shutting_down(cluster: &Cluster) -> bool {
+    cluster.node().life.borrow().shutdown.is_some()
+}
+
+/// During a graceful shutdown, returns the time that [`BeforeLeave`](crate::BeforeLeave) would allow if the node began
+/// its leave now.
+pub fn expected_handoff_time(cluster: &Cluster) -> Option<Duration> {
+    let life = *cluster.node().life.borrow();
+    let deadline = life.shutdown?.at + life.shutdown_deadline?;
+    let time_left = deadline.saturating_duration_since(now());
+    Some(time_before_leave(time_left))
+}
+
+/// Returns whether Ctrl-C has stopped a node without seeds and peers. The node then waits for no successor, and logs
+/// all unsaved state in one line.
+pub fn stops_alone(cluster: &Cluster) -> bool {
+    cluster.node().core.waits.stops_alone.load(Relaxed)
+}
+
+/// Adds `description` to the log line that lists what a slow leave waits for.
+pub fn begin_wait(cluster: &Cluster, description: String) -> Wait {
+    cluster.node().core.waits.begin(description)
+}
+
+/// Makes a leave wait for a message that is not queued yet.
+pub fn begin_transfer(cluster: &Cluster) -> Transfer {
+    let node = cluster.node();
+    node.messaging.transfers.begin(&node.core)
+}
+
+/// Returns the same future as [`GracefulShutdown::close_stream`](crate::GracefulShutdown::close_stream).
+pub fn close_stream(cluster: &Cluster) -> impl Future<Output = ()> + Send + use<> {
+    cluster.node().client_streams.closing()
+}
+
+/// Returns a future that completes when the node has stopped.
+pub fn stopped(cluster: &Cluster) -> impl Future<Output = ()> + Send + use<> {
+    let mut done = cluster.node().done.follow();
+    async move {
+        // The wait also ends if the node is dropped.
+        let _ = done.until(|is_done| *is_done).await;
+    }
+}
+
+// Metrics.
+
+/// Returns the metrics of the rate limiter called `name`.
+pub fn rate_limit_metrics(cluster: &Cluster, name: &str) -> Arc<Mutex<RateLimitMetrics>> {
+    cluster.node().core.counters.rate_limits.entry(name)
+}
+
 /// Returns the counters of the topics whose messages have this `kind`.
-pub fn topic_counters(node: &Cluster, kind: &'static str) -> Arc<TopicCounters> {
-    node.node().core.counters.topics.entry(kind)
+pub fn topic_counters(cluster: &Cluster, kind: &'static str) -> Arc<TopicCounters> {
+    cluster.node().core.counters.topics.entry(kind)
 }
 
 /// Changes the metrics of the registry.
-pub fn update_registry_metrics(node: &Cluster, change: impl FnOnce(&mut RegistryMetrics)) {
-    change(lock(&node.node().core.counters.registry).get_or_insert_default());
+pub fn update_registry_metrics(cluster: &Cluster, change: impl FnOnce(&mut RegistryMetrics)) {
+    let mut metrics = lock(&cluster.node().core.counters.registry);
+    change(metrics.get_or_insert_default());
 }
+
+// Options of shared maps.
 
 /// Makes a map evict entries instead of refusing writes. The map must have a TTL.
 pub fn evicting(mut options: MapOptions, policy: &'static Policy) -> MapOptions {

@@ -1,4 +1,7 @@
-//! The node's internal messages, compared with those of each release.
+//! Tests that the node's internal messages are compatible with those of each release.
+//!
+//! The test lists the current messages in a [`Catalog`], which it compares with the catalogs that are stored in
+//! `tests/released`.
 
 use memberlist_catalog::{Catalog, message};
 use memberlist_protocol::wire::schema::Schema;
@@ -51,18 +54,21 @@ fn add_maps(catalog: &mut Catalog) {
     message!(catalog, wire::Greet);
     message!(catalog, wire::LookUp);
     message!(catalog, wire::Push);
+
     catalog.entry(<Replicator as SharedState>::KEY).value::<wire::Checksums>("state");
 }
 
 fn add_shared_values(catalog: &mut Catalog) {
     message!(catalog, Change<Votes>, "change of a shared value");
 
-    // The name is the path of the type, which comparisons ignore.
-    let of = MessageType::of::<Change<Votes>>();
-    let schema = Schema { name: "Votes".into(), ..of.schema().clone() }.to_bytes();
-    let tagged_kind = of.tagged_kind().unwrap();
+    // A peer fetches the schema of a change by its tagged kind.
+    let change_type = MessageType::of::<Change<Votes>>();
+    let tagged_kind = change_type.tagged_kind().unwrap();
+    // The schema's own name is the path of the type, which comparisons ignore.
+    let schema = Schema { name: "Votes".into(), ..change_type.schema().clone() }.to_bytes();
     catalog.entry(DESCRIBE).bytes("request", tagged_kind.as_bytes()).bytes("response", &schema);
 
-    let (schemas, _) = shared_state::encode(&[(<Votes as SharedValue>::KEY, schema.into())], usize::MAX);
-    catalog.entry(SCHEMAS).bytes("state", &schemas);
+    let schemas_by_key = [(<Votes as SharedValue>::KEY, schema.into())];
+    let (encoded_schemas, _) = shared_state::encode(&schemas_by_key, usize::MAX);
+    catalog.entry(SCHEMAS).bytes("state", &encoded_schemas);
 }
