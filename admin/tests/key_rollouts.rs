@@ -11,7 +11,9 @@ const NEW: u8 = 2;
 fn keyring(keys: &[u8]) -> Keyring {
     let key = |byte: u8| Key::from_bytes(&[byte; 32]).unwrap();
     let ring = Keyring::new(key(keys[0]));
-    keys[1..].iter().for_each(|byte| ring.install(key(*byte)).unwrap());
+    for byte in &keys[1..] {
+        ring.install(key(*byte)).unwrap();
+    }
     ring
 }
 

@@ -71,7 +71,8 @@ impl Installed {
 
     /// Runs the part for as long as its process runs.
     pub(super) async fn run(self, node: Cluster) {
-        let (disk, options) = (MemoryStore::new(), MapOptions::new());
+        let disk = MemoryStore::new();
+        let options = MapOptions::new();
         let (name, options, faulty_len) = match self.part {
             Part::SavedMap => ("saved", options.persist_in_memory(disk.clone()), 1),
             Part::GrowingMap => ("growing", options.max_bytes(1_000_000), 850_000),
@@ -81,16 +82,19 @@ impl Installed {
             Part::Certificate => return self.follow_certificate().await,
         };
         let map = node.shared_map_with::<u8, Vec<u8>>(name, options).await.unwrap();
-        let mut was_faulty = None;
         if self.part == Part::SmallCopy {
             return;
         }
+
+        let mut was_faulty = None;
         loop {
             let is_faulty = self.is_faulty.get();
-            if was_faulty.replace(is_faulty) != Some(is_faulty) {
+            if was_faulty != Some(is_faulty) {
+                was_faulty = Some(is_faulty);
                 disk.fail(is_faulty.then_some(ErrorKind::StorageFull));
+                let len = if is_faulty { faulty_len } else { 0 };
                 // This fails only while the node leaves, and the next process repeats the write.
-                let _ = map.insert(0, vec![0; if is_faulty { faulty_len } else { 0 }]);
+                let _ = map.insert(0, vec![0; len]);
             }
             sleep(secs(1)).await;
         }
@@ -115,14 +119,15 @@ impl Installed {
     async fn follow_certificate(self) {
         for is_faulty in [true, false] {
             self.becomes(is_faulty).await;
-            self.tls.as_ref().unwrap().replace(&certificate(if is_faulty { DAY } else { 90 * DAY }));
+            let time_left = if is_faulty { DAY } else { 90 * DAY };
+            self.tls.as_ref().unwrap().replace(&certificate(time_left));
         }
     }
 }
 
 fn certificate(time_left: Duration) -> Tls {
-    let (mut params, key) =
-        (CertificateParams::new(["shop.internal".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::new(["shop.internal".to_owned()]).unwrap();
+    let key = KeyPair::generate().unwrap();
     params.not_after = date_time_ymd(1970, 1, 1) + SystemTime::UNIX_EPOCH.elapsed().unwrap() + time_left;
     let pem = params.self_signed(&key).unwrap().pem();
     Tls::from_pem("shop.internal", pem.as_bytes(), key.serialize_pem().as_bytes(), pem.as_bytes()).unwrap()

@@ -18,6 +18,7 @@ use super::site::{HOSTS, SPARE, Site, addr, key};
 /// the second. The square of this number covers all pairs.
 pub(super) const KINDS: u64 = 25;
 
+/// The error of a wrong clock, in seconds. Even hosts are ahead, and odd hosts are behind.
 const CLOCK_ERROR: u64 = 600;
 
 /// A fault or an operator's action. The numbers are hosts.
@@ -73,6 +74,7 @@ pub(super) fn draw(seed: u64, rng: &mut impl Rng) -> [Cause; 2] {
     free.shuffle(rng);
     let mut first = Cause::new(seed % KINDS, &mut free);
     let mut second = Cause::new((seed / KINDS + 7 * seed + 5) % KINDS, &mut free);
+
     if first == Cause::AllDown {
         std::mem::swap(&mut first, &mut second);
     }
@@ -80,6 +82,7 @@ pub(super) fn draw(seed: u64, rng: &mut impl Rng) -> [Cause; 2] {
     if second == Cause::AllDown && first.parts().is_empty() {
         first = Cause::WrongClock(free[0]);
     }
+
     match (&first, &mut second) {
         // Both causes would use the same map or actors, and have one alert.
         (Cause::UnsavedMap(_), Cause::UnsavedMap(_))
@@ -156,9 +159,9 @@ impl Cause {
     }
 
     pub(super) async fn begin(mut self, site: &Site) -> Begun {
+        self.set_faults(site, true);
+
         let mut flapping = None;
-        self.set_network(site, true);
-        self.parts().into_iter().for_each(|(host, part)| site.set_faulty(host, part, true));
         match &mut self {
             Self::AllDown => site.stop().await,
             Self::Crash(host) => site.kill(*host).await,
@@ -186,8 +189,10 @@ impl Cause {
             Self::KeyRotation { on, is_done, missed } => {
                 let outcome = site.post(*on, "/v1/keys/rotate", json!({ "key": rotated_key(*on) })).await;
                 *is_done = outcome["done"] == true;
+
+                let has_started = !outcome["step"].is_null();
                 let has_failed = |host: &usize| outcome["failed"].get(format!("n{host}")).is_some();
-                *missed = HOSTS.into_iter().find(has_failed).filter(|_| !outcome["step"].is_null());
+                *missed = if has_started { HOSTS.into_iter().find(has_failed) } else { None };
             }
             Self::ForceLeave { on, of } => {
                 site.post(*on, "/v1/force-leave", json!({ "name": format!("n{of}") })).await;
@@ -195,10 +200,20 @@ impl Cause {
             Self::MistypedForceLeave { on } => {
                 site.post(*on, "/v1/force-leave", json!({ "name": "m1" })).await;
             }
-            Self::Drain(host) => drop(site.post(*host, "/v1/drain", json!({ "on": true })).await),
+            Self::Drain(host) => {
+                site.post(*host, "/v1/drain", json!({ "on": true })).await;
+            }
             _ => {}
         }
         Begun { cause: self, flapping }
+    }
+
+    /// Begins or ends the faults of the network and of the application's parts.
+    fn set_faults(&self, site: &Site, is_on: bool) {
+        self.set_network(site, is_on);
+        for (host, part) in self.parts() {
+            site.set_faulty(host, part, is_on);
+        }
     }
 
     /// Begins or ends a fault of the network.
@@ -209,12 +224,15 @@ impl Cause {
                 if is_on { network.cut(from, to) } else { network.heal_link(from, to) }
             }
         };
+
         match *self {
             Self::Isolation(host) if is_on => network.unplug(addr(host)),
             Self::Isolation(host) => network.plug_in(addr(host)),
             Self::Partition(side) => {
                 for other in HOSTS.chain([SPARE]).filter(|host| !side.contains(host)) {
-                    side.iter().for_each(|one| separate(*one, other));
+                    for host in side {
+                        separate(host, other);
+                    }
                 }
             }
             Self::BlockedPair([one, other]) => separate(one, other),
@@ -224,7 +242,9 @@ impl Cause {
             }
             Self::BlockedUdp(host) => network.set_udp_blocked(addr(host), is_on),
             Self::BlockedUdpEverywhere => {
-                HOSTS.chain([SPARE]).for_each(|host| network.set_udp_blocked(addr(host), is_on));
+                for host in HOSTS.chain([SPARE]) {
+                    network.set_udp_blocked(addr(host), is_on);
+                }
             }
             Self::PacketLoss(host) => network.set_outward(addr(host), is_on.then(|| Link::lossy(0.2))),
             _ => {}
@@ -235,8 +255,8 @@ impl Cause {
 impl Begun {
     /// Does what an operator would do to end the cause.
     pub(super) async fn repair(self, site: &Site) {
-        self.cause.set_network(site, false);
-        self.cause.parts().into_iter().for_each(|(host, part)| site.set_faulty(host, part, false));
+        self.cause.set_faults(site, false);
+
         match self.cause {
             Cause::AllDown => {
                 for host in HOSTS {
@@ -261,9 +281,12 @@ impl Begun {
                     site.post(host, "/v1/keys/remove", json!({ "id": rotated_key(on) })).await;
                 }
             }
-            Cause::Drain(host) => drop(site.post(host, "/v1/drain", json!({ "on": false })).await),
+            Cause::Drain(host) => {
+                site.post(host, "/v1/drain", json!({ "on": false })).await;
+            }
             _ => {}
         }
+
         if let Some((stop, task)) = self.flapping {
             drop(stop);
             task.await.unwrap();

@@ -35,7 +35,9 @@ impl<S: Subscriber> Layer<S> for Logs {
             if field.name() == "node"
                 && let Some(logs) = self.0.lock().unwrap().get(format!("{value:?}").trim_matches('"'))
             {
-                logs.iter().for_each(|log| log.event(event));
+                for log in logs {
+                    log.event(event);
+                }
             }
         });
     }

@@ -72,7 +72,8 @@ impl Prometheus {
         }
         let series = self.series.borrow();
         let input = series.iter().map(|(name, values)| json!({ "series": name, "values": expand(values) }));
-        let (interval, input) = (format!("{INTERVAL}s"), input.collect::<Vec<_>>());
+        let interval = format!("{INTERVAL}s");
+        let input = input.collect::<Vec<_>>();
         let test = json!({
             "rule_files": ["rules.yaml"],
             "evaluation_interval": interval,

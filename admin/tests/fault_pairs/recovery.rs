@@ -17,7 +17,8 @@ fn findings_around_repair(seed: u64, cause: Cause) -> (Vec<String>, Vec<Vec<Stri
         sleep(secs(30)).await;
         let begun = cause.begin(&site).await;
         sleep(secs(120)).await;
-        let (before, mut after) = (findings().await, Vec::new());
+        let before = findings().await;
+        let mut after = Vec::new();
         begun.repair(&site).await;
         for _ in 0..90 {
             sleep(secs(1)).await;

@@ -12,7 +12,7 @@ use actix::Arbiter;
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::TaskSet;
 use actix_memberlist::testing::memory::MemoryNetwork;
-use actix_memberlist::{Cluster, Key};
+use actix_memberlist::{Cluster, ClusterBuilder, Key};
 use actix_memberlist_admin::{Access, Admin, LogLines};
 use actix_web::App;
 use actix_web::http::header::AUTHORIZATION;
@@ -92,7 +92,27 @@ struct Host {
 struct Process {
     node: Cluster,
     tasks: TaskSet,
-    serve: Box<dyn Fn(TestRequest) -> LocalBoxFuture<'static, String>>,
+    serve: Serve,
+}
+
+/// Sends a request to a node's admin routes, and returns the body of the response.
+type Serve = Box<dyn Fn(TestRequest) -> LocalBoxFuture<'static, String>>;
+
+/// Starts the admin routes. The lines that they log while they serve a request go to `log`.
+async fn start_routes(admin: &Admin, log: tracing::Dispatch) -> Serve {
+    let access = Access::Token(TOKEN.parse().unwrap());
+    let app = App::new().service(admin.scope("", access));
+    let routes = Rc::new(init_service(app).await);
+
+    Box::new(move |request: TestRequest| {
+        let routes = routes.clone();
+        let request = request.insert_header((AUTHORIZATION, format!("Bearer {TOKEN}"))).to_request();
+        let body = async move {
+            let response = call_service(&*routes, request).await;
+            read_body(response).await
+        };
+        body.with_subscriber(log.clone()).map(|body| String::from_utf8(body.to_vec()).unwrap()).boxed_local()
+    })
 }
 
 /// The hosts and their network. Clones control the same hosts.
@@ -130,9 +150,12 @@ impl Site {
             starts: 0,
         };
         let hosts = HOSTS.chain([SPARE]).map(|number| (number, host(number))).collect();
+        let hosts = Rc::new(RefCell::new(hosts));
+
         let logs = Logs::default();
-        let (hosts, _capture) = (Rc::new(RefCell::new(hosts)), Rc::new(logs.capture()));
+        let _capture = Rc::new(logs.capture());
         let site = Self { network, hosts, logs, _capture, seed, started: Instant::now() };
+
         for host in HOSTS {
             site.boot(host).await;
         }
@@ -155,44 +178,52 @@ impl Site {
 
     /// Starts the host's process, unless it is running.
     pub(super) async fn boot(&self, number: usize) {
-        let builder = self.with(number, |host| {
-            // A process with the random seed of its predecessor would repeat that process's nonces.
-            host.starts += 1;
-            let builder = Cluster::builder(&host.name)
-                .bind(addr(number))
-                .network(host.clock.clone())
-                .key(host.key.clone())
-                .memory_keyring(&host.keyring)
-                .memory_store(&host.rejoin_file)
-                .seeds(HOSTS.map(|seed| addr(seed).to_string()).collect::<Vec<_>>())
-                .arbiter(Arbiter::current())
-                .rng_seed(self.seed * 10_000 + host.starts * 100 + number as u64);
-            let builder = host.parts.iter().fold(builder, |builder, part| part.configure(builder));
-            host.process.is_none().then_some(builder)
-        });
-        let Some(builder) = builder else { return };
-        let (node, tasks, lines) = (builder.start().await.unwrap(), TaskSet::start(), LogLines::default());
-        let served = node.clone();
-        let admin = tasks.run(async move { Admin::new(&served) }).await.unwrap().unwrap().with_logs(&lines);
+        let builder = self.with(number, |host| self.next_builder(number, host));
+        if self.with(number, |host| host.process.is_some()) {
+            return;
+        }
+
+        let node = builder.start().await.unwrap();
+        let tasks = TaskSet::start();
+        let lines = LogLines::default();
+        let admin_node = node.clone();
+        let admin = tasks.run(async move { Admin::new(&admin_node) }).await.unwrap();
+        let admin = admin.unwrap().with_logs(&lines);
+
         for part in self.with(number, |host| host.parts.clone()) {
             let node = node.clone();
-            tasks.run(async move { drop(spawn(part.run(node))) }).await.unwrap();
+            let start_part = async move {
+                spawn(part.run(node));
+            };
+            tasks.run(start_part).await.unwrap();
         }
+
         let log = tracing::Dispatch::new(tracing_subscriber::registry().with(lines.layer()));
         // The log lines of two nodes with the same name cannot be told apart.
-        let own_log = if number == SPARE { Vec::new() } else { vec![log.clone()] };
-        self.logs.add(node.view().local().name(), own_log);
-        let routes = App::new().service(admin.scope("", Access::Token(TOKEN.parse().unwrap())));
-        let routes = Rc::new(init_service(routes).await);
-        let serve = Box::new(move |request: TestRequest| {
-            let routes = routes.clone();
-            let request = request.insert_header((AUTHORIZATION, format!("Bearer {TOKEN}"))).to_request();
-            let body = async move { read_body(call_service(&*routes, request).await).await };
-            body.with_subscriber(log.clone())
-                .map(|body| String::from_utf8(body.to_vec()).unwrap())
-                .boxed_local()
-        });
-        self.with(number, |host| host.process = Some(Rc::new(Process { node, tasks, serve })));
+        let node_logs = if number == SPARE { Vec::new() } else { vec![log.clone()] };
+        self.logs.add(node.view().local().name(), node_logs);
+
+        let serve = start_routes(&admin, log).await;
+        let process = Rc::new(Process { node, tasks, serve });
+        self.with(number, |host| host.process = Some(process));
+    }
+
+    /// Returns the builder for the host's next process.
+    fn next_builder(&self, number: usize, host: &mut Host) -> ClusterBuilder {
+        // A process with the random seed of its predecessor would repeat that process's nonces.
+        host.starts += 1;
+        let rng_seed = self.seed * 10_000 + host.starts * 100 + number as u64;
+
+        let builder = Cluster::builder(&host.name)
+            .bind(addr(number))
+            .network(host.clock.clone())
+            .key(host.key.clone())
+            .memory_keyring(&host.keyring)
+            .memory_store(&host.rejoin_file)
+            .seeds(HOSTS.map(|seed| addr(seed).to_string()).collect::<Vec<_>>())
+            .arbiter(Arbiter::current())
+            .rng_seed(rng_seed);
+        host.parts.iter().fold(builder, |builder, part| part.configure(builder))
     }
 
     /// Ends the host's process without notifying its peers.
@@ -217,14 +248,17 @@ impl Site {
     pub(super) fn set_paused(&self, number: usize, is_paused: bool) {
         self.with(number, |host| {
             host.is_paused = is_paused;
-            host.process.iter().for_each(|process| process.tasks.set_paused(is_paused));
+            if let Some(process) = &host.process {
+                process.tasks.set_paused(is_paused);
+            }
         });
         if is_paused { self.network.stop(addr(number)) } else { self.network.continue_process(addr(number)) }
     }
 
     pub(super) fn set_faulty(&self, host: usize, part: Part, is_faulty: bool) {
         self.with(host, |host| {
-            host.parts.iter().find(|installed| installed.part == part).unwrap().is_faulty.set(is_faulty)
+            let installed = host.parts.iter().find(|installed| installed.part == part).unwrap();
+            installed.is_faulty.set(is_faulty);
         });
     }
 
@@ -235,14 +269,18 @@ impl Site {
 
     /// Replaces all keys of the host's next process.
     pub(super) fn set_key(&self, host: usize, key: Key) {
-        self.with(host, |host| (host.key, host.keyring) = (key, MemoryStore::new()));
+        self.with(host, |host| {
+            host.key = key;
+            host.keyring = MemoryStore::new();
+        });
     }
 
     /// Returns the key with which most nodes encrypt.
     pub(super) fn common_key(&self) -> Key {
         let primary = |host| Some(self.running(host)?.node.keyring()?.list().remove(0));
         let keys: Vec<_> = HOSTS.filter_map(primary).collect();
-        keys.iter().max_by_key(|key| keys.iter().filter(|other| other == key).count()).unwrap().clone()
+        let count_users = |key: &Key| keys.iter().filter(|other| *other == key).count();
+        keys.iter().max_by_key(|key| count_users(key)).unwrap().clone()
     }
 
     pub(super) fn clock(&self, host: usize) -> WallClock {
@@ -254,23 +292,27 @@ impl Site {
     }
 
     fn running(&self, host: usize) -> Option<Rc<Process>> {
-        self.with(host, |host| host.process.clone().filter(|_| !host.is_paused))
+        self.with(host, |host| if host.is_paused { None } else { host.process.clone() })
     }
 
     /// Returns the body of the response, or `None` if the process is stopped or paused.
     pub(super) async fn get(&self, host: usize, path: &str) -> Option<String> {
-        Some((self.running(host)?.serve)(TestRequest::get().uri(path)).await)
+        let process = self.running(host)?;
+        let request = TestRequest::get().uri(path);
+        Some((process.serve)(request).await)
     }
 
     /// Returns the body of the response, or null if the process is stopped or paused.
     pub(super) async fn post(&self, host: usize, path: &str, body: Value) -> Value {
         let Some(process) = self.running(host) else { return Value::Null };
-        serde_json::from_str(&(process.serve)(TestRequest::post().uri(path).set_json(body)).await).unwrap()
+        let request = TestRequest::post().uri(path).set_json(body);
+        let response = (process.serve)(request).await;
+        serde_json::from_str(&response).unwrap()
     }
 
     pub(super) async fn findings(&self, host: usize) -> Vec<Finding> {
-        let mut diagnosis: Value =
-            serde_json::from_str(&self.get(host, "/v1/doctor").await.unwrap()).unwrap();
+        let response = self.get(host, "/v1/doctor").await.unwrap();
+        let mut diagnosis: Value = serde_json::from_str(&response).unwrap();
         serde_json::from_value(diagnosis["findings"].take()).unwrap()
     }
 }

@@ -15,10 +15,23 @@ pub(super) struct Expected {
 }
 
 impl Expected {
+    fn required(identity: impl Into<String>) -> Self {
+        Self { identity: identity.into(), is_required: true }
+    }
+
+    fn optional(identity: impl Into<String>) -> Self {
+        Self { identity: identity.into(), is_required: false }
+    }
+
+    /// Returns whether `found` has everything that is required, nothing unexpected, and no duplicates.
     pub(super) fn are_met(expected: &[Self], found: &[String]) -> bool {
-        let count = |identity| found.iter().filter(|other| *other == identity).count();
-        found.iter().all(|identity| count(identity) == 1 && expected.iter().any(|e| e.identity == *identity))
-            && expected.iter().all(|expected| !expected.is_required || count(&expected.identity) == 1)
+        let appears_once = |identity: &String| found.iter().filter(|other| *other == identity).count() == 1;
+        let is_expected = |identity: &String| expected.iter().any(|entry| entry.identity == *identity);
+
+        let has_only_expected = found.iter().all(|identity| appears_once(identity) && is_expected(identity));
+        let has_all_required =
+            expected.iter().all(|entry| !entry.is_required || appears_once(&entry.identity));
+        has_only_expected && has_all_required
     }
 }
 
@@ -40,53 +53,66 @@ impl Truth {
             observers: HOSTS.collect(),
             flapping: Vec::new(),
         };
+
         if causes.contains(&Cause::AllDown) {
             truth.observers.clear();
-            truth.alerts.push(Expected { identity: "AllDown".into(), is_required: true });
-            causes
-                .iter()
-                .filter(|cause| matches!(cause, Cause::LostState(_)))
-                .for_each(|cause| truth.add(cause));
+            truth.alerts.push(Expected::required("AllDown"));
+            for cause in causes {
+                if matches!(cause, Cause::LostState(_)) {
+                    truth.add(cause);
+                }
+            }
             return truth;
         }
-        for (at, cause) in causes.iter().enumerate() {
+
+        for (index, cause) in causes.iter().enumerate() {
             truth.observers.retain(|host| !cut_off_by(cause).contains(host));
             if let Cause::Flapping(host) = cause {
                 truth.flapping.push(*host);
             }
-            let other = causes.get(1 - at);
-            if let (0, Cause::BlockedTcp(host), Some(Cause::RollingRestart)) = (at, cause, other) {
-                // The host has left, and cannot join again without TCP. Its peers do not miss a member that left.
-                truth.alerts.push(Expected { identity: format!("NodeAlone n{host}"), is_required: true });
-            } else if let (0, Cause::DuplicateName(host), Some(Cause::KeyRotation { is_done: true, .. })) =
-                (at, cause, other)
-            {
-                // The second node has missed the rotation. Its peers can no longer read its name.
+
+            // There are at most two causes.
+            let other = causes.get(1 - index);
+            let is_first = index == 0;
+            truth.add_beside(cause, other, is_first);
+        }
+        truth
+    }
+
+    /// Adds the findings and alerts that `cause` produces while `other` lasts.
+    fn add_beside(&mut self, cause: &Cause, other: Option<&Cause>, is_first: bool) {
+        match (cause, other) {
+            // The host has left, and cannot join again without TCP. Its peers do not miss a member that left.
+            (Cause::BlockedTcp(host), Some(Cause::RollingRestart)) if is_first => {
+                self.alerts.push(Expected::required(format!("NodeAlone n{host}")));
+            }
+            // The second node has missed the rotation. Its peers can no longer read its name.
+            (Cause::DuplicateName(host), Some(Cause::KeyRotation { is_done: true, .. })) if is_first => {
                 let address = addr(SPARE).ip();
-                truth.findings.push(Expected { identity: format!("refused {address}"), is_required: true });
-                truth.alerts.push(Expected { identity: format!("NodeRefused n{host}"), is_required: true });
-            } else if let (Cause::DifferingCopies([original, copy]), Some(Cause::RollingRestart)) =
-                (cause, other)
-                && copy > original
-            {
-                // The small copy has restarted last. Of two copies with different limits, the newer one gives way.
-                truth.add(cause);
-                truth
-                    .findings
-                    .push(Expected { identity: format!("map_unsynced n{copy}"), is_required: true });
-            } else if let (Cause::PacketLoss(host), Some(Cause::BlockedUdpEverywhere)) = (cause, other) {
-                // Loss is measured with datagrams. TCP retransmits what is lost, which can make a report late.
-                truth.findings.push(Expected { identity: format!("silent n{host}"), is_required: false });
-            } else if let Some(cause) = visible(cause, other, at == 0) {
-                truth.add(&cause);
+                self.findings.push(Expected::required(format!("refused {address}")));
+                self.alerts.push(Expected::required(format!("NodeRefused n{host}")));
+            }
+            // The small copy has restarted last. Of two copies with different limits, the newer one gives way.
+            (Cause::DifferingCopies([original, copy]), Some(Cause::RollingRestart)) if copy > original => {
+                self.add(cause);
+                self.findings.push(Expected::required(format!("map_unsynced n{copy}")));
+            }
+            // Loss is measured with datagrams. TCP retransmits what is lost, which can make a report late.
+            (Cause::PacketLoss(host), Some(Cause::BlockedUdpEverywhere)) => {
+                self.findings.push(Expected::optional(format!("silent n{host}")));
+            }
+            _ => {
+                let Some(cause) = visible(cause, other, is_first) else { return };
+                self.add(&cause);
+
                 // `doctor` learns a member's keys from its report, which travels over TCP.
-                if matches!((&cause, other), (Cause::StoppedRotation(a), Some(Cause::BlockedTcp(b))) if a == b)
+                if let Cause::StoppedRotation(host) = cause
+                    && other == Some(&Cause::BlockedTcp(host))
                 {
-                    truth.findings.pop();
+                    self.findings.pop();
                 }
             }
         }
-        truth
     }
 
     /// Returns the identities under which a finding is expected. A flapping host alternates between dead and
@@ -97,16 +123,22 @@ impl Truth {
             return hosts.split(' ').map(|host| format!("certificate {host}")).collect();
         }
 
-        let host = self.flapping.iter().find(|host| found == format!("dead n{host}"));
-        vec![host.map_or(found, |host| format!("flapping n{host}"))]
+        match self.flapping.iter().find(|host| found == format!("dead n{host}")) {
+            Some(host) => vec![format!("flapping n{host}")],
+            None => vec![found],
+        }
     }
 
     /// Adjusts the truth to the moment one minute after a repair.
     pub(super) fn soon_after(mut self, before: &Self) -> Self {
         // A cause that was hidden until the repair needs the usual time to be reported.
-        for (now, before) in [(&mut self.findings, &before.findings), (&mut self.alerts, &before.alerts)] {
-            now.iter_mut().for_each(|expected| expected.is_required &= before.contains(expected));
+        for finding in &mut self.findings {
+            finding.is_required &= before.findings.contains(finding);
         }
+        for alert in &mut self.alerts {
+            alert.is_required &= before.alerts.contains(alert);
+        }
+
         // A host that has just returned has not yet seen a member fail repeatedly.
         if self.findings.iter().any(|expected| expected.identity.starts_with("flapping")) {
             self.observers.retain(|host| before.observers.contains(host));
@@ -116,22 +148,28 @@ impl Truth {
 
     /// Adjusts the truth to a time at which the ten minutes of an alert about lost states may be over.
     pub(super) fn later(mut self) -> Self {
-        self.alerts.iter_mut().for_each(|alert| alert.is_required &= alert.identity != "StatesLost");
+        for alert in &mut self.alerts {
+            if alert.identity == "StatesLost" {
+                alert.is_required = false;
+            }
+        }
         self
     }
 
     fn add(&mut self, cause: &Cause) {
-        let required = |identity: &str| Expected { identity: identity.to_owned(), is_required: true };
         let (finding, alert, culprits) = match cause {
             Cause::UnsavedMap(host) => ("map_file", "MapNotSaved", vec![*host]),
             Cause::FullMap(host) => ("map_full", "MapNearlyFull", vec![*host]),
             // Of two copies, neither is known to be the wrong one.
             Cause::DifferingCopies([original, copy]) => {
-                self.findings.push(required(&format!("map_differs n{original}")));
+                self.findings.push(Expected::required(format!("map_differs n{original}")));
                 ("map_differs", "MapDiffers", vec![*copy])
             }
             // `doctor` reports the warning in the log, but only for a minute.
-            Cause::LostState(_) => return self.alerts.push(required("StatesLost")),
+            Cause::LostState(_) => {
+                self.alerts.push(Expected::required("StatesLost"));
+                return;
+            }
             Cause::ExpiringCertificate(host) => ("certificate", "CertificateExpiring", vec![*host]),
             Cause::Crash(host) | Cause::Pause(host) => ("dead", "MemberDead", vec![*host]),
             // Peers cannot tell an isolated host from a dead one. Prometheus can, because it reaches the host.
@@ -154,15 +192,16 @@ impl Truth {
             | Cause::Drain(_)
             | Cause::AllDown => return,
         };
+
         let names: String = culprits.iter().map(|host| format!(" n{host}")).collect();
-        self.findings.push(Expected { identity: format!("{finding}{names}"), is_required: true });
+        self.findings.push(Expected::required(format!("{finding}{names}")));
+
         // These alerts have no label for a culprit, because they concern a whole cluster or map.
-        let names = if matches!(cause, Cause::Partition(_) | Cause::FullMap(_) | Cause::DifferingCopies(_)) {
-            ""
+        if matches!(cause, Cause::Partition(_) | Cause::FullMap(_) | Cause::DifferingCopies(_)) {
+            self.alerts.push(Expected::required(alert));
         } else {
-            &names
-        };
-        self.alerts.push(Expected { identity: format!("{alert}{names}"), is_required: true });
+            self.alerts.push(Expected::required(format!("{alert}{names}")));
+        }
     }
 }
 
@@ -204,13 +243,17 @@ fn cut_off_by(cause: &Cause) -> Vec<usize> {
     }
 }
 
+impl fmt::Display for Expected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let prefix = if self.is_required { "" } else { "perhaps " };
+        write!(f, "{prefix}{}", self.identity)
+    }
+}
+
 impl fmt::Display for Truth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |all: &[Expected]| {
-            let show =
-                |e: &Expected| format!("{}{}", if e.is_required { "" } else { "perhaps " }, e.identity);
-            all.iter().map(show).collect::<Vec<_>>().join(", ")
-        };
+        let list =
+            |entries: &[Expected]| entries.iter().map(Expected::to_string).collect::<Vec<_>>().join(", ");
         write!(f, "findings [{}], alerts [{}]", list(&self.findings), list(&self.alerts))
     }
 }

@@ -44,10 +44,10 @@ impl TestDir {
     /// Returns a CLI command that inherits no `MEMBERLIST_*` variables.
     pub(crate) fn program(&self) -> Command {
         let mut program = Command::new(env!("CARGO_BIN_EXE_memberlist"));
-        for (name, _) in
-            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MEMBERLIST_"))
-        {
-            program.env_remove(name);
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("MEMBERLIST_") {
+                program.env_remove(name);
+            }
         }
         program.env("XDG_RUNTIME_DIR", &self.0);
         program
@@ -66,13 +66,17 @@ impl TestDir {
 
     /// Generates a self-signed certificate.
     pub(crate) fn certificate(&self, name: &str) -> String {
-        let made = rcgen::generate_simple_self_signed(["shop.internal".to_owned()]).unwrap();
-        std::fs::write(self.file(&format!("{name}.pem")), made.cert.pem()).unwrap();
-        std::fs::write(self.file(&format!("{name}.private")), made.signing_key.serialize_pem()).unwrap();
-        made.cert.pem()
+        let generated = rcgen::generate_simple_self_signed(["shop.internal".to_owned()]).unwrap();
+        let certificate = generated.cert.pem();
+        let private_key = generated.signing_key.serialize_pem();
+
+        std::fs::write(self.file(&format!("{name}.pem")), &certificate).unwrap();
+        std::fs::write(self.file(&format!("{name}.private")), private_key).unwrap();
+        certificate
     }
 
-    /// Writes a settings file that uses the given certificate.
+    /// Writes a settings file that uses the given certificate, and returns its path. `first` begins the file, and
+    /// `last` ends its `[tls]` table.
     pub(crate) fn settings(&self, name: &str, first: &str, certificate: &str, last: &str) -> String {
         let text = format!(
             "{first}\n[tls]\nname = \"shop.internal\"\ncertificates = {:?}\nkey = {:?}\nauthorities = {:?}\n{last}\n\
@@ -98,7 +102,7 @@ impl Drop for TestDir {
     }
 }
 
-/// Waits until `missing` returns `None`.
+/// Waits until `missing` returns `None`. Any other result describes what is still wrong, and is shown on a timeout.
 pub(crate) fn wait_until<T: Debug>(mut missing: impl FnMut() -> Option<T>) {
     let begin = Instant::now();
     while let Some(missing) = missing() {
@@ -107,8 +111,9 @@ pub(crate) fn wait_until<T: Debug>(mut missing: impl FnMut() -> Option<T>) {
     }
 }
 
-pub(crate) fn count(answer: &Value, state: &str) -> usize {
-    answer["members"].as_array().unwrap().iter().filter(|member| member["state"] == state).count()
+/// Counts the members that have this state in the output of `members`.
+pub(crate) fn count(output: &Value, state: &str) -> usize {
+    output["members"].as_array().unwrap().iter().filter(|member| member["state"] == state).count()
 }
 
 /// Parses the first line of a process's output as JSON.
@@ -133,6 +138,7 @@ impl Agent {
         }
         program.args(["--key-file", &dir.file("key"), "--keyring-file", &dir.file(&format!("{name}.keys"))]);
         program.args(["--rejoin-file", &dir.file(&format!("{name}.members"))]).args(more);
+
         let log = File::create(dir.file(&format!("{name}.log"))).unwrap();
         let mut process = Process::spawn(program.stdout(Stdio::piped()).stderr(log));
         let started = first_line(&mut process);

@@ -38,7 +38,8 @@ pub(crate) fn serve_node<T>(start: impl AsyncFnOnce() -> (Cluster, T) + Send + '
     std::thread::spawn(move || {
         actix::System::new().block_on(async {
             let (node, _kept) = start().await;
-            let (admin, access) = (Admin::new(&node).unwrap(), Access::Token(TOKEN.parse().unwrap()));
+            let admin = Admin::new(&node).unwrap();
+            let access = Access::Token(TOKEN.parse().unwrap());
             let server = HttpServer::new(move || App::new().service(admin.scope("/cluster", access.clone())));
             let server = server.workers(1).disable_signals().bind("127.0.0.1:0").unwrap();
             sender.send(server.addrs()[0]).unwrap();

@@ -26,7 +26,8 @@ fn cli_output(args: &[&str]) -> String {
 /// Runs a tool and returns its output.
 fn run(tool: &str, args: &[&str]) -> String {
     let output = Command::new(tool).args(args).output().unwrap();
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{tool} {args:?}:\n{out}{err}");
     format!("{out}{err}")
 }

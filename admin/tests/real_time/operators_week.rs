@@ -64,31 +64,45 @@ fn commands_do_each_task_of_an_operators_week() {
     let nobody = dir.ask(&["members"]);
     assert_eq!(nobody.status.code(), Some(3), "no node is running yet");
 
-    // The usual timeouts, because the nodes must detect a paused process.
-    let start = |name: &str, join: &str| {
-        Agent::start(&dir, name, "127.0.0.1:0", &["--preset", "lan", "--join", join])
-    };
+    let mut agents = monday(&dir);
+    tuesday(&dir, &mut agents);
+    wednesday(&dir, &mut agents);
+    thursday(&dir, &agents[0].addr);
+    friday(&dir, &mut agents);
+}
 
-    // Monday: form a cluster.
-    let mut n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &["--preset", "lan"]);
-    let join = n1.addr.clone();
-    let [mut n2, mut n3, mut n4, mut n5] = ["n2", "n3", "n4", "n5"].map(|name| start(name, &join));
+/// Starts an agent with the usual timeouts, because the nodes must detect a paused process.
+fn start_lan_agent(dir: &TestDir, name: &str, seed: &str) -> Agent {
+    Agent::start(dir, name, "127.0.0.1:0", &["--preset", "lan", "--join", seed])
+}
+
+/// Forms a cluster of `n1` to `n5`.
+fn monday(dir: &TestDir) -> [Agent; 5] {
+    let n1 = Agent::start(dir, "n1", "127.0.0.1:0", &["--preset", "lan"]);
+    let [n2, n3, n4, n5] = ["n2", "n3", "n4", "n5"].map(|name| start_lan_agent(dir, name, &n1.addr));
     dir.until("n3", |answer| count(answer, "alive") == 5);
+
     let unclear = dir.ask(&["members"]);
     let printed = String::from_utf8_lossy(&unclear.stderr).into_owned();
     assert!(unclear.status.code() == Some(2) && printed.contains("--node (n1, n2, n3, n4, n5)"), "{printed}");
+
     assert_eq!(dir.json("n1", &["tags", "set", "role=web"])["tags"]["role"], "web");
     dir.until("n5", |answer| answer["members"][0]["tags"]["role"] == "web");
+    [n1, n2, n3, n4, n5]
+}
 
-    // Tuesday: restart one node, pause another, kill a third, and ask why it died.
+/// Restarts one node, pauses another, kills a third, and asks why it died.
+fn tuesday(dir: &TestDir, [n1, n2, _, n4, n5]: &mut [Agent; 5]) {
     assert!(n2.stop(Signal::SIGTERM));
     dir.until("n1", |answer| count(answer, "left") == 1);
-    n2 = start("n2", &join);
+    *n2 = start_lan_agent(dir, "n2", &n1.addr);
     dir.until("n1", |answer| count(answer, "alive") == 5);
+
     n5.process.signal(Signal::SIGSTOP);
     dir.until("n1", |answer| count(answer, "dead") == 1);
     n5.process.signal(Signal::SIGCONT);
     dir.until("n1", |answer| count(answer, "alive") == 5);
+
     assert!(!n4.stop(Signal::SIGKILL));
     dir.until("n1", |answer| count(answer, "dead") == 1);
     let why = dir.json("n1", &["why", "n4"]);
@@ -102,9 +116,11 @@ fn commands_do_each_task_of_an_operators_week() {
     assert!(
         String::from_utf8(dir.ask(&["--node", "n1", "why", "n4"]).stdout).unwrap().contains("declared dead")
     );
+}
 
-    // Wednesday: rotate the key while one node is dead and another is restarting. The error names the nodes
-    // that would be locked out.
+/// Rotates the key, first while one node is dead and another is restarting.
+fn wednesday(dir: &TestDir, [n1, n2, _, n4, n5]: &mut [Agent; 5]) {
+    // The error names the nodes that would be locked out.
     let new = dir.file("new.key");
     assert!(n2.stop(Signal::SIGTERM));
     dir.until("n3", |answer| count(answer, "left") == 1);
@@ -114,24 +130,29 @@ fn commands_do_each_task_of_an_operators_week() {
         rotated.status.code() == Some(1) && printed.contains("n4") && printed.contains("n2"),
         "{printed}"
     );
-    n2 = start("n2", &join);
+
+    *n2 = start_lan_agent(dir, "n2", &n1.addr);
     // Stale files from the killed agent do not prevent a restart.
-    n4 = start("n4", &join);
+    *n4 = start_lan_agent(dir, "n4", &n1.addr);
     dir.until("n3", |answer| count(answer, "alive") == 5);
     let rotated = dir.json("n3", &["keys", "rotate", &new]);
     assert_eq!((&rotated["done"], &rotated["acknowledged"]), (&true.into(), &5.into()), "{rotated}");
     let keys = dir.json("n1", &["keys", "list"]);
     assert_eq!((keys["keys"].as_array().unwrap().len(), &keys["keys"][0]["nodes"]), (1, &5.into()), "{keys}");
+
     // A restarted agent keeps the new key, although its command line names the old key.
     assert!(n5.stop(Signal::SIGTERM));
-    n5 = start("n5", &join);
+    *n5 = start_lan_agent(dir, "n5", &n1.addr);
     dir.until("n1", |answer| count(answer, "alive") == 5);
+}
 
-    // Thursday: change the label, drain a node, follow a log, and diagnose a node with an incomplete view.
+/// Changes the label, drains a node, follows a log, and diagnoses a node with an incomplete view.
+fn thursday(dir: &TestDir, seed: &str) {
     assert_eq!(dir.json("n1", &["label", "shop"])["done"], true);
     assert_eq!(dir.json("n5", &["info"])["label"], "shop");
     assert_eq!(dir.json("n1", &["drain"])["drained"], true);
     dir.until("n2", |answer| answer["members"][0]["tags"]["drain"] == "true");
+
     let log = dir.log("n1");
     for order in ["tags set role=web", "label shop", "drain"] {
         assert!(log.contains(&format!("operator command: {order}\n")), "{order}: {log}");
@@ -142,8 +163,9 @@ fn commands_do_each_task_of_an_operators_week() {
         Process::spawn(dir.program().args(["--json", "--node", "n2", "monitor"]).stdout(Stdio::piped()));
     assert!(first_line(&mut monitor)["text"].as_str().unwrap().contains("INFO"));
     drop(monitor);
+
     // New nodes get the new key.
-    std::fs::copy(&new, dir.file("key")).unwrap();
+    std::fs::copy(dir.file("new.key"), dir.file("key")).unwrap();
     let settings = dir.file("n6.toml");
     let write = |zone: &str| {
         let text = format!(
@@ -152,8 +174,9 @@ fn commands_do_each_task_of_an_operators_week() {
         std::fs::write(&settings, text).unwrap();
     };
     write("a");
-    let n6 = Agent::start(&dir, "n6", "127.0.0.1:0", &["--join", &join, "--config", &settings]);
+    let n6 = Agent::start(dir, "n6", "127.0.0.1:0", &["--join", seed, "--config", &settings]);
     dir.until("n1", |answer| count(answer, "alive") == 6);
+
     // SIGHUP reloads the settings and keeps the tags set by commands.
     dir.json("n6", &["drain"]);
     write("b");
@@ -161,41 +184,49 @@ fn commands_do_each_task_of_an_operators_week() {
     dir.until("n1", |answer| {
         answer["members"][5]["tags"] == serde_json::json!({ "drain": "true", "zone": "b" })
     });
-    let n7 = Agent::start(&dir, "n7", "127.0.0.2:0", &["--join", &join, "--label", "shop"]);
+
+    // The address of n7 is outside the range that n6 allows.
+    let n7 = Agent::start(dir, "n7", "127.0.0.2:0", &["--join", seed, "--label", "shop"]);
     dir.until("n1", |answer| count(answer, "alive") == 7);
     wait_until(|| {
         let doctor = dir.ask(&["--json", "--node", "n1", "doctor"]);
         let doctor: Value = serde_json::from_slice(&doctor.stdout).unwrap();
-        let is_it =
-            |one: &Value| one["at"] == "n6" && one["about"] == "views" && one["text"] == "does not know n7";
-        let is_found = doctor["findings"].as_array().unwrap().iter().any(is_it);
+        let is_expected = |finding: &Value| {
+            finding["at"] == "n6" && finding["about"] == "views" && finding["text"] == "does not know n7"
+        };
+        let is_found = doctor["findings"].as_array().unwrap().iter().any(is_expected);
         (!is_found).then_some(doctor)
     });
+
     for (name, mut agent) in [("n6", n6), ("n7", n7)] {
         assert_eq!(dir.json(name, &["leave"])["announced"], true);
         assert!(agent.wait_for_exit());
     }
+}
 
-    // Friday: lose power on all hosts, remove one host permanently, and shut down.
+/// Loses power on all hosts, removes one host permanently, and shuts down.
+fn friday(dir: &TestDir, agents: &mut [Agent; 5]) {
     dir.until("n1", |answer| count(answer, "alive") == 5 && count(answer, "left") == 2);
-    let all = [("n1", &mut n1), ("n2", &mut n2), ("n3", &mut n3), ("n4", &mut n4), ("n5", &mut n5)];
-    let mut places = Vec::new();
-    for (name, agent) in all {
+    for agent in agents.iter_mut() {
         assert!(!agent.stop(Signal::SIGKILL));
-        places.push((name, agent.addr.clone()));
     }
+
     // No seeds are given.
-    let again = places.iter().map(|(name, addr)| Agent::start(&dir, name, addr, &["--label", "shop"]));
-    let mut again: Vec<_> = again.collect();
+    for (agent, name) in agents.iter_mut().zip(["n1", "n2", "n3", "n4", "n5"]) {
+        *agent = Agent::start(dir, name, &agent.addr, &["--label", "shop"]);
+    }
     dir.until("n1", |answer| count(answer, "alive") == 5);
-    assert!(!again[2].stop(Signal::SIGKILL));
+
+    let [n1, n2, n3, n4, n5] = agents;
+    assert!(!n3.stop(Signal::SIGKILL));
     dir.until("n1", |answer| count(answer, "dead") == 1);
     assert_eq!(dir.json("n1", &["force-leave", "n3"])["left"], "n3");
     dir.until("n2", |answer| answer["members"][2]["state"] == "left");
+
     assert_eq!(dir.json("n5", &["leave"])["announced"], true);
-    assert!(again[4].wait_for_exit());
-    for at in [0, 1, 3] {
-        assert!(again[at].stop(Signal::SIGINT));
+    assert!(n5.wait_for_exit());
+    for agent in [n1, n2, n4] {
+        assert!(agent.stop(Signal::SIGINT));
     }
     let rest: Vec<_> = std::fs::read_dir(Path::new(&dir.file("memberlist"))).unwrap().collect();
     assert_eq!(rest.len(), 1, "only the killed agent's socket should remain: {rest:?}");

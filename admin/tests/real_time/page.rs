@@ -41,8 +41,11 @@ struct Browser {
 fn chromium(profile: &Path) -> Vec<String> {
     let mut command = vec!["chromium".to_owned(), format!("--user-data-dir={}", profile.display())];
     // The sandbox does not work for root.
-    let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
-    command.extend(is_root.then(|| "--no-sandbox".to_owned()));
+    let is_root = std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
+    if is_root {
+        command.push("--no-sandbox".to_owned());
+    }
+
     let others = [
         "--headless=new",
         "--disable-gpu",
@@ -58,6 +61,17 @@ fn chromium(profile: &Path) -> Vec<String> {
     command
 }
 
+/// Loads an empty page, to distinguish a broken browser from a broken live page.
+fn chromium_works(profile: &Path) -> bool {
+    let words = chromium(profile);
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]).args(["--dump-dom", "about:blank"]);
+
+    let works = tools::works(&mut command);
+    let _ = std::fs::remove_dir_all(profile);
+    works
+}
+
 impl Browser {
     /// Opens the live page on a phone-sized screen. Returns `None` if Chromium does not work on this host.
     fn open(addr: SocketAddr) -> Option<Self> {
@@ -67,14 +81,11 @@ impl Browser {
 
         let dir =
             std::env::temp_dir().join(format!("memberlist-page-{}-{}", std::process::id(), addr.port()));
-        // Load an empty page first, to distinguish a broken browser from a broken live page.
-        let empty = chromium(&dir);
-        let works =
-            tools::works(Command::new(&empty[0]).args(&empty[1..]).args(["--dump-dom", "about:blank"]));
-        let _ = std::fs::remove_dir_all(&dir);
-        if !works {
+        if !chromium_works(&dir) {
             return None;
         }
+
+        // Chromium reads requests from descriptor 3, and writes responses to descriptor 4.
         std::fs::create_dir_all(&dir).unwrap();
         let [requests, answers] = ["orders", "answers"].map(|name| dir.join(name));
         assert!(Command::new("mkfifo").args([&requests, &answers]).status().unwrap().success());
@@ -84,11 +95,13 @@ impl Browser {
             .args([&requests, &answers]);
         browser.args(chromium(&dir.join("profile"))).arg("--remote-debugging-pipe");
         let process = Some(Process::spawn(browser.stdout(Stdio::null()).stderr(Stdio::null())));
+
         // The shell opens the pipes in this order, and each open waits for the other end.
         let requests = OpenOptions::new().write(true).open(requests).unwrap();
         let answers = BufReader::new(File::open(answers).unwrap());
         let mut browser =
             Self { process, requests, answers, dir, session: Value::Null, number: 0, _turn: turn };
+
         let url = format!("http://{addr}/cluster");
         let page = browser.call("Target.createTarget", json!({ "url": url }))["targetId"].take();
         let attached = json!({ "targetId": page, "flatten": true });
@@ -203,8 +216,8 @@ async fn mock_doctor(mocks: web::Data<Mutex<Mocks>>) -> HttpResponse {
 
 async fn mock_events(mocks: web::Data<Mutex<Mocks>>) -> HttpResponse {
     let time = humantime::format_rfc3339(SystemTime::now()).to_string();
-    let (view, history) =
-        (json!({ "members": mocks.lock().unwrap().members }), json!({ "from": time, "events": [] }));
+    let view = json!({ "members": mocks.lock().unwrap().members });
+    let history = json!({ "from": time, "events": [] });
     let snapshot =
         json!({ "event": "snapshot", "node": "n0", "time": time, "view": view, "history": history });
     let snapshot = Ok::<_, Infallible>(Bytes::from(format!("data: {snapshot}\n\n")));
@@ -213,7 +226,9 @@ async fn mock_events(mocks: web::Data<Mutex<Mocks>>) -> HttpResponse {
 
 /// Serves the routes of a node on a background thread until the server is stopped.
 fn serve(node: &Cluster, addr: &str, mocks: &Arc<Mutex<Mocks>>) -> (SocketAddr, ServerHandle) {
-    let (node, addr, (sender, served)) = (node.clone(), addr.to_owned(), mpsc::channel());
+    let node = node.clone();
+    let addr = addr.to_owned();
+    let (sender, served) = mpsc::channel();
     let mocks = web::Data::from(mocks.clone());
     std::thread::spawn(move || {
         actix::System::new().block_on(async {

@@ -87,7 +87,9 @@ fn add(path: &str, value: &Value, facts: &mut Facts) {
         _ if varies => {}
         Value::Array(items) => items.iter().for_each(|item| add(&format!("{path}[]"), item, facts)),
         Value::Object(fields) => {
-            fields.iter().for_each(|(key, field)| add(&format!("{path}.{key}"), field, facts))
+            for (key, field) in fields {
+                add(&format!("{path}.{key}"), field, facts);
+            }
         }
         Value::String(word) if WORDS.contains(&word.as_str()) => _ = facts.insert(format!("{path}: {value}")),
         _ => {}
