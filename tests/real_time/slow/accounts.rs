@@ -161,13 +161,17 @@ impl Proxy {
         let (close, closed) = mpsc::channel();
         let addr = listener.local_addr().unwrap().to_string();
         let proxy = Self { addr, accepted: Arc::default(), silent: Arc::default(), closed };
-        let (accepted, silent) = (proxy.accepted.clone(), proxy.silent.clone());
+        let accepted = proxy.accepted.clone();
+        let silent = proxy.silent.clone();
         thread::spawn(move || {
             for client in listener.incoming() {
                 let number = accepted.fetch_add(1, SeqCst);
-                let (mut client, mut server) = (client.unwrap(), TcpStream::connect(&server).unwrap());
-                let (mut from, mut to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
-                let (close, silent) = (close.clone(), silent.clone());
+                let mut client = client.unwrap();
+                let mut server = TcpStream::connect(&server).unwrap();
+                let mut from = client.try_clone().unwrap();
+                let mut to = server.try_clone().unwrap();
+                let close = close.clone();
+                let silent = silent.clone();
                 thread::spawn(move || {
                     let _ = std::io::copy(&mut from, &mut to);
                     let _ = (to.shutdown(Shutdown::Both), close.send(number));

@@ -80,7 +80,8 @@ fn lose(network: &str, lost: &Lost, cut: &str, mend: &str) {
     let Some(mut cluster) = allowed().then(|| Cluster::meet(network, 6)) else { return };
     let others = cluster.others(3);
     cluster.netns(cut);
-    let (from, limit) = (cluster.now(), Instant::now() + crash(6));
+    let from = cluster.now();
+    let limit = Instant::now() + crash(6);
     cluster.say(&[1, 3]);
     let left = limit.saturating_duration_since(Instant::now());
     cluster
@@ -157,7 +158,8 @@ const TIMEOUT: Duration = secs(60);
 
 /// Makes all three hosts broadcast a burst of lines, and checks that each line reaches both peers.
 fn talk(cluster: &mut Cluster) {
-    let (from, lines) = (cluster.now(), 100);
+    let from = cluster.now();
+    let lines = 100;
     cluster.broadcast_burst(&[1, 2, 3], lines);
     cluster.wait("all hosts have received each line", secs(30), |cluster| {
         (1..=3).all(|who| cluster.others(who).all(|whom| cluster.lines_received(from, who, whom) == lines))

@@ -43,7 +43,8 @@ struct Service {
 
 impl Service {
     fn start_replica(&mut self) {
-        let (number, from) = (self.started, self.agents.now());
+        let number = self.started;
+        let from = self.agents.now();
         let program = &self.programs[number.min(self.programs.len() - 1)];
         let options: Vec<_> = self.options.iter().map(String::as_str).collect();
         self.agents.start(number, program, self.running.back().copied(), &options);
@@ -54,7 +55,8 @@ impl Service {
     }
 
     fn stop_oldest_replica(&mut self) {
-        let (number, from) = (self.running.pop_front().unwrap(), self.agents.now());
+        let number = self.running.pop_front().unwrap();
+        let from = self.agents.now();
         self.agents.signal(number, Signal::SIGTERM);
         self.agents
             .wait_quietly("the replica has stopped", from, [number], NEWS, |line| line["event"] == "stopped");
@@ -99,9 +101,11 @@ pub(crate) fn assert_exactly_once_during_deploys(
     programs: Vec<Executable>,
     options: Vec<String>,
 ) {
-    let (mut service, mut rng) =
-        (Service { programs, options, ..Service::default() }, Xoshiro256PlusPlus::seed_from_u64(1));
-    (0..REPLICAS).for_each(|_| service.start_replica());
+    let mut service = Service { programs, options, ..Service::default() };
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
+    for _ in 0..REPLICAS {
+        service.start_replica();
+    }
     service.wait_for_next_occurrence();
 
     let end = Instant::now() + Duration::from_secs(seconds);
@@ -118,7 +122,9 @@ pub(crate) fn assert_exactly_once_during_deploys(
         }
     }
     service.wait_for_next_occurrence();
-    (0..REPLICAS).for_each(|_| service.stop_oldest_replica());
+    for _ in 0..REPLICAS {
+        service.stop_oldest_replica();
+    }
 
     let mut runs = service.completions();
     runs.sort_by_key(|run| run.start);
@@ -142,7 +148,8 @@ pub(crate) fn assert_exactly_once_during_deploys(
 fn print_summary(runs: &[Completion], replacements: usize, moves: usize) {
     let mut delays: Vec<_> = runs.iter().map(|run| run.start.saturating_sub(run.due)).collect();
     delays.sort_unstable();
-    let (count, stopping) = (runs.len(), runs.iter().filter(|run| run.saw_stop).count());
+    let count = runs.len();
+    let stopping = runs.iter().filter(|run| run.saw_stop).count();
     println!(
         "{count} complete runs, {stopping} of them during a leave; {replacements} replacements; {moves} moves"
     );

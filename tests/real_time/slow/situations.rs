@@ -23,6 +23,23 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The admin token of all agents.
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
+/// Returns the sorted alerts in the output of `promtool query`, each as its name and its member, if it has one.
+fn parse_alerts(output: &str) -> Vec<String> {
+    let mut alerts = Vec::new();
+    for line in output.lines().filter(|line| line.contains("alertname")) {
+        let alert = format!("{} {}", label_value(line, "alertname"), label_value(line, "member"));
+        alerts.push(alert.trim().to_owned());
+    }
+    alerts.sort_unstable();
+    alerts
+}
+
+/// Returns the value of a series' label, or an empty string if the series lacks the label.
+fn label_value<'a>(series: &'a str, name: &str) -> &'a str {
+    let Some((_, rest)) = series.split_once(&format!("{name}=\"")) else { return "" };
+    rest.split('"').next().unwrap_or_default()
+}
+
 /// Hosts `n1` to `n7`, each running an agent. The agents' Unix sockets are reachable from outside the network
 /// namespaces.
 struct Site {
@@ -41,17 +58,17 @@ impl Site {
     }
 
     fn build_with(name: &str, hosts: usize, places: usize) -> Self {
-        let (network, dir) = (
-            Network::build(name, places),
-            std::env::temp_dir().join(format!("situation-{name}-{}", std::process::id())),
-        );
+        let network = Network::build(name, places);
+        let dir = std::env::temp_dir().join(format!("situation-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join("token"), TOKEN).unwrap();
-        let (agents, followers) = (Vec::new(), Vec::new());
-        let mut site = Self { agents, prometheus: None, followers, network, dir };
+
+        let mut site = Self { agents: Vec::new(), prometheus: None, followers: Vec::new(), network, dir };
         site.agents = (1..=hosts).map(|host| site.start(host)).collect();
+
         // `wait` fails immediately if the agent has not opened its socket yet.
-        let (begin, socket) = (Instant::now(), site.dir.join("memberlist/n1.sock"));
+        let begin = Instant::now();
+        let socket = site.dir.join("memberlist/n1.sock");
         while !socket.exists() {
             assert!(begin.elapsed() < TIMEOUT, "the first agent did not start");
             sleep(POLL_INTERVAL);
@@ -63,26 +80,16 @@ impl Site {
 
     fn start(&self, host: usize) -> Process {
         let log = File::create(self.dir.join(format!("n{host}.log"))).unwrap();
-        let (name, addr, seed, http) =
-            (format!("n{host}"), self.network.addr(host), self.network.addr(1), self.http(host));
-        let mut agent = self.network.script();
-        agent
-            .args(["exec", &host.to_string()])
-            .arg(programs::binary("memberlist"))
-            .args(["agent", "--name", &name]);
-        agent.args([
-            "--preset",
-            "lan",
-            "--plaintext",
-            "--bind",
-            &addr,
-            "--join",
-            &seed,
-            "--http",
-            &http,
-            "--token-file",
-        ]);
-        agent.arg(self.dir.join("token")).env("XDG_RUNTIME_DIR", &self.dir);
+        let name = format!("n{host}");
+        let addr = self.network.addr(host);
+        let seed = self.network.addr(1);
+        let http = self.http(host);
+
+        let mut agent = self.network.exec(host, programs::binary("memberlist"));
+        agent.args(["agent", "--name", &name, "--preset", "lan", "--plaintext"]);
+        agent.args(["--bind", &addr, "--join", &seed, "--http", &http]);
+        agent.arg("--token-file").arg(self.dir.join("token"));
+        agent.env("XDG_RUNTIME_DIR", &self.dir);
         Process::spawn(agent.stdout(Stdio::null()).stderr(log))
     }
 
@@ -97,8 +104,9 @@ impl Site {
              authorization: {{ credentials: {TOKEN} }}\n    static_configs: [{{ targets: {targets:?} }}]\n"
         );
         std::fs::write(site.dir.join("prometheus.yaml"), config).unwrap();
-        let mut prometheus = site.network.script();
-        prometheus.args(["exec", &(hosts + 1).to_string(), "prometheus", "--log.level=error"]);
+
+        let mut prometheus = site.network.exec(hosts + 1, "prometheus");
+        prometheus.arg("--log.level=error");
         let option = |name: &str, file: &str| format!("--{name}={}", site.dir.join(file).display());
         prometheus
             .args([option("config.file", "prometheus.yaml"), option("storage.tsdb.path", "prometheus")]);
@@ -114,33 +122,16 @@ impl Site {
 
     /// Waits until exactly the expected alerts are firing.
     fn until_alerts(&mut self, expected: &[&str]) {
-        let (begin, mut last) = (Instant::now(), Vec::new());
+        let begin = Instant::now();
+        let mut last = Vec::new();
         while let Some(prometheus) = &mut self.prometheus {
             assert!(prometheus.try_wait().unwrap().is_none(), "Prometheus exited unexpectedly");
-            let mut query = self.network.script();
-            query.args([
-                "exec",
-                &(self.agents.len() + 1).to_string(),
-                "promtool",
-                "query",
-                "instant",
-                "http://127.0.0.1:9090",
-            ]);
+
+            let mut query = self.network.exec(self.agents.len() + 1, "promtool");
+            query.args(["query", "instant", "http://127.0.0.1:9090"]);
             let output = query.arg("ALERTS{alertstate=\"firing\"}").output().unwrap();
-            let label = |line: &str, name: &str| {
-                line.split_once(&format!("{name}=\""))
-                    .and_then(|(_, rest)| rest.split('"').next())
-                    .unwrap_or_default()
-                    .to_owned()
-            };
-            let lines = String::from_utf8(output.stdout).unwrap();
-            let lines = lines.lines().filter(|line| line.contains("alertname"));
-            let mut firing: Vec<_> = lines
-                .map(|line| {
-                    format!("{} {}", label(line, "alertname"), label(line, "member")).trim().to_owned()
-                })
-                .collect();
-            firing.sort_unstable();
+            let firing = parse_alerts(&String::from_utf8(output.stdout).unwrap());
+
             if firing != last {
                 println!("{:6.1} s  alerts: {firing:?}", begin.elapsed().as_secs_f64());
             }
@@ -166,8 +157,8 @@ impl Site {
     /// Runs a CLI command, and returns its output and whether it succeeded.
     fn ask(&self, host: usize, words: &str) -> (String, bool) {
         let output = self.program(host, words).output().unwrap();
-        let said = [output.stdout, output.stderr].concat();
-        (String::from_utf8(said).unwrap().trim().to_owned(), output.status.success())
+        let printed = [output.stdout, output.stderr].concat();
+        (String::from_utf8(printed).unwrap().trim().to_owned(), output.status.success())
     }
 
     /// Returns the findings of `doctor` on a host.
@@ -208,7 +199,8 @@ impl Site {
     /// Waits until the findings of `doctor` on a host satisfy `holds`. Prints the findings whenever they
     /// change.
     fn until(&self, host: usize, holds: impl Fn(&[String]) -> bool) -> Vec<String> {
-        let (begin, mut last) = (Instant::now(), String::new());
+        let begin = Instant::now();
+        let mut last = String::new();
         loop {
             let found = self.found(host);
             let now = without_numbers(&found.join("; "));

@@ -95,7 +95,8 @@ since_0_1_4!(released_and_current_agents_stay_one_cluster_through_upgrades,);
 /// Agent `RELEASED[i]` starts with `versions[i]`.
 fn upgrade(versions: [&str; 4]) {
     let released = versions.map(|version| released("agent", version));
-    let (agents, dir) = (Agents::default(), Directory::new());
+    let agents = Agents::default();
+    let dir = Directory::new();
     let mut mixed = Mixed { agents, released, old: RELEASED.into(), dir };
 
     // Current agents join through released agents, and vice versa.

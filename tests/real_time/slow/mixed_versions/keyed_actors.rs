@@ -101,7 +101,8 @@ fn keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback(release: &'st
 
 fn numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters(release: &'static str) {
     let mut bank = Bank::start(Replicas::with_voters(release));
-    let (first_terms, first_job_term) = (bank.account_terms.clone(), bank.job_term);
+    let first_terms = bank.account_terms.clone();
+    let first_job_term = bank.job_term;
     assert!(first_job_term.is_some() && first_terms.iter().all(Option::is_some));
     for number in REPLICAS {
         bank.replicas.wait_for_voters();
@@ -117,7 +118,8 @@ fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reope
     // Moving actors raises the lease store's version above the value that a new, empty lease store would
     // reach.
     bank.replace(0, Version::Released);
-    let (last_terms, last_job_term) = (bank.account_terms.clone(), bank.job_term);
+    let last_terms = bank.account_terms.clone();
+    let last_job_term = bank.job_term;
     for number in REPLICAS {
         bank.replicas.kill(number);
     }

@@ -70,7 +70,8 @@ impl Mixed {
             .keys()
             .flat_map(|number| ["desk", "news"].map(|entry| format!("{entry}@{}", name(*number))))
             .collect();
-        let (begin, mut since) = (Instant::now(), None);
+        let begin = Instant::now();
+        let mut since = None;
         loop {
             let entries = self.entries();
             let leaders =
@@ -84,7 +85,9 @@ impl Mixed {
                 _ if !agreed => {
                     since = None;
                     // Nodes that lost the name or failed to claim it retry.
-                    self.running.keys().for_each(|number| self.agents.tell(*number, "claim"));
+                    for number in self.running.keys() {
+                        self.agents.tell(*number, "claim");
+                    }
                 }
                 None => since = Some(Instant::now()),
                 Some(since) if since.elapsed() >= STABLE_PERIOD => break,
@@ -100,11 +103,14 @@ impl Mixed {
     /// message or is notified that it missed the message.
     fn talk(&mut self) {
         self.rounds += 1;
-        let (from, round) = (self.agents.now(), self.rounds);
+        let from = self.agents.now();
+        let round = self.rounds;
         let running: Vec<_> = self.running.keys().copied().collect();
         for number in &running {
             self.agents.tell(*number, "ask");
-            (0..MESSAGES_PER_ROUND).for_each(|i| self.agents.tell(*number, &format!("news {round} {i:03}")));
+            for index in 0..MESSAGES_PER_ROUND {
+                self.agents.tell(*number, &format!("news {round} {index:03}"));
+            }
         }
         let names: Value = running.iter().map(|number| name(*number)).collect();
         let answered = |line: &Value| line["event"] == "answers" && line["answers"] == names;
@@ -156,7 +162,8 @@ since_0_1_1!(registries_agree_through_upgrades,);
 
 fn registries_agree_through_upgrades(version: &str) {
     let released = released("registry", version);
-    let (agents, dir) = (Agents::default(), Directory::new());
+    let agents = Agents::default();
+    let dir = Directory::new();
     let is_patient = version != "0.1.1";
     let mut mixed = Mixed { agents, released, is_patient, running: BTreeMap::new(), dir, rounds: 0 };
 

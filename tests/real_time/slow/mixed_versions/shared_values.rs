@@ -38,7 +38,8 @@ impl Expected {
 }
 
 fn shared_values_survive_a_rolling_upgrade_and_a_rollback(release: &'static str) {
-    let (mut replicas, mut expected) = (Replicas::new(release), Expected::default());
+    let mut replicas = Replicas::new(release);
+    let mut expected = Expected::default();
     for number in REPLICAS {
         replicas.start(number, Version::Released);
     }
@@ -106,7 +107,8 @@ impl Keys {
 /// Checks replication between two holders: `first` writes alone, `second` fetches a copy, both write, and
 /// `first` hands the map off.
 fn replicate(release: &'static str, first: Holder, second: Holder) {
-    let (mut replicas, mut keys) = (Replicas::new(release), Keys::default());
+    let mut replicas = Replicas::new(release);
+    let mut keys = Keys::default();
     start_holder(&mut replicas, 0, first);
     keys.write(&mut replicas, 0, 4_000);
     start_holder(&mut replicas, 1, second);
@@ -157,7 +159,8 @@ fn current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened(r
 }
 
 fn flush_waits_for_a_released_holder_that_has_only_read_the_map(release: &'static str) {
-    let (mut replicas, mut keys) = (Replicas::new(release), Keys::default());
+    let mut replicas = Replicas::new(release);
+    let mut keys = Keys::default();
     start_holder(&mut replicas, 0, Holder::Current);
     start_holder(&mut replicas, 1, Holder::Released);
     keys.write(&mut replicas, 0, 4);

@@ -46,9 +46,11 @@ impl Shops {
             Version::Released => released("shop", self.release),
             Version::Current => helper("shop"),
         };
-        let (from, mut seed) = (self.agents.now(), self.running.keys().next().copied());
+        let from = self.agents.now();
+        let mut seed = self.running.keys().next().copied();
         for number in numbers {
-            let (dir, is_tcp_only) = (file(&self.dir, *number, "data"), self.is_tcp_only.to_string());
+            let dir = file(&self.dir, *number, "data");
+            let is_tcp_only = self.is_tcp_only.to_string();
             let options = ["--data-dir", dir.to_str().unwrap(), "--tcp-only", &is_tcp_only];
             self.agents.start(*number, &program, seed, &options);
             seed = seed.or(Some(*number));
@@ -245,7 +247,8 @@ fn the_release_finds_all_entries_of_a_map_that_had_a_journal(release: &'static s
     let mut shops = Shops { release, ..Shops::default() };
     shops.start(&[0], Version::Current);
     for number in 0..8 {
-        let (flag, value) = (format!("flag-{number}"), "x".repeat(200_000));
+        let flag = format!("flag-{number}");
+        let value = "x".repeat(200_000);
         shops.change(0, "PUT", &format!("/flags/{flag}"), "", &value);
         shops.flags.insert(flag, value);
     }

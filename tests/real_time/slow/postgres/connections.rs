@@ -18,7 +18,8 @@ const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 /// Starts a read and a write for each name every 100 ms, without waiting for the earlier calls.
 async fn call_forever(lease_store: &PostgresLeaseStore, limit: Duration) {
-    let (mut calls, mut ticks) = (FuturesUnordered::new(), interval(Duration::from_millis(100)));
+    let mut calls = FuturesUnordered::new();
+    let mut ticks = interval(Duration::from_millis(100));
     loop {
         tokio::select! {
             _ = ticks.tick() => calls.extend(NAMES.map(|name| {
@@ -32,7 +33,8 @@ async fn call_forever(lease_store: &PostgresLeaseStore, limit: Duration) {
 /// Locks the table for five seconds while three hosts call the lease store through `port`.
 async fn assert_bounded_while_locked(server: &Server, port: u16) {
     assert!(server.lease_store().compare_and_swap("a", 0, vec![1]).await.unwrap());
-    let (locker, observer) = (server.session().await, server.session().await);
+    let locker = server.session().await;
+    let observer = server.session().await;
     for (user, _) in HOSTS {
         // With this limit, the server also logs a fourth connection that is too brief for the samples.
         locker.sql(&format!("CREATE USER {user} CONNECTION LIMIT 3")).await;

@@ -33,7 +33,8 @@ pub fn program(name: &str) -> PathBuf {
 
 pub fn run(command: &mut Command) {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?}: {stdout}{stderr}");
 }
 
@@ -106,7 +107,8 @@ impl Server {
         command: impl Fn(u16) -> Command,
         ready: &str,
     ) -> (Process, u16) {
-        let (log, owner) = (self.path(log), fs::metadata(&self.directory).unwrap());
+        let log = self.path(log);
+        let owner = fs::metadata(&self.directory).unwrap();
         // Neither program can choose a port. These ports are below the system's ephemeral range.
         let candidates = (0..10).map(|_| 10_000 + (RandomState::new().hash_one(()) % 10_000) as u16);
         let free = candidates.filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
@@ -162,7 +164,8 @@ impl Server {
 
     /// Writes a file that the server accepts even as a private key.
     pub fn write(&self, file: &str, contents: &str) -> PathBuf {
-        let (path, owner) = (self.path(file), fs::metadata(&self.directory).unwrap());
+        let path = self.path(file);
+        let owner = fs::metadata(&self.directory).unwrap();
         fs::write(&path, contents).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         chown(&path, Some(owner.uid()), Some(owner.gid())).unwrap();

@@ -49,12 +49,14 @@ pub fn serf(network: &Network, host: usize, seeds: &[usize]) -> Command {
 }
 
 fn start(mut command: Command, host: usize, lines: &Sender<Line>) -> Process {
-    let hear = || {
-        let lines = lines.clone();
-        move |line| lines.send(Line { host, at: Instant::now(), what: Output::read(line) }).is_ok()
+    let lines = lines.clone();
+    let forward = move |text| {
+        let line = Line { host, at: Instant::now(), output: Output::parse(text) };
+        lines.send(line).is_ok()
     };
-    let mut agent = Process::reading(command.stderr(Stdio::piped()), hear());
-    read_lines(agent.stderr.take().unwrap(), hear());
+
+    let mut agent = Process::reading(command.stderr(Stdio::piped()), forward.clone());
+    read_lines(agent.stderr.take().unwrap(), forward);
     agent
 }
 
@@ -65,7 +67,7 @@ pub fn name(host: usize) -> String {
 struct Line {
     host: usize,
     at: Instant,
-    what: Output,
+    output: Output,
 }
 
 enum Output {
@@ -77,22 +79,24 @@ enum Output {
 
 impl Output {
     /// Parses an output line. Events in Serf's log are converted to the format of the `agent` example.
-    fn read(line: String) -> Self {
-        if let Ok(said) = serde_json::from_str(&line) {
-            return Self::Event(said);
+    fn parse(line: String) -> Self {
+        if let Ok(event) = serde_json::from_str(&line) {
+            return Self::Event(event);
         }
-        let event = |(serfs, ours): (&str, &str)| {
-            let rest = line.split_once(serfs)?.1;
-            let (member, addr) = rest.split_once(' ').unwrap_or((rest, ""));
-            Some(Self::Event(json!({ "event": ours, "member": member, "detail": addr })))
-        };
-        let kinds = [
+
+        let serf_events = [
             ("serf: EventMemberJoin: ", "joined"),
             ("serf: EventMemberUpdate: ", "updated"),
             ("serf: EventMemberLeave: ", "left"),
             ("serf: EventMemberFailed: ", "dead"),
         ];
-        kinds.into_iter().find_map(event).unwrap_or(Self::Log(line))
+        for (marker, kind) in serf_events {
+            if let Some((_, rest)) = line.split_once(marker) {
+                let (member, addr) = rest.split_once(' ').unwrap_or((rest, ""));
+                return Self::Event(json!({ "event": kind, "member": member, "detail": addr }));
+            }
+        }
+        Self::Log(line)
     }
 }
 
@@ -132,18 +136,18 @@ pub struct Cluster {
     start: Instant,
     history: Vec<Line>,
     /// The state of each member, by name, in the view of each host.
-    held: BTreeMap<(usize, String), SeenAs>,
+    states: BTreeMap<(usize, String), SeenAs>,
 }
 
 impl Cluster {
     /// Starts `size` agents and waits until they have formed a cluster.
     pub fn meet(network: &str, size: usize) -> Self {
-        Self::start(network, size, |_| "").met()
+        Self::start(network, size, |_| "").wait_until_formed()
     }
 
     /// Starts agents that bind to the wildcard address, and waits until they have formed a cluster.
     pub fn meet_anywhere(network: &str, size: usize) -> Self {
-        Self::start(network, size, |_| "--bind 0.0.0.0:7946").met()
+        Self::start(network, size, |_| "--bind 0.0.0.0:7946").wait_until_formed()
     }
 
     /// Starts `size` agents without waiting for them to join. `more` returns each host's additional
@@ -169,8 +173,15 @@ impl Cluster {
     /// Returns a cluster in which no agent runs yet.
     pub fn empty(network: Network) -> Self {
         let (sender, lines) = mpsc::channel();
-        let (start, history, held) = (Instant::now(), Vec::new(), BTreeMap::new());
-        Self { agents: BTreeMap::new(), network, sender, lines, start, history, held }
+        Self {
+            agents: BTreeMap::new(),
+            network,
+            sender,
+            lines,
+            start: Instant::now(),
+            history: Vec::new(),
+            states: BTreeMap::new(),
+        }
     }
 
     /// Starts an agent on a host.
@@ -188,7 +199,7 @@ impl Cluster {
         self.agents.clear();
         (self.sender, self.lines) = mpsc::channel();
         self.history.clear();
-        self.held.clear();
+        self.states.clear();
     }
 
     /// Returns the process of a host's agent.
@@ -196,7 +207,7 @@ impl Cluster {
         self.agents.get_mut(&host).expect("the host should run an agent")
     }
 
-    fn met(mut self) -> Self {
+    fn wait_until_formed(mut self) -> Self {
         self.wait("the cluster has formed", STARTUP_TIMEOUT, Cluster::agree);
         self
     }
@@ -211,11 +222,13 @@ impl Cluster {
         self.all().filter(move |other| *other != host)
     }
 
-    pub fn hold(&self, who: impl IntoIterator<Item = usize>, whom: usize, held: SeenAs) -> bool {
-        let name = name(whom);
-        who.into_iter()
-            .filter(|who| *who != whom)
-            .all(|who| self.held.get(&(who, name.clone())) == Some(&held))
+    /// Returns whether all `observers` see `member` in this state. The member's own view is ignored.
+    pub fn hold(&self, observers: impl IntoIterator<Item = usize>, member: usize, state: SeenAs) -> bool {
+        let name = name(member);
+        observers
+            .into_iter()
+            .filter(|observer| *observer != member)
+            .all(|observer| self.states.get(&(observer, name.clone())) == Some(&state))
     }
 
     /// Returns whether any agent has finished starting. Serf reports its own join instead of a start.
@@ -252,26 +265,22 @@ impl Cluster {
         }
     }
 
-    /// Returns whether any host in `who` has received a broadcast from host `whom` since history position
-    /// `from`.
-    pub fn heard(&self, from: usize, who: impl IntoIterator<Item = usize>, whom: usize) -> bool {
-        who.into_iter().any(|who| self.lines_received(from, who, whom) > 0)
+    /// Returns whether any of `receivers` has received a broadcast from `sender` since history position `from`.
+    pub fn heard(&self, from: usize, receivers: impl IntoIterator<Item = usize>, sender: usize) -> bool {
+        receivers.into_iter().any(|receiver| self.lines_received(from, receiver, sender) > 0)
     }
 
-    /// Returns the number of broadcasts that host `who` has received from host `whom` since history position
-    /// `from`.
-    pub fn lines_received(&self, from: usize, who: usize, whom: usize) -> usize {
-        let whom = name(whom);
-        let heard = |line: &&Line| match &line.what {
-            Output::Event(said) => line.host == who && said["event"] == "broadcast" && said["from"] == *whom,
-            Output::Log(_) => false,
-        };
-        self.history[from..].iter().filter(heard).count()
+    /// Returns the number of broadcasts that `receiver` has received from `sender` since history position `from`.
+    pub fn lines_received(&self, from: usize, receiver: usize, sender: usize) -> usize {
+        let sender = name(sender);
+        self.events(from, "broadcast")
+            .filter(|(line, event)| line.host == receiver && event["from"] == *sender)
+            .count()
     }
 
     /// Returns whether a line in the host's log contains all of `words`.
     pub fn logged(&self, host: usize, words: &[&str]) -> bool {
-        self.history.iter().any(|line| match &line.what {
+        self.history.iter().any(|line| match &line.output {
             Output::Log(text) => line.host == host && words.iter().all(|word| text.contains(word)),
             Output::Event(_) => false,
         })
@@ -296,7 +305,7 @@ impl Cluster {
     pub fn watch_until(&mut self, within: Duration, holds: impl Fn(&Self) -> bool) -> bool {
         let deadline = Instant::now() + within;
         while !holds(self) {
-            if !self.hear(deadline) {
+            if !self.record_next_line(deadline) {
                 return false;
             }
         }
@@ -310,18 +319,19 @@ impl Cluster {
 
     /// Records output for the given time. Returns the history position at which the recording started.
     pub fn watch(&mut self, time: Duration) -> usize {
-        let (from, deadline) = (self.history.len(), Instant::now() + time);
-        while self.hear(deadline) {}
+        let from = self.history.len();
+        let deadline = Instant::now() + time;
+        while self.record_next_line(deadline) {}
         from
     }
 
     /// Appends the next line to the history. Returns false if no line arrives before the deadline.
-    fn hear(&mut self, deadline: Instant) -> bool {
+    fn record_next_line(&mut self, deadline: Instant) -> bool {
         let Ok(line) = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) else {
             return false;
         };
-        if let Output::Event(said) = &line.what {
-            let held = match said["event"].as_str().unwrap_or_default() {
+        if let Output::Event(event) = &line.output {
+            let state = match event["event"].as_str().unwrap_or_default() {
                 "joined" | "refuted" => Some(SeenAs::Alive),
                 "suspected" | "unreachable" => Some(SeenAs::Suspect),
                 "dead" => Some(SeenAs::Dead),
@@ -333,8 +343,8 @@ impl Cluster {
                 _ => None,
             };
             // An event without a member is about the agent itself.
-            if let (Some(held), Some(member)) = (held, said["member"].as_str()) {
-                self.held.insert((line.host, member.to_owned()), held);
+            if let (Some(state), Some(member)) = (state, event["member"].as_str()) {
+                self.states.insert((line.host, member.to_owned()), state);
             }
         }
         self.history.push(line);
@@ -343,16 +353,18 @@ impl Cluster {
 
     /// Returns the host, member and detail of each event of this kind since history position `from`.
     pub fn said(&self, from: usize, kind: &str) -> Vec<(usize, &str, &str)> {
-        let of_kind = self.events(from, kind);
-        of_kind
-            .filter_map(|(line, said)| Some((line.host, said["member"].as_str()?, said["detail"].as_str()?)))
+        self.events(from, kind)
+            .filter_map(|(line, event)| {
+                Some((line.host, event["member"].as_str()?, event["detail"].as_str()?))
+            })
             .collect()
     }
 
     /// Returns the events of this kind since history position `from`, earliest first.
     pub fn reports(&self, from: usize, kind: &str) -> Vec<Report> {
-        let report = |(line, said): (&Line, &Value)| {
-            let (member, detail) = (said["member"].as_str()?.to_owned(), said["detail"].as_str()?.to_owned());
+        let report = |(line, event): (&Line, &Value)| {
+            let member = event["member"].as_str()?.to_owned();
+            let detail = event["detail"].as_str()?.to_owned();
             Some(Report { host: line.host, member, detail, at: line.at })
         };
         let mut reports: Vec<_> = self.events(from, kind).filter_map(report).collect();
@@ -361,16 +373,17 @@ impl Cluster {
     }
 
     fn events(&self, from: usize, kind: &str) -> impl Iterator<Item = (&Line, &Value)> {
-        self.history[from..].iter().filter_map(move |line| match &line.what {
-            Output::Event(said) if said["event"] == kind => Some((line, said)),
+        self.history[from..].iter().filter_map(move |line| match &line.output {
+            Output::Event(event) if event["event"] == kind => Some((line, event)),
             _ => None,
         })
     }
 
-    /// Returns whether any host in `who` has logged that a host in `whom` answers pings only over TCP.
-    pub fn lost_udp(&self, who: &[usize], whom: &[usize]) -> bool {
-        let of = |who: &usize, whom| self.logged(*who, &["check that UDP is not blocked", &name(whom)]);
-        who.iter().any(|who| whom.iter().any(|whom| of(who, *whom)))
+    /// Returns whether any of `observers` has logged that one of `peers` answers pings only over TCP.
+    pub fn lost_udp(&self, observers: &[usize], peers: &[usize]) -> bool {
+        let has_warned =
+            |observer, peer| self.logged(observer, &["check that UDP is not blocked", &name(peer)]);
+        observers.iter().any(|observer| peers.iter().any(|peer| has_warned(*observer, *peer)))
     }
 
     /// Formats the whole history for an assertion message.
@@ -383,9 +396,9 @@ impl Cluster {
         let mut text = String::new();
         for line in &self.history[from..] {
             let at = line.at.saturating_duration_since(self.start).as_secs_f64();
-            let _ = match &line.what {
-                Output::Event(said) => writeln!(text, "{at:7.2} s  {}: {said}", line.host),
-                Output::Log(said) => writeln!(text, "{at:7.2} s  {}: {said}", line.host),
+            let _ = match &line.output {
+                Output::Event(event) => writeln!(text, "{at:7.2} s  {}: {event}", line.host),
+                Output::Log(message) => writeln!(text, "{at:7.2} s  {}: {message}", line.host),
             };
         }
         text

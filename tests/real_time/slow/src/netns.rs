@@ -17,29 +17,34 @@ const EXIT_UNSUPPORTED: i32 = 77;
 pub fn allowed() -> bool {
     static ALLOWED: OnceLock<bool> = OnceLock::new();
     *ALLOWED.get_or_init(|| {
-        let asked = std::env::var("NETNS").unwrap_or_default();
-        let left_out = |why: &str| {
-            assert!(asked != "require", "namespaces: {why}");
-            // The test harness would capture `eprintln!` and hide it for a passing test.
-            let _ = writeln!(std::io::stderr(), "namespaces: skipped; {why}");
-            false
-        };
-        if asked.is_empty() || asked == "0" {
-            return left_out(
-                "set NETNS=1 and run as root to build and partition virtual networks on this machine",
-            );
-        }
-        let check = Command::new(SCRIPT).arg("check").output().unwrap();
-        match check.status.code() {
-            Some(0) => {
-                // An earlier run may have left networks behind, if it was killed.
-                assert!(Command::new(SCRIPT).arg("sweep").status().unwrap().success());
-                true
-            }
-            Some(EXIT_UNSUPPORTED) => left_out(String::from_utf8_lossy(&check.stdout).trim()),
-            _ => panic!("tests/support/scripts/netns failed: {check:?}"),
-        }
+        let mode = std::env::var("NETNS").unwrap_or_default();
+        let Err(reason) = prepare_machine(&mode) else { return true };
+
+        assert!(mode != "require", "namespaces: {reason}");
+        // The test harness would capture `eprintln!` and hide it for a passing test.
+        let _ = writeln!(std::io::stderr(), "namespaces: skipped; {reason}");
+        false
     })
+}
+
+/// Prepares this machine for building networks, or returns why it cannot. `mode` is the value of `NETNS`.
+fn prepare_machine(mode: &str) -> Result<(), String> {
+    if mode.is_empty() || mode == "0" {
+        return Err(
+            "set NETNS=1 and run as root to build and partition virtual networks on this machine".into()
+        );
+    }
+
+    let check = Command::new(SCRIPT).arg("check").output().unwrap();
+    match check.status.code() {
+        Some(0) => {
+            // An earlier run may have left networks behind, if it was killed.
+            assert!(Command::new(SCRIPT).arg("sweep").status().unwrap().success());
+            Ok(())
+        }
+        Some(EXIT_UNSUPPORTED) => Err(String::from_utf8_lossy(&check.stdout).trim().to_owned()),
+        _ => panic!("tests/support/scripts/netns failed: {check:?}"),
+    }
 }
 
 /// A set of hosts. The script removes the hosts when this value is dropped or this process dies.

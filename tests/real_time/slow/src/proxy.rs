@@ -64,7 +64,8 @@ async fn relay(mut client: TcpStream, source: Ipv4Addr, idle_timeout: Option<Dur
     backend.set_nodelay(true)?;
 
     let last_data = Mutex::new(Instant::now());
-    let ((from_client, to_client), (from_backend, to_backend)) = (client.split(), backend.split());
+    let (from_client, to_client) = client.split();
+    let (from_backend, to_backend) = backend.split();
     let both_directions = async {
         tokio::try_join!(copy(from_client, to_backend, &last_data), copy(from_backend, to_client, &last_data))
     };

@@ -121,7 +121,7 @@ impl Setup {
 
     /// Returns the older agent, if the host runs it.
     pub fn older_agent_on(&self, host: usize) -> Option<&PathBuf> {
-        self.older_agent.as_ref().filter(|_| host.is_multiple_of(2))
+        if host.is_multiple_of(2) { self.older_agent.as_ref() } else { None }
     }
 
     fn build_network(&self, name: &str) -> Network {
@@ -130,9 +130,12 @@ impl Setup {
         if self.ipv6 {
             network.use_ipv6();
         }
-        if self.network == NetworkKind::NoUdp || self.network.is_tcp_only() && self.older_agent.is_none() {
+
+        let are_all_agents_tcp_only = self.network.is_tcp_only() && self.older_agent.is_none();
+        if self.network == NetworkKind::NoUdp || are_all_agents_tcp_only {
             network.run("no-udp");
         }
+
         for host in 1..=network.hosts {
             if self.loss > 0 {
                 network.run(&format!("lossy {host} {}", self.loss));
@@ -220,16 +223,20 @@ impl Testbed {
     pub fn restart(&mut self) {
         self.cluster.clear();
         self.proxies.clear();
-        (self.last_host, self.reported) = (0, 0);
+        self.last_host = 0;
+        self.reported = 0;
         for repair in self.repairs.drain(..) {
             self.cluster.network.run(&repair);
         }
+
         let start = Instant::now();
         let mut phases: Vec<_> = (0..self.setup.members).map(|_| self.random_phase()).collect();
         phases.sort();
         for phase in &phases {
-            self.cluster.watch((*phase - phases[0]).saturating_sub(start.elapsed()));
+            let offset = *phase - phases[0];
+            self.cluster.watch(offset.saturating_sub(start.elapsed()));
             self.add_member();
+
             // An agent does not print a join that it receives while it is still starting.
             let has_started = self.cluster.watch_until(STARTUP_TIMEOUT, Cluster::has_started);
             assert!(has_started, "the first agent did not start:\n{}", self.cluster.format_history());
@@ -266,15 +273,22 @@ impl Testbed {
             let proxy = self.prepare_proxy(host).listen();
             self.proxies.insert(host, proxy);
         }
-        let count = if self.setup.members <= MAX_SEEDS { MAX_SEEDS } else { 1 };
-        let seeds: Vec<_> = self.cluster.all().take(count).collect();
-        self.cluster.add(host, self.setup.command(&self.cluster.network, host, &seeds));
+
+        let max_seeds = if self.setup.members <= MAX_SEEDS { MAX_SEEDS } else { 1 };
+        let seeds: Vec<_> = self.cluster.all().take(max_seeds).collect();
+        let command = self.setup.command(&self.cluster.network, host, &seeds);
+        self.cluster.add(host, command);
     }
 
     fn prepare_proxy(&self, host: usize) -> PreparedProxy {
         let mut command = self.cluster.network.exec(host, &self.setup.proxy);
-        command.arg("proxy").args(self.setup.proxies_reset_idle.then_some("--reset-idle"));
-        let ((ready, is_ready), resets) = (mpsc::channel(), self.idle_resets.clone());
+        command.arg("proxy");
+        if self.setup.proxies_reset_idle {
+            command.arg("--reset-idle");
+        }
+
+        let (ready, is_ready) = mpsc::channel();
+        let resets = self.idle_resets.clone();
         let process = Process::reading(&mut command, move |line| {
             if line == "reset" {
                 resets.fetch_add(1, Ordering::Relaxed);

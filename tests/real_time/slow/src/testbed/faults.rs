@@ -79,6 +79,14 @@ pub struct Outcome {
     pub history: String,
 }
 
+/// The course of a disturbance that has ended.
+struct Episode {
+    start: Instant,
+    end: Instant,
+    /// See [`Outcome::affected`].
+    affected: Option<u64>,
+}
+
 impl Testbed {
     /// Causes an event at a random time within the next second, and waits until all peers report the event.
     pub fn cause(&mut self, event: Event, victim: usize) -> Outcome {
@@ -89,6 +97,7 @@ impl Testbed {
             Event::Leave => "left",
             Event::Kill | Event::Unplug | Event::IcmpUnreachable => "dead",
         };
+
         let peers = self.cluster.others(victim);
         self.cluster.watch_until(TIMEOUT, |cluster| {
             let is_gone =
@@ -104,13 +113,18 @@ impl Testbed {
         if event == Event::Leave {
             self.cluster.kill(victim);
         }
+
         let reports = first_reports(&self.cluster, from, kind, victim, start);
         if event == Event::Tag && self.setup.program == Program::Serf {
             // Serf's own log line excludes the start-up of the `serf tags` command.
-            let own = self.cluster.reports(from, kind).into_iter().find(|report| report.host == victim);
-            start = own.map_or(start, |report| report.at);
+            let all_reports = self.cluster.reports(from, kind);
+            if let Some(victim_report) = all_reports.iter().find(|report| report.host == victim) {
+                start = victim_report.at;
+            }
         }
-        let mut outcome = self.outcome(victim, start, reports.len() == peers.count());
+
+        let is_complete = reports.len() == peers.count();
+        let mut outcome = self.outcome(victim, start, is_complete);
         if event != Event::Tag {
             outcome.false_deaths.retain(|report| report.member != name(victim) || report.at < start);
         }
@@ -134,8 +148,10 @@ impl Testbed {
             self.repairs.push(repair);
             return start;
         }
+
         self.wait_for_random_phase();
-        let (start, tag) = (Instant::now(), format!("version={}", self.cluster.now()));
+        let start = Instant::now();
+        let tag = format!("version={}", self.cluster.now());
         match (event, &self.setup.program) {
             (Event::Tag, Program::Serf) => {
                 let output = self.cluster.network.exec(victim, "serf").args(["tags", "-set", &tag]).output();
@@ -152,50 +168,62 @@ impl Testbed {
     /// Starts a disturbance at a random time within the next second. After the disturbance, observes the
     /// cluster for six seconds, and then until all views agree.
     pub fn disturb(&mut self, disturbance: Disturbance, victim: usize) -> Outcome {
-        let (start, end, affected) = match disturbance {
+        let Episode { start, end, affected } = match disturbance {
+            Disturbance::Pause => self.pause(victim),
+            Disturbance::ProxyRestart => self.restart_proxy(victim),
             Disturbance::Reject(with) => self.reject(victim, with),
             Disturbance::IdleReset => self.reset_connections(victim),
-            Disturbance::Pause => {
-                let start = self.wait_for_random_phase();
-                self.cluster.process(victim).signal(Signal::SIGSTOP);
-                self.wait_for_end(start);
-                self.cluster.process(victim).signal(Signal::SIGCONT);
-                (start, Instant::now(), None)
-            }
-            Disturbance::ProxyRestart => {
-                let successor = self.prepare_proxy(victim);
-                let start = self.wait_for_random_phase();
-                drop(self.proxies.remove(&victim).expect("the host should run a proxy"));
-                self.wait_for_end(start);
-                self.proxies.insert(victim, successor.listen());
-                (start, Instant::now(), None)
-            }
         };
+
         self.cluster.watch(AFTER_DISTURBANCE);
         let views_agree = self.cluster.watch_until(TIMEOUT, Cluster::agree);
         Outcome { lasted: Some(end - start), affected, ..self.outcome(victim, start, views_agree) }
     }
 
-    fn reject(&mut self, victim: usize, with: &str) -> (Instant, Instant, Option<u64>) {
+    fn pause(&mut self, victim: usize) -> Episode {
+        let start = self.wait_for_random_phase();
+        self.cluster.process(victim).signal(Signal::SIGSTOP);
+        self.wait_for_end(start);
+        self.cluster.process(victim).signal(Signal::SIGCONT);
+        Episode { start, end: Instant::now(), affected: None }
+    }
+
+    fn restart_proxy(&mut self, victim: usize) -> Episode {
+        let successor = self.prepare_proxy(victim);
+        let start = self.wait_for_random_phase();
+        drop(self.proxies.remove(&victim).expect("the host should run a proxy"));
+        self.wait_for_end(start);
+        self.proxies.insert(victim, successor.listen());
+        Episode { start, end: Instant::now(), affected: None }
+    }
+
+    fn reject(&mut self, victim: usize, with: &str) -> Episode {
         let reject = self.cluster.network.prepare(&format!("reject {victim} {with}"));
         let admit = self.cluster.network.prepare("admit");
-        let before = self.cluster.network.count("rejected");
+        let rejected_before = self.cluster.network.count("rejected");
+
         self.wait_for_random_phase();
         let start = reject.apply();
         self.wait_for_end(start);
         let end = admit.apply();
-        (start, end, Some(self.cluster.network.count("rejected") - before))
+
+        let rejected = self.cluster.network.count("rejected") - rejected_before;
+        Episode { start, end, affected: Some(rejected) }
     }
 
-    fn reset_connections(&mut self, victim: usize) -> (Instant, Instant, Option<u64>) {
-        let (start, mut resets) = (self.wait_for_random_phase(), 0);
+    fn reset_connections(&mut self, victim: usize) -> Episode {
+        let start = self.wait_for_random_phase();
+        let mut resets = 0;
         while start.elapsed() < DISTURBANCE_TIME {
             if !self.setup.proxies_reset_idle {
                 resets += self.cluster.network.count(&format!("reset {victim}"));
             }
             self.cluster.watch(RESET_INTERVAL);
         }
-        (start, Instant::now(), Some(resets + self.idle_resets.swap(0, Ordering::Relaxed)))
+        let end = Instant::now();
+
+        resets += self.idle_resets.swap(0, Ordering::Relaxed);
+        Episode { start, end, affected: Some(resets) }
     }
 
     /// Returns the time at which the wait ended.
@@ -232,7 +260,10 @@ impl Testbed {
 
 /// Returns each peer's first report of this kind about the victim since `start`, earliest first.
 fn first_reports(cluster: &Cluster, from: usize, kind: &str, victim: usize, start: Instant) -> Vec<Report> {
-    let (mut reports, mut seen) = (cluster.reports(from, kind), BTreeSet::from([victim]));
-    reports.retain(|report| report.member == name(victim) && report.at >= start && seen.insert(report.host));
+    let mut reports = cluster.reports(from, kind);
+    reports.retain(|report| report.host != victim && report.member == name(victim) && report.at >= start);
+
+    let mut reporters = BTreeSet::new();
+    reports.retain(|report| reporters.insert(report.host));
     reports
 }

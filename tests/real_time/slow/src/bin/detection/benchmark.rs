@@ -15,7 +15,8 @@ pub fn run(options: &Options) {
     let setup = setup(options);
     let mut testbed = Testbed::start("detection", setup.clone());
     let _busy = options.busy.then(|| busy(&testbed.cluster.network));
-    let (fault, mut outcomes) = (options.fault.1, Vec::new());
+    let fault = options.fault.1;
+    let mut outcomes = Vec::new();
     // Repeated faults at one member would trigger flap damping, so each member is a victim only once.
     let mut victims = BTreeSet::new();
     for run in 1..=options.runs {
