@@ -35,7 +35,9 @@ impl Farm {
     fn start() -> Self {
         let (step_sender, steps) = mpsc::channel();
         let mut farm = Self { replicas: Vec::new(), steps, step_sender, last_id: 0 };
-        (0..3).for_each(|_| farm.add_replica());
+        for _ in 0..3 {
+            farm.add_replica();
+        }
         farm
     }
 

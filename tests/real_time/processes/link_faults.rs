@@ -35,7 +35,8 @@ impl Talker {
         let mut command = helper("talker").command();
         command.args([name(node), &proxy.door(node).to_string()]);
         let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
-        let (output, lines) = (process.lines(), lines.clone());
+        let output = process.lines();
+        let lines = lines.clone();
         thread::spawn(move || {
             for line in output {
                 // The last line of a killed process may be incomplete.
@@ -102,7 +103,9 @@ impl Ledger {
                 self.ended += 1;
             }
             "heard" => {
-                let (at, from, kind) = (word("at"), word("from"), word("kind"));
+                let at = word("at");
+                let from = word("from");
+                let kind = word("kind");
                 let entry = self.entries.entry(number).or_default();
                 entry.heard += 1;
                 if entry.heard > 1 {
@@ -167,8 +170,12 @@ struct Pair {
 impl Pair {
     fn meet() -> Self {
         let (sender, lines) = mpsc::channel();
-        let (proxy, nodes, ids) = (Proxy::open(), [None, None], Default::default());
-        let (read, book, start) = (Vec::new(), Ledger::default(), Instant::now());
+        let proxy = Proxy::open();
+        let nodes = [None, None];
+        let ids = Default::default();
+        let read = Vec::new();
+        let book = Ledger::default();
+        let start = Instant::now();
         let mut pair = Self { proxy, nodes, ids, sender, lines, read, book, numbers: 0, start };
         pair.begin(0);
         pair.begin(1);
@@ -264,7 +271,8 @@ impl Pair {
 
     /// Sends messages of one kind, and returns the number of the first message.
     fn say(&mut self, from: usize, what: &str, lane: u64, count: u64, size: u64) -> u64 {
-        let (first, to) = (self.numbers, name(1 - from));
+        let first = self.numbers;
+        let to = name(1 - from);
         self.numbers += count;
         for number in first..self.numbers {
             self.book.entries.entry(number).or_default().by = from;
@@ -309,7 +317,8 @@ impl Pair {
             }
         }
         self.settle("all is said");
-        let (faults, counts) = (self.book.audit(), self.book.counts());
+        let faults = self.book.audit();
+        let counts = self.book.counts();
         assert!(
             faults.is_empty(),
             "{} faults, {counts:?}:\n{}",
@@ -321,7 +330,8 @@ impl Pair {
     /// Retries a message until it is accepted, and waits until it is handled. All earlier messages of its
     /// kind have then been handled too.
     fn send_final_message(&mut self, from: usize, what: &str, lane: u64) {
-        let (at, deadline) = (self.read.len(), Instant::now() + WAIT_TIMEOUT);
+        let at = self.read.len();
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             assert!(Instant::now() < deadline, "the final message was not accepted; {}", self.story());
             let number = self.say(from, what, lane, 1, 1);

@@ -39,29 +39,32 @@ impl Drop for StopTraffic<'_> {
 /// Replaces all replicas three times, and returns the last ones.
 fn deploy_in_three_ways(deployment: &Deployment, replicas: Vec<Replica>) -> Vec<Replica> {
     // As a StatefulSet does: each replica stops, and starts again with its name, address and disk.
-    let restart = |old: Replica| {
+    let mut restarted = Vec::new();
+    for old in replicas {
         let identity = old.identity();
         old.terminate();
-        deployment.start(&[identity])
-    };
-    let replicas: Vec<_> = replicas.into_iter().flat_map(restart).collect();
+        restarted.extend(deployment.start(&[identity]));
+    }
 
     // As a Deployment does: a replica with a new name is ready before an old one stops.
-    let replace = |(old, identity): (Replica, usize)| {
-        let new = deployment.start(&[identity]);
+    let mut replacements = Vec::new();
+    for (old, identity) in restarted.into_iter().zip(3..6) {
+        replacements.extend(deployment.start(&[identity]));
         old.terminate();
-        new
-    };
-    let replicas: Vec<_> = replicas.into_iter().zip(3..6).flat_map(replace).collect();
+    }
 
     // As a blue-green deploy does: all new replicas start, and then all old ones stop together.
     let new = deployment.start(&[6, 7, 8]);
-    terminate_all(replicas);
+    terminate_all(replacements);
     new
 }
 
 fn terminate_all(replicas: Vec<Replica>) {
-    thread::scope(|scope| replicas.into_iter().for_each(|replica| drop(scope.spawn(|| replica.terminate()))));
+    thread::scope(|scope| {
+        for replica in replicas {
+            scope.spawn(|| replica.terminate());
+        }
+    });
 }
 
 #[test]
@@ -116,6 +119,7 @@ fn kill_in_turn_under_traffic(deployment: &Deployment, kills: usize) {
         let stop = StopTraffic(&is_done);
         let clients =
             ["ann", "bob", "eve"].map(|family| scope.spawn(|| client.fill_carts_despite_crashes(family)));
+
         let mut last_kill = Instant::now();
         for _ in 0..kills {
             thread::sleep(KILL_INTERVAL.saturating_sub(last_kill.elapsed()));
@@ -124,27 +128,26 @@ fn kill_in_turn_under_traffic(deployment: &Deployment, kills: usize) {
                 |replica: &Replica| replica.cart_metric("memberlist_keyed_unprotected_states") == 0;
             wait_until("the backups", || replicas.iter().all(is_protected));
             wait_until("carts on the victim", || replicas[0].carts() > 0);
-            let (victim, identity) = (replicas[0].carts(), replicas[0].identity());
+
+            let carts = replicas[0].carts();
+            let identity = replicas[0].identity();
             eprintln!(
-                "killing web-{identity} with {victim} carts, {:?} after the last kill",
+                "killing web-{identity} with {carts} carts, {:?} after the last kill",
                 last_kill.elapsed()
             );
             drop(replicas.remove(0));
             last_kill = Instant::now();
             replicas.extend(deployment.start(&[identity]));
         }
+
         drop(stop);
-        let failures: Vec<_> = clients.into_iter().filter_map(|client| client.join().err()).collect();
-        assert!(
-            failures.is_empty(),
-            "{:?}",
-            Vec::from_iter(failures.iter().map(|panic| panic.downcast_ref::<String>()))
-        );
+        let panics: Vec<_> = clients.into_iter().filter_map(|client| client.join().err()).collect();
+        let failures: Vec<_> = panics.iter().map(|panic| panic.downcast_ref::<String>()).collect();
+        assert!(failures.is_empty(), "{failures:?}");
     });
-    assert_eq!(
-        deployment.log_lines_with("without their states").iter().filter(|line| line.contains("cart")).count(),
-        0
-    );
+
+    let losses = deployment.log_lines_with("without their states");
+    assert_eq!(losses.iter().filter(|line| line.contains("cart")).count(), 0);
 }
 
 #[test]

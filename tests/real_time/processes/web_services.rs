@@ -95,7 +95,8 @@ fn wait(mut done: impl FnMut() -> bool) {
 /// Writes names until the server stops responding, and returns the acknowledged names. Every second writer
 /// uses keep-alive.
 fn write_until_it_stops(http: &str, writer: usize, path: &str) -> Vec<String> {
-    let (mut acknowledged, mut kept) = (Vec::new(), None);
+    let mut acknowledged = Vec::new();
+    let mut kept = None;
     for i in 0.. {
         let name = format!("{path}-{writer}-{i}");
         let Some(mut connection) = kept.take().or_else(|| Connection::open(http).ok()) else { break };

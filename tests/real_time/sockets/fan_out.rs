@@ -43,8 +43,13 @@ impl Room {
                 }
             })
         };
-        let (subscribers, topic) = ((0..SUBSCRIBERS).map(start).collect::<Vec<_>>(), self.topic.clone());
-        move || subscribers.into_iter().for_each(|subscriber| topic.subscribe(subscriber).unwrap().detach())
+        let subscribers = (0..SUBSCRIBERS).map(start).collect::<Vec<_>>();
+        let topic = self.topic.clone();
+        move || {
+            for subscriber in subscribers {
+                topic.subscribe(subscriber).unwrap().detach();
+            }
+        }
     }
 
     async fn assert_all_messages_arrive(&self) {

@@ -36,7 +36,8 @@ impl EndpointPair {
     async fn on(network: Arc<dyn Network>) -> Self {
         let faulty = Faulty::new(network.clone(), 7);
         let any = "127.0.0.1:0".parse().unwrap();
-        let (here, there) = (faulty.bind(any).await.unwrap(), network.bind(any).await.unwrap());
+        let here = faulty.bind(any).await.unwrap();
+        let there = network.bind(any).await.unwrap();
         Self { network, here, there, faults: faulty.faults() }
     }
 

@@ -79,7 +79,8 @@ fn counters(services: &Services, shared: &Arc<Shared>) -> KeyedBuilder<Counter> 
 }
 
 async fn host(node: &Cluster, threads: usize, shared: &Arc<Shared>) -> Keyed {
-    let (services, shared) = (Services::start(node).await.unwrap(), shared.clone());
+    let services = Services::start(node).await.unwrap();
+    let shared = shared.clone();
     services.keyed_on_threads(threads, move |services| counters(services, &shared)).unwrap()
 }
 

@@ -30,7 +30,7 @@ use memberlist_tests::malformed::{
 use memberlist_tests::{ms, secs};
 
 /// Returns the events that a subscriber has received so far.
-fn told(events: &mut (impl Stream<Item = MemberEvent> + Unpin)) -> Vec<MemberEvent> {
+fn received_events(events: &mut (impl Stream<Item = MemberEvent> + Unpin)) -> Vec<MemberEvent> {
     std::iter::from_fn(|| events.next().now_or_never().flatten()).collect()
 }
 
@@ -47,7 +47,8 @@ async fn pair() -> (Cluster, Cluster) {
 }
 
 async fn pair_with(config: Config) -> (Cluster, Cluster) {
-    let (north, south) = (start("north-tower", config.clone()).await, start("south-tower", config).await);
+    let north = start("north-tower", config.clone()).await;
+    let south = start("south-tower", config).await;
     south.join(&[&addr(&north).to_string()]).await.unwrap();
     for node in [&north, &south] {
         assert!(node.ready(Until::Members(2), WAIT_LIMIT).await.unwrap());
@@ -102,7 +103,9 @@ impl UnknownSender {
     /// so its nack marks the end. The ping is sent twice, because one actor may need to query another.
     fn all_answers(&mut self, member: &Member) -> Vec<Vec<u8>> {
         let cast = Cast { about: member.id.clone(), from: NodeId::new("a stranger", 1), addr: member.addr };
-        let (envelope, mut answers, mut rounds) = (Envelope::new(LABEL).unwrap(), Vec::new(), 0);
+        let envelope = Envelope::new(LABEL).unwrap();
+        let mut answers = Vec::new();
+        let mut rounds = 0;
         let deadline = Instant::now() + WAIT_LIMIT;
         while Instant::now() < deadline {
             self.pings += 1;
@@ -131,7 +134,8 @@ impl UnknownSender {
         while Instant::now() < deadline {
             self.pings += 1;
             let seq = self.pings;
-            let (target, from) = (self.id.clone(), NodeId::new("a stranger", 1));
+            let target = self.id.clone();
+            let from = NodeId::new("a stranger", 1);
             self.send(&packet(LABEL, &[Message::Ping(Ping { seq, target, from })]));
             let mut buf = [0; 2048];
             while let Ok(len) = self.socket.recv(&mut buf) {
@@ -357,7 +361,7 @@ async fn malicious_bytes_change_no_state_and_are_counted_by_reason() {
                 matches!(e, MemberEvent::Conflict { kept, other, .. }
                 if before[0].contains_key(kept.name()) && *other == RIVAL.parse().unwrap())
             };
-            let told = told(events);
+            let told = received_events(events);
             assert!(told.iter().all(only_rivals), "{told:?}");
         }
 
@@ -520,7 +524,7 @@ async fn node_stays_bounded_and_responsive_under_a_flood() {
     wait_until("two more probes", || probes() >= during_the_flood + 2).await;
     for (node, events) in nodes.iter().zip(&mut events) {
         assert_unharmed(node);
-        let told = told(events);
+        let told = received_events(events);
         assert!(told.is_empty(), "{told:?}");
     }
     assert_eq!(nodes.map(table), before);

@@ -73,7 +73,8 @@ async fn pair(arbiter: Option<Arbiter>) -> (Cluster, Cluster, Peer) {
         Some(arbiter) => local("one").arbiter(arbiter.handle()),
         None => local("one"),
     };
-    let (one, other) = (started(one).await, started(local("other")).await);
+    let one = started(one).await;
+    let other = started(local("other")).await;
     let there = other.view().local().clone();
     one.join(&[&there.addr.to_string()]).await.expect("the join should succeed");
     serve(&other);
@@ -218,8 +219,8 @@ impl SharedValue for Highest {
 
 /// Calls every async method of a cluster handle. The node `other` serves the messages.
 async fn all_calls(other: Cluster) {
-    let (key, highest) =
-        (Key::from_bytes(&[7; 32]).expect("a valid key length"), Shared::<Highest>::default());
+    let key = Key::from_bytes(&[7; 32]).expect("a valid key length");
+    let highest = Shared::<Highest>::default();
     let node = started(local("caller").key(key).share_value(&highest)).await;
     let seed = other.view().local().addr;
     node.join(&[&seed.to_string()]).await.expect("the join should succeed");

@@ -93,7 +93,9 @@ impl Shopper {
     }
 
     fn visit_all(&mut self, addr: &str, item: Option<u32>) {
-        (0..USERS).for_each(|user| self.visit(addr, user, item));
+        for user in 0..USERS {
+            self.visit(addr, user, item);
+        }
         self.connection = None;
     }
 
@@ -115,7 +117,9 @@ fn roll(deployment: &Deployment, replicas: &mut [Replica], mut shopper: Shopper)
     for index in 0..replicas.len() {
         let new = deployment.start(&[replicas[index].identity() + replicas.len()]).remove(0);
         std::mem::replace(&mut replicas[index], new).terminate();
-        replicas.iter().for_each(|replica| shopper.visit_all(&replica.http_addr, Some(7)));
+        for replica in replicas.iter() {
+            shopper.visit_all(&replica.http_addr, Some(7));
+        }
     }
     assert_eq!(shopper.release_pairs, [(1, 1), (1, 2), (2, 1), (2, 2)].into());
 }

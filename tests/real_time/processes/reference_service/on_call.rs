@@ -39,7 +39,8 @@ fn failure(deployment: &Deployment, replica: &Replica, arguments: &str) -> (Opti
 }
 
 fn restore_flags(deployment: &Deployment, replicas: &[Replica]) {
-    let (run, files) = (|arguments: &str| deployment.command(&replicas[0], arguments), Directory::new());
+    let run = |arguments: &str| deployment.command(&replicas[0], arguments);
+    let files = Directory::new();
     assert_eq!(run("maps flags set beta true"), "set 1 key on web-0, web-1, web-2\n");
     run("maps flags set <script>\u{1b}[2J \u{9b}é");
     assert_eq!(

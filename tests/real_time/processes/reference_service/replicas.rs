@@ -97,7 +97,8 @@ impl Deployment {
     }
 
     fn spawn(&self, identity: usize) -> Process {
-        let (name, host) = (format!("web-{identity}"), &self.hosts[identity % HOSTS]);
+        let name = format!("web-{identity}");
+        let host = &self.hosts[identity % HOSTS];
         let seeds: Vec<_> = self.hosts.iter().map(|host| format!("{host}:{GOSSIP_PORT}")).collect();
         let mut command = self.program.command();
         command
@@ -118,7 +119,8 @@ impl Deployment {
             command.args([framework, release]);
         }
 
-        let (stdout, log) = (self.stdout.clone(), self.log.clone());
+        let stdout = self.stdout.clone();
+        let log = self.log.clone();
         let mut process = Process::reading(&mut command, move |line| append(&stdout, line));
         read_lines(process.stderr.take().unwrap(), move |line| {
             // The test harness shows this output if the test fails.
@@ -220,13 +222,17 @@ impl Replica {
         let get = |path| try_http(&self.http_addr, "GET", path, "", "").map(|response| response.status).ok();
         let has_sessions = matches!(self.program, Program::Reference | Program::Axum);
         assert!(!has_sessions || self.keeps_connections_alive());
+
         let signalled = Instant::now();
         self.process.signal(Signal::SIGTERM);
         wait_until("the probe to fail", || get("/readyz") != Some(200));
         assert_eq!(get("/readyz"), Some(503));
         assert!(!has_sessions || !self.keeps_connections_alive());
+
         wait_until("the server to stop", || {
-            get("/readyz").inspect(|status| assert_eq!(*status, 503)).is_none()
+            let Some(status) = get("/readyz") else { return true };
+            assert_eq!(status, 503);
+            false
         });
         assert!(
             signalled.elapsed() >= Duration::from_secs(1),

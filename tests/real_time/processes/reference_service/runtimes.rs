@@ -9,18 +9,24 @@ use super::{CONNECTION_WHILE_STOPPING, StopTraffic};
 
 /// Restarts three replicas one after the other, while each of the `clients` runs. Returns the new replicas.
 pub fn deploy_under_traffic(deployment: &Deployment, clients: &[fn(&Client<'_>)]) -> Vec<Replica> {
-    let (replicas, is_done) = (deployment.start(&[0, 1, 2]), AtomicBool::new(false));
+    let replicas = deployment.start(&[0, 1, 2]);
+    let is_done = AtomicBool::new(false);
     let client = Client { addr: deployment.balancer.addr(), is_done: &is_done };
     let replicas = thread::scope(|scope| {
         let _stop = StopTraffic(&is_done);
-        clients.iter().for_each(|traffic| drop(scope.spawn(|| traffic(&client))));
-        let restart = |old: Replica| {
+        for traffic in clients {
+            scope.spawn(|| traffic(&client));
+        }
+
+        let mut restarted = Vec::new();
+        for old in replicas {
             let identity = old.identity();
             old.terminate();
-            deployment.start(&[identity])
-        };
-        replicas.into_iter().flat_map(restart).collect()
+            restarted.extend(deployment.start(&[identity]));
+        }
+        restarted
     });
+
     for words in ["ERROR", "were lost", "has not stopped in time"] {
         let mut lines = deployment.log_lines_with(words);
         lines.retain(|line| !line.ends_with(CONNECTION_WHILE_STOPPING));

@@ -13,6 +13,12 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(15);
 /// Enough users that every deploy step moves some of their actors.
 const USERS: usize = 8;
 
+struct Session {
+    user: String,
+    /// The header line that carries the session's cookie.
+    cookie: String,
+}
+
 pub struct Client<'a> {
     pub addr: &'a str,
     pub is_done: &'a AtomicBool,
@@ -37,35 +43,52 @@ impl Client<'_> {
 
     /// Logs users in and out. The sessions that remain, and the logouts, must outlast all deploys.
     pub fn use_sessions(&self) {
-        let (mut logged_in, mut logged_out) = (Vec::new(), Vec::new());
-        let check_login =
-            |(user, cookie): &(String, String)| assert_eq!(self.ok("GET", "/me", cookie, "").body, *user);
-        let check_logout = |cookie: &String| assert_eq!(self.send("GET", "/me", cookie, "").status, 401);
+        let mut logged_in = Vec::new();
+        let mut logged_out = Vec::new();
         for round in self.rounds() {
-            let user = format!("user-{round}");
-            let head = self.ok("POST", &format!("/login/{user}"), "", "").head;
-            let cookie = head.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
-            let session = (user, format!("cookie: {}\r\n", cookie.unwrap()));
-            check_login(&session);
+            let session = self.log_in(format!("user-{round}"));
+            self.assert_logged_in(&session);
             if round % 2 == 0 {
                 logged_in.push(session);
             } else {
-                self.ok("POST", "/logout", &session.1, "");
-                check_logout(&session.1);
-                logged_out.push(session.1);
+                self.ok("POST", "/logout", &session.cookie, "");
+                self.assert_logged_out(&session);
+                logged_out.push(session);
             }
-            check_login(&logged_in[round * 7 % logged_in.len()]);
+
+            let earlier_session = &logged_in[round * 7 % logged_in.len()];
+            self.assert_logged_in(earlier_session);
         }
-        logged_in.iter().for_each(check_login);
-        logged_out.iter().for_each(check_logout);
+
+        for session in &logged_in {
+            self.assert_logged_in(session);
+        }
+        for session in &logged_out {
+            self.assert_logged_out(session);
+        }
         eprintln!("{} sessions and {} logouts were kept", logged_in.len(), logged_out.len());
+    }
+
+    fn log_in(&self, user: String) -> Session {
+        let head = self.ok("POST", &format!("/login/{user}"), "", "").head;
+        let cookie = head.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
+        Session { user, cookie: format!("cookie: {}\r\n", cookie.unwrap()) }
+    }
+
+    fn assert_logged_in(&self, session: &Session) {
+        assert_eq!(self.ok("GET", "/me", &session.cookie, "").body, session.user);
+    }
+
+    fn assert_logged_out(&self, session: &Session) {
+        assert_eq!(self.send("GET", "/me", &session.cookie, "").status, 401);
     }
 
     pub fn fill_carts(&self, family: &str) {
         let mut carts = vec![Vec::new(); USERS];
         let items = |response: Response| serde_json::from_str::<Vec<String>>(&response.body).unwrap();
         for round in self.rounds() {
-            let (user, item) = (round % USERS, format!("item-{round}"));
+            let user = round % USERS;
+            let item = format!("item-{round}");
             let response = self.ok("POST", &format!("/carts/{family}-{user}/{item}"), "", "");
             carts[user].push(item);
             assert_eq!(items(response), carts[user]);
@@ -79,7 +102,8 @@ impl Client<'_> {
     /// Adds items, of which those in flight at a crashing replica may fail. Every item that a response has shown
     /// must stay in its cart, once and in order.
     pub fn fill_carts_despite_crashes(&self, family: &str) {
-        let (mut carts, mut failures) = (vec![Vec::new(); 2 * USERS], 0);
+        let mut carts = vec![Vec::new(); 2 * USERS];
+        let mut failures = 0;
         let check = |cart: &mut Vec<String>, response: Response| {
             let items: Vec<String> = serde_json::from_str(&response.body).unwrap();
             assert!(items.starts_with(cart) && items.is_sorted_by(|a, b| a != b), "{items:?} after {cart:?}");
@@ -87,7 +111,8 @@ impl Client<'_> {
         };
         for round in self.rounds() {
             thread::sleep(REQUEST_INTERVAL);
-            let (user, item) = (round % carts.len(), format!("item-{round}"));
+            let user = round % carts.len();
+            let item = format!("item-{round}");
             match try_http(self.addr, "POST", &format!("/carts/{family}-{user}/{item}"), "", "") {
                 Ok(response) if response.status == 200 => {
                     check(&mut carts[user], response);
@@ -113,12 +138,15 @@ impl Client<'_> {
                 for user in (0..30).flat_map(|_| 0..USERS) {
                     let response = self.send("GET", &format!("/limited/user-{round}-{user}"), "", "");
                     assert!(matches!(response.status, 200 | 429), "{response:?}");
-                    allowed[user] += usize::from(response.status == 200);
+                    if response.status == 200 {
+                        allowed[user] += 1;
+                    }
                 }
                 allowed
             };
             let counts = thread::scope(|scope| {
-                [(); 4].map(|()| scope.spawn(count_allowed)).map(|thread| thread.join().unwrap())
+                let threads: [_; 4] = std::array::from_fn(|_| scope.spawn(count_allowed));
+                threads.map(|thread| thread.join().unwrap())
             });
             for user in 0..USERS {
                 let allowed: usize = counts.iter().map(|allowed| allowed[user]).sum();
