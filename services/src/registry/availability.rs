@@ -1,9 +1,13 @@
 //! Notifies peers that this node is ineligible or stopping, so that `find` prefers the actors of other nodes.
 //!
-//! The node publishes one registry entry, called its mark. The entry has the KIND of the marks in
-//! [`eligibility`](crate::eligibility), which 0.1.4 accepts even in a full registry. It has its own name, because a
-//! node that stops during its startup must keep its rank for keys, singletons and jobs. Version 0.1.5 ignores
-//! the label, and treats every marked node as stopping.
+//! Such a node publishes one registry entry, called its *mark*:
+//!
+//! - The mark has the same KIND as the entries of [`eligibility`](crate::eligibility), because version 0.1.4 accepts
+//!   that KIND even in a full registry.
+//! - The mark has a different name than those entries, because a node that stops during its startup must keep its
+//!   rank for keys, singletons and jobs.
+//! - The label shows whether the node is ineligible or stopping. Version 0.1.5 ignores the label, and treats every
+//!   marked node as stopping.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,6 +16,7 @@ use actix_memberlist::internal::{SortedMap, is_stopping, phase_changed};
 use actix_memberlist::{Cluster, NodeId};
 
 use super::entry::{Ended, Entry, INELIGIBLE, Record, Role};
+use super::error::ServicesError;
 use super::inner::Inner;
 use super::registration::Registration;
 use super::state::State;
@@ -21,7 +26,7 @@ pub(crate) const MARK_NAME: &str = "memberlist-stopping";
 /// The label of the mark of an ineligible node. The mark of a stopping node has no label.
 pub(crate) const INELIGIBLE_LABEL: &str = "ineligible";
 
-/// The variants are ordered from the best place for a request to the worst.
+/// How suitable a node is for new requests. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Availability {
     #[default]
@@ -82,18 +87,14 @@ pub(super) fn update_mark(inner: &Arc<Inner>) {
     let availability = Availability::of_local_node(inner, &node);
 
     let state = inner.read();
-    let own_marks = marks(&state).filter(|mark| mark.node == state.id).cloned();
+    let local_marks = marks(&state).filter(|mark| mark.node == state.id).cloned();
     let (current, outdated): (Vec<_>, Vec<_>) =
-        own_marks.partition(|mark| Availability::of_mark(mark) == availability);
+        local_marks.partition(|mark| Availability::of_mark(mark) == availability);
     drop(state);
 
     if current.is_empty() && availability != Availability::Eligible {
-        let label = (availability == Availability::Ineligible).then(|| INELIGIBLE_LABEL.into());
-        let record = Record { name: MARK_NAME.into(), kind: INELIGIBLE.into(), label, role: Role::Hub };
-        // The next tick retries.
-        let Ok(mark) = Registration::enter(inner, record, Arc::new(|| true), None, |_, _| Ok(None)) else {
-            return;
-        };
+        // If the mark cannot be registered, the next tick retries.
+        let Ok(mark) = register_mark(inner, availability) else { return };
         mark.detach();
     }
 
@@ -101,4 +102,14 @@ pub(super) fn update_mark(inner: &Arc<Inner>) {
     for mark in outdated {
         inner.end(mark.number, Ended::Stopped);
     }
+}
+
+fn register_mark(inner: &Arc<Inner>, availability: Availability) -> Result<Registration, ServicesError> {
+    let label = (availability == Availability::Ineligible).then(|| INELIGIBLE_LABEL.into());
+    let record = Record { name: MARK_NAME.into(), kind: INELIGIBLE.into(), label, role: Role::Hub };
+
+    // A mark has no actor that could stop, and it receives no messages.
+    let is_connected = Arc::new(|| true);
+    let no_handler = |_: &Cluster, _| Ok(None);
+    Registration::enter(inner, record, is_connected, None, no_handler)
 }

@@ -1,5 +1,5 @@
-//! Priority numbers of claims. If two actors claim the same name, the claim with the lower number wins on all
-//! nodes.
+//! Priority numbers of claims. A claim is a registration that owns its name exclusively. If two actors claim the same
+//! name, the claim with the lower number wins on all nodes.
 //!
 //! The claiming node derives the number from how many members it can reach. After a partition heals, the side
 //! that had at least half of the members therefore keeps the claim. If the claiming node was paused and
@@ -16,7 +16,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{MemberEvent, MemberState, NodeId, View};
+use actix_memberlist::{Member, MemberEvent, MemberState, NodeId, View};
 
 use super::entry::Entry;
 
@@ -45,28 +45,37 @@ const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// The most recent claim of a name, after it has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EndedClaim {
-    pub(crate) number: u64,
+    pub(crate) priority: u64,
     /// The node that held the claim, if known.
     pub(crate) node: Option<NodeId>,
-    pub(crate) at: Instant,
+    pub(crate) ended_at: Instant,
     /// Whether the claim ended because its node died, as opposed to a graceful release.
-    pub(crate) died: bool,
+    pub(crate) has_died: bool,
     /// When the claim's node became unresponsive, if the node died and that time is known.
     pub(crate) unresponsive_since: Option<Instant>,
+}
+
+/// The priority numbers for a new claim.
+pub(crate) struct Priorities {
+    /// The number with which the claim is registered.
+    pub(crate) initial: u64,
+    /// The number that replaces `initial` if this node turns out to be on the minority side of a partition.
+    pub(crate) minority: u64,
 }
 
 /// Tracks which members this node can reach.
 #[derive(Debug)]
 pub(crate) struct Reachability {
     /// When this node started tracking the reachability of members.
-    began: Instant,
+    started_at: Instant,
     /// The number of members that are alive and not suspected, including this node.
     reachable: usize,
     /// The number of members that have not left: alive, suspected or dead.
     members: usize,
-    /// When this node last received a ping response from any peer. `answers` has that time for each peer.
-    answered: Option<Instant>,
-    answers: BTreeMap<NodeId, Instant>,
+    /// When this node last had evidence that any peer can reach it, which is usually a ping response.
+    last_contact: Option<Instant>,
+    /// When each peer last responded to a ping.
+    last_responses: BTreeMap<NodeId, Instant>,
     lost: BTreeMap<NodeId, LostMember>,
 }
 
@@ -87,22 +96,24 @@ pub(crate) struct ReachabilityChange {
     pub(crate) partitioned_since: Option<Instant>,
     /// When a member that is alive again was first suspected or declared dead. `None` if this membership
     /// change did not revive a member.
-    pub(crate) returned: Option<Instant>,
+    pub(crate) was_lost_since: Option<Instant>,
 }
 
 impl Reachability {
-    pub(crate) fn new(view: &View, at: Instant) -> Self {
-        let (answers, lost) = Default::default();
-        let mut reachability = Self { began: at, reachable: 0, members: 0, answered: None, answers, lost };
-        reachability.count(view);
-        for member in view.all().filter(|member| is_lost(member.state)) {
-            let was_suspected = member.state == MemberState::Suspect;
-            reachability.lost.insert(member.id.clone(), LostMember { since: member.since, was_suspected });
-        }
+    pub(crate) fn new(view: &View, now: Instant) -> Self {
+        let mut reachability = Self {
+            started_at: now,
+            reachable: 0,
+            members: 0,
+            last_contact: None,
+            last_responses: BTreeMap::new(),
+            lost: lost_members(view),
+        };
+        reachability.count_members(view);
         reachability
     }
 
-    fn count(&mut self, view: &View) {
+    fn count_members(&mut self, view: &View) {
         self.reachable = view.count(MemberState::Alive);
         self.members = self.reachable + view.count(MemberState::Suspect) + view.count(MemberState::Dead);
     }
@@ -112,60 +123,78 @@ impl Reachability {
         &mut self,
         event: &MemberEvent,
         view: &View,
-        at: Instant,
+        now: Instant,
     ) -> ReachabilityChange {
-        let had_half = self.has_half();
-        let mut returned = None;
         // Confirmations of the death show that peers have reached this node since the member became
         // unresponsive, even if all of this node's recent pings went to lost members.
-        if let MemberEvent::Dead { why, .. } = event
-            && (why.evidence.is_silence() || !why.confirmed_by.is_empty())
+        if let MemberEvent::Dead { why: accusation, .. } = event
+            && (accusation.evidence.is_silence() || !accusation.confirmed_by.is_empty())
         {
-            self.answered = Some(at);
+            self.last_contact = Some(now);
         }
+
+        let mut was_lost_since = None;
         match event {
-            MemberEvent::Snapshot(_) => self.lost = Self::new(view, at).lost,
-            MemberEvent::Reaped { id, .. } => drop(self.lost.remove(id)),
-            event => {
-                if let Some(member) = event.member() {
-                    if is_lost(member.state) {
-                        let was_suspected = member.state == MemberState::Suspect;
-                        self.lost.entry(member.id.clone()).or_insert(LostMember { since: at, was_suspected });
-                    } else {
-                        returned = self.lost.get(&member.id).map(|lost| lost.since);
-                        let [first, last] =
-                            [0, u64::MAX].map(|run| NodeId::new(member.id.shared_name().clone(), run));
-                        while let Some((id, _)) = self.lost.range(&first..=&last).next() {
-                            self.lost.remove(&id.clone());
-                        }
-                    }
-                }
+            MemberEvent::Snapshot(_) => self.lost = lost_members(view),
+            MemberEvent::Reaped { id, .. } => {
+                self.lost.remove(id);
             }
+            _ => match event.member() {
+                Some(member) if is_lost(member.state) => self.mark_lost(member, now),
+                Some(member) => was_lost_since = self.clear_lost(&member.id),
+                None => {}
+            },
         }
-        self.count(view);
-        let answers = self.lost.keys().filter_map(|id| self.answers.get(id));
-        let partitioned_since =
-            (had_half && !self.has_half()).then(|| answers.max().copied().unwrap_or(self.began));
-        ReachabilityChange { partitioned_since, returned }
+
+        let had_half = self.has_half();
+        self.count_members(view);
+        let has_become_minority = had_half && !self.has_half();
+        let partitioned_since = has_become_minority.then(|| self.last_response_of_lost_members());
+        ReachabilityChange { partitioned_since, was_lost_since }
+    }
+
+    /// Records that a member is suspected or dead, unless it is lost already.
+    fn mark_lost(&mut self, member: &Member, now: Instant) {
+        let was_suspected = member.state == MemberState::Suspect;
+        self.lost.entry(member.id.clone()).or_insert(LostMember { since: now, was_suspected });
+    }
+
+    /// Records that a member is not lost, and forgets its other instances. Returns since when it was lost.
+    fn clear_lost(&mut self, member: &NodeId) -> Option<Instant> {
+        let lost_since = self.lost.get(member).map(|lost| lost.since);
+
+        let first_instance = NodeId::new(member.shared_name().clone(), 0);
+        let last_instance = NodeId::new(member.shared_name().clone(), u64::MAX);
+        while let Some((instance, _)) = self.lost.range(&first_instance..=&last_instance).next() {
+            self.lost.remove(&instance.clone());
+        }
+        lost_since
+    }
+
+    /// Returns when any lost member last responded, or when tracking started if none ever has.
+    fn last_response_of_lost_members(&self) -> Instant {
+        let responses = self.lost.keys().filter_map(|id| self.last_responses.get(id));
+        responses.max().copied().unwrap_or(self.started_at)
     }
 
     /// Records a ping response from a peer.
-    pub(crate) fn answered(&mut self, member: &NodeId, at: Instant) {
-        self.answered = Some(at);
-        match self.answers.get_mut(member) {
-            Some(last) => *last = at,
-            None => drop(self.answers.insert(member.clone(), at)),
+    pub(crate) fn record_response(&mut self, member: &NodeId, now: Instant) {
+        self.last_contact = Some(now);
+        if let Some(last_response) = self.last_responses.get_mut(member) {
+            *last_response = now;
+        } else {
+            self.last_responses.insert(member.clone(), now);
         }
     }
 
     /// Returns when a peer last responded to a ping.
-    pub(crate) fn last_answer(&self, member: &NodeId) -> Option<Instant> {
-        self.answers.get(member).copied()
+    pub(crate) fn last_response(&self, member: &NodeId) -> Option<Instant> {
+        self.last_responses.get(member).copied()
     }
 
     /// Drops the response times of members that are no longer known.
-    pub(crate) fn forget(&mut self, is_known: impl Fn(&NodeId) -> bool) {
-        self.answers.retain(|id, _| is_known(id));
+    pub(crate) fn retain_members(&mut self, is_known: impl Fn(&NodeId) -> bool) {
+        self.last_responses.retain(|id, _| is_known(id));
     }
 
     /// Returns when a member became unresponsive, or `None` if this node never saw the member in the
@@ -174,6 +203,7 @@ impl Reachability {
         self.lost.get(id).filter(|lost| lost.was_suspected).map(|lost| lost.since)
     }
 
+    /// Returns whether at least half of the members are reachable.
     fn has_half(&self) -> bool {
         2 * self.reachable >= self.members
     }
@@ -183,30 +213,38 @@ impl Reachability {
         2 * self.reachable > self.members
     }
 
-    /// Returns two priority numbers for a new claim. The first is the number to use now. The second replaces
-    /// it if this node turns out to be on the minority side of a partition. The lower number wins a conflict.
-    /// `started` is the node's start time.
-    pub(crate) fn number(&self, started: u64, last: Option<&EndedClaim>) -> (u64, u64) {
-        let (majority, minority) = match last {
-            None => (started, started.saturating_add(FIRST_MINORITY_PENALTY)),
-            Some(EndedClaim { number, died, .. }) => {
-                let step = if *died { DEATH_STEP } else { GRACEFUL_STEP };
-                (number.saturating_sub(step), number.saturating_add(MINORITY_PENALTY))
-            }
+    /// Returns the priority numbers for a new claim, according to the table at the top of this file. `start_time` is
+    /// the node's start time, and `previous` is the previous claim of the name.
+    pub(crate) fn priorities(&self, start_time: u64, previous: Option<&EndedClaim>) -> Priorities {
+        let majority = match previous {
+            None => start_time,
+            Some(previous) if previous.has_died => previous.priority.saturating_sub(DEATH_STEP),
+            Some(previous) => previous.priority.saturating_sub(GRACEFUL_STEP),
         };
-        (if self.has_half() && self.is_in_touch(last) { majority } else { minority }, minority)
+        let minority = match previous {
+            None => start_time.saturating_add(FIRST_MINORITY_PENALTY),
+            Some(previous) => previous.priority.saturating_add(MINORITY_PENALTY),
+        };
+
+        let is_on_majority_side = self.has_half() && self.has_had_contact_since(previous);
+        let initial = if is_on_majority_side { majority } else { minority };
+        Priorities { initial, minority }
     }
 
-    /// Returns whether this node has received a ping response since the previous claim's node became
-    /// unresponsive. `last` is the previous claim. Without such a response, this node is partitioned, even
-    /// though its membership view does not show that yet.
+    /// Returns whether this node has received a ping response since the node of the `previous` claim became
+    /// unresponsive. Without such a response, this node is partitioned, even though its membership view does not
+    /// show that yet.
     ///
     /// Always returns `true` if there are at most two members. Also returns `true` if the time at which the
     /// claim's node became unresponsive is unknown.
-    fn is_in_touch(&self, last: Option<&EndedClaim>) -> bool {
-        let unresponsive_since = last.and_then(|last| last.unresponsive_since);
-        self.members <= 2
-            || unresponsive_since.is_none_or(|unresponsive_since| self.answered > Some(unresponsive_since))
+    fn has_had_contact_since(&self, previous: Option<&EndedClaim>) -> bool {
+        if self.members <= 2 {
+            return true;
+        }
+        let Some(unresponsive_since) = previous.and_then(|claim| claim.unresponsive_since) else {
+            return true;
+        };
+        self.last_contact.is_some_and(|last_contact| last_contact > unresponsive_since)
     }
 }
 
@@ -214,13 +252,24 @@ fn is_lost(state: MemberState) -> bool {
     matches!(state, MemberState::Suspect | MemberState::Dead)
 }
 
+fn lost_members(view: &View) -> BTreeMap<NodeId, LostMember> {
+    let mut lost = BTreeMap::new();
+    for member in view.all().filter(|member| is_lost(member.state)) {
+        let was_suspected = member.state == MemberState::Suspect;
+        lost.insert(member.id.clone(), LostMember { since: member.since, was_suspected });
+    }
+    lost
+}
+
 /// The most recently ended claim of each name. The priority number of the next claim is derived from it.
 #[derive(Debug, Default)]
-pub(crate) struct EndedClaims(BTreeMap<ClaimKey, EndedClaim>);
+pub(crate) struct EndedClaims {
+    by_key: BTreeMap<ClaimKey, EndedClaim>,
+}
 
 impl EndedClaims {
     pub(crate) fn get(&self, key: &ClaimKey) -> Option<&EndedClaim> {
-        self.0.get(key)
+        self.by_key.get(key)
     }
 
     /// Updates the ended claims when a new claim appears.
@@ -228,38 +277,48 @@ impl EndedClaims {
     /// The same node may have just ended a claim of this name with a lower priority number. In that case the
     /// claim was only [renumbered](crate::registry::inner::Inner::renumber_claims), so the record of its end
     /// is dropped.
-    pub(crate) fn on_new_claim(&mut self, key: &ClaimKey, number: u64, node: &NodeId) {
-        if self.get(key).is_some_and(|last| last.number < number && last.node.as_ref() == Some(node)) {
-            self.0.remove(key);
+    pub(crate) fn on_new_claim(&mut self, key: &ClaimKey, priority: u64, node: &NodeId) {
+        let Some(previous) = self.get(key) else { return };
+        let was_renumbered = previous.priority < priority && previous.node.as_ref() == Some(node);
+        if was_renumbered {
+            self.by_key.remove(key);
         }
     }
 
     /// Records that the winning claim for the name and KIND in `key` has ended.
     pub(crate) fn record_end(&mut self, key: ClaimKey, ended: EndedClaim) {
-        self.0.insert(key, ended);
-        if self.0.len() > MAX_ENDED {
-            // Evict the older half in one pass, so that evictions are rare.
-            let mut times: Vec<Instant> = self.0.values().map(|ended| ended.at).collect();
-            let middle = *times.select_nth_unstable(MAX_ENDED / 2).1;
-            let mut surplus = MAX_ENDED / 2;
-            self.0.retain(|_, ended| {
-                let is_evicted = ended.at <= middle && surplus > 0;
-                surplus -= usize::from(is_evicted);
-                !is_evicted
-            });
+        self.by_key.insert(key, ended);
+        if self.by_key.len() > MAX_ENDED {
+            self.evict_older_half();
         }
+    }
+
+    /// Evicts many claims in one pass, so that evictions are rare.
+    fn evict_older_half(&mut self) {
+        let mut end_times: Vec<Instant> = self.by_key.values().map(|claim| claim.ended_at).collect();
+        let (_, median, _) = end_times.select_nth_unstable(MAX_ENDED / 2);
+
+        // The count matters if many claims ended at the median time.
+        let mut left_to_evict = MAX_ENDED / 2;
+        self.by_key.retain(|_, claim| {
+            if claim.ended_at > *median || left_to_evict == 0 {
+                return true;
+            }
+            left_to_evict -= 1;
+            false
+        });
     }
 
     /// Stores an ended claim that a peer has reported. Does nothing if a claim with an equal or lower
     /// priority number is already stored for `key`.
     pub(crate) fn learn(&mut self, key: ClaimKey, ended: EndedClaim) {
-        if self.get(&key).is_none_or(|known| ended.number < known.number) {
+        if self.get(&key).is_none_or(|known| ended.priority < known.priority) {
             self.record_end(key, ended);
         }
     }
 
-    pub(crate) fn forget(&mut self, at: Instant) {
-        self.0.retain(|_, ended| at.saturating_duration_since(ended.at) < RETENTION);
+    pub(crate) fn forget_expired(&mut self, now: Instant) {
+        self.by_key.retain(|_, claim| now.saturating_duration_since(claim.ended_at) < RETENTION);
     }
 
     /// Returns the claims that ended at or after `time`, in key order. Iteration starts after the key
@@ -269,10 +328,9 @@ impl EndedClaims {
         after: Option<&ClaimKey>,
         time: Option<Instant>,
     ) -> impl Iterator<Item = (&ClaimKey, &EndedClaim)> {
-        let begin = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.0
-            .range::<ClaimKey, _>((begin, Bound::Unbounded))
-            .filter(move |(_, ended)| time.is_none_or(|time| ended.at >= time))
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let claims = self.by_key.range::<ClaimKey, _>((start, Bound::Unbounded));
+        claims.filter(move |(_, claim)| time.is_none_or(|time| claim.ended_at >= time))
     }
 }
 

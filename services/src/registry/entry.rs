@@ -1,4 +1,8 @@
 //! Registry entries and name patterns.
+//!
+//! An entry states that an actor on some node handles one message type under a name. The type is identified by its
+//! KIND, a string that is the same on all nodes. The library also uses entries with reserved KINDs to announce
+//! facts about a node.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
@@ -9,6 +13,9 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum length of a name, label or KIND, in bytes.
 pub const MAX_NAME: usize = 255;
+
+/// The memory that is counted for each entry in addition to its strings, in bytes.
+const ENTRY_OVERHEAD: usize = 256;
 
 /// The KIND of the registry entry that marks a node as a standby, that is, as waiting to claim a name.
 pub(crate) const STANDBY: &str = "services.waits/1";
@@ -62,11 +69,11 @@ pub(crate) struct Record {
 impl Record {
     /// Returns the entry's approximate memory usage in bytes, which counts against the registry's size limit.
     pub(crate) fn cost(&self) -> usize {
-        256 + self.text()
+        ENTRY_OVERHEAD + self.text_len()
     }
 
     /// Returns the total length of the name, KIND and label, in bytes.
-    pub(crate) fn text(&self) -> usize {
+    pub(crate) fn text_len(&self) -> usize {
         self.name.len() + self.kind.len() + self.label.as_ref().map_or(0, |label| label.len())
     }
 
@@ -77,7 +84,7 @@ impl Record {
     /// Returns whether the name, KIND and label are valid. Entries received from peers are validated too.
     pub(crate) fn is_valid(&self) -> bool {
         let label = self.label.as_deref().unwrap_or("");
-        check_name(&self.name).is_ok() && [label, &self.kind].iter().all(|text| text.len() <= MAX_NAME)
+        check_name(&self.name).is_ok() && label.len() <= MAX_NAME && self.kind.len() <= MAX_NAME
     }
 }
 
@@ -93,15 +100,21 @@ pub struct Entry {
     /// The reason why the entry ended. Unset while the entry is live.
     pub(crate) ended: OnceLock<Ended>,
     /// The number of requests in flight from this node to the actor.
-    pub(crate) busy: AtomicU32,
+    pub(crate) in_flight: AtomicU32,
     /// Whether the entry's node is unreachable. All entries of a node share this flag.
     pub(crate) unreachable: Arc<AtomicBool>,
 }
 
 impl Entry {
     pub(crate) fn new(node: NodeId, number: u64, record: Record) -> Self {
-        let (ended, busy, unreachable) = Default::default();
-        Self { record, node, number, ended, busy, unreachable }
+        Self {
+            record,
+            node,
+            number,
+            ended: OnceLock::new(),
+            in_flight: AtomicU32::new(0),
+            unreachable: Arc::default(),
+        }
     }
 
     /// Creates a new entry for the same actor. This is needed when the node gets a new instance ID, or after
@@ -160,7 +173,7 @@ impl Entry {
 
 impl PartialEq for Entry {
     fn eq(&self, other: &Self) -> bool {
-        (&self.node, self.number, &self.record) == (&other.node, other.number, &other.record)
+        self.node == other.node && self.number == other.number && self.record == other.record
     }
 }
 
@@ -207,21 +220,25 @@ pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
 /// A pattern that matches one name, or all names with a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pattern {
+    /// The name or the prefix, without the wildcard.
     pub(crate) text: String,
-    pub(crate) any_end: bool,
+    pub(crate) is_prefix: bool,
 }
 
 impl Pattern {
     /// Parses a pattern such as `"desk/eur"` or `"desk/*"`.
-    pub(crate) fn read(text: &str) -> Result<Self, &'static str> {
-        let (text, any_end) = text.strip_suffix('*').map_or((text, false), |start| (start, true));
-        if !(any_end && text.is_empty()) {
+    pub(crate) fn read(pattern: &str) -> Result<Self, &'static str> {
+        let prefix = pattern.strip_suffix('*');
+        let text = prefix.unwrap_or(pattern);
+
+        // The empty prefix matches all names, although it is not a valid name itself.
+        if prefix != Some("") {
             check_name(text)?;
         }
-        Ok(Self { text: text.to_owned(), any_end })
+        Ok(Self { text: text.to_owned(), is_prefix: prefix.is_some() })
     }
 
     pub(crate) fn matches(&self, name: &str) -> bool {
-        if self.any_end { name.starts_with(&self.text) } else { name == self.text }
+        if self.is_prefix { name.starts_with(&self.text) } else { name == self.text }
     }
 }

@@ -6,6 +6,13 @@
 //!   push/pull ──► digest of versions by node ──► the peer is ahead: pull from the peer
 //!   a member returns ──► pull from a returned member, and announce the version if it may have missed a change
 //! ```
+//!
+//! Each node numbers the changes to its own entries, and the latest number is the *version* of those entries. A
+//! push/pull is the periodic state exchange of the membership protocol. This file uses these further terms:
+//!
+//! - A member is *unconfirmed* until this node knows that its copy of the member's entries is up to date.
+//! - A member is *incomplete* if this node knows that its copy lacks some of the member's changes.
+//! - The registry is *complete* once this node has received the entries of all peers, after it has started or joined.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
@@ -17,15 +24,17 @@ use actix_memberlist::internal::{
 };
 use actix_memberlist::supervisor::{Child, Event, RestartPolicy, Supervisor};
 use actix_memberlist::{
-    AskError, BeforeLeave, Cause, Cluster, Export, MemberEvent, Merge, NodeId, NotSent, PeerMessage, Pinged,
-    Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
+    AskError, BeforeLeave, Cause, Cluster, Export, Member, MemberEvent, Merge, NodeId, NotSent, PeerMessage,
+    Pinged, Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
 };
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::availability;
 use super::entry::Ended;
 use super::inner::Inner;
-use super::replica::{Event as Happened, NodeVersion, Registry, Transition, Update};
+use super::replica::{NodeVersion, Transition, Update};
 
 mod broadcast;
 mod known;
@@ -37,7 +46,7 @@ mod upkeep;
 use self::broadcast::{Changes, announce_if_missed, broadcast_changes};
 pub use self::known::NotKnown;
 use self::past_claims::PullClaims;
-use self::upkeep::yield_after;
+use self::upkeep::yield_if_many;
 
 /// The interval between two ticks, in which the replication actor does its periodic work.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,7 +58,13 @@ const STARTUP_TICKS: u32 = 12;
 /// the entries itself.
 const ANNOUNCE_TICKS: u32 = 3;
 
-/// A joining member that has been running for longer may come from the other side of a partition.
+/// The number of ticks between two removals of expired and unused state.
+const FORGET_TICKS: u32 = 40;
+
+/// The capacity of the replication actor's mailbox, in messages.
+const MAILBOX_CAPACITY: usize = 64;
+
+/// A joining member that has been running for longer than this may come from the other side of a partition.
 const MAX_JOIN_TIME: Duration = Duration::from_secs(5);
 
 /// The timeout for a registry replication request to a peer.
@@ -65,9 +80,11 @@ pub(crate) struct Pull {
     of_all: bool,
 }
 
+/// The response to a [`Pull`].
 #[derive(MessageResponse, Serialize, Deserialize)]
 pub(crate) struct Missing {
     updates: Vec<Update>,
+    /// Whether the requesting node may still lack entries after it has applied `updates`.
     more: bool,
 }
 
@@ -87,24 +104,21 @@ pub(crate) struct OpenFor(pub(crate) u64);
 /// Starts the actor that replicates the registry. The actor runs on the node's thread.
 pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
     let node = inner.node.upgrade().ok_or(Stopped)?;
-    let (inner, weak) = (inner.clone(), node.downgrade());
+    let inner = inner.clone();
+
     // Create the guard outside the task, because the task may be dropped before its first poll.
-    let end = ShutdownGuard(inner.clone());
+    let shutdown_guard = ShutdownGuard { inner: inner.clone() };
     node.spawn(async move {
-        let _end = end;
+        let _shutdown_guard = shutdown_guard;
+        let Some(node) = inner.node.upgrade() else { return };
+
         // Restart without limit. If the registry ended on a running node, peers would keep its entries and
         // claims.
-        let policy = RestartPolicy::forever();
-        let Some(node) = weak.upgrade() else { return };
-        let supervisor = start_supervisor(&node, policy, |event| match event {
-            Event::Restarted { panic, .. } | Event::TaskPanicked { panic, .. } => {
-                tracing::error!(%panic, "service registry panicked; restarting");
-            }
-            event => tracing::error!(?event, "service registry supervisor reported an event"),
-        });
+        let supervisor = start_supervisor(&node, RestartPolicy::forever(), log_supervisor_event);
         let exchange = supervise(&supervisor, &inner);
         let subscribed = subscribe(&node, &exchange);
         drop(node);
+
         if subscribed.is_ok() {
             let reason = supervisor.ended().await;
             tracing::error!(?reason, "service registry stopped because its supervisor ended");
@@ -112,27 +126,44 @@ pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
     })
 }
 
+fn log_supervisor_event(event: Event) {
+    match event {
+        Event::Restarted { panic, .. } | Event::TaskPanicked { panic, .. } => {
+            tracing::error!(%panic, "service registry panicked; restarting");
+        }
+        event => tracing::error!(?event, "service registry supervisor reported an event"),
+    }
+}
+
 /// A guard that ends all watches, pending waits and registrations when it is dropped at node shutdown.
-struct ShutdownGuard(Arc<Inner>);
+struct ShutdownGuard {
+    inner: Arc<Inner>,
+}
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        let mut state = self.0.write();
+        let mut state = self.inner.write();
         state.closed = true;
         state.watchers.close();
-        let (ends, own) = (std::mem::take(&mut state.ends), std::mem::take(&mut state.own));
+        let end_waiters = std::mem::take(&mut state.end_waiters);
+        let local_actors = std::mem::take(&mut state.local_actors);
         drop(state);
-        self.0.started_up.send_replace(true);
-        self.0.complete.send_replace(true);
-        drop((ends, own));
+
+        self.inner.started_up.send_replace(true);
+        self.inner.complete.send_replace(true);
+        drop(end_waiters);
+        // Dropping an actor runs application code, so the lock must have been released.
+        drop(local_actors);
     }
 }
 
 fn supervise(supervisor: &Supervisor, inner: &Arc<Inner>) -> Addr<Exchange> {
     let inner = Arc::downgrade(inner);
-    supervisor.supervise("services", 64, move || Exchange { inner: inner.clone(), ..Exchange::default() })
+    let create = move || Exchange { inner: inner.clone(), ..Exchange::default() };
+    supervisor.supervise("services", MAILBOX_CAPACITY, create)
 }
 
+/// Subscribes the actor to the messages of peers and to the events of the node.
 fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     let library = LibraryHandlers(node);
     library.serve_from::<Changes>(exchange.clone().recipient())?.detach();
@@ -140,13 +171,16 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     library.serve_from::<known::HasChanges>(exchange.clone().recipient())?.detach();
     library.serve::<PullClaims>(exchange.clone().recipient())?.detach();
     library.serve::<OpenFor>(exchange.clone().recipient())?.detach();
+
     node.subscribe(exchange.clone().recipient(), Replay::Snapshot)?.detach();
     node.before_leave(exchange.clone().recipient());
     node.subscribe_pings(exchange.clone().recipient())?.detach();
+
     // The HashiCorp wire protocol has no typed messages, and its single shared state belongs to the
     // application.
-    if !matches!(broadcast_now(node, &Changes { first: 1, changes: Vec::new() }), Err(SendError::Untyped(_)))
-    {
+    let announcement = Changes { first: 1, changes: Vec::new() };
+    let is_untyped = matches!(broadcast_now(node, &announcement), Err(SendError::Untyped(_)));
+    if !is_untyped {
         node.share(exchange.clone())?.detach();
     }
     Ok(())
@@ -155,22 +189,35 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
 #[derive(Default)]
 pub(crate) struct Exchange {
     inner: Weak<Inner>,
-    /// Whether a pull request is in flight. `catching_up` is also set if the request is a catch-up after this
-    /// node lost contact with its peers.
-    pulling: bool,
-    catching_up: bool,
+    /// Whether a pull request is in flight.
+    is_pulling: bool,
+    /// Whether the pull requests are a [catch-up](Self::catch_up) after this node lost contact with its peers.
+    is_catching_up: bool,
     ticks: u32,
-    /// The number of consecutive ticks with at least one unconfirmed member. A member is unconfirmed until
-    /// this node knows that its copy of the member's registry entries is up to date.
+    /// The number of consecutive ticks with at least one unconfirmed member.
     unconfirmed_ticks: u32,
-    /// Whether the next slice of [`settle`](Self::settle) is scheduled. `is_withdrawing` is the same for
-    /// [`withdraw_stopped`](Self::withdraw_stopped).
+    /// Whether the next slice of [`settle`](Self::settle) is scheduled.
     is_settling: bool,
+    /// Whether the next slice of [`withdraw_stopped`](Self::withdraw_stopped) is scheduled.
     is_withdrawing: bool,
-    /// Set when a suspected or dead member is alive again. Holds that member and the time at which contact
-    /// was lost (the earliest time, if several members have returned). On the next tick, this node asks the
-    /// member which claims have ended since that time.
-    away: Option<(NodeId, Instant)>,
+    /// On the next tick, this node asks this member which claims have ended while there was no contact.
+    returned_member: Option<ReturnedMember>,
+}
+
+/// A member that is alive again after it was suspected or dead.
+struct ReturnedMember {
+    id: NodeId,
+    /// When contact was lost. If several members have returned since the last tick, this is the earliest time.
+    lost_since: Instant,
+}
+
+/// What this node must remember about a [`Pull`] in order to apply the response.
+struct PendingPull {
+    peer: NodeId,
+    /// The highest announced version of the peer's own entries, at the time of the request.
+    announced_version: u64,
+    /// The members that a final response confirms.
+    members_to_confirm: Vec<NodeId>,
 }
 
 impl Actor for Exchange {
@@ -194,188 +241,262 @@ impl Exchange {
     fn tick(&mut self, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade() else { return };
         self.ticks += 1;
+
         let state = inner.read();
-        let size =
-            [state.registry.len(), state.registry.bytes(), state.registry.max_bytes].map(|size| size as u64);
-        let alone = state.registry.members() <= 1;
-        self.unconfirmed_ticks =
-            if state.registry.unconfirmed().is_empty() { 0 } else { self.unconfirmed_ticks + 1 };
+        let entries = state.registry.len();
+        let bytes = state.registry.bytes();
+        let max_bytes = state.registry.max_bytes;
+        let is_alone = state.registry.members() <= 1;
+        let has_unconfirmed = !state.registry.unconfirmed().is_empty();
         drop(state);
+        self.unconfirmed_ticks = if has_unconfirmed { self.unconfirmed_ticks + 1 } else { 0 };
+
         if !self.is_withdrawing {
             self.withdraw_stopped(0, ctx);
         }
-        if self.ticks.is_multiple_of(40) {
-            inner.write().forget(now());
+        if self.ticks.is_multiple_of(FORGET_TICKS) {
+            inner.write().forget_unused(now());
         }
-        let Some(node) = inner.node.upgrade().filter(Cluster::is_running) else { return ctx.stop() };
-        update_registry_metrics(&node, |metrics| [metrics.entries, metrics.bytes, metrics.budget] = size);
-        // A node that is still trying to join does not count as alone.
-        let is_first = || node.join_state().is_ready();
-        if alone && (self.ticks >= STARTUP_TICKS || self.ticks > 1 && is_first()) {
-            self.complete(true);
+
+        let Some(node) = inner.node.upgrade().filter(Cluster::is_running) else {
+            ctx.stop();
+            return;
+        };
+        update_registry_metrics(&node, |metrics| {
+            metrics.entries = entries as u64;
+            metrics.bytes = bytes as u64;
+            metrics.budget = max_bytes as u64;
+        });
+
+        // A node without peers has no entries to wait for, unless it is still trying to join.
+        let has_startup_timed_out = self.ticks >= STARTUP_TICKS;
+        let is_done_joining = || self.ticks > 1 && node.join_state().is_ready();
+        if is_alone && (has_startup_timed_out || is_done_joining()) {
+            self.mark_complete();
         }
-        if self.ticks >= STARTUP_TICKS {
-            inner.started_up.send_if_modified(|ready| !std::mem::replace(ready, true));
+        if has_startup_timed_out {
+            set_flag(&inner.started_up);
         }
-        if let Some((returned, since)) = self.away.take() {
-            self.pull_claims(&returned, Some(since), ctx);
+
+        if let Some(member) = self.returned_member.take() {
+            self.pull_claims(&member.id, Some(member.lost_since), ctx);
         }
         self.catch_up(&inner, ctx);
+
         availability::update_mark(&inner);
-        inner.extensions.iter().for_each(|extension| extension.on_tick(&node));
+        for extension in inner.extensions.iter() {
+            extension.on_tick(&node);
+        }
+
         self.pull(None, ctx);
         ctx.run_later(TICK_INTERVAL, Self::tick);
     }
 
-    /// Pulls all registry entries from a peer. Called when this node regains contact with the cluster,
-    /// because it missed all broadcasts while it was disconnected.
+    /// Pulls all registry entries from a peer if this node has regained contact with the cluster, because it
+    /// missed all broadcasts while it was disconnected.
     fn catch_up(&mut self, inner: &Inner, ctx: &mut Context<Self>) {
-        if self.pulling {
+        if self.is_pulling {
             return;
         }
-        self.catching_up = false;
-        if inner.is_up_to_date() || !inner.node.upgrade().is_some_and(|node| node.is_in_touch()) {
+        self.is_catching_up = false;
+        if inner.is_up_to_date() || !inner.is_in_touch() {
             return;
         }
+
         let state = inner.read();
-        let others: Vec<NodeId> = state.registry.digest().iter().map(NodeVersion::id).collect();
-        let others: Vec<_> = others.into_iter().filter(|id| *id != state.id).collect();
+        let digest = state.registry.digest();
+        let peers: Vec<NodeId> = digest.iter().map(NodeVersion::id).filter(|id| *id != state.id).collect();
         drop(state);
-        match others.get(self.ticks as usize % others.len().max(1)) {
-            Some(other) => {
-                self.catching_up = true;
-                self.pull(Some(other), ctx);
-            }
+
+        if peers.is_empty() {
             // No peer has registered anything.
-            None => {
-                inner.read().report(&Transition::Reconnected);
-                inner.behind.store(false, Relaxed);
-            }
-        }
-    }
-
-    /// Records whether this node has received the registry entries of all peers. When the flag changes to
-    /// `true`, wakes the tasks that are waiting for those entries.
-    fn complete(&self, is_complete: bool) {
-        let Some(inner) = self.inner.upgrade() else { return };
-        // A claim that is not visible yet could be taken. A later tick completes the registry.
-        if is_complete && !inner.read().registry.shows_all_members() {
+            finish_catch_up(inner);
             return;
         }
-        if inner.complete.send_if_modified(|complete| std::mem::replace(complete, is_complete) != is_complete)
-            && is_complete
-        {
+        let peer = &peers[self.ticks as usize % peers.len()];
+        self.is_catching_up = true;
+        self.pull(Some(peer), ctx);
+    }
+
+    /// Records that this node has received the registry entries of all peers, and wakes the tasks that are waiting
+    /// for those entries.
+    fn mark_complete(&self) {
+        let Some(inner) = self.inner.upgrade() else { return };
+        // While a claim is not visible yet, its name would appear to be free. A later tick completes the registry.
+        if !inner.read().registry.shows_all_members() {
+            return;
+        }
+
+        let has_changed = set_flag(&inner.complete);
+        if has_changed {
             inner.started_up.send_replace(true);
-            inner.read().notify_all_claimants();
+            inner.read().wake_all_standbys();
         }
     }
 
-    /// Pulls any missing registry entries from a peer. If given, `first` is a peer that is known to have
+    /// Pulls any missing registry entries from a peer. If given, `newer_peer` is a peer that is known to have
     /// newer entries than this node.
-    fn pull(&mut self, first: Option<&NodeId>, ctx: &mut Context<Self>) {
-        let Some(inner) = self.inner.upgrade().filter(|_| !self.pulling) else { return };
-        let Some(node) = inner.node.upgrade() else { return };
-        let state = inner.read();
-        let (incomplete, unconfirmed) = (state.registry.incomplete(), state.registry.unconfirmed());
-        let everything = !*inner.complete.borrow();
-        if everything && incomplete.is_empty() && unconfirmed.is_empty() && state.registry.members() > 1 {
-            drop(state);
-            // Every member has either sent its entries or has no registry.
-            return self.complete(true);
+    fn pull(&mut self, newer_peer: Option<&NodeId>, ctx: &mut Context<Self>) {
+        if self.is_pulling {
+            return;
         }
-        // Spread the requests, so that not all nodes pull from the same peer.
-        let any = |nodes: &[NodeId]| {
-            let at = (state.id.run() ^ u64::from(self.ticks)) as usize % nodes.len().max(1);
-            nodes.get(at).cloned()
+        let Some(inner) = self.inner.upgrade() else { return };
+        let Some(node) = inner.node.upgrade() else { return };
+
+        let state = inner.read();
+        let incomplete = state.registry.incomplete();
+        let unconfirmed = state.registry.unconfirmed();
+        let is_complete = *inner.complete.borrow();
+
+        // The registry is complete when every peer has either sent its entries or has no registry.
+        let lacks_nothing = incomplete.is_empty() && unconfirmed.is_empty();
+        if !is_complete && lacks_nothing && state.registry.members() > 1 {
+            drop(state);
+            self.mark_complete();
+            return;
+        }
+
+        // An unconfirmed member alone causes no pull at first, because it usually announces its entries itself.
+        let covers_all_nodes = !is_complete || newer_peer.is_some();
+        let is_announcement_overdue = self.unconfirmed_ticks >= ANNOUNCE_TICKS;
+        let needs_pull = covers_all_nodes || !incomplete.is_empty() || is_announcement_overdue;
+        if !needs_pull {
+            return;
+        }
+
+        let outdated = if incomplete.is_empty() { &unconfirmed } else { &incomplete };
+        let Some(peer) = newer_peer.or_else(|| self.choose_peer(&state.id, outdated)).cloned() else {
+            return;
         };
-        let of_all = everything || first.is_some();
-        let about = if incomplete.is_empty() { &unconfirmed } else { &incomplete };
-        let asks = of_all || !incomplete.is_empty() || self.unconfirmed_ticks >= ANNOUNCE_TICKS;
-        let Some(to) = first.cloned().or_else(|| any(about)).filter(|_| asks) else { return };
-        let known = if of_all { state.registry.all_known() } else { state.registry.known(about) };
+
+        let known = if covers_all_nodes {
+            state.registry.all_versions()
+        } else {
+            state.registry.versions_of(outdated)
+        };
         // A response that covers all nodes also covers the unconfirmed nodes.
-        let about = if of_all { unconfirmed } else { about.clone() };
-        let announced = state.registry.announced(&to);
+        let members_to_confirm = if covers_all_nodes { unconfirmed } else { outdated.clone() };
+        let announced_version = state.registry.announced_version(&peer);
         drop(state);
-        let Some(peer) = node.peer(&to) else { return };
-        let pull = Pull { known, of_all };
-        self.pulling = true;
-        let answered = async move { peer.ask(&pull, REQUEST_TIMEOUT).await }.into_actor(self);
-        ctx.spawn(
-            answered.map(move |answer, this, ctx| this.answered((&to, announced), &about, answer, ctx)),
-        );
+
+        let request = Pull { known, of_all: covers_all_nodes };
+        let pending = PendingPull { peer, announced_version, members_to_confirm };
+        self.send_pull(&node, request, pending, ctx);
     }
 
-    fn answered(
+    /// Chooses the peer for a pull. The choice varies by node and by tick, so that not all nodes pull from the same
+    /// peer.
+    fn choose_peer<'a>(&self, local_id: &NodeId, peers: &'a [NodeId]) -> Option<&'a NodeId> {
+        let offset = (local_id.run() ^ u64::from(self.ticks)) as usize;
+        peers.get(offset % peers.len().max(1))
+    }
+
+    fn send_pull(&mut self, node: &Cluster, request: Pull, pending: PendingPull, ctx: &mut Context<Self>) {
+        let Some(peer) = node.peer(&pending.peer) else { return };
+        self.is_pulling = true;
+        let response = async move { peer.ask(&request, REQUEST_TIMEOUT).await }.into_actor(self);
+        ctx.spawn(response.map(move |response, this, ctx| this.on_pull_response(&pending, response, ctx)));
+    }
+
+    fn on_pull_response(
         &mut self,
-        (from, announced): (&NodeId, u64),
-        about: &[NodeId],
-        answer: Result<Missing, AskError>,
+        pull: &PendingPull,
+        response: Result<Missing, AskError>,
         ctx: &mut Context<Self>,
     ) {
-        self.pulling = false;
+        self.is_pulling = false;
         let Some(inner) = self.inner.upgrade() else { return };
-        let was_unconfirmed = inner.read().registry.unconfirmed().contains(from);
-        match answer {
-            Ok(Missing { updates, more }) => {
-                let own = inner.read().id.clone();
-                let made_progress = inner.change(|registry, events| {
-                    let mut made_progress = false;
-                    for update in updates.into_iter().filter(|update| update.id() != own) {
-                        made_progress |= registry.update(update, events);
-                    }
-                    if !more {
-                        about.iter().for_each(|node| registry.confirm(node, events));
-                    } else if !made_progress {
-                        // The peer has sent its own entries, but is still missing the entries of other nodes.
-                        registry.confirm(from, events);
-                    }
-                    made_progress
-                });
-                match (more, made_progress) {
-                    (true, true) => self.pull(Some(from), ctx),
+        let was_unconfirmed = inner.read().registry.unconfirmed().contains(&pull.peer);
+
+        match response {
+            Ok(response) => {
+                let has_more = response.more;
+                let has_changed = apply_response(&inner, pull, response);
+                if !has_more {
+                    self.finish_pull(&inner, pull, ctx);
+                } else if has_changed {
+                    self.pull(Some(&pull.peer), ctx);
+                } else if was_unconfirmed {
                     // Try another peer without waiting for the next tick.
-                    (true, false) if was_unconfirmed => self.pull(None, ctx),
-                    (true, false) => {}
-                    (false, _) => {
-                        inner.change(|registry, _| registry.has_all_of(from, announced));
-                        if std::mem::take(&mut self.catching_up) {
-                            inner.read().report(&Transition::Reconnected);
-                            inner.behind.store(false, Relaxed);
-                        }
-                        if !*inner.complete.borrow() {
-                            self.pull_claims(from, None, ctx);
-                        }
-                    }
+                    self.pull(None, ctx);
                 }
             }
             // The peer has no registry, or the wire protocol has no typed messages.
             Err(
                 AskError::NotSent(NotSent::Never(Cause::NoHandler)) | AskError::Send(SendError::Untyped(_)),
             ) => {
-                inner.change(|registry, events| registry.confirm(from, events));
+                inner.change(|registry, events| registry.confirm(&pull.peer, events));
                 if was_unconfirmed {
                     self.pull(None, ctx);
                 }
             }
             // The next tick retries with another peer.
-            Err(error) => tracing::debug!(%from, %error, "failed to pull registry entries"),
+            Err(error) => tracing::debug!(from = %pull.peer, %error, "failed to pull registry entries"),
         }
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Registry, &mut Vec<Happened>) -> T) -> Option<T> {
-        self.inner.upgrade().map(|inner| inner.change(change))
+    /// Called when a peer has sent everything that this node requested.
+    fn finish_pull(&mut self, inner: &Inner, pull: &PendingPull, ctx: &mut Context<Self>) {
+        inner.change(|registry, _| registry.record_final_response(&pull.peer, pull.announced_version));
+        if self.is_catching_up {
+            self.is_catching_up = false;
+            finish_catch_up(inner);
+        }
+        // The registry becomes complete when the ended claims have arrived too.
+        if !*inner.complete.borrow() {
+            self.pull_claims(&pull.peer, None, ctx);
+        }
     }
+}
+
+/// Sets a flag, and wakes its receivers only if it was unset. Returns whether the flag has changed.
+fn set_flag(flag: &watch::Sender<bool>) -> bool {
+    flag.send_if_modified(|is_set| !std::mem::replace(is_set, true))
+}
+
+/// Clears a flag, and wakes its receivers only if it was set.
+fn clear_flag(flag: &watch::Sender<bool>) {
+    flag.send_if_modified(|is_set| std::mem::replace(is_set, false));
+}
+
+fn finish_catch_up(inner: &Inner) {
+    inner.read().report_transition(&Transition::Reconnected);
+    inner.behind.store(false, Relaxed);
+}
+
+/// Applies the updates in the response to a pull. Returns whether any of them has changed the registry.
+fn apply_response(inner: &Inner, pull: &PendingPull, response: Missing) -> bool {
+    let local_id = inner.read().id.clone();
+    inner.change(|registry, events| {
+        let mut has_changed = false;
+        for update in response.updates {
+            if update.id() != local_id {
+                has_changed |= registry.apply_update(update, events);
+            }
+        }
+
+        if !response.more {
+            for member in &pull.members_to_confirm {
+                registry.confirm(member, events);
+            }
+        } else if !has_changed {
+            // The peer has sent its own entries, but is still missing the entries of other nodes.
+            registry.confirm(&pull.peer, events);
+        }
+        has_changed
+    })
 }
 
 impl Handler<Pull> for Exchange {
     type Result = Missing;
-    fn handle(&mut self, m: Pull, ctx: &mut Context<Self>) -> Missing {
+    fn handle(&mut self, request: Pull, ctx: &mut Context<Self>) -> Missing {
         let Some(inner) = self.inner.upgrade() else { return Missing { updates: Vec::new(), more: true } };
-        let (updates, more) = inner.read().registry.missing(&m.known, m.of_all);
-        yield_after(updates.iter().map(Update::len).sum(), ctx);
+        let (updates, has_more) = inner.read().registry.missing_updates(&request.known, request.of_all);
+        yield_if_many(updates.iter().map(Update::len).sum(), ctx);
+
         // A node whose own registry is incomplete must not report the response as complete.
-        Missing { updates, more: more || m.of_all && !*inner.complete.borrow() }
+        let more = has_more || (request.of_all && !*inner.complete.borrow());
+        Missing { updates, more }
     }
 }
 
@@ -383,72 +504,119 @@ impl Handler<MemberEvent> for Exchange {
     type Result = ();
     fn handle(&mut self, event: MemberEvent, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade() else { return };
-        let at = now();
-        let Some(own) = inner.node.upgrade().map(|node| node.view().local().id.clone()) else { return };
-        if own != inner.read().id {
-            let mut state = inner.write();
-            let removed = state.become_instance(own.clone());
-            inner.finish(state, removed);
-        }
+        let now = now();
+        let Some(local_id) = inner.node.upgrade().map(|node| node.view().local().id.clone()) else { return };
+        switch_instance_if_needed(&inner, &local_id);
+
         let Some(view) = inner.node.upgrade().map(|node| node.view()) else { return };
-        let change = inner.write().reachability.apply_event(&event, &view, at);
-        if let Some(since) = change.returned
+        let change = inner.write().reachability.apply_event(&event, &view, now);
+        if let Some(lost_since) = change.was_lost_since
             && let Some(member) = event.member()
         {
-            let since = self.away.take().map_or(since, |(_, known)| known.min(since));
-            self.away = Some((member.id.clone(), since));
+            self.record_return(&member.id, lost_since);
             announce_if_missed(&inner, &member.id);
         }
+
         let was_alone = inner.read().registry.members() <= 1;
-        // Until the startup is over, there are no subscribers.
-        if let MemberEvent::Joined { member, .. } = &event
-            && *inner.started_up.borrow()
-            && let Some((node, started)) = inner.node.upgrade().zip(member.started())
-            && node.now().duration_since(started).is_ok_and(|age| age > MAX_JOIN_TIME)
-        {
-            inner.read().report(&Transition::Reconnected);
+        if let MemberEvent::Joined { member, .. } = &event {
+            report_if_reconnected(&inner, member);
         }
-        match event {
-            MemberEvent::Snapshot(view) => {
-                inner.change(|registry, events| {
-                    let gone = registry.present_nodes().filter(|id| **id != own && !is_present(&view, id));
-                    let gone: Vec<_> = gone.cloned().collect();
-                    gone.iter().for_each(|id| registry.gone(id, Ended::NodeDead, at, events));
-                    view.alive().for_each(|member| registry.present(&member.id, at, events));
-                });
-                let mut state = inner.write();
-                view.alive()
-                    .for_each(|member| state.set_unreachable(&member.id, view.is_unreachable(member.name())));
-            }
-            // The local entries stay in the local registry while this node is not a member.
-            event if event.member().is_some_and(|member| member.name() == own.name()) => {}
-            MemberEvent::Left { member, .. } => {
-                inner.change(|registry, events| registry.gone(&member.id, Ended::NodeLeft, at, events));
-            }
-            MemberEvent::Dead { member, .. } => {
-                inner.change(|registry, events| registry.gone(&member.id, Ended::NodeDead, at, events));
-            }
-            MemberEvent::Joined { member, .. } | MemberEvent::Refuted { member, .. } => {
-                inner.change(|registry, events| registry.present(&member.id, at, events));
-                inner.write().set_unreachable(&member.id, false);
-            }
-            MemberEvent::Unreachable { member, .. } => inner.write().set_unreachable(&member.id, true),
-            // This may be a new suspicion, after a refutation that this node missed.
-            MemberEvent::Suspected { member, .. } => inner.write().set_unreachable(&member.id, false),
-            _ => {}
-        }
+        apply_member_event(&inner, &event, &local_id, now);
         if let Some(since) = change.partitioned_since {
             inner.renumber_claims(since);
         }
         self.settle(ctx);
-        // The first peers have appeared, and they do not have this node's entries yet.
+
         if was_alone && inner.read().registry.members() > 1 {
-            self.complete(false);
-            let mut state = inner.write();
-            (state.unsent, state.announces) = (1, true);
-            inner.finish(state, Vec::new());
-            self.pull(None, ctx);
+            self.on_first_peers(&inner, ctx);
         }
+    }
+}
+
+impl Exchange {
+    fn record_return(&mut self, member: &NodeId, mut lost_since: Instant) {
+        if let Some(earlier) = &self.returned_member {
+            lost_since = lost_since.min(earlier.lost_since);
+        }
+        self.returned_member = Some(ReturnedMember { id: member.clone(), lost_since });
+    }
+
+    /// Exchanges entries with the first peers of a node that was alone. Neither side has the other's entries yet.
+    fn on_first_peers(&mut self, inner: &Inner, ctx: &mut Context<Self>) {
+        clear_flag(&inner.complete);
+
+        let mut state = inner.write();
+        state.restart_broadcasts();
+        inner.finish_change(state, Vec::new());
+
+        self.pull(None, ctx);
+    }
+}
+
+/// Moves the local entries to `local_id` if this node has left and joined again as a new instance.
+fn switch_instance_if_needed(inner: &Inner, local_id: &NodeId) {
+    if *local_id == inner.read().id {
+        return;
+    }
+    let mut state = inner.write();
+    let removed = state.become_instance(local_id.clone());
+    inner.finish_change(state, removed);
+}
+
+/// Notifies the extensions if a joining member may come from the other side of a partition.
+fn report_if_reconnected(inner: &Inner, member: &Member) {
+    // Until the startup is over, there are no topic subscribers that could have missed messages.
+    if !*inner.started_up.borrow() {
+        return;
+    }
+    let Some(node) = inner.node.upgrade() else { return };
+    let Some(started) = member.started() else { return };
+
+    let uptime = node.now().duration_since(started);
+    if uptime.is_ok_and(|uptime| uptime > MAX_JOIN_TIME) {
+        inner.read().report_transition(&Transition::Reconnected);
+    }
+}
+
+/// Shows or hides the entries of a peer, and records whether the peer is unreachable.
+fn apply_member_event(inner: &Inner, event: &MemberEvent, local_id: &NodeId, now: Instant) {
+    match event {
+        MemberEvent::Snapshot(view) => apply_view(inner, view, local_id, now),
+        // The local entries stay in the local registry while this node is not a member.
+        _ if event.member().is_some_and(|member| member.name() == local_id.name()) => {}
+        MemberEvent::Left { member, .. } => {
+            inner.change(|registry, events| registry.mark_gone(&member.id, Ended::NodeLeft, now, events));
+        }
+        MemberEvent::Dead { member, .. } => {
+            inner.change(|registry, events| registry.mark_gone(&member.id, Ended::NodeDead, now, events));
+        }
+        MemberEvent::Joined { member, .. } | MemberEvent::Refuted { member, .. } => {
+            inner.change(|registry, events| registry.mark_present(&member.id, now, events));
+            inner.write().set_unreachable(&member.id, false);
+        }
+        MemberEvent::Unreachable { member, .. } => inner.write().set_unreachable(&member.id, true),
+        // This may be a new suspicion, after a refutation that this node missed.
+        MemberEvent::Suspected { member, .. } => inner.write().set_unreachable(&member.id, false),
+        _ => {}
+    }
+}
+
+/// Makes the registry's members match a snapshot of the membership.
+fn apply_view(inner: &Inner, view: &View, local_id: &NodeId, now: Instant) {
+    inner.change(|registry, events| {
+        let peers = registry.present_nodes().filter(|id| *id != local_id);
+        let gone: Vec<NodeId> = peers.filter(|id| !is_present(view, id)).cloned().collect();
+        for id in &gone {
+            registry.mark_gone(id, Ended::NodeDead, now, events);
+        }
+        for member in view.alive() {
+            registry.mark_present(&member.id, now, events);
+        }
+    });
+
+    let mut state = inner.write();
+    for member in view.alive() {
+        state.set_unreachable(&member.id, view.is_unreachable(member.name()));
     }
 }
 
@@ -460,34 +628,37 @@ impl Handler<BeforeLeave> for Exchange {
     type Result = ResponseActFuture<Self, ()>;
     fn handle(&mut self, leave: BeforeLeave, _: &mut Context<Self>) -> Self::Result {
         let inner = self.inner.upgrade();
-        let stopped = async move {
+        let notify_extensions = async move {
             let Some(inner) = inner else { return };
-            let node = inner.read().id.clone();
+            let local_id = inner.read().id.clone();
             for extension in inner.extensions.iter() {
-                extension.before_leave(node.clone(), leave).await;
+                extension.before_leave(local_id.clone(), leave).await;
             }
         };
-        Box::pin(stopped.into_actor(self))
+        Box::pin(notify_extensions.into_actor(self))
     }
 }
 
 impl Handler<Pinged> for Exchange {
     type Result = ();
-    fn handle(&mut self, pinged: Pinged, _: &mut Context<Self>) {
-        if let Some(inner) = self.inner.upgrade() {
-            let mut state = inner.write();
-            state.reachability.answered(&pinged.member.id, now());
-            let known = state.round_trips.entry(pinged.member.id.clone()).or_insert(pinged.rtt);
-            *known = (*known * 7 + pinged.rtt) / 8;
-        }
+    fn handle(&mut self, ping: Pinged, _: &mut Context<Self>) {
+        let Some(inner) = self.inner.upgrade() else { return };
+        let mut state = inner.write();
+        state.reachability.record_response(&ping.member.id, now());
+
+        // This is a moving average, in which the new sample has a weight of one eighth.
+        let average = state.round_trips.entry(ping.member.id.clone()).or_insert(ping.rtt);
+        *average = (*average * 7 + ping.rtt) / 8;
     }
 }
 
 impl Handler<OpenFor> for Exchange {
     type Result = Option<Duration>;
-    fn handle(&mut self, OpenFor(hub): OpenFor, _: &mut Context<Self>) -> Option<Duration> {
+    fn handle(&mut self, OpenFor(number): OpenFor, _: &mut Context<Self>) -> Option<Duration> {
         let inner = self.inner.upgrade()?;
-        inner.read().own.get(&hub).map(|own| now().saturating_duration_since(own.since))
+        let state = inner.read();
+        let hub = state.local_actors.get(&number)?;
+        Some(now().saturating_duration_since(hub.registered_at))
     }
 }
 
@@ -498,20 +669,34 @@ impl SharedState for Exchange {
 impl Handler<Export> for Exchange {
     type Result = MessageResult<Export>;
     fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
-        let digest = self.inner.upgrade().map(|inner| inner.read().registry.digest());
-        let digest = digest.filter(|digest| !digest.is_empty());
-        MessageResult(digest.and_then(|digest| to_bytes(&Digest(digest)).ok()).unwrap_or_default())
+        MessageResult(self.encode_digest().unwrap_or_default())
+    }
+}
+
+impl Exchange {
+    /// Returns the encoded [`Digest`], or `None` if no member has registered anything.
+    fn encode_digest(&self) -> Option<Bytes> {
+        let inner = self.inner.upgrade()?;
+        let versions = inner.read().registry.digest();
+        if versions.is_empty() {
+            return None;
+        }
+        to_bytes(&Digest(versions)).ok()
     }
 }
 
 impl Handler<Merge> for Exchange {
     type Result = ();
     fn handle(&mut self, merge: Merge, ctx: &mut Context<Self>) {
-        let Ok(Digest(theirs)) = from_bytes(&merge.state) else { return };
-        let Some(own) = self.inner.upgrade().map(|inner| inner.read().id.clone()) else { return };
+        let Ok(Digest(mut versions)) = from_bytes(&merge.state) else { return };
+        let Some(inner) = self.inner.upgrade() else { return };
+
         // No peer can have a newer version of this node's own entries.
-        let theirs: Vec<_> = theirs.into_iter().filter(|known| known.id() != own).collect();
-        if self.change(|registry, _| registry.is_behind(&theirs)) == Some(true) {
+        let local_id = inner.read().id.clone();
+        versions.retain(|version| version.id() != local_id);
+
+        let is_behind = inner.change(|registry, _| registry.record_digest(&versions));
+        if is_behind {
             self.pull(Some(&merge.from), ctx);
         }
     }

@@ -13,14 +13,15 @@ use super::replica::{Event, Transition};
 ///
 /// The first four methods are called while the registry is locked, so they must not use the registry.
 pub(crate) trait Extension: Any + Send + Sync {
-    /// Called when the hub of a topic opens or closes on any node. `own` is the ID of this node.
-    fn on_hub_event(&self, _event: &Event, _own: &NodeId) {}
+    /// Called when the hub of a topic opens or closes on any node. A hub receives a topic's messages for all
+    /// subscribers on its node.
+    fn on_hub_event(&self, _event: &Event, _local_id: &NodeId) {}
 
     /// Called when a peer joins or is gone.
     fn on_member(&self, _transition: &Transition) {}
 
     /// Called when this node has left and joined again as a new instance.
-    fn on_new_instance(&self, _own: &NodeId) {}
+    fn on_new_instance(&self, _local_id: &NodeId) {}
 
     /// Called every few seconds, so that the feature can drop state that is no longer needed.
     fn forget_unused(&self) {}
@@ -36,8 +37,8 @@ pub(crate) trait Extension: Any + Send + Sync {
         true
     }
 
-    /// Called before the node `own` leaves. The node waits for the returned future.
-    fn before_leave(&self, _own: NodeId, _leave: BeforeLeave) -> BoxFuture<'_, ()> {
+    /// Called before this node leaves. The node waits for the returned future.
+    fn before_leave(&self, _local_id: NodeId, _leave: BeforeLeave) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 }

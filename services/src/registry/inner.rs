@@ -1,4 +1,10 @@
-//! The registry state that all handles share, and the side effects of changing it.
+//! The registry state that all handles of a node share, and the side effects of changing it.
+//!
+//! A change is made while [`State`] is locked. Its side effects run afterwards, in [`Inner::finish_change`], because
+//! they may run application code.
+//!
+//! A *claim* is a registration that owns its name exclusively. If two nodes claim the same name, the lower priority
+//! number wins; see [`claims`](super::claims).
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -9,7 +15,7 @@ use actix_memberlist::{Cluster, MessageType, NodeId, PeerMessage, WeakCluster};
 use tokio::sync::{Notify, watch};
 
 use super::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
-use super::entry::{Ended, Entry, Role};
+use super::entry::{Ended, Entry, Record, Role};
 use super::error::ServicesError;
 use super::extension::Extensions;
 use super::replica::{Change, Event, Registry, SLICE};
@@ -20,21 +26,22 @@ use super::stopped_actors::StoppedActors;
 pub(crate) struct Inner {
     /// A weak handle, so that registrations and watches do not keep the node running.
     pub(crate) node: WeakCluster,
-    /// The node's start time, in seconds.
-    pub(crate) started: u64,
+    /// The node's start time, in seconds since 1970.
+    pub(crate) start_time: u64,
     pub(crate) state: RwLock<State>,
     /// Wakes the task that broadcasts local changes.
-    pub(crate) changed: Notify,
+    pub(crate) broadcast_needed: Notify,
     /// Whether [`Services::start`](crate::Services::start) may return.
     pub(crate) started_up: watch::Sender<bool>,
     /// Set to `true` when this node has received the registry entries of its peers, or when the node stops.
     pub(crate) complete: watch::Sender<bool>,
     /// The message types of the actors on this node, by KIND.
-    pub(crate) types: Mutex<SortedMap<&'static str, MessageType>>,
+    types: Mutex<SortedMap<&'static str, MessageType>>,
     /// Whether this node has ever registered an actor that `find` can choose.
     pub(crate) has_registered_actor: AtomicBool,
-    pub(crate) turn: AtomicUsize,
-    pub(crate) stopped: StoppedActors,
+    /// The number of lookups so far that have chosen an actor in round-robin order.
+    pub(crate) round_robin_turn: AtomicUsize,
+    stopped_actors: StoppedActors,
     /// Whether this node may have missed registry changes while it had no contact with its peers.
     pub(crate) behind: AtomicBool,
     pub(crate) extensions: Extensions,
@@ -42,20 +49,17 @@ pub(crate) struct Inner {
 
 impl Inner {
     pub(crate) fn new(node: &Cluster, max_bytes: usize, extensions: Extensions) -> Self {
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let started = node.view().local().started();
-        let started = started.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or(since);
         Self {
             node: node.downgrade(),
-            started: started.as_secs(),
+            start_time: start_time(node),
             state: RwLock::new(State::new(&node.view(), max_bytes, extensions.clone())),
-            changed: Notify::new(),
+            broadcast_needed: Notify::new(),
             started_up: watch::Sender::new(false),
             complete: watch::Sender::new(false),
             types: Mutex::default(),
             has_registered_actor: AtomicBool::new(false),
-            turn: AtomicUsize::new(0),
-            stopped: StoppedActors::default(),
+            round_robin_turn: AtomicUsize::new(0),
+            stopped_actors: StoppedActors::default(),
             behind: AtomicBool::new(false),
             extensions,
         }
@@ -63,13 +67,13 @@ impl Inner {
 
     /// Checks that a KIND identifies a single type on this node, because peers look up actors by KIND.
     pub(crate) fn check_type<M: PeerMessage>(&self) -> Result<(), ServicesError> {
-        let this = MessageType::of::<M>();
+        let new_type = MessageType::of::<M>();
         let mut types = lock(&self.types);
-        let first = types.entry(M::KIND).or_insert_with(|| this.clone());
-        if first.is_like(&this) {
+        let first_type = types.entry(M::KIND).or_insert_with(|| new_type.clone());
+        if first_type.is_like(&new_type) {
             return Ok(());
         }
-        Err(ServicesError::SameKind { kind: M::KIND, types: [first.name(), this.name()] })
+        Err(ServicesError::SameKind { kind: M::KIND, types: [first_type.name(), new_type.name()] })
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, State> {
@@ -82,18 +86,23 @@ impl Inner {
 
     /// Returns whether this node has contact with its peers and has caught up on any changes that it missed.
     pub(crate) fn is_up_to_date(&self) -> bool {
-        let in_touch = self.node.upgrade().is_some_and(|node| node.is_in_touch());
-        if !in_touch {
+        if !self.is_in_touch() {
             self.behind.store(true, Relaxed);
+            return false;
         }
-        in_touch && !self.behind.load(Relaxed)
+        !self.behind.load(Relaxed)
+    }
+
+    /// Returns whether this node has contact with its peers.
+    pub(super) fn is_in_touch(&self) -> bool {
+        self.node.upgrade().is_some_and(|node| node.is_in_touch())
     }
 
     /// Changes the registry, and notifies watchers, waiters and extensions.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Registry, &mut Vec<Event>) -> T) -> T {
         let mut state = self.write();
         let (result, removed) = state.change(change);
-        self.finish(state, removed);
+        self.finish_change(state, removed);
         result
     }
 
@@ -102,14 +111,17 @@ impl Inner {
     /// - Drops the removed local actors, which runs application code.
     /// - Triggers the broadcast.
     /// - Notifies the extensions.
-    pub(crate) fn finish(&self, state: RwLockWriteGuard<'_, State>, removed: Vec<LocalActor>) {
-        let is_unsent = state.is_unsent();
+    pub(crate) fn finish_change(&self, state: RwLockWriteGuard<'_, State>, removed: Vec<LocalActor>) {
+        let needs_broadcast = state.needs_broadcast();
         drop(state);
+
         drop(removed);
-        if is_unsent {
-            self.changed.notify_one();
+        if needs_broadcast {
+            self.broadcast_needed.notify_one();
         }
-        self.extensions.iter().for_each(|extension| extension.after_change(&self.node));
+        for extension in self.extensions.iter() {
+            extension.after_change(&self.node);
+        }
     }
 
     /// Ends the registration of a local actor that has stopped, and logs the removal.
@@ -117,8 +129,11 @@ impl Inner {
         let state = self.read();
         let entry = state.registry.get(&state.id, number).cloned();
         drop(state);
-        if let Some(entry) = entry.filter(|entry| matches!(entry.record.role, Role::Actor | Role::Claim(_))) {
-            self.stopped.log(&entry);
+
+        if let Some(entry) = entry
+            && entry.is_actor()
+        {
+            self.stopped_actors.log(&entry);
         }
         self.end(number, Ended::Stopped);
     }
@@ -127,24 +142,25 @@ impl Inner {
     /// actors may already have ended the claim.
     pub(crate) fn withdraw_stopped_claim(&self, name: &str, kind: &str) {
         let state = self.read();
-        let claim = state.registry.claim(name, kind).filter(|claim| claim.node == state.id);
-        let stopped =
-            claim.filter(|claim| state.own.get(&claim.number).is_some_and(|own| !(own.is_connected)()));
-        let stopped = stopped.map(|claim| claim.number);
+        let Some((entry, actor)) = state.local_claim(name, kind) else { return };
+        let number = entry.number;
+        let is_running = (actor.is_connected)();
         drop(state);
-        if let Some(number) = stopped {
+
+        if !is_running {
             self.withdraw_stopped(number);
         }
     }
 
     /// Ends the registration of a local actor.
-    pub(crate) fn end(&self, number: u64, why: Ended) {
+    pub(crate) fn end(&self, number: u64, reason: Ended) {
         let mut state = self.write();
-        let Some(own) = state.own.remove(&number) else { return };
-        own.held.end(why);
-        let mut removed = state.change_own(Change::Down(number));
-        removed.push(own);
-        self.finish(state, removed);
+        let Some(actor) = state.local_actors.remove(&number) else { return };
+        actor.registration.end(reason);
+
+        let mut removed = state.change_local(Change::Down(number));
+        removed.push(actor);
+        self.finish_change(state, removed);
     }
 
     /// Demotes the local claims that were made after `since`. From that time on, this node was on the
@@ -152,49 +168,31 @@ impl Inner {
     /// with a higher priority number, so that it loses to a claim from the majority side.
     pub(crate) fn renumber_claims(&self, since: Instant) {
         let Some(node) = self.node.upgrade() else { return };
-        let mut guard = self.write();
-        let state = &mut *guard;
-        let renumbered = |(number, own): (&u64, &LocalActor)| {
-            let claim = own.claim.as_ref().filter(|claim| claim.made > since)?;
-            let mut record = state.registry.get(&state.id, *number)?.record.clone();
-            let role = Role::Claim(claim.minority_number);
-            (std::mem::replace(&mut record.role, role) != role).then_some((*number, record))
-        };
-        let renumbered: Vec<_> = state.own.iter().filter_map(renumbered).collect();
+        let mut state = self.write();
+
         // Collect the removed actors, so that they are dropped after the lock is released.
         let mut removed = Vec::new();
-        for (number, record) in renumbered {
-            let Some(mut own) = state.own.remove(&number) else { continue };
-            removed.extend(state.change_own(Change::Down(number)));
-            let next = state.registry.version(&state.id) + 1;
-            let Some(Ok(serving)) = own.claim.as_ref().map(|claim| (claim.serve)(&node, next)) else {
-                removed.push(own);
-                continue;
-            };
-            // The claim may soon be lost, and nothing could cancel the previous queue then.
-            if let Some(previous) = std::mem::replace(&mut own.serving, serving) {
-                cancel_handler(previous);
-            }
-            own.held.number.store(next, Relaxed);
-            state.own.insert(next, own);
-            removed.extend(state.change_own(Change::Up(record)));
+        for (number, record) in demoted_claims(&state, since) {
+            register_claim_again(&node, &mut state, number, record, &mut removed);
         }
-        self.finish(guard, removed);
+        self.finish_change(state, removed);
     }
 
-    /// Ends the claims that require a quorum, if this node cannot reach more than half of the members. Returns
-    /// whether such claims may remain for another call.
+    /// Ends up to [`SLICE`] claims that require a quorum, if this node cannot reach more than half of the members.
+    /// Returns whether such claims may remain for another call.
     pub(crate) fn end_claims_without_quorum(&self) -> bool {
         let state = self.read();
         if state.reachability.has_majority() {
             return false;
         }
-        let needs_quorum = |own: &LocalActor| own.claim.as_ref().is_some_and(|claim| claim.needs_majority);
-        let removed = state.own.iter().filter(|(_, own)| needs_quorum(own)).map(|(number, _)| *number);
-        let removed: Vec<u64> = removed.take(SLICE).collect();
+        let claims = state.local_actors.iter().filter(|(_, actor)| actor.needs_majority());
+        let numbers: Vec<u64> = claims.map(|(number, _)| *number).take(SLICE).collect();
         drop(state);
-        removed.iter().for_each(|number| self.end(*number, Ended::NoMajority));
-        removed.len() == SLICE
+
+        for number in &numbers {
+            self.end(*number, Ended::NoMajority);
+        }
+        numbers.len() == SLICE
     }
 
     /// Handles a peer's report that a claim has ended.
@@ -203,32 +201,93 @@ impl Inner {
     /// while this node was disconnected. The local claim therefore ends too.
     pub(crate) fn learn_ended_claim(&self, key: ClaimKey, ended: EndedClaim) {
         let mut state = self.write();
-        let own = state.registry.claim(&key.0, &key.1).filter(|claim| claim.node == state.id);
-        let outdated = own.filter(|entry| {
-            let claim = state.own.get(&entry.number).and_then(|own| own.claim.as_ref());
-            let is_older =
-                claim.is_some_and(|own| ended.at.saturating_duration_since(own.made) > END_TIME_TOLERANCE);
-            is_older && matches!(entry.record.role, Role::Claim(number) if number > ended.number)
-        });
-        let outdated = outdated.map(|entry| entry.number);
+        let superseded = superseded_claim(&state, &key, &ended);
         state.ended_claims.learn(key, ended);
         drop(state);
-        if let Some(number) = outdated {
+
+        if let Some(number) = superseded {
             self.end(number, Ended::Replaced);
         }
     }
 
     /// Waits until a registry entry is removed, and returns the reason.
     pub(crate) fn ended(&self, entry: &Arc<Entry>) -> impl Future<Output = Ended> + Send + use<> {
-        let mut state = self.write();
-        let known = entry.ended.get().copied();
-        state.end_of((entry.node.clone(), entry.number), known)
+        self.write().wait_for_end(entry)
     }
 
     /// Returns a sort key that orders nodes by round-trip time. This node comes first, and nodes without a
     /// measurement come last.
     pub(crate) fn distance(&self, state: &State, node: &NodeId) -> (bool, Duration) {
-        let known = if *node == state.id { Some(&Duration::ZERO) } else { state.round_trips.get(node) };
-        (known.is_none(), known.copied().unwrap_or_default())
+        let round_trip =
+            if *node == state.id { Some(Duration::ZERO) } else { state.round_trips.get(node).copied() };
+        let is_unmeasured = round_trip.is_none();
+        (is_unmeasured, round_trip.unwrap_or_default())
     }
+}
+
+/// Returns when the node started, in seconds since 1970. Returns the current time if the start time is unknown.
+fn start_time(node: &Cluster) -> u64 {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let started = node.view().local().started();
+    let started = started.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    started.unwrap_or(now).as_secs()
+}
+
+/// Returns the local claims that were made after `since` and do not have their minority priority yet. Each item is
+/// the claim's registration number, and its record with the minority priority.
+fn demoted_claims(state: &State, since: Instant) -> Vec<(u64, Record)> {
+    let mut demoted = Vec::new();
+    for (number, actor) in &state.local_actors {
+        if let Some(claim) = &actor.claim
+            && claim.claimed_at > since
+            && let Some(entry) = state.registry.get(&state.id, *number)
+        {
+            let role = Role::Claim(claim.minority_priority);
+            if entry.record.role != role {
+                demoted.push((*number, Record { role, ..entry.record.clone() }));
+            }
+        }
+    }
+    demoted
+}
+
+/// Replaces the entry of a local claim with `record`, under a new registration number. Adds the actors whose
+/// registrations end to `removed`.
+fn register_claim_again(
+    node: &Cluster,
+    state: &mut State,
+    old_number: u64,
+    record: Record,
+    removed: &mut Vec<LocalActor>,
+) {
+    let Some(mut actor) = state.local_actors.remove(&old_number) else { return };
+    removed.extend(state.change_local(Change::Down(old_number)));
+
+    let new_number = state.registry.version(&state.id) + 1;
+    let new_handler = actor.claim.as_ref().map(|claim| (claim.serve)(node, new_number));
+    let Some(Ok(new_handler)) = new_handler else {
+        removed.push(actor);
+        return;
+    };
+    // Discard the messages that are queued for the old number. The claim may soon be lost, and nothing could cancel
+    // that queue then.
+    if let Some(old_handler) = std::mem::replace(&mut actor.handler, new_handler) {
+        cancel_handler(old_handler);
+    }
+
+    actor.registration.number.store(new_number, Relaxed);
+    state.local_actors.insert(new_number, actor);
+    removed.extend(state.change_local(Change::Up(record)));
+}
+
+/// Returns the registration number of the local claim of `key`, if the claim `ended` existed at the same time and
+/// would have won against it.
+fn superseded_claim(state: &State, (name, kind): &ClaimKey, ended: &EndedClaim) -> Option<u64> {
+    let (entry, actor) = state.local_claim(name, kind)?;
+    let claimed_at = actor.claim.as_ref()?.claimed_at;
+    let Role::Claim(priority) = entry.record.role else { return None };
+
+    let has_overlapped = ended.ended_at.saturating_duration_since(claimed_at) > END_TIME_TOLERANCE;
+    let would_have_lost = priority > ended.priority;
+    (has_overlapped && would_have_lost).then_some(entry.number)
 }

@@ -1,8 +1,10 @@
 //! The registry of named actors, which every node replicates. Topics, singletons and keyed actors announce
 //! themselves through its entries.
 //!
-//! `replica` and `claims` contain the rules, without I/O or a clock. `state` is what one lock guards, `inner`
-//! is what all handles share, and `exchange` is the actor that replicates the entries between nodes.
+//! - [`replica`] and [`claims`] contain the rules, without I/O or a clock.
+//! - [`state`] holds everything that the registry's lock guards.
+//! - [`inner`] holds that lock, and the other state that all handles share.
+//! - [`exchange`] is the actor that replicates the entries between nodes.
 
 pub(crate) mod availability;
 pub(crate) mod claims;

@@ -1,4 +1,7 @@
-//! Registrations of local actors.
+//! Adds local actors to the registry, and defines the guard that keeps them registered.
+//!
+//! Each registration gets a number that is unique on this node. Peers address their messages to that number. A
+//! *claim* is a registration that owns its name exclusively.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use super::entry::{Ended, Entry, MAX_NAME, Record, Role, check_name};
 use super::error::ServicesError;
 use super::inner::Inner;
 use super::replica::Change;
-use super::state::{IsConnected, LocalActor, OwnClaim, RegistrationState, ServeClaim, State};
+use super::state::{IsConnected, LocalActor, LocalClaim, RegistrationState, ServeClaim, State};
 
 /// A guard that keeps an actor registered. Dropping it ends the registration, unless it is
 /// [detached](Registration::detach). The actor still receives the messages that the node has accepted for it. Only an
@@ -26,9 +29,11 @@ use super::state::{IsConnected, LocalActor, OwnClaim, RegistrationState, ServeCl
 #[must_use = "a registration ends when it is dropped, even by `let _ =`; keep it in a variable, or call \
     `.detach()`"]
 pub struct Registration {
+    /// `None` once the registration is detached.
     pub(crate) services: Option<Arc<Inner>>,
+    /// The entry that was created at registration. The registry may since have replaced it.
     pub(crate) entry: Arc<Entry>,
-    pub(crate) held: Arc<RegistrationState>,
+    state: Arc<RegistrationState>,
 }
 
 impl fmt::Debug for Registration {
@@ -47,9 +52,9 @@ impl Registration {
         on_end: Option<Box<dyn FnOnce() + Send + Sync>>,
         serve: impl FnOnce(&Cluster, u64) -> Result<Option<Subscription>, Stopped>,
     ) -> Result<Self, ServicesError> {
-        let mut own = LocalActor::new(is_connected);
-        own.on_end = on_end;
-        Self::enter_own(inner, record, own, |_, _, _| Ok(()), serve)
+        let mut actor = LocalActor::new(is_connected);
+        actor.on_end = on_end;
+        Self::register(inner, record, actor, Ownership::Shared, serve)
     }
 
     /// Registers a local actor as the exclusive owner of a name.
@@ -61,82 +66,64 @@ impl Registration {
         serve: Arc<ServeClaim>,
     ) -> Result<Self, ServicesError> {
         inner.withdraw_stopped_claim(&name, &kind);
+
+        // `prepare_claim` replaces this priority number.
         let record = Record { name, kind, label: None, role: Role::Claim(u64::MAX) };
-        let number_it = |state: &State, record: &mut Record, own: &mut LocalActor| {
-            let key = (record.name.clone(), record.kind.clone());
-            if let Some(other) = state.holder(&key) {
-                return Err(ServicesError::Taken(other.clone()));
-            }
-            if !*inner.complete.borrow() || !state.registry.shows_all_members() {
-                return Err(ServicesError::NotReady);
-            }
-            if needs_majority && !state.reachability.has_majority() {
-                return Err(ServicesError::NoMajority);
-            }
-            let (number, minority_number) =
-                state.reachability.number(inner.started, state.ended_claims.get(&key));
-            record.role = Role::Claim(number);
-            own.claim = Some(OwnClaim { made: now(), minority_number, needs_majority, serve: serve.clone() });
-            Ok(())
-        };
-        Self::enter_own(inner, record, LocalActor::new(is_connected), number_it, |node, number| {
-            serve(node, number)
-        })
+        let actor = LocalActor::new(is_connected);
+        let ownership = Ownership::Exclusive { needs_majority, serve: &serve };
+        Self::register(inner, record, actor, ownership, &*serve)
     }
 
-    fn enter_own(
+    fn register(
         inner: &Arc<Inner>,
         mut record: Record,
-        mut own: LocalActor,
-        complete: impl FnOnce(&State, &mut Record, &mut LocalActor) -> Result<(), ServicesError>,
+        mut actor: LocalActor,
+        ownership: Ownership<'_>,
         serve: impl FnOnce(&Cluster, u64) -> Result<Option<Subscription>, Stopped>,
     ) -> Result<Self, ServicesError> {
-        let held = own.held.clone();
-        check_name(&record.name).map_err(|why| ServicesError::text(&record.name, why))?;
-        if let Some(label) = record.label.as_deref().filter(|label| label.len() > MAX_NAME) {
-            return Err(ServicesError::text(label, "it is longer than 255 bytes"));
-        }
-        if !(own.is_connected)() {
+        check_strings(&record)?;
+        if !(actor.is_connected)() {
             return Err(ServicesError::ActorStopped);
         }
         let node = inner.node.upgrade().ok_or(Stopped)?;
-        // On an early return, the lock is released before `own` is dropped, because dropping `own` runs
+
+        // On an early return, the lock is released before `actor` is dropped, because dropping `actor` runs
         // application code.
         let mut state = inner.write();
         if state.closed {
             return Err(Stopped.into());
         }
-        let registry = &state.registry;
-        if !registry.has_capacity_for(&record) {
-            update_registry_metrics(&node, |metrics| metrics.refused += 1);
-            let (entries, bytes, max) = (registry.len(), registry.bytes(), registry.max_bytes);
-            return Err(ServicesError::Full { entries, bytes, max });
+        check_capacity(&node, &state, &record)?;
+        if let Ownership::Exclusive { needs_majority, serve } = ownership {
+            actor.claim = Some(prepare_claim(inner, &state, &mut record, needs_majority, serve)?);
         }
-        complete(&state, &mut record, &mut own)?;
-        let number = registry.version(&state.id) + 1;
-        own.serving = serve(&node, number)?;
-        held.number.store(number, Relaxed);
-        state.own.insert(number, own);
-        let removed = state.change_own(Change::Up(record));
+
+        let number = state.registry.version(&state.id) + 1;
+        actor.handler = serve(&node, number)?;
+        let registration = actor.registration.clone();
+        registration.number.store(number, Relaxed);
+        state.local_actors.insert(number, actor);
+
+        let removed = state.change_local(Change::Up(record));
         let entry = state.registry.get(&state.id, number).cloned();
-        inner.finish(state, removed);
+        inner.finish_change(state, removed);
+
         let entry = entry.ok_or(Stopped)?;
-        Ok(Self { services: Some(inner.clone()), entry, held })
+        Ok(Self { services: Some(inner.clone()), entry, state: registration })
     }
 
     /// Returns the current registration number. The number changes when a claim is re-registered after a
     /// partition is detected.
     pub(crate) fn number(&self) -> u64 {
-        self.held.number.load(Relaxed)
+        self.state.number.load(Relaxed)
     }
 
     /// Returns the actor's registry entry, as peers see it.
     pub fn entry(&self) -> Arc<Entry> {
-        let entry = self.services.as_ref().and_then(|inner| {
-            let state = inner.read();
-            state.registry.get(&state.id, self.number()).cloned()
-        });
-        entry.unwrap_or_else(|| self.entry.clone())
+        let Some(inner) = &self.services else { return self.entry.clone() };
+        let state = inner.read();
+        let current = state.registry.get(&state.id, self.number());
+        current.unwrap_or(&self.entry).clone()
     }
 
     /// Keeps the registration for as long as the node and the actor run.
@@ -147,7 +134,7 @@ impl Registration {
     /// Waits until the registration ends, and returns the reason. [`Ended::Replaced`] means that another
     /// actor's claim to the name has won.
     pub fn ended(&self) -> impl Future<Output = Ended> + Send + use<> {
-        self.held.ended()
+        self.state.ended()
     }
 }
 
@@ -157,4 +144,61 @@ impl Drop for Registration {
             inner.end(self.number(), Ended::Stopped);
         }
     }
+}
+
+/// Whether other actors may use the name of a new registration too.
+enum Ownership<'a> {
+    Shared,
+    Exclusive { needs_majority: bool, serve: &'a Arc<ServeClaim> },
+}
+
+/// Checks the name and the label of a new entry.
+fn check_strings(record: &Record) -> Result<(), ServicesError> {
+    check_name(&record.name).map_err(|reason| ServicesError::text(&record.name, reason))?;
+    if let Some(label) = &record.label
+        && label.len() > MAX_NAME
+    {
+        return Err(ServicesError::text(label, "it is longer than 255 bytes"));
+    }
+    Ok(())
+}
+
+/// Checks that a new entry fits into the registry, and counts a refusal in the metrics.
+fn check_capacity(node: &Cluster, state: &State, record: &Record) -> Result<(), ServicesError> {
+    let registry = &state.registry;
+    if registry.has_capacity_for(record) {
+        return Ok(());
+    }
+    update_registry_metrics(node, |metrics| metrics.refused += 1);
+    Err(ServicesError::Full { entries: registry.len(), bytes: registry.bytes(), max: registry.max_bytes })
+}
+
+/// Checks that this node may claim the name of `record` now, and stores the claim's priority number in `record`.
+fn prepare_claim(
+    inner: &Inner,
+    state: &State,
+    record: &mut Record,
+    needs_majority: bool,
+    serve: &Arc<ServeClaim>,
+) -> Result<LocalClaim, ServicesError> {
+    let key = (record.name.clone(), record.kind.clone());
+    if let Some(holder) = state.holder(&key) {
+        return Err(ServicesError::Taken(holder.clone()));
+    }
+    if !*inner.complete.borrow() || !state.registry.shows_all_members() {
+        return Err(ServicesError::NotReady);
+    }
+    if needs_majority && !state.reachability.has_majority() {
+        return Err(ServicesError::NoMajority);
+    }
+
+    let previous_claim = state.ended_claims.get(&key);
+    let priorities = state.reachability.priorities(inner.start_time, previous_claim);
+    record.role = Role::Claim(priorities.initial);
+    Ok(LocalClaim {
+        claimed_at: now(),
+        minority_priority: priorities.minority,
+        needs_majority,
+        serve: serve.clone(),
+    })
 }

@@ -1,4 +1,6 @@
-//! An actix `Recipient` for the actors of a name.
+//! An actix `Recipient` that forwards each message to one of the actors that are registered under a name.
+//!
+//! The actor is looked up again for each message. A `Recipient` cannot return errors, so failures are logged.
 
 use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
@@ -17,51 +19,55 @@ use super::service::{Choice, Service};
 /// The minimum time between two warnings about lost messages in the same failure category.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Creates a `Recipient` for the actors of `name`. `timeout` applies to each message.
 pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
     services: &Arc<Inner>,
     name: &str,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<Recipient<M>, Stopped> {
     let node = services.node.upgrade().ok_or(Stopped)?;
-    let losses = Losses {
+    let losses = Arc::new(LossLog {
         node: node.view().local().id.clone(),
         name: name.into(),
         kind: M::KIND,
         limiter: LogLimiter::new(1, LOG_INTERVAL),
-    };
-    internal::recipient(
-        &node,
-        ToName { services: services.clone(), within, losses: Arc::new(losses), latest: None },
-    )
+    });
+    let forwarder = NameForwarder { services: services.clone(), timeout, losses, latest: None };
+    internal::recipient(&node, forwarder)
 }
 
-struct ToName<M> {
+struct NameForwarder<M> {
     services: Arc<Inner>,
-    within: Duration,
-    losses: Arc<Losses>,
+    timeout: Duration,
+    losses: Arc<LossLog>,
     /// The actor that was chosen for the latest message.
     latest: Option<Service<M>>,
 }
 
-impl<M: PeerMessage<Result: Send>> Forwarder<M> for ToName<M> {
+impl<M: PeerMessage<Result: Send>> Forwarder<M> for NameForwarder<M> {
     fn destination(&self) -> String {
         format!("name {}", self.losses.name)
     }
 
     fn settings(&self) -> String {
-        format!("{:?}", self.within)
+        format!("{:?}", self.timeout)
     }
 
     /// If the message is dropped, a sender that waits for the result gets `MailboxError::Closed`.
     fn forward(&mut self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
         let losses = self.losses.clone();
-        let found = Service::find(&self.services, &losses.name, Choice::Any);
-        let to = found.inspect_err(|error| self.report_dropped("had no receiver", error)).ok()?;
-        self.latest = Some(to.clone());
-        let within = self.within.saturating_sub(now() - sent_at);
+        let service = match Service::find(&self.services, &losses.name, Choice::Any) {
+            Ok(service) => service,
+            Err(error) => {
+                self.report_dropped("had no receiver", &error);
+                return None;
+            }
+        };
+        self.latest = Some(service.clone());
 
+        let time_left = self.timeout.saturating_sub(now() - sent_at);
         Some(Box::pin(async move {
-            let queued = queue(&to, &msg, reply, within, losses.clone());
+            let queued = queue(&service, &msg, reply, time_left, losses.clone());
             match AssertUnwindSafe(queued).catch_unwind().await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => losses.log("was not sent", &error),
@@ -76,7 +82,7 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for ToName<M> {
     }
 
     fn timeout(&self) -> Option<Duration> {
-        Some(self.within)
+        Some(self.timeout)
     }
 
     fn expired(&self) {
@@ -84,36 +90,46 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for ToName<M> {
     }
 }
 
-impl<M> ToName<M> {
-    fn report_dropped(&self, how: &'static str, why: &dyn Display) {
+impl<M> NameForwarder<M> {
+    fn report_dropped(&self, category: &'static str, cause: &dyn Display) {
         if let Some(node) = self.services.node.upgrade() {
             internal::count_undelivered(&node);
         }
-        self.losses.log(how, why);
+        self.losses.log(category, cause);
     }
 }
 
-/// Queues a message. If the queue is full, further messages wait, as they would for a slow actor.
+/// Queues a message, as a request if the sender waits for a `reply`. If the queue is full, further messages wait, as
+/// they would for a slow actor.
 async fn queue<M: PeerMessage<Result: Send>>(
-    to: &Service<M>,
+    service: &Service<M>,
     msg: &M,
     reply: Option<oneshot::Sender<M::Result>>,
-    within: Duration,
-    losses: Arc<Losses>,
+    timeout: Duration,
+    losses: Arc<LossLog>,
 ) -> Result<(), SendError> {
     if let Some(reply) = reply {
-        let response = to.ask_wait(msg, within).await?;
-        wait_for(async move { response.await.map(|result| drop(reply.send(result))) }, losses);
+        let response = service.ask_wait(msg, timeout).await?;
+        let outcome = async move {
+            let result = response.await?;
+            let _ = reply.send(result);
+            Ok(())
+        };
+        spawn_and_log_failure(outcome, losses);
     } else {
-        let sent = to.send_wait(msg).await?;
-        wait_for(async move { sent.await.map_err(AskError::NotSent) }, losses);
+        let sent = service.send_wait(msg).await?;
+        let outcome = async move { sent.await.map_err(AskError::NotSent) };
+        spawn_and_log_failure(outcome, losses);
     }
     Ok(())
 }
 
-/// Waits for the delivery of a message and for any result, and logs a failure.
+/// Spawns a task that waits for the delivery of a message and for any result, and logs a failure.
 #[expect(clippy::disallowed_methods, reason = "a panic fails only the message of this task")]
-fn wait_for(outcome: impl Future<Output = Result<(), AskError>> + 'static, losses: Arc<Losses>) {
+fn spawn_and_log_failure(
+    outcome: impl Future<Output = Result<(), AskError>> + 'static,
+    losses: Arc<LossLog>,
+) {
     actix::spawn(async move {
         match outcome.await {
             Ok(()) => {}
@@ -128,17 +144,22 @@ fn wait_for(outcome: impl Future<Output = Result<(), AskError>> + 'static, losse
 ///
 /// The first failure in each category is logged immediately. After that, each category is logged at most once
 /// per minute, with the number of suppressed failures.
-struct Losses {
+struct LossLog {
     node: NodeId,
     name: Box<str>,
     kind: &'static str,
     limiter: LogLimiter,
 }
 
-impl Losses {
-    fn log(&self, how: &'static str, why: &dyn Display) {
-        let Some(left_out) = self.limiter.allow(how, now()) else { return };
-        let (node, name, kind) = (self.node.name(), &self.name, self.kind);
-        tracing::warn!(node, %name, kind, left_out, "message to a named `Recipient` {how}: {why}");
+impl LossLog {
+    fn log(&self, category: &'static str, cause: &dyn Display) {
+        let Some(left_out) = self.limiter.allow(category, now()) else { return };
+        tracing::warn!(
+            node = self.node.name(),
+            name = %self.name,
+            kind = self.kind,
+            left_out,
+            "message to a named `Recipient` {category}: {cause}"
+        );
     }
 }

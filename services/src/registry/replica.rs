@@ -1,8 +1,12 @@
 //! The local replica of all nodes' registry entries. This module does no I/O and reads no clock.
 //!
-//! An entry is *visible* while its node is a *present* member (alive or suspected). A claim must also win
-//! against the other claims of its name to be visible. Replication between nodes is in [`updates`], and
-//! changes to the membership are in [`members`].
+//! The registry keeps a *copy* of each node's entries. An entry is in one of these states:
+//!
+//! - It is *unlisted* while its node is not a *present* member (alive or suspected).
+//! - Otherwise it is *listed*. A listed entry is *visible* to lookups, unless it is a claim that loses to another
+//!   claim of its name. Such a claim is *hidden*. A claim is an entry that owns its name exclusively.
+//!
+//! Replication between nodes is in [`updates`], and changes to the membership are in [`members`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -56,11 +60,11 @@ pub(crate) enum Event {
 #[derive(Default)]
 struct NodeEntries {
     /// Whether the node is currently a member of the cluster, that is, alive or suspected.
-    present: bool,
+    is_present: bool,
     /// When this registry first noticed that the node is not a member.
-    absent: Option<Instant>,
+    absent_since: Option<Instant>,
     /// The reason why the node is no longer a member.
-    ended: Option<Ended>,
+    absence_reason: Option<Ended>,
     /// Whether a later instance of the node has joined. An earlier instance never returns.
     is_replaced: bool,
     /// The entries that are visible, or that are hidden only because another claim wins.
@@ -70,28 +74,40 @@ struct NodeEntries {
     /// Whether the node is still a member although its machine does not respond. The node's entries share
     /// this flag.
     unreachable: Arc<AtomicBool>,
+    /// The version of the latest change that this copy includes.
     version: u64,
-    /// The highest announced version of this `NodeEntries`. The announcement may come from the node that owns
-    /// the entries, or from any peer.
-    announced: u64,
-    covered: Option<u64>,
+    /// The highest version that is known to exist. The announcement may come from the node that owns the entries, or
+    /// from any peer.
+    announced_version: u64,
+    /// While a snapshot is being received in pages, the highest registration number that those pages have covered.
+    snapshot_cursor: Option<u64>,
     /// Whether this copy of the node's entries has been confirmed as up to date since the node last joined or
     /// rejoined.
     is_confirmed: bool,
+    /// The entries, by registration number.
     entries: BTreeMap<u64, Arc<Entry>>,
     size: Size,
+    /// The latest changes, of which the last has the version `version`.
     log: VecDeque<Change>,
 }
 
 impl NodeEntries {
     /// Returns the changes from version `first` onwards, or `None` if the log does not reach back that far.
-    fn since(&self, first: u64) -> Option<impl Iterator<Item = &Change>> {
+    fn changes_since(&self, first: u64) -> Option<impl Iterator<Item = &Change>> {
         let oldest = self.version + 1 - self.log.len() as u64;
-        (first >= oldest).then(|| self.log.iter().skip((first - oldest) as usize))
+        let skipped = first.checked_sub(oldest)?;
+        Some(self.log.iter().skip(skipped as usize))
     }
 
+    /// Returns whether this copy is known to lack some changes.
     fn is_incomplete(&self) -> bool {
-        self.version < self.announced || self.covered.is_some()
+        self.version < self.announced_version || self.snapshot_cursor.is_some()
+    }
+
+    /// Records that this copy is the original, because the entries belong to the local node.
+    fn mark_authoritative(&mut self) {
+        self.announced_version = self.version;
+        self.is_confirmed = true;
     }
 }
 
@@ -99,6 +115,7 @@ impl NodeEntries {
 #[derive(Default)]
 pub(crate) struct Registry {
     nodes: BTreeMap<NodeId, NodeEntries>,
+    /// The visible entries.
     names: Names,
     /// The claims that are hidden from lookups although their nodes are current members. A claim is hidden if
     /// it has lost to a claim with a lower priority number, or if it may be stale.
@@ -112,6 +129,7 @@ pub(crate) struct Registry {
     unsettled: BTreeSet<NodeId>,
     /// The changes to the membership that the extensions have not seen yet.
     pub(crate) transitions: Vec<Transition>,
+    /// The discarded copies, which the caller [takes](Self::take_garbage) and frees.
     garbage: Vec<NodeEntries>,
 }
 
@@ -133,7 +151,7 @@ impl Registry {
 
     /// Returns the total number of entries of all current members.
     pub(crate) fn len(&self) -> usize {
-        self.nodes.values().filter(|copy| copy.present).map(|copy| copy.entries.len()).sum()
+        self.nodes.values().filter(|copy| copy.is_present).map(|copy| copy.entries.len()).sum()
     }
 
     /// Returns the entry of `node` with the given registration number.
@@ -167,59 +185,68 @@ impl Registry {
     }
 
     /// Returns whether `node` is a current member and the local copy of its entries includes all changes up
-    /// to version `number`.
-    pub(crate) fn has_reached(&self, node: &NodeId, number: u64) -> bool {
-        let copy = self.nodes.get(node);
-        copy.is_some_and(|copy| {
-            copy.present && copy.listed == Boundary::ALL && copy.covered.is_none() && copy.version >= number
-        })
+    /// to `version`.
+    pub(crate) fn has_reached(&self, node: &NodeId, version: u64) -> bool {
+        let Some(copy) = self.nodes.get(node) else { return false };
+        let is_listed = copy.is_present && copy.listed == Boundary::ALL;
+        is_listed && copy.snapshot_cursor.is_none() && copy.version >= version
     }
 
     /// Applies a change to the local node's own registry entries, and assigns the next version number to the
     /// change.
-    pub(crate) fn change_own(&mut self, own: &NodeId, change: Change, events: &mut Vec<Event>) {
-        self.change(own, change, events);
-        let copy = self.nodes.entry(own.clone()).or_default();
-        (copy.announced, copy.is_confirmed) = (copy.version, true);
+    pub(crate) fn change_local(&mut self, local_id: &NodeId, change: Change, events: &mut Vec<Event>) {
+        self.apply_change(local_id, change, events);
+        self.nodes.entry(local_id.clone()).or_default().mark_authoritative();
     }
 
-    fn change(&mut self, node: &NodeId, change: Change, events: &mut Vec<Event>) {
+    /// Logs and applies the next change to the entries of `node`.
+    fn apply_change(&mut self, node: &NodeId, change: Change, events: &mut Vec<Event>) {
         let copy = self.nodes.entry(node.clone()).or_default();
         copy.version += 1;
-        let (number, log) = (copy.version, MIN_LOG_LEN + copy.entries.len());
+        let version = copy.version;
+
+        let max_log_len = MIN_LOG_LEN + copy.entries.len();
         copy.log.push_back(change.clone());
-        while copy.log.len() > log {
+        while copy.log.len() > max_log_len {
             copy.log.pop_front();
         }
+
         match change {
-            Change::Up(record) => self.add(node, number, record, events),
+            Change::Up(record) => self.add(node, version, record, events),
             Change::Down(number) => self.remove(node, number, events),
         }
     }
 
     fn add(&mut self, node: &NodeId, number: u64, mut record: Record, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
-        // The entry may already have arrived in a page. A single node must not exceed the size limit of the
-        // whole registry.
         let size = Size::of(&record);
-        let fits = copy.size.total <= self.max_bytes || copy.size.has_reserve_for(size, self.max_bytes);
-        if copy.entries.contains_key(&number) || !record.is_valid() || !fits {
+        // A single node must not exceed the size limit of the whole registry.
+        let has_capacity =
+            copy.size.total <= self.max_bytes || copy.size.has_reserve_for(size, self.max_bytes);
+        // The entry may already have arrived in a page of a snapshot.
+        let is_duplicate = copy.entries.contains_key(&number);
+        if is_duplicate || !record.is_valid() || !has_capacity {
             return;
         }
-        match self.kinds.get(&record.kind) {
-            Some(known) => record.kind = known.clone(),
-            None => drop(self.kinds.insert(record.kind.clone())),
+
+        // Share the strings with other entries.
+        if let Some(kind) = self.kinds.get(&record.kind) {
+            record.kind = kind.clone();
+        } else {
+            self.kinds.insert(record.kind.clone());
         }
-        if let Some(known) = self.names.shared(&record.name) {
-            record.name = known.clone();
+        if let Some(name) = self.names.shared(&record.name) {
+            record.name = name.clone();
         }
-        copy.size += size;
+
         let unreachable = copy.unreachable.clone();
         let entry = Arc::new(Entry { unreachable, ..Entry::new(node.clone(), number, record) });
         copy.entries.insert(number, entry.clone());
-        if copy.present {
+        copy.size += size;
+        if copy.is_present {
             self.size += size;
         }
+
         if copy.listed.includes(number) {
             self.list(entry, events);
         }
@@ -228,33 +255,42 @@ impl Registry {
     fn remove(&mut self, node: &NodeId, number: u64, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         let Some(entry) = copy.entries.remove(&number) else { return };
+
         let size = Size::of(&entry.record);
         copy.size -= size;
-        if copy.present {
+        if copy.is_present {
             self.size -= size;
         }
+
         if copy.listed.includes(number) {
             self.unlist(&entry, Ended::Stopped, events);
         }
     }
 
-    /// Makes an entry visible, unless it is a claim that loses to another claim.
+    /// Makes an entry visible, or hides it if it is a claim that loses to another claim.
     fn list(&mut self, entry: Arc<Entry>, events: &mut Vec<Event>) {
         if entry.record.is_claim()
-            && let Some(competitor) = self.claim(entry.name(), entry.kind()).cloned()
+            && let Some(holder) = self.claim(entry.name(), entry.kind()).cloned()
         {
-            // The copy of a node that has returned may be stale, so its claim waits until the copy is
-            // confirmed.
-            if !self.is_confirmed(&entry.node)
-                || self.is_confirmed(&competitor.node) && rank(&competitor) <= rank(&entry)
-            {
-                return self.hide(entry);
+            if !self.wins_against(&entry, &holder) {
+                self.hide(entry);
+                return;
             }
-            self.take_out(&competitor, Ended::Replaced, events);
-            self.hide(competitor);
+            self.remove_visible(&holder, Ended::Replaced, events);
+            self.hide(holder);
         }
+
         self.names.insert(entry.clone());
         events.push(Event::Up(entry));
+    }
+
+    /// Returns whether the claim `challenger` replaces the visible claim `holder`.
+    fn wins_against(&self, challenger: &Entry, holder: &Entry) -> bool {
+        // The copy of a node that has returned may be stale, so its claim waits until the copy is confirmed.
+        if !self.is_confirmed(&challenger.node) {
+            return false;
+        }
+        !self.is_confirmed(&holder.node) || rank(challenger) < rank(holder)
     }
 
     fn hide(&mut self, claim: Arc<Entry>) {
@@ -273,8 +309,12 @@ impl Registry {
 
     /// Returns the hidden claims of current members for `key`.
     fn hidden<'a>(&'a self, key: &ClaimKey) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
-        let is_present = |claim: &&Arc<Entry>| self.nodes.get(&claim.node).is_some_and(|copy| copy.present);
-        self.hidden_claims.get(key).into_iter().flatten().filter(is_present)
+        let claims = self.hidden_claims.get(key).into_iter().flatten();
+        claims.filter(|claim| self.is_present(&claim.node))
+    }
+
+    fn is_present(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|copy| copy.is_present)
     }
 
     fn is_confirmed(&self, node: &NodeId) -> bool {
@@ -292,38 +332,46 @@ impl Registry {
         self.hidden(key).find(|claim| !self.is_confirmed(&claim.node))
     }
 
-    fn unlist(&mut self, entry: &Arc<Entry>, why: Ended, events: &mut Vec<Event>) {
-        let was_visible = self.take_out(entry, why, events);
+    /// Reverses [`list`](Self::list). If the entry was the winning claim, the best hidden claim succeeds it.
+    fn unlist(&mut self, entry: &Arc<Entry>, reason: Ended, events: &mut Vec<Event>) {
+        let was_visible = self.remove_visible(entry, reason, events);
         if !entry.record.is_claim() {
             return;
         }
         self.unhide(entry);
-        // Promote the remaining claim with the lowest number.
-        let next = self.hidden(&key_of(entry)).min_by_key(|other| rank(other)).filter(|_| was_visible);
-        if let Some(next) = next.cloned() {
-            self.unhide(&next);
-            let next = self.recreate(&next);
-            self.list(next, events);
+
+        if was_visible {
+            let successor = self.hidden(&key_of(entry)).min_by_key(|claim| rank(claim)).cloned();
+            if let Some(successor) = successor {
+                self.list_hidden_claim(&successor, events);
+            }
         }
     }
 
-    /// Removes an entry from the visible set. Returns whether the entry was visible.
-    fn take_out(&mut self, entry: &Arc<Entry>, why: Ended, events: &mut Vec<Event>) -> bool {
-        if !self.names.remove(entry) {
-            return false;
+    /// Lets a hidden claim compete for its name again.
+    fn list_hidden_claim(&mut self, claim: &Arc<Entry>, events: &mut Vec<Event>) {
+        self.unhide(claim);
+        let claim = self.recreate(claim);
+        self.list(claim, events);
+    }
+
+    /// Removes an entry from the visible set, and ends it. Returns whether the entry was visible.
+    fn remove_visible(&mut self, entry: &Arc<Entry>, reason: Ended, events: &mut Vec<Event>) -> bool {
+        let was_visible = self.names.remove(entry);
+        if was_visible {
+            let _ = entry.ended.set(reason);
+            events.push(Event::Down(entry.clone(), reason));
         }
-        let _ = entry.ended.set(why);
-        events.push(Event::Down(entry.clone(), why));
-        true
+        was_visible
     }
 
     /// Replaces a registry entry that has ended with a new, live entry for the same actor.
     fn recreate(&mut self, entry: &Entry) -> Arc<Entry> {
-        let new = Arc::new(entry.renewed(&entry.node));
+        let renewed = Arc::new(entry.renewed(&entry.node));
         if let Some(copy) = self.nodes.get_mut(&entry.node) {
-            copy.entries.insert(entry.number, new.clone());
+            copy.entries.insert(entry.number, renewed.clone());
         }
-        new
+        renewed
     }
 
     /// Returns whether the registry has a copy of a node's entries, even if the node is not a current member.
@@ -334,8 +382,8 @@ impl Registry {
 
 /// Returns the rank of a claim, which is the same on all nodes. The lowest rank wins.
 fn rank(entry: &Entry) -> (u64, &NodeId, u64) {
-    let claim = if let Role::Claim(number) = entry.record.role { number } else { u64::MAX };
-    (claim, &entry.node, entry.number)
+    let priority = if let Role::Claim(priority) = entry.record.role { priority } else { u64::MAX };
+    (priority, &entry.node, entry.number)
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Handles to registered actors, and load balancing between them.
+//! [`Service`], the handle through which an application sends messages to a registered actor, and load balancing
+//! between the actors that share a name.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -53,18 +54,20 @@ impl<M> fmt::Debug for Service<M> {
 }
 
 /// A guard that counts a request as in flight to an actor. Dropping the guard decrements the actor's count.
-struct InFlightGuard(Arc<Entry>);
+struct InFlightGuard {
+    entry: Arc<Entry>,
+}
 
 impl InFlightGuard {
     fn new(entry: &Arc<Entry>) -> Self {
-        entry.busy.fetch_add(1, Relaxed);
-        Self(entry.clone())
+        entry.in_flight.fetch_add(1, Relaxed);
+        Self { entry: entry.clone() }
     }
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.0.busy.fetch_sub(1, Relaxed);
+        self.entry.in_flight.fetch_sub(1, Relaxed);
     }
 }
 
@@ -77,34 +80,40 @@ impl<M: PeerMessage> Service<M> {
     pub(crate) fn find(inner: &Arc<Inner>, name: &str, choice: Choice) -> Result<Self, NotFound> {
         let state = inner.read();
 
-        // Choose only among the actors on the best nodes.
-        let marked = availability::marked_nodes(&state);
+        // Only the actors with the lowest rank are candidates. Reachable nodes rank before unreachable nodes, and
+        // availability breaks ties.
+        let marked_nodes = availability::marked_nodes(&state);
         let rank = |entry: &Arc<Entry>| {
-            let availability = match marked.get(&&entry.node).copied().unwrap_or_default() {
-                Availability::Ineligible if choice == Choice::Nearest && entry.node == state.id => {
-                    Availability::Eligible
-                }
-                availability => availability,
-            };
+            let mut availability = marked_nodes.get(&&entry.node).copied().unwrap_or_default();
+            // `Nearest` selects a local actor even if this node is drained or starting.
+            if availability == Availability::Ineligible && choice == Choice::Nearest && entry.node == state.id
+            {
+                availability = Availability::Eligible;
+            }
             (entry.is_unreachable(), availability)
         };
-        let best = state.actors(name, M::KIND).map(rank).min();
-        let all = || state.actors(name, M::KIND).filter(|entry| Some(rank(entry)) == best);
+        let best_rank = state.actors(name, M::KIND).map(rank).min();
+        let candidates = || state.actors(name, M::KIND).filter(|entry| Some(rank(entry)) == best_rank);
 
-        // Rotate the starting position on each call.
-        let in_turn = |count: usize| inner.turn.fetch_add(1, Relaxed) % count.max(1);
-        let entry = match choice {
-            Choice::Any => all().nth(in_turn(all().count())),
-            Choice::Nearest => all().min_by_key(|entry| inner.distance(&state, &entry.node)),
+        let chosen = match choice {
+            Choice::Any => round_robin(inner, candidates),
+            Choice::Nearest => candidates().min_by_key(|entry| inner.distance(&state, &entry.node)),
             Choice::LeastLoaded => {
-                let least = all().map(|entry| entry.busy.load(Relaxed)).min();
-                let idle = || all().filter(|entry| Some(entry.busy.load(Relaxed)) == least);
-                idle().nth(in_turn(idle().count())).or_else(|| all().next())
+                let min_load = candidates().map(|entry| entry.in_flight.load(Relaxed)).min();
+                let least_loaded =
+                    || candidates().filter(|entry| Some(entry.in_flight.load(Relaxed)) == min_load);
+                // Other threads change the loads, so no candidate may have the minimum load any more.
+                round_robin(inner, least_loaded).or_else(|| candidates().next())
             }
         };
-        entry.map(|entry| Self::new(inner, entry)).ok_or_else(|| not_found::<M>(&state, name))
+
+        match chosen {
+            Some(entry) => Ok(Self::new(inner, entry)),
+            None => Err(not_found::<M>(&state, name)),
+        }
     }
 
+    /// Returns a handle to the actor of an entry, if that actor handles messages `M`.
     pub(crate) fn of_entry(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Result<Self, NotFound> {
         if !entry.is_actor() {
             return Err(NotFound::Name(entry.name().to_owned()));
@@ -123,12 +132,17 @@ impl<M: PeerMessage> Service<M> {
 
     /// Returns a [`Peer`] handle that sends messages to this actor.
     pub(super) fn peer(&self) -> Result<Peer, SendError> {
-        let (node, id) = (self.services.node.upgrade().ok_or(SendError::Stopped)?, &self.entry.node);
+        let node = self.services.node.upgrade().ok_or(SendError::Stopped)?;
+
         // Compare names only, because local actors keep running when this node becomes a new instance.
-        let is_own = id.name() == node.view().local().name();
-        let peer = if is_own { Some(node.loopback()) } else { node.peer(id) };
-        let gone = if node.is_running() { SendError::Gone } else { SendError::Stopped };
-        peer.map(|peer| peer.at(self.entry.number)).ok_or(gone)
+        let is_local = self.entry.node.name() == node.view().local().name();
+        let peer = if is_local { Some(node.loopback()) } else { node.peer(&self.entry.node) };
+
+        match peer {
+            Some(peer) => Ok(peer.at(self.entry.number)),
+            None if node.is_running() => Err(SendError::Gone),
+            None => Err(SendError::Stopped),
+        }
     }
 
     /// Sends a message to the actor and waits for the result, like [`Peer::ask`].
@@ -137,7 +151,7 @@ impl<M: PeerMessage> Service<M> {
     /// Returns an [`AskError`]. After `NotSent(Never(..))` the request was not executed, so it is safe to
     /// retry with another actor.
     pub async fn ask(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
-        let _busy = InFlightGuard::new(&self.entry);
+        let _in_flight = InFlightGuard::new(&self.entry);
         self.peer().map_err(AskError::Send)?.ask(msg, within).await
     }
 
@@ -152,10 +166,10 @@ impl<M: PeerMessage> Service<M> {
         msg: &M,
         within: Duration,
     ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
-        let busy = InFlightGuard::new(&self.entry);
+        let in_flight = InFlightGuard::new(&self.entry);
         let response = self.peer()?.ask_wait(msg, within).await?;
         Ok(async move {
-            let _busy = busy;
+            let _in_flight = in_flight;
             response.await
         })
     }
@@ -192,13 +206,22 @@ impl<M: PeerMessage> Service<M> {
     }
 }
 
+/// Selects one of the items that `candidates` returns. Each call on a node moves on by one position.
+fn round_robin<I: Iterator>(inner: &Inner, candidates: impl Fn() -> I) -> Option<I::Item> {
+    let count = candidates().count();
+    let turn = inner.round_robin_turn.fetch_add(1, Relaxed);
+    candidates().nth(turn % count.max(1))
+}
+
+/// Returns the error for a failed lookup, with the KINDs that are registered under the name instead.
 fn not_found<M: PeerMessage>(state: &State, name: &str) -> NotFound {
-    let mut kinds: Vec<_> =
-        state.registry.all_of_name(name).map(|entry| format!("{:?}", entry.kind())).collect();
+    let entries = state.registry.all_of_name(name);
+    let mut kinds: Vec<_> = entries.map(|entry| format!("{:?}", entry.kind())).collect();
+    if kinds.is_empty() {
+        return NotFound::Name(name.to_owned());
+    }
+
     kinds.sort();
     kinds.dedup();
-    match &kinds[..] {
-        [] => NotFound::Name(name.to_owned()),
-        _ => NotFound::Kind { name: name.to_owned(), kind: M::KIND, others: kinds.join(", ") },
-    }
+    NotFound::Kind { name: name.to_owned(), kind: M::KIND, others: kinds.join(", ") }
 }

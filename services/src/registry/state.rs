@@ -1,4 +1,8 @@
 //! The registry state that is guarded by one lock: the entries and everything that observes them.
+//!
+//! [`State::change`] changes the entries, and passes the resulting events to watchers, waiting tasks and
+//! [extensions](super::extension). A *claim* is a registration that owns its name exclusively, and a *standby* is a
+//! task that waits to claim a name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,36 +30,78 @@ pub(crate) struct RegistrationState {
 
 impl RegistrationState {
     /// Records why the registration ended. Only the first call has an effect.
-    pub(crate) fn end(&self, why: Ended) {
-        self.ended.send_if_modified(|ended| ended.is_none() && ended.replace(why).is_none());
+    pub(crate) fn end(&self, reason: Ended) {
+        self.ended.send_if_modified(|ended| {
+            let is_first_call = ended.is_none();
+            if is_first_call {
+                *ended = Some(reason);
+            }
+            is_first_call
+        });
     }
 
     /// Waits until the registration ends, and returns the reason.
     pub(crate) fn ended(&self) -> impl Future<Output = Ended> + Send + use<> {
-        let mut ended = self.ended.subscribe();
-        async move { ended.wait_for(Option::is_some).await.map_or(None, |ended| *ended).unwrap_or(Ended::Unknown) }
+        let mut receiver = self.ended.subscribe();
+        async move {
+            match receiver.wait_for(Option::is_some).await {
+                Ok(reason) => reason.unwrap_or(Ended::Unknown),
+                Err(_) => Ended::Unknown,
+            }
+        }
     }
 }
 
 /// A registered local actor.
 pub(crate) struct LocalActor {
-    pub(crate) since: Instant,
+    pub(crate) registered_at: Instant,
     /// The registration's state, which is shared with the application's
     /// [`Registration`](crate::Registration).
-    pub(crate) held: Arc<RegistrationState>,
+    pub(crate) registration: Arc<RegistrationState>,
     pub(crate) is_connected: Arc<IsConnected>,
     /// The subscription that delivers messages to the actor.
-    pub(crate) serving: Option<Subscription>,
+    pub(crate) handler: Option<Subscription>,
     /// Called when the registration ends. A subscriber uses this to leave its topic.
     pub(crate) on_end: Option<Box<dyn FnOnce() + Send + Sync>>,
     /// The details of the actor's claim, if it has claimed its name exclusively.
-    pub(crate) claim: Option<OwnClaim>,
+    pub(crate) claim: Option<LocalClaim>,
 }
 
 impl LocalActor {
     pub(crate) fn new(is_connected: Arc<IsConnected>) -> Self {
-        let held = Arc::new(RegistrationState { number: AtomicU64::new(0), ended: watch::Sender::new(None) });
-        Self { since: now(), held, is_connected, serving: None, on_end: None, claim: None }
+        let registration = RegistrationState { number: AtomicU64::new(0), ended: watch::Sender::new(None) };
+        Self {
+            registered_at: now(),
+            registration: Arc::new(registration),
+            is_connected,
+            handler: None,
+            on_end: None,
+            claim: None,
+        }
+    }
+
+    /// Returns whether the actor has a claim that ends when this node cannot reach a quorum.
+    pub(crate) fn needs_majority(&self) -> bool {
+        self.claim.as_ref().is_some_and(|claim| claim.needs_majority)
+    }
+}
+
+impl Drop for LocalActor {
+    fn drop(&mut self) {
+        self.registration.end(Ended::Unknown);
+
+        // An actor that has lost its claim must not handle its queued messages while its successor runs.
+        let has_lost_claim =
+            matches!(*self.registration.ended.borrow(), Some(Ended::Replaced | Ended::NoMajority));
+        match self.handler.take() {
+            Some(handler) if has_lost_claim => cancel_handler(handler),
+            // Dropping the handler still delivers the queued messages.
+            handler => drop(handler),
+        }
+
+        if let Some(on_end) = self.on_end.take() {
+            on_end();
+        }
     }
 }
 
@@ -66,31 +112,14 @@ pub(crate) type IsConnected = dyn Fn() -> bool + Send + Sync;
 pub(crate) type ServeClaim = dyn Fn(&Cluster, u64) -> Result<Option<Subscription>, Stopped> + Send + Sync;
 
 /// A claim held by this node.
-pub(crate) struct OwnClaim {
-    pub(crate) made: Instant,
+pub(crate) struct LocalClaim {
+    pub(crate) claimed_at: Instant,
     /// The fallback priority number of the claim. This node may later discover that it made the claim on the
     /// minority side of a partition. The fallback then replaces the claim's current number.
-    pub(crate) minority_number: u64,
+    pub(crate) minority_priority: u64,
     /// Whether the claim ends when this node cannot reach a quorum.
     pub(crate) needs_majority: bool,
     pub(crate) serve: Arc<ServeClaim>,
-}
-
-impl Drop for LocalActor {
-    fn drop(&mut self) {
-        self.held.end(Ended::Unknown);
-
-        // A deposed singleton must not work through its backlog beside its successor.
-        let is_deposed = matches!(*self.held.ended.borrow(), Some(Ended::Replaced | Ended::NoMajority));
-        match self.serving.take() {
-            Some(serving) if is_deposed => cancel_handler(serving),
-            serving => drop(serving),
-        }
-
-        if let Some(on_end) = self.on_end.take() {
-            on_end();
-        }
-    }
 }
 
 pub(crate) struct State {
@@ -98,12 +127,12 @@ pub(crate) struct State {
     pub(crate) id: NodeId,
     pub(crate) registry: Registry,
     /// The local actors, by registration number.
-    pub(crate) own: BTreeMap<u64, LocalActor>,
+    pub(crate) local_actors: BTreeMap<u64, LocalActor>,
     /// The version of the first local change that has not been broadcast yet.
-    pub(crate) unsent: u64,
+    pub(crate) first_unsent_version: u64,
     /// Whether to send the next registry broadcast even if there are no changes to report, so that peers
     /// learn of this node.
-    pub(crate) announces: bool,
+    pub(crate) must_announce: bool,
     /// When this node last broadcast a change to its entries.
     pub(crate) last_broadcast: Option<Instant>,
     /// Whether the node has stopped.
@@ -112,14 +141,14 @@ pub(crate) struct State {
     pub(crate) ended_claims: EndedClaims,
     /// A notifier for each name that local standbys are waiting to claim. It wakes those standbys when the
     /// name's claim or its set of standbys changes.
-    claim_notifier: BTreeMap<ClaimKey, Arc<Notify>>,
+    claim_notifiers: BTreeMap<ClaimKey, Arc<Notify>>,
     /// A channel for each named group of keyed actors. It notifies the group's local hosts and callers when
     /// the group's set of hosts changes.
     host_changes: BTreeMap<Arc<str>, watch::Sender<()>>,
     pub(crate) watchers: Watchers,
     /// The channels that notify waiting tasks when a registry entry ends, keyed by the entry's node and
     /// registration number.
-    pub(crate) ends: BTreeMap<(NodeId, u64), Vec<oneshot::Sender<Ended>>>,
+    pub(crate) end_waiters: BTreeMap<(NodeId, u64), Vec<oneshot::Sender<Ended>>>,
     extensions: Extensions,
     /// Round-trip times to other nodes.
     pub(crate) round_trips: BTreeMap<NodeId, Duration>,
@@ -128,24 +157,27 @@ pub(crate) struct State {
 impl State {
     pub(crate) fn new(view: &View, max_bytes: usize, extensions: Extensions) -> Self {
         let id = view.local().id.clone();
+
+        // This node is a member from the start. Extensions are notified only about peers.
         let mut registry = Registry::new(max_bytes);
-        registry.present(&id, now(), &mut Vec::new());
+        registry.mark_present(&id, now(), &mut Vec::new());
         registry.confirm(&id, &mut Vec::new());
         registry.transitions.clear();
+
         Self {
             id,
             registry,
-            own: BTreeMap::new(),
-            unsent: 1,
-            announces: false,
+            local_actors: BTreeMap::new(),
+            first_unsent_version: 1,
+            must_announce: false,
             last_broadcast: None,
             closed: false,
             reachability: Reachability::new(view, now()),
             ended_claims: EndedClaims::default(),
-            claim_notifier: BTreeMap::new(),
+            claim_notifiers: BTreeMap::new(),
             host_changes: BTreeMap::new(),
             watchers: Watchers::default(),
-            ends: BTreeMap::new(),
+            end_waiters: BTreeMap::new(),
             extensions,
             round_trips: BTreeMap::new(),
         }
@@ -161,33 +193,42 @@ impl State {
     ) -> (T, Vec<LocalActor>) {
         let mut events = Vec::new();
         let result = change(&mut self.registry, &mut events);
-        let mut removed = Vec::new();
-        while !events.is_empty() {
-            let mut more = Vec::new();
-            for event in events {
-                // Withdraw a local claim that has lost, so that peers forget it.
-                if let Event::Down(entry, Ended::Replaced) = &event
-                    && entry.node == self.id
-                {
-                    let own = self.own.remove(&entry.number);
-                    if let Some(own) = &own {
-                        own.held.end(Ended::Replaced);
-                    }
-                    removed.extend(own);
-                    self.registry.change_own(&self.id, Change::Down(entry.number), &mut more);
-                }
-                self.notify(event);
-            }
-            events = more;
+        let removed = self.dispatch(events);
+
+        for transition in std::mem::take(&mut self.registry.transitions) {
+            self.report_transition(&transition);
         }
-        std::mem::take(&mut self.registry.transitions).iter().for_each(|transition| self.report(transition));
         self.free_garbage();
         (result, removed)
     }
 
+    /// Notifies the observers of each event, and withdraws the local claims that have lost, so that peers forget
+    /// them. Returns the actors of those claims.
+    fn dispatch(&mut self, mut events: Vec<Event>) -> Vec<LocalActor> {
+        let mut removed = Vec::new();
+        // Withdrawing a claim is a change too, which may cause further events.
+        while !events.is_empty() {
+            for event in std::mem::take(&mut events) {
+                if let Event::Down(entry, Ended::Replaced) = &event
+                    && entry.node == self.id
+                {
+                    if let Some(actor) = self.local_actors.remove(&entry.number) {
+                        actor.registration.end(Ended::Replaced);
+                        removed.push(actor);
+                    }
+                    self.registry.change_local(&self.id, Change::Down(entry.number), &mut events);
+                }
+                self.notify(&event);
+            }
+        }
+        removed
+    }
+
     /// Notifies the extensions of a change to the membership.
-    pub(crate) fn report(&self, transition: &Transition) {
-        self.extensions.iter().for_each(|extension| extension.on_member(transition));
+    pub(crate) fn report_transition(&self, transition: &Transition) {
+        for extension in self.extensions.iter() {
+            extension.on_member(transition);
+        }
     }
 
     fn free_garbage(&mut self) {
@@ -195,108 +236,138 @@ impl State {
         drop_in_background(garbage, len);
     }
 
-    /// Applies membership changes to the next slice of entries. Returns the same as [`change`](Self::change).
+    /// Applies membership changes to the next slice of entries. Returns the local actors whose registrations ended,
+    /// like [`change`](Self::change).
     #[must_use]
     pub(crate) fn settle(&mut self) -> Vec<LocalActor> {
-        let showed_all = self.registry.shows_all_members();
-        let (entries, removed) = self.change(Registry::settle);
-        if !showed_all && self.registry.shows_all_members() {
-            self.notify_all_claimants();
+        let showed_all_members = self.registry.shows_all_members();
+        let (changed_reachability, removed) = self.change(Registry::settle);
+        if !showed_all_members && self.registry.shows_all_members() {
+            self.wake_all_standbys();
         }
-        self.report_reachability(entries);
+        self.report_reachability(changed_reachability);
         removed
     }
 
-    /// Waits until a registry entry ends, and returns the reason. If the entry has already ended, `known`
-    /// must hold the reason, which is then returned immediately.
-    pub(crate) fn end_of(
-        &mut self,
-        entry: (NodeId, u64),
-        known: Option<Ended>,
-    ) -> impl Future<Output = Ended> + Send + use<> {
-        let (sender, ended) = oneshot::channel();
-        let known = known.or(self.closed.then_some(Ended::Unknown));
-        if known.is_none() {
-            let waiting = self.ends.entry(entry).or_default();
-            waiting.retain(|other: &oneshot::Sender<Ended>| !other.is_closed());
-            waiting.push(sender);
+    /// Waits until a registry entry ends, and returns the reason.
+    pub(crate) fn wait_for_end(&mut self, entry: &Entry) -> impl Future<Output = Ended> + Send + use<> {
+        let known_reason = match entry.ended.get() {
+            Some(reason) => Some(*reason),
+            None if self.closed => Some(Ended::Unknown),
+            None => None,
+        };
+
+        let (sender, receiver) = oneshot::channel();
+        if known_reason.is_none() {
+            let waiters = self.end_waiters.entry((entry.node.clone(), entry.number)).or_default();
+            waiters.retain(|waiter| !waiter.is_closed());
+            waiters.push(sender);
         }
+
         async move {
-            match known {
-                Some(ended) => ended,
-                None => ended.await.unwrap_or(Ended::Unknown),
+            match known_reason {
+                Some(reason) => reason,
+                None => receiver.await.unwrap_or(Ended::Unknown),
             }
         }
     }
 
-    /// Applies a change to the local registrations.
+    /// Applies a change to the local registrations. Returns the local actors whose registrations ended, like
+    /// [`change`](Self::change).
     #[must_use]
-    pub(crate) fn change_own(&mut self, change: Change) -> Vec<LocalActor> {
+    pub(crate) fn change_local(&mut self, change: Change) -> Vec<LocalActor> {
         let id = self.id.clone();
-        self.change(|registry, events| registry.change_own(&id, change, events)).1
+        let ((), removed) = self.change(|registry, events| registry.change_local(&id, change, events));
+        removed
     }
 
     /// Returns whether this node has registry changes or an announcement that it has not broadcast yet.
-    pub(crate) fn is_unsent(&self) -> bool {
-        self.announces || self.registry.version(&self.id) >= self.unsent
+    pub(crate) fn needs_broadcast(&self) -> bool {
+        self.must_announce || self.has_unsent_changes()
+    }
+
+    pub(crate) fn has_unsent_changes(&self) -> bool {
+        self.registry.version(&self.id) >= self.first_unsent_version
+    }
+
+    /// Makes the next broadcast start again at the first local change, for peers that have none of the local entries.
+    pub(crate) fn restart_broadcasts(&mut self) {
+        self.first_unsent_version = 1;
+        self.must_announce = true;
     }
 
     /// Switches this node to a new instance ID, keeping its actors.
     #[must_use]
-    pub(crate) fn become_instance(&mut self, id: NodeId) -> Vec<LocalActor> {
-        let before = std::mem::replace(&mut self.id, id.clone());
-        let numbers: Vec<u64> = self.own.keys().copied().collect();
+    pub(crate) fn become_instance(&mut self, new_id: NodeId) -> Vec<LocalActor> {
+        let old_id = std::mem::replace(&mut self.id, new_id.clone());
+
         // The actors keep running, so move their waiters to the new ID.
-        for number in numbers {
-            if let Some(waiting) = self.ends.remove(&(before.clone(), number)) {
-                self.ends.insert((id.clone(), number), waiting);
+        for &number in self.local_actors.keys() {
+            if let Some(waiters) = self.end_waiters.remove(&(old_id.clone(), number)) {
+                self.end_waiters.insert((new_id.clone(), number), waiters);
             }
         }
-        (self.unsent, self.announces) = (1, true);
-        self.extensions.iter().for_each(|extension| extension.on_new_instance(&id));
-        let ((), removed) = self.change(|registry, events| registry.rename(&before, &id, now(), events));
-        self.report(&Transition::Reconnected);
+
+        self.restart_broadcasts();
+        for extension in self.extensions.iter() {
+            extension.on_new_instance(&new_id);
+        }
+        let ((), removed) = self.change(|registry, events| registry.rename(&old_id, &new_id, now(), events));
+        self.report_transition(&Transition::Reconnected);
         removed
     }
 
-    fn notify(&mut self, event: Event) {
-        if let Event::Down(entry, why) = &event
-            && let Some(waiting) = self.ends.remove(&(entry.node.clone(), entry.number))
+    /// Passes an event to the observers of its entry. The entry's role and KIND determine who they are.
+    fn notify(&mut self, event: &Event) {
+        if let Event::Down(entry, reason) = event
+            && let Some(waiters) = self.end_waiters.remove(&(entry.node.clone(), entry.number))
         {
-            waiting.into_iter().for_each(|end| {
-                let _ = end.send(*why);
-            });
+            for waiter in waiters {
+                let _ = waiter.send(*reason);
+            }
         }
-        let (Event::Up(entry) | Event::Down(entry, _)) = &event;
+
+        let (Event::Up(entry) | Event::Down(entry, _)) = event;
         match entry.record.role {
             Role::Hub if entry.kind() == STANDBY => {
+                // The label of a standby is the KIND that it waits to claim.
                 let kind = entry.record.label.clone().unwrap_or_default();
-                self.notify_claimants(&(entry.record.name.clone(), kind));
+                self.wake_standbys(&(entry.record.name.clone(), kind));
             }
             Role::Hub if [HOST, OFFER].contains(&entry.kind()) => {
-                self.host_changes.get(entry.name()).iter().for_each(|notifier| notifier.send_replace(()));
+                if let Some(sender) = self.host_changes.get(entry.name()) {
+                    sender.send_replace(());
+                }
             }
             Role::Hub => {
-                self.extensions.iter().for_each(|extension| extension.on_hub_event(&event, &self.id))
-            }
-            Role::Claim(number) => {
-                let key = key_of(entry);
-                match event {
-                    Event::Up(_) => self.ended_claims.on_new_claim(&key, number, &entry.node),
-                    Event::Down(_, Ended::Replaced) => {}
-                    Event::Down(_, why) => {
-                        let died = why == Ended::NodeDead;
-                        let unresponsive_since =
-                            self.reachability.unresponsive_since(&entry.node).filter(|_| died);
-                        let node = Some(entry.node.clone());
-                        let ended = EndedClaim { number, node, at: now(), died, unresponsive_since };
-                        self.ended_claims.record_end(key.clone(), ended);
-                    }
+                for extension in self.extensions.iter() {
+                    extension.on_hub_event(event, &self.id);
                 }
-                self.notify_claimants(&key);
+            }
+            Role::Claim(priority) => {
+                let key = key_of(entry);
+                self.update_ended_claims(&key, priority, event);
+                self.wake_standbys(&key);
                 self.watchers.notify(entry, &event.clone().into());
             }
-            _ => self.watchers.notify(entry, &event.clone().into()),
+            Role::Actor | Role::Subscriber => self.watchers.notify(entry, &event.clone().into()),
+        }
+    }
+
+    /// Records that a claim of `key` has begun or ended.
+    fn update_ended_claims(&mut self, key: &ClaimKey, priority: u64, event: &Event) {
+        match event {
+            Event::Up(entry) => self.ended_claims.on_new_claim(key, priority, &entry.node),
+            // Only the end of a winning claim is recorded.
+            Event::Down(_, Ended::Replaced) => {}
+            Event::Down(entry, reason) => {
+                let has_died = *reason == Ended::NodeDead;
+                let unresponsive_since =
+                    if has_died { self.reachability.unresponsive_since(&entry.node) } else { None };
+                let node = Some(entry.node.clone());
+                let ended = EndedClaim { priority, node, ended_at: now(), has_died, unresponsive_since };
+                self.ended_claims.record_end(key.clone(), ended);
+            }
         }
     }
 
@@ -308,15 +379,18 @@ impl State {
 
     fn report_reachability(&mut self, entries: Vec<Arc<Entry>>) {
         for entry in entries.iter().filter(|entry| entry.record.role != Role::Hub) {
-            let event =
-                if entry.is_unreachable() { ServiceEvent::Unreachable } else { ServiceEvent::Reachable };
-            self.watchers.notify(entry, &event(entry.clone()));
+            let event = if entry.is_unreachable() {
+                ServiceEvent::Unreachable(entry.clone())
+            } else {
+                ServiceEvent::Reachable(entry.clone())
+            };
+            self.watchers.notify(entry, &event);
         }
     }
 
     /// Returns the notifier that wakes the standbys for a name.
     pub(crate) fn claim_notifier(&mut self, key: &ClaimKey) -> Arc<Notify> {
-        self.claim_notifier.entry(key.clone()).or_default().clone()
+        self.claim_notifiers.entry(key.clone()).or_default().clone()
     }
 
     /// Returns a receiver that signals changes to the hosts of the keyed actors of `name`.
@@ -324,13 +398,17 @@ impl State {
         self.host_changes.entry(name.clone()).or_default().subscribe()
     }
 
-    fn notify_claimants(&self, key: &ClaimKey) {
-        self.claim_notifier.get(key).iter().for_each(|notifier| notifier.notify_waiters());
+    fn wake_standbys(&self, key: &ClaimKey) {
+        if let Some(notifier) = self.claim_notifiers.get(key) {
+            notifier.notify_waiters();
+        }
     }
 
     /// Wakes all local standbys. Called once this node has received the registry entries of its peers.
-    pub(crate) fn notify_all_claimants(&self) {
-        self.claim_notifier.values().for_each(|notifier| notifier.notify_waiters());
+    pub(crate) fn wake_all_standbys(&self) {
+        for notifier in self.claim_notifiers.values() {
+            notifier.notify_waiters();
+        }
     }
 
     /// Drops state that is no longer needed:
@@ -339,31 +417,40 @@ impl State {
     /// - Expired records of ended claims.
     /// - Unused notifiers, and unused state of the extensions.
     /// - Measurements of nodes that the registry no longer knows.
-    pub(crate) fn forget(&mut self, at: Instant) {
-        self.registry.forget(at);
+    pub(crate) fn forget_unused(&mut self, now: Instant) {
+        self.registry.forget_expired(now);
         self.free_garbage();
-        self.ended_claims.forget(at);
-        self.claim_notifier.retain(|_, notifier| Arc::strong_count(notifier) > 1);
-        self.host_changes.retain(|_, notifier| notifier.receiver_count() > 0);
-        self.extensions.iter().for_each(|extension| extension.forget_unused());
+        self.ended_claims.forget_expired(now);
+
+        self.claim_notifiers.retain(|_, notifier| Arc::strong_count(notifier) > 1);
+        self.host_changes.retain(|_, sender| sender.receiver_count() > 0);
+        for extension in self.extensions.iter() {
+            extension.forget_unused();
+        }
+
         self.round_trips.retain(|node, _| self.registry.knows(node));
-        self.reachability.forget(|node| self.registry.knows(node));
+        self.reachability.retain_members(|node| self.registry.knows(node));
     }
 
     /// Returns the existing claim that prevents a new claim of `key`. This is the winning claim, if there is
     /// one. Otherwise it is an unconfirmed claim, whose node has rejoined but has not yet confirmed that it
     /// still claims the name.
     pub(crate) fn holder(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
-        self.registry.claim(&key.0, &key.1).or_else(|| self.registry.unconfirmed_claim(key))
+        let (name, kind) = key;
+        self.registry.claim(name, kind).or_else(|| self.registry.unconfirmed_claim(key))
+    }
+
+    /// Returns the entry and the actor of the winning claim for a name and KIND, if this node holds that claim.
+    pub(crate) fn local_claim(&self, name: &str, kind: &str) -> Option<(&Entry, &LocalActor)> {
+        let entry = self.registry.claim(name, kind).filter(|claim| claim.node == self.id)?;
+        let actor = self.local_actors.get(&entry.number)?;
+        Some((entry, actor))
     }
 
     /// Returns the actors that match a pattern.
     pub(crate) fn matching(&self, pattern: &Pattern) -> Vec<Arc<Entry>> {
-        self.registry
-            .matching(pattern, None)
-            .filter(|entry| entry.record.role != Role::Hub)
-            .cloned()
-            .collect()
+        let entries = self.registry.matching(pattern, None);
+        entries.filter(|entry| entry.record.role != Role::Hub).cloned().collect()
     }
 
     /// Returns the actors of a name that handle messages of the given KIND.

@@ -14,11 +14,13 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_LINES: u32 = 10;
 
 /// A rate-limited log of stopped actors.
-pub(crate) struct StoppedActors(LogLimiter);
+pub(crate) struct StoppedActors {
+    limiter: LogLimiter,
+}
 
 impl Default for StoppedActors {
     fn default() -> Self {
-        Self(LogLimiter::new(MAX_LINES, LOG_INTERVAL))
+        Self { limiter: LogLimiter::new(MAX_LINES, LOG_INTERVAL) }
     }
 }
 
@@ -26,8 +28,13 @@ impl StoppedActors {
     /// Logs that a local actor has stopped. If the rate limit is exceeded, the line is suppressed, and the
     /// next logged line reports the number of suppressed lines.
     pub(crate) fn log(&self, entry: &Entry) {
-        let Some(left_out) = self.0.allow("stopped", now()) else { return };
-        let (node, name, kind) = (entry.node().name(), entry.name(), entry.kind());
-        tracing::info!(node, %name, kind, left_out, "registered actor stopped; removing its entry");
+        let Some(left_out) = self.limiter.allow("stopped", now()) else { return };
+        tracing::info!(
+            node = entry.node().name(),
+            name = %entry.name(),
+            kind = entry.kind(),
+            left_out,
+            "registered actor stopped; removing its entry"
+        );
     }
 }

@@ -1,4 +1,7 @@
 //! Watches, which send an actor a snapshot of the matching registrations and then every change.
+//!
+//! Each watch has a [`WatchQueue`]. The registry adds events to that queue, and a task takes them out and sends them
+//! to the actor. The same task collects a snapshot in slices, so the registry may change while it does so.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -36,14 +39,17 @@ impl From<Event> for ServiceEvent {
     fn from(event: Event) -> Self {
         match event {
             Event::Up(entry) => Self::Up(entry),
-            Event::Down(entry, why) => Self::Down(entry, why),
+            Event::Down(entry, reason) => Self::Down(entry, reason),
         }
     }
 }
 
 /// A guard for a watch. Dropping it ends the watch, unless it is [detached](Watch::detach).
 #[must_use = "a watch ends when it is dropped, even by `let _ =`; keep it in a variable, or call `.detach()`"]
-pub struct Watch(Option<Arc<WatchQueue>>);
+pub struct Watch {
+    /// `None` once the watch is detached.
+    queue: Option<Arc<WatchQueue>>,
+}
 
 impl std::fmt::Debug for Watch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -54,13 +60,13 @@ impl std::fmt::Debug for Watch {
 impl Watch {
     /// Keeps the watch active for as long as the watching actor runs.
     pub fn detach(mut self) {
-        self.0 = None;
+        self.queue = None;
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        if let Some(queue) = self.0.take() {
+        if let Some(queue) = self.queue.take() {
             queue.close();
         }
     }
@@ -69,7 +75,7 @@ impl Drop for Watch {
 /// All watches of a node.
 #[derive(Default)]
 pub(crate) struct Watchers {
-    /// The watches of a single name. An application may have one for each room.
+    /// The watches of a single name. They are indexed because there may be many, such as one for each chat room.
     by_name: BTreeMap<String, Vec<Arc<WatchQueue>>>,
     by_prefix: Vec<(Pattern, Arc<WatchQueue>)>,
 }
@@ -77,17 +83,18 @@ pub(crate) struct Watchers {
 impl Watchers {
     pub(crate) fn add(&mut self, pattern: Pattern) -> (Watch, Arc<WatchQueue>) {
         let queue = Arc::<WatchQueue>::default();
-        if pattern.any_end {
+        if pattern.is_prefix {
             self.by_prefix.push((pattern, queue.clone()));
         } else {
             self.by_name.entry(pattern.text).or_default().push(queue.clone());
         }
-        (Watch(Some(queue.clone())), queue)
+        let watch = Watch { queue: Some(queue.clone()) };
+        (watch, queue)
     }
 
     /// Removes a watch that has ended.
     pub(crate) fn remove(&mut self, pattern: &Pattern, ended: &Arc<WatchQueue>) {
-        if pattern.any_end {
+        if pattern.is_prefix {
             self.by_prefix.retain(|(_, queue)| !Arc::ptr_eq(queue, ended));
         } else if let Some(queues) = self.by_name.get_mut(&pattern.text) {
             queues.retain(|queue| !Arc::ptr_eq(queue, ended));
@@ -98,46 +105,54 @@ impl Watchers {
     }
 
     /// Queues an event for every watch whose pattern matches the actor's name.
-    pub(crate) fn notify(&self, about: &Entry, event: &ServiceEvent) {
-        let by_prefix = self.by_prefix.iter().filter(|(pattern, _)| pattern.matches(about.name()));
-        let by_name = self.by_name.get(about.name()).into_iter().flatten();
-        by_prefix.map(|(_, queue)| queue).chain(by_name).for_each(|queue| queue.push(about, event));
+    pub(crate) fn notify(&self, entry: &Entry, event: &ServiceEvent) {
+        for (pattern, queue) in &self.by_prefix {
+            if pattern.matches(entry.name()) {
+                queue.push(entry, event);
+            }
+        }
+        for queue in self.by_name.get(entry.name()).into_iter().flatten() {
+            queue.push(entry, event);
+        }
     }
 
     /// Ends all watches.
     pub(crate) fn close(&mut self) {
         let Self { by_name, by_prefix } = std::mem::take(self);
-        let queues = by_prefix.into_iter().map(|(_, queue)| queue).chain(by_name.into_values().flatten());
-        queues.for_each(|queue| queue.close());
+        for (_, queue) in by_prefix {
+            queue.close();
+        }
+        for queue in by_name.into_values().flatten() {
+            queue.close();
+        }
     }
 }
 
 /// The pending events for one watcher.
 #[derive(Default)]
 pub(crate) struct WatchQueue {
-    waiting: Mutex<QueueState>,
-    /// Notifies the task that sends the events.
-    added: Notify,
+    state: Mutex<QueueState>,
+    /// Wakes the task that sends the events.
+    changed: Notify,
 }
 
 #[derive(Default)]
 struct QueueState {
     events: VecDeque<ServiceEvent>,
-    progress: Progress,
-    closed: bool,
+    snapshot: SnapshotProgress,
+    is_closed: bool,
 }
 
 /// Determines which events are queued. The other events are skipped, because a snapshot will include their effects.
 #[derive(Default)]
-enum Progress {
+enum SnapshotProgress {
+    /// A new snapshot must begin. No events are queued.
     #[default]
-    NeedsSnapshot,
-    /// A snapshot is being taken in slices, and has `len` entries up to `last`.
-    Partial {
-        last: Arc<Entry>,
-        len: usize,
-    },
-    Current,
+    Needed,
+    /// The snapshot has `len` entries so far, up to `last`. Only the events for that range are queued.
+    Partial { last: Arc<Entry>, len: usize },
+    /// All events are queued.
+    Complete,
 }
 
 /// The next item to deliver to a watcher.
@@ -151,40 +166,46 @@ impl WatchQueue {
     /// Records that the snapshot has `len` entries up to `last`, or all entries if `last` is `None`. Call this while
     /// the registry is still locked.
     pub(crate) fn cover(&self, last: Option<Arc<Entry>>, len: usize) {
-        self.lock().progress = last.map_or(Progress::Current, |last| Progress::Partial { last, len });
+        self.lock().snapshot = match last {
+            Some(last) => SnapshotProgress::Partial { last, len },
+            None => SnapshotProgress::Complete,
+        };
     }
 
     /// Returns the last entry of a partial snapshot, or `None` if a new snapshot must begin.
     pub(crate) fn covered(&self) -> Option<Arc<Entry>> {
-        if let Progress::Partial { last, .. } = &self.lock().progress { Some(last.clone()) } else { None }
+        match &self.lock().snapshot {
+            SnapshotProgress::Partial { last, .. } => Some(last.clone()),
+            SnapshotProgress::Needed | SnapshotProgress::Complete => None,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        lock(&self.waiting)
+        lock(&self.state)
     }
 
-    fn push(&self, about: &Entry, event: &ServiceEvent) {
-        let mut waiting = self.lock();
-        let max = match &waiting.progress {
-            Progress::Current => MAX_PENDING,
-            Progress::Partial { last, len }
-                if (about.name(), about.position()) <= (last.name(), last.position()) =>
-            {
-                MAX_PENDING + len
-            }
-            Progress::Partial { .. } | Progress::NeedsSnapshot => return,
+    /// Queues an event about `entry`, unless a snapshot will include its effect.
+    fn push(&self, entry: &Entry, event: &ServiceEvent) {
+        let mut state = self.lock();
+        let max_events = match &state.snapshot {
+            SnapshotProgress::Needed => return,
+            SnapshotProgress::Partial { last, .. } if is_after(entry, last) => return,
+            SnapshotProgress::Partial { len, .. } => MAX_PENDING + len,
+            SnapshotProgress::Complete => MAX_PENDING,
         };
-        if waiting.events.len() < max {
-            waiting.events.push_back(event.clone());
+
+        if state.events.len() < max_events {
+            state.events.push_back(event.clone());
         } else {
-            (waiting.events, waiting.progress) = (VecDeque::new(), Progress::NeedsSnapshot);
+            state.events = VecDeque::new();
+            state.snapshot = SnapshotProgress::Needed;
         }
-        self.added.notify_one();
+        self.changed.notify_one();
     }
 
     pub(crate) fn close(&self) {
-        self.lock().closed = true;
-        self.added.notify_one();
+        self.lock().is_closed = true;
+        self.changed.notify_one();
     }
 
     /// Waits for the next item to deliver.
@@ -193,18 +214,25 @@ impl WatchQueue {
             let next = self.lock().next();
             match next {
                 Some(next) => return next,
-                None => self.added.notified().await,
+                None => self.changed.notified().await,
             }
         }
     }
 }
 
+/// Returns whether `entry` follows `other` in the order in which a snapshot is collected.
+fn is_after(entry: &Entry, other: &Entry) -> bool {
+    (entry.name(), entry.position()) > (other.name(), other.position())
+}
+
 impl QueueState {
     fn next(&mut self) -> Option<Next> {
-        match self {
-            Self { closed: true, .. } => Some(Next::End),
-            Self { progress: Progress::NeedsSnapshot, .. } => Some(Next::Snapshot),
-            _ => self.events.pop_front().map(Next::Event),
+        if self.is_closed {
+            return Some(Next::End);
         }
+        if matches!(self.snapshot, SnapshotProgress::Needed) {
+            return Some(Next::Snapshot);
+        }
+        self.events.pop_front().map(Next::Event)
     }
 }

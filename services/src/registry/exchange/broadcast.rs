@@ -1,4 +1,6 @@
 //! Broadcasts the changes to this node's registry entries, and applies the broadcasts of peers.
+//!
+//! A node gives its changes consecutive version numbers, so a receiver can detect that it has missed a broadcast.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +11,7 @@ use actix_memberlist::{FromPeer, NodeId, PeerMessage};
 use serde::{Deserialize, Serialize};
 
 use super::Exchange;
-use super::upkeep::yield_after;
+use super::upkeep::yield_if_many;
 use crate::registry::inner::Inner;
 use crate::registry::replica::Change;
 
@@ -29,11 +31,11 @@ pub(crate) struct Changes {
 /// are batched.
 pub(super) async fn broadcast_changes(inner: Arc<Inner>) {
     // A panic may have interrupted the previous run of this task.
-    if inner.read().is_unsent() {
-        inner.changed.notify_one();
+    if inner.read().needs_broadcast() {
+        inner.broadcast_needed.notify_one();
     }
     loop {
-        inner.changed.notified().await;
+        inner.broadcast_needed.notified().await;
         while broadcast_page(&inner) {
             tokio::task::yield_now().await;
         }
@@ -44,17 +46,20 @@ pub(super) async fn broadcast_changes(inner: Arc<Inner>) {
 /// Broadcasts the next page of local changes, if there are any. Returns whether more changes remain.
 fn broadcast_page(inner: &Inner) -> bool {
     let mut state = inner.write();
-    if !state.is_unsent() {
+    if !state.needs_broadcast() {
         return false;
     }
-    let (first, changes) = state.registry.own_changes(&state.id, state.unsent);
-    if state.registry.version(&state.id) >= state.unsent {
+
+    // If the changes have been evicted from the log, the broadcast is empty and carries only the next version.
+    let (first, changes) = state.registry.local_changes(&state.id, state.first_unsent_version);
+    if state.has_unsent_changes() {
         state.last_broadcast = Some(now());
     }
-    // If the changes have been evicted from the log, the broadcast is empty and carries only the next version.
-    (state.unsent, state.announces) = (first + changes.len() as u64, false);
-    let has_more = state.is_unsent();
+    state.first_unsent_version = first + changes.len() as u64;
+    state.must_announce = false;
+    let has_more = state.needs_broadcast();
     drop(state);
+
     let Some(node) = inner.node.upgrade() else { return false };
     tracing::trace!(first, count = changes.len(), "broadcasting registry changes");
     // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
@@ -62,23 +67,28 @@ fn broadcast_page(inner: &Inner) -> bool {
     has_more
 }
 
-/// Broadcasts the version of the local entries if a member that has returned may have missed a change. The member
-/// pulls from only one peer, which may have missed the same change.
-pub(super) fn announce_if_missed(inner: &Inner, returned: &NodeId) {
+/// Broadcasts the version of the local entries if a member that was suspected or dead may have missed a change. The
+/// member pulls from only one peer, which may have missed the same change.
+pub(super) fn announce_if_missed(inner: &Inner, member: &NodeId) {
     let mut state = inner.write();
-    if state.last_broadcast > state.reachability.last_answer(returned) {
-        state.announces = true;
-        inner.finish(state, Vec::new());
+    // `None`, which means never, is less than any time.
+    let may_have_missed = state.last_broadcast > state.reachability.last_response(member);
+    if may_have_missed {
+        state.must_announce = true;
+        inner.finish_change(state, Vec::new());
     }
 }
 
 impl Handler<FromPeer<Changes>> for Exchange {
     type Result = ();
-    fn handle(&mut self, m: FromPeer<Changes>, ctx: &mut Context<Self>) {
-        let Changes { first, changes } = m.msg;
-        yield_after(changes.len(), ctx);
-        let applied = self.change(|registry, events| registry.apply(&m.from, first, changes, events));
-        if applied == Some(false) {
+    fn handle(&mut self, FromPeer { from, msg }: FromPeer<Changes>, ctx: &mut Context<Self>) {
+        let Changes { first, changes } = msg;
+        yield_if_many(changes.len(), ctx);
+
+        let Some(inner) = self.inner.upgrade() else { return };
+        let is_applied =
+            inner.change(|registry, events| registry.apply_changes(&from, first, changes, events));
+        if !is_applied {
             self.pull(None, ctx);
         }
     }

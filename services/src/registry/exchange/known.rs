@@ -1,11 +1,14 @@
-//! Waiting for all members to confirm a local registration.
+//! Waits for all members to confirm a local registration.
+//!
+//! A registration's number is the version of the registry change that created it. A member therefore knows the
+//! registration once it has applied this node's changes up to that version.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::internal::{Backoff, after, unlogged};
-use actix_memberlist::{AskError, Cause, Cluster, FromPeer, NodeId, NotSent, Peer, PeerMessage, Stopped};
+use actix_memberlist::{AskError, Cause, FromPeer, NodeId, NotSent, Peer, PeerMessage, Stopped};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -20,6 +23,8 @@ use crate::registry::replica::NodeVersion;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
+
+const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
 
 /// Asks a peer to confirm two things: that it has applied the sender's registry changes up to the given
 /// version, and that it considers the sender's entries live.
@@ -59,95 +64,119 @@ impl Registration {
     /// Returns [`NotKnown`] if a member does not confirm before the timeout `within`, or if the node stops.
     #[doc(alias = "replicated")]
     pub fn known(&self, within: Duration) -> impl Future<Output = Result<(), NotKnown>> + Send + use<> {
-        let known = self.services.as_ref().map(|inner| inner.known(self.number(), within));
-        async move {
-            match known {
-                Some(known) => known.await,
-                None => Err(Stopped.into()),
-            }
-        }
-    }
-}
-
-impl Inner {
-    /// Waits until all peers have applied this node's registry changes up to version `number`.
-    pub(crate) fn known(
-        self: &Arc<Self>,
-        number: u64,
-        within: Duration,
-    ) -> impl Future<Output = Result<(), NotKnown>> + Send + use<> {
-        let until = Instant::from_std(after(within));
-        let node = self.node.upgrade().ok_or(Stopped);
-        let ask = |node: &Cluster, peer: Peer| {
-            let inner = self.clone();
-            let member = peer.id().clone();
-            let (sender, knows) = oneshot::channel();
-            node.spawn(async move {
-                let _ = sender.send(inner.is_known_by(&peer, number, until).await);
-            })?;
-            Ok((member, knows))
+        // The requests start now, even if the returned future is polled later.
+        let confirmations = match &self.services {
+            Some(inner) => request_confirmations(inner, self.number(), within),
+            None => Err(Stopped),
         };
-        let asked = node.and_then(|node| node.peers().into_iter().map(|peer| ask(&node, peer)).collect());
+
         async move {
-            let asked: Vec<_> = asked?;
             let mut unconfirmed = Vec::new();
-            for (member, knows) in asked {
+            for Confirmation { member, result } in confirmations? {
                 // A task drops its sender only if the node stops.
-                unconfirmed.extend((!knows.await.map_err(|_| Stopped)?).then_some(member));
+                let is_confirmed = result.await.map_err(|_| Stopped)?;
+                if !is_confirmed {
+                    unconfirmed.push(member);
+                }
             }
             if unconfirmed.is_empty() { Ok(()) } else { Err(NotKnown::Silent(unconfirmed)) }
         }
     }
+}
 
-    /// Ensures that a peer has applied this node's registry changes up to version `number`. Returns `false`
-    /// if the peer does not confirm this before `until`.
-    async fn is_known_by(&self, peer: &Peer, number: u64, until: Instant) -> bool {
-        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-        while peer.member().is_some() {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return false;
-            }
-            match self.ask(peer, number, left.min(REQUEST_TIMEOUT)).await {
-                Ok(true) => return true,
-                // The broadcast is delayed or lost, so resend the changes directly.
-                Ok(false) => {
-                    let state = self.read();
-                    let (first, changes) = state.registry.own_changes(&state.id, number);
-                    drop(state);
-                    drop(unlogged(peer.clone()).send(&Changes { first, changes }));
-                }
-                Err(error) => {
-                    tracing::debug!(member = %peer.id(), %error, "failed to confirm a registration with a peer")
-                }
-            }
-            sleep(backoff.next_delay().min(until.saturating_duration_since(Instant::now()))).await;
+/// The pending result of [`confirm_with_retries`] for one member.
+struct Confirmation {
+    member: NodeId,
+    result: oneshot::Receiver<bool>,
+}
+
+/// Spawns one task for each peer, which waits until that peer has applied the local changes up to `version`.
+fn request_confirmations(
+    inner: &Arc<Inner>,
+    version: u64,
+    timeout: Duration,
+) -> Result<Vec<Confirmation>, Stopped> {
+    let deadline = Instant::from_std(after(timeout));
+    let node = inner.node.upgrade().ok_or(Stopped)?;
+
+    let mut confirmations = Vec::new();
+    for peer in node.peers() {
+        let member = peer.id().clone();
+        let inner = inner.clone();
+        let (sender, result) = oneshot::channel();
+        node.spawn(async move {
+            let is_confirmed = confirm_with_retries(&inner, &peer, version, deadline).await;
+            let _ = sender.send(is_confirmed);
+        })?;
+        confirmations.push(Confirmation { member, result });
+    }
+    Ok(confirmations)
+}
+
+/// Ensures that a peer has applied the local changes up to `version`, or is no longer a member. Returns `false` if
+/// neither happens before `deadline`.
+async fn confirm_with_retries(inner: &Inner, peer: &Peer, version: u64, deadline: Instant) -> bool {
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    while peer.member().is_some() {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        if time_left.is_zero() {
+            return false;
         }
-        true
+
+        match has_changes(inner, peer, version, time_left.min(REQUEST_TIMEOUT)).await {
+            Ok(true) => return true,
+            // The broadcast is delayed or lost.
+            Ok(false) => resend_changes(inner, peer, version),
+            Err(error) => {
+                tracing::debug!(member = %peer.id(), %error, "failed to confirm a registration with a peer");
+            }
+        }
+
+        let delay = backoff.next_delay();
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        sleep(delay.min(time_left)).await;
+    }
+    true
+}
+
+/// Asks a peer whether it has applied the local changes up to `version`.
+async fn has_changes(inner: &Inner, peer: &Peer, version: u64, timeout: Duration) -> Result<bool, AskError> {
+    match peer.ask(&HasChanges(version), timeout).await {
+        Err(error) if error == NO_HANDLER => {}
+        response => return response,
     }
 
-    async fn ask(&self, peer: &Peer, number: u64, within: Duration) -> Result<bool, AskError> {
-        const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
-        match peer.ask(&HasChanges(number), within).await {
-            Err(error) if error == NO_HANDLER => {}
-            answer => return answer,
-        }
-        // Older releases have no handler for `HasChanges`. They do handle `Pull`, and the response shows
-        // which version they have.
-        let own = self.read().id.clone();
-        let before =
-            NodeVersion { name: own.name().into(), run: own.run(), version: number - 1, covered: None };
-        match peer.ask(&Pull { known: vec![before], of_all: false }, within).await {
-            // The peer has no registry.
-            Err(error) if error == NO_HANDLER => Ok(true),
-            answer => answer.map(|missing| missing.updates.iter().any(|update| update.id() == own)),
-        }
+    // Older releases have no handler for `HasChanges`. They do handle `Pull`, and return an update only if they have
+    // something newer than the previous version.
+    let local_id = inner.read().id.clone();
+    let previous = NodeVersion {
+        name: local_id.name().into(),
+        run: local_id.run(),
+        version: version - 1,
+        covered: None,
+    };
+    match peer.ask(&Pull { known: vec![previous], of_all: false }, timeout).await {
+        Ok(response) => Ok(response.updates.iter().any(|update| update.id() == local_id)),
+        // The peer has no registry.
+        Err(error) if error == NO_HANDLER => Ok(true),
+        Err(error) => Err(error),
     }
+}
+
+/// Sends the local changes from `version` onwards directly to one peer.
+fn resend_changes(inner: &Inner, peer: &Peer, version: u64) {
+    let state = inner.read();
+    let (first, changes) = state.registry.local_changes(&state.id, version);
+    drop(state);
+
+    let _ = unlogged(peer.clone()).send(&Changes { first, changes });
 }
 
 impl Handler<FromPeer<HasChanges>> for Exchange {
     type Result = bool;
-    fn handle(&mut self, m: FromPeer<HasChanges>, _: &mut Context<Self>) -> bool {
-        self.inner.upgrade().is_some_and(|inner| inner.read().registry.has_reached(&m.from, m.msg.0))
+    fn handle(&mut self, request: FromPeer<HasChanges>, _: &mut Context<Self>) -> bool {
+        let Some(inner) = self.inner.upgrade() else { return false };
+        let HasChanges(version) = request.msg;
+        inner.read().registry.has_reached(&request.from, version)
     }
 }

@@ -1,4 +1,4 @@
-//! Replication of ended claims.
+//! Replication of ended claims. A claim is a registration that owns its name exclusively.
 //!
 //! Nodes need the previous claim of a name to derive the priority number of the next claim. Ended claims also
 //! let a reconnected node discover that a peer took over one of its names while it was disconnected.
@@ -8,14 +8,18 @@ use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use actix_memberlist::internal::now;
-use actix_memberlist::{NodeId, PeerMessage};
+use actix_memberlist::{NodeId, Peer, PeerMessage};
 use serde::{Deserialize, Serialize};
 
 use super::{Exchange, REQUEST_TIMEOUT};
 use crate::registry::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
+use crate::registry::inner::Inner;
 
 /// The approximate maximum size of the claims in one response, in bytes.
 const MAX_PAGE_BYTES: usize = 32 << 10;
+
+/// The estimated size of one claim in a response, in bytes, excluding its strings.
+const CLAIM_OVERHEAD: usize = 32;
 
 /// A request for a page of ended claims.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -31,6 +35,7 @@ pub(super) struct PullClaims {
 #[derive(Debug, Default, MessageResponse, Serialize, Deserialize)]
 pub(super) struct PastClaims {
     claims: Vec<PastClaim>,
+    /// Whether another page follows.
     more: bool,
 }
 
@@ -38,7 +43,9 @@ pub(super) struct PastClaims {
 struct PastClaim {
     name: Arc<str>,
     kind: Arc<str>,
+    /// The claim's priority number.
     number: u64,
+    /// Whether the claim ended because its node died.
     died: bool,
     /// The time since the claim ended, in milliseconds.
     ago: u64,
@@ -46,22 +53,28 @@ struct PastClaim {
 
 impl Handler<PullClaims> for Exchange {
     type Result = PastClaims;
-    fn handle(&mut self, m: PullClaims, _: &mut Context<Self>) -> PastClaims {
+    fn handle(&mut self, request: PullClaims, _: &mut Context<Self>) -> PastClaims {
         let Some(inner) = self.inner.upgrade() else { return PastClaims::default() };
-        let at = now();
-        let since = m.within.and_then(|ms| at.checked_sub(Duration::from_millis(ms)));
-        let (state, mut budget) = (inner.read(), MAX_PAGE_BYTES);
-        let mut all = state.ended_claims.since(m.after.as_ref(), since).peekable();
+        let now = now();
+        let since = request.within.and_then(|millis| now.checked_sub(Duration::from_millis(millis)));
+
+        let state = inner.read();
+        let mut remaining = state.ended_claims.since(request.after.as_ref(), since).peekable();
         let mut claims = Vec::new();
-        while budget > 0
-            && let Some(((name, kind), ended)) = all.next()
+        let mut page_bytes = 0;
+        while page_bytes < MAX_PAGE_BYTES
+            && let Some(((name, kind), ended)) = remaining.next()
         {
-            let ago = at.saturating_duration_since(ended.at).as_millis() as u64;
-            let EndedClaim { number, died, .. } = *ended;
-            claims.push(PastClaim { name: name.clone(), kind: kind.clone(), number, died, ago });
-            budget = budget.saturating_sub(name.len() + kind.len() + 32);
+            claims.push(PastClaim {
+                name: name.clone(),
+                kind: kind.clone(),
+                number: ended.priority,
+                died: ended.has_died,
+                ago: now.saturating_duration_since(ended.ended_at).as_millis() as u64,
+            });
+            page_bytes += name.len() + kind.len() + CLAIM_OVERHEAD;
         }
-        PastClaims { claims, more: all.peek().is_some() }
+        PastClaims { claims, more: remaining.peek().is_some() }
     }
 }
 
@@ -71,31 +84,34 @@ impl Exchange {
     pub(super) fn pull_claims(&self, from: &NodeId, since: Option<Instant>, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade() else { return };
         let Some(peer) = inner.node.upgrade().and_then(|node| node.peer(from)) else { return };
-        let within = since
-            .map(|since| (now().saturating_duration_since(since) + END_TIME_TOLERANCE).as_millis() as u64);
-        let pulled = async move {
-            let mut after = None;
-            loop {
-                let page = peer
-                    .ask(&PullClaims { after: after.take(), within }, REQUEST_TIMEOUT)
-                    .await
-                    .unwrap_or_default();
-                after = page.claims.last().map(|claim| (claim.name.clone(), claim.kind.clone()));
-                for PastClaim { name, kind, number, died, ago } in page.claims {
-                    let at = now().checked_sub(Duration::from_millis(ago)).unwrap_or_else(now);
-                    let ended = EndedClaim { number, node: None, at, died, unresponsive_since: None };
-                    inner.learn_ended_claim((name, kind), ended);
-                }
-                if !page.more || after.is_none() {
-                    return;
-                }
-            }
-        };
-        let is_first = since.is_none();
-        ctx.spawn(pulled.into_actor(self).map(move |(), this, _| {
-            if is_first {
-                this.complete(true);
+        let max_age = since.map(|since| now().saturating_duration_since(since) + END_TIME_TOLERANCE);
+
+        let fetch = fetch_claims(inner, peer, max_age).into_actor(self);
+        ctx.spawn(fetch.map(move |(), this, _| {
+            if since.is_none() {
+                this.mark_complete();
             }
         }));
+    }
+}
+
+/// Fetches and stores the claims that ended at most `max_age` ago, page by page. Stops if a request fails.
+async fn fetch_claims(inner: Arc<Inner>, peer: Peer, max_age: Option<Duration>) {
+    let within = max_age.map(|max_age| max_age.as_millis() as u64);
+    let mut after = None;
+    loop {
+        let request = PullClaims { after, within };
+        let Ok(page) = peer.ask(&request, REQUEST_TIMEOUT).await else { return };
+        let Some(last) = page.claims.last() else { return };
+        after = Some((last.name.clone(), last.kind.clone()));
+
+        for PastClaim { name, kind, number: priority, died: has_died, ago } in page.claims {
+            let ended_at = now().checked_sub(Duration::from_millis(ago)).unwrap_or_else(now);
+            let ended = EndedClaim { priority, node: None, ended_at, has_died, unresponsive_since: None };
+            inner.learn_ended_claim((name, kind), ended);
+        }
+        if !page.more {
+            return;
+        }
     }
 }

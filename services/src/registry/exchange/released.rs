@@ -1,4 +1,4 @@
-//! What registries exchange, for the comparison with each release.
+//! Lists the messages that registries exchange. A test compares their formats with those of each published release.
 
 use actix_memberlist::{MessageType, PeerMessage, SharedState};
 use memberlist_catalog::{Catalog, message};

@@ -1,11 +1,13 @@
+//! Tests of the replication rules, on registries that exchange their updates by direct calls.
+
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use super::updates::UpdatePayload;
 use super::*;
 
-fn id(n: usize) -> NodeId {
-    NodeId::new(format!("n{n}"), n as u64 + 1)
+fn id(index: usize) -> NodeId {
+    NodeId::new(format!("n{index}"), index as u64 + 1)
 }
 
 fn up(name: &str, role: Role) -> Change {
@@ -14,21 +16,21 @@ fn up(name: &str, role: Role) -> Change {
 
 /// Returns the registries of `count` nodes that all know each other.
 fn nodes(count: usize) -> Vec<Registry> {
-    let mut all: Vec<_> = (0..count).map(|_| Registry::new(1 << 30)).collect();
-    for registry in &mut all {
-        for n in 0..count {
-            registry.present(&id(n), Instant::now(), &mut Vec::new());
+    let mut registries: Vec<_> = (0..count).map(|_| Registry::new(1 << 30)).collect();
+    for registry in &mut registries {
+        for index in 0..count {
+            registry.mark_present(&id(index), Instant::now(), &mut Vec::new());
         }
     }
-    all
+    registries
 }
 
 /// Makes node `to` pull all missing entries from node `from`, page by page.
 fn pull(nodes: &mut [Registry], to: usize, from: usize) {
     for _ in 0..1000 {
-        let (updates, more) = nodes[from].missing(&nodes[to].digest(), true);
+        let (updates, more) = nodes[from].missing_updates(&nodes[to].digest(), true);
         for update in updates {
-            nodes[to].update(update, &mut Vec::new());
+            nodes[to].apply_update(update, &mut Vec::new());
         }
         if !more {
             return;
@@ -38,12 +40,32 @@ fn pull(nodes: &mut [Registry], to: usize, from: usize) {
 }
 
 /// Returns the name, node and number of each visible entry.
-fn held(registry: &Registry) -> Vec<(String, NodeId, u64)> {
+fn visible(registry: &Registry) -> Vec<(String, NodeId, u64)> {
     let all = Pattern::read("*").unwrap();
     registry
         .matching(&all, None)
         .map(|entry| (entry.name().to_owned(), entry.node.clone(), entry.number))
         .collect()
+}
+
+/// Applies `events` to the set of entries that a watcher knows. Checks that `Up` and `Down` alternate for each entry.
+fn track_events(known: &mut BTreeSet<(NodeId, u64)>, events: Vec<Event>, seed: u64) {
+    for event in events {
+        let is_change = match &event {
+            Event::Up(entry) => known.insert((entry.node.clone(), entry.number)),
+            Event::Down(entry, _) => known.remove(&(entry.node.clone(), entry.number)),
+        };
+        assert!(is_change, "seed {seed}: {event:?}");
+    }
+}
+
+/// Settles a registry. Returns the number of entries whose reachability was reported.
+fn settle(registry: &mut Registry, events: &mut Vec<Event>) -> usize {
+    let mut reported = 0;
+    while !registry.is_settled() {
+        reported += registry.settle(events).len();
+    }
+    reported
 }
 
 #[test]
@@ -71,44 +93,34 @@ fn registries_converge_after_losses_and_up_and_down_events_alternate() {
             for n in 0..3 {
                 let mut events = Vec::new();
                 if n == owner {
-                    changes.iter().for_each(|c| all[n].change_own(&id(owner), c.clone(), &mut events));
+                    for change in &changes {
+                        all[n].change_local(&id(owner), change.clone(), &mut events);
+                    }
                 } else if rng.random_range(0..10) < 6 {
-                    all[n].apply(&id(owner), first, changes.clone(), &mut events);
+                    all[n].apply_changes(&id(owner), first, changes.clone(), &mut events);
                 }
-                for event in events {
-                    let is_right = match &event {
-                        Event::Up(e) => reported[n].insert((e.node.clone(), e.number)),
-                        Event::Down(e, _) => reported[n].remove(&(e.node.clone(), e.number)),
-                    };
-                    assert!(is_right, "seed {seed}: {event:?}");
-                }
+                track_events(&mut reported[n], events, seed);
             }
+
             if rng.random_range(0..40) == 0 {
-                let (to, from) = (rng.random_range(0..3), rng.random_range(0..3));
-                let (updates, _) = all[from].missing(&all[to].digest(), true);
+                let to = rng.random_range(0..3);
+                let from = rng.random_range(0..3);
+                let (updates, _) = all[from].missing_updates(&all[to].digest(), true);
                 let mut events = Vec::new();
                 for update in updates {
-                    all[to].update(update, &mut events);
+                    all[to].apply_update(update, &mut events);
                 }
-                for event in events {
-                    match event {
-                        Event::Up(e) => {
-                            assert!(reported[to].insert((e.node.clone(), e.number)), "seed {seed}")
-                        }
-                        Event::Down(e, _) => {
-                            assert!(reported[to].remove(&(e.node.clone(), e.number)), "seed {seed}")
-                        }
-                    }
-                }
+                track_events(&mut reported[to], events, seed);
             }
         }
+
         for (to, from) in [(0, 1), (0, 2), (1, 0), (2, 0)] {
             pull(&mut all, to, from);
         }
-        let right: usize = live.iter().map(BTreeSet::len).sum();
-        assert_eq!(held(&all[0]).len(), right, "seed {seed}");
-        assert_eq!(held(&all[0]), held(&all[1]), "seed {seed}");
-        assert_eq!(held(&all[0]), held(&all[2]), "seed {seed}");
+        let expected: usize = live.iter().map(BTreeSet::len).sum();
+        assert_eq!(visible(&all[0]).len(), expected, "seed {seed}");
+        assert_eq!(visible(&all[0]), visible(&all[1]), "seed {seed}");
+        assert_eq!(visible(&all[0]), visible(&all[2]), "seed {seed}");
         assert_eq!(all[0].bytes(), all[1].bytes(), "seed {seed}");
     }
 }
@@ -119,26 +131,26 @@ fn joining_node_gets_100000_entries_in_pages_while_they_change() {
     let mut all = nodes(2);
     let mut events = Vec::new();
     for i in 0..100_000 {
-        all[0].change_own(&id(0), up(&format!("desk/{i}"), Role::Actor), &mut events);
+        all[0].change_local(&id(0), up(&format!("desk/{i}"), Role::Actor), &mut events);
     }
     let mut pulls = 0;
     loop {
         pulls += 1;
-        let (updates, more) = all[0].missing(&all[1].digest(), true);
+        let (updates, more) = all[0].missing_updates(&all[1].digest(), true);
         for update in updates {
-            all[1].update(update, &mut events);
+            all[1].apply_update(update, &mut events);
         }
         // Remove an entry from the part that was already sent, and add a new entry.
         if pulls < 40 {
-            all[0].change_own(&id(0), Change::Down(pulls), &mut events);
-            all[0].change_own(&id(0), up("new", Role::Actor), &mut events);
+            all[0].change_local(&id(0), Change::Down(pulls), &mut events);
+            all[0].change_local(&id(0), up("new", Role::Actor), &mut events);
         }
         if !more {
             break;
         }
     }
     assert!(pulls < 200, "{pulls}");
-    assert_eq!(held(&all[0]), held(&all[1]));
+    assert_eq!(visible(&all[0]), visible(&all[1]));
     assert_eq!(all[1].len(), 100_000);
 }
 
@@ -149,53 +161,64 @@ fn lower_claim_number_wins_and_the_loser_succeeds_it() {
         let mut events = Vec::new();
         let second = 3 - first;
         for n in [1, 2] {
-            all[n].change_own(&id(n), up("leader", Role::Claim(n as u64)), &mut events);
+            all[n].change_local(&id(n), up("leader", Role::Claim(n as u64)), &mut events);
             assert!(matches!(&events.pop(), Some(Event::Up(_))));
         }
         for (to, registry) in all.iter_mut().enumerate() {
             for from in [first, second] {
                 if to != from {
-                    registry.apply(&id(from), 1, vec![up("leader", Role::Claim(from as u64))], &mut events);
+                    registry.apply_changes(
+                        &id(from),
+                        1,
+                        vec![up("leader", Role::Claim(from as u64))],
+                        &mut events,
+                    );
                 }
             }
-            assert_eq!(held(registry), [("leader".into(), id(1), 1)], "{to}");
+            assert_eq!(visible(registry), [("leader".into(), id(1), 1)], "{to}");
         }
         let replaced =
             events.iter().filter(|e| matches!(e, Event::Down(e, Ended::Replaced) if e.node == id(2)));
         assert!(replaced.count() >= 1, "node 2 should be notified");
-        all[3].gone(&id(1), Ended::NodeDead, Instant::now(), &mut events);
-        assert_eq!(held(&all[3]), [("leader".into(), id(2), 1)]);
-        all[3].present(&id(1), Instant::now(), &mut events);
+        all[3].mark_gone(&id(1), Ended::NodeDead, Instant::now(), &mut events);
+        assert_eq!(visible(&all[3]), [("leader".into(), id(2), 1)]);
+        all[3].mark_present(&id(1), Instant::now(), &mut events);
         // Node 1 has returned, but may have released its claim in the meantime.
-        assert_eq!(held(&all[3]), [("leader".into(), id(2), 1)]);
+        assert_eq!(visible(&all[3]), [("leader".into(), id(2), 1)]);
         all[3].confirm(&id(1), &mut events);
-        assert_eq!(held(&all[3]), [("leader".into(), id(1), 1)]);
+        assert_eq!(visible(&all[3]), [("leader".into(), id(1), 1)]);
     }
 }
 
 #[test]
 fn entries_are_visible_while_their_node_is_present_and_are_dropped_later() {
-    let (mut registry, mut events, start) = (Registry::new(1 << 20), Vec::new(), Instant::now());
-    assert!(registry.apply(&id(1), 1, vec![up("a", Role::Actor)], &mut events));
-    assert_eq!((held(&registry).len(), registry.len()), (0, 0), "the node is not a member yet");
-    registry.present(&id(1), start, &mut events);
-    registry.gone(&id(1), Ended::NodeDead, start, &mut events);
-    registry.present(&id(1), start, &mut events);
+    let mut registry = Registry::new(1 << 20);
+    let mut events = Vec::new();
+    let start = Instant::now();
+
+    assert!(registry.apply_changes(&id(1), 1, vec![up("a", Role::Actor)], &mut events));
+    assert_eq!((visible(&registry).len(), registry.len()), (0, 0), "the node is not a member yet");
+    registry.mark_present(&id(1), start, &mut events);
+    registry.mark_gone(&id(1), Ended::NodeDead, start, &mut events);
+    registry.mark_present(&id(1), start, &mut events);
     let kinds: Vec<_> = events.iter().map(|event| matches!(event, Event::Up(_))).collect();
     assert_eq!(kinds, [true, false, true]);
     assert_eq!(registry.unconfirmed(), [id(1)], "the node's entries may have changed while it was absent");
-    registry.gone(&id(1), Ended::NodeLeft, start, &mut events);
-    registry.forget(start + RETENTION / 2);
+    registry.mark_gone(&id(1), Ended::NodeLeft, start, &mut events);
+    registry.forget_expired(start + RETENTION / 2);
     assert!(registry.knows(&id(1)));
-    registry.forget(start + RETENTION);
+    registry.forget_expired(start + RETENTION);
     assert_eq!((registry.knows(&id(1)), registry.bytes()), (false, 0));
 }
 
 #[test]
 fn entries_are_unreachable_with_their_node_until_it_answers_or_is_gone() {
-    let (mut registry, mut events, at) = (Registry::new(1 << 20), Vec::new(), Instant::now());
-    registry.present(&id(1), at, &mut events);
-    registry.apply(&id(1), 1, vec![up("a", Role::Actor)], &mut events);
+    let mut registry = Registry::new(1 << 20);
+    let mut events = Vec::new();
+    let now = Instant::now();
+
+    registry.mark_present(&id(1), now, &mut events);
+    registry.apply_changes(&id(1), 1, vec![up("a", Role::Actor)], &mut events);
     let states = |registry: &Registry| {
         let all = Pattern::read("*").unwrap();
         registry.matching(&all, None).map(|entry| entry.is_unreachable()).collect::<Vec<_>>()
@@ -205,22 +228,25 @@ fn entries_are_unreachable_with_their_node_until_it_answers_or_is_gone() {
         (1, 0)
     );
     // A peer may report another entry in the meantime.
-    registry.apply(&id(1), 2, vec![up("b", Role::Actor)], &mut events);
+    registry.apply_changes(&id(1), 2, vec![up("b", Role::Actor)], &mut events);
     assert_eq!(states(&registry), [true, true]);
     assert_eq!((registry.set_unreachable(&id(1), false).len(), states(&registry)), (2, vec![false, false]));
     registry.set_unreachable(&id(1), true);
-    registry.gone(&id(1), Ended::NodeDead, at, &mut events);
+    registry.mark_gone(&id(1), Ended::NodeDead, now, &mut events);
     assert!(registry.set_unreachable(&id(1), true).is_empty());
-    registry.present(&id(1), at, &mut events);
+    registry.mark_present(&id(1), now, &mut events);
     assert_eq!(states(&registry), [false, false]);
 }
 
 #[test]
 fn new_instance_ends_the_entries_of_the_previous_instance() {
-    let (mut registry, mut events, at) = (Registry::new(1 << 20), Vec::new(), Instant::now());
-    registry.present(&NodeId::new("a", 1), at, &mut events);
-    registry.apply(&NodeId::new("a", 1), 1, vec![up("x", Role::Actor)], &mut events);
-    registry.present(&NodeId::new("a", 2), at, &mut events);
+    let mut registry = Registry::new(1 << 20);
+    let mut events = Vec::new();
+    let now = Instant::now();
+
+    registry.mark_present(&NodeId::new("a", 1), now, &mut events);
+    registry.apply_changes(&NodeId::new("a", 1), 1, vec![up("x", Role::Actor)], &mut events);
+    registry.mark_present(&NodeId::new("a", 2), now, &mut events);
     assert!(matches!(&events[..], [Event::Up(_), Event::Down(_, Ended::NodeDead)]), "{events:?}");
 }
 
@@ -231,7 +257,12 @@ fn registry_withstands_impossible_updates() {
     let record = || Record { name: "a".into(), kind: "quote/1".into(), label: None, role: Role::Actor };
     let mut events = Vec::new();
     for first in [0, 1, 2, u64::MAX] {
-        registry.apply(&id(1), first, vec![Change::Down(u64::MAX), Change::Up(record())], &mut events);
+        registry.apply_changes(
+            &id(1),
+            first,
+            vec![Change::Down(u64::MAX), Change::Up(record())],
+            &mut events,
+        );
     }
     let known = |version, covered| NodeVersion { name: "n1".into(), run: 2, version, covered };
     for version in [0, 1, u64::MAX] {
@@ -240,79 +271,89 @@ fn registry_withstands_impossible_updates() {
                 for ends in [true, false] {
                     let entries = numbers.iter().map(|number| (*number, record())).collect();
                     let payload = UpdatePayload::Page { version, after, entries, ends };
-                    registry.update(Update { name: "n1".into(), run: 2, payload }, &mut events);
-                    registry.missing(&[known(version, Some(after)), known(version, None)], true);
+                    registry.apply_update(Update { name: "n1".into(), run: 2, payload }, &mut events);
+                    registry.missing_updates(&[known(version, Some(after)), known(version, None)], true);
                 }
             }
         }
     }
     // Changes of unknown nodes are kept only up to a limit.
     for run in 0..10_000 {
-        registry.apply(&NodeId::new("stranger", run + 1), 1, vec![up("a", Role::Actor)], &mut events);
+        registry.apply_changes(&NodeId::new("stranger", run + 1), 1, vec![up("a", Role::Actor)], &mut events);
     }
     assert!(registry.nodes.len() < 2000);
     // Only the owner is authoritative for its version.
-    registry.is_behind(&[known(u64::MAX, None)]);
+    registry.record_digest(&[known(u64::MAX, None)]);
     assert!(registry.incomplete().contains(&id(1)));
-    registry.nodes.get_mut(&id(1)).unwrap().covered = None;
-    let announced = registry.announced(&id(1));
-    registry.has_all_of(&id(1), announced - 1);
+    registry.nodes.get_mut(&id(1)).unwrap().snapshot_cursor = None;
+    let announced = registry.announced_version(&id(1));
+    registry.record_final_response(&id(1), announced - 1);
     assert!(registry.incomplete().contains(&id(1)), "a higher version was announced after the request");
-    registry.has_all_of(&id(1), announced);
+    registry.record_final_response(&id(1), announced);
     assert_eq!(registry.incomplete(), []);
 }
 
 #[test]
 fn full_registry_applies_removals_and_frees_dead_instances() {
     let mut registry = Registry::new(10_000);
-    let (mut events, at) = (Vec::new(), Instant::now());
+    let mut events = Vec::new();
+    let now = Instant::now();
+
     for run in 1..20 {
         let node = NodeId::new("a", run);
-        registry.present(&node, at, &mut events);
+        registry.mark_present(&node, now, &mut events);
         let all = (0..30).map(|i| up(&format!("{run}/{i}"), Role::Actor)).collect();
-        assert!(registry.apply(&node, 1, all, &mut events));
+        assert!(registry.apply_changes(&node, 1, all, &mut events));
         assert_eq!(registry.len(), 30, "{run}");
     }
     let node = NodeId::new("a", 19);
     // Entries beyond a node's size limit are skipped, and later changes still apply.
-    registry.apply(&node, 31, (0..100).map(|i| up(&format!("more/{i}"), Role::Actor)).collect(), &mut events);
+    registry.apply_changes(
+        &node,
+        31,
+        (0..100).map(|i| up(&format!("more/{i}"), Role::Actor)).collect(),
+        &mut events,
+    );
     assert!(registry.len() < 50 && registry.incomplete().is_empty());
-    registry.apply(&node, 131, (1..=130).map(Change::Down).collect(), &mut events);
+    registry.apply_changes(&node, 131, (1..=130).map(Change::Down).collect(), &mut events);
     assert_eq!((registry.len(), registry.bytes(), registry.nodes.len()), (0, 0, 1));
 }
 
 #[test]
 fn changes_that_left_the_log_are_replaced_by_the_next_number() {
-    let (mut registry, own, mut events) = (Registry::new(1 << 20), id(1), Vec::new());
-    registry.present(&own, Instant::now(), &mut events);
+    let mut registry = Registry::new(1 << 20);
+    let local_id = id(1);
+    let mut events = Vec::new();
+
+    registry.mark_present(&local_id, Instant::now(), &mut events);
     for i in 0..1000 {
-        registry.change_own(&own, up("a", Role::Actor), &mut events);
-        registry.change_own(&own, Change::Down(2 * i + 1), &mut events);
+        registry.change_local(&local_id, up("a", Role::Actor), &mut events);
+        registry.change_local(&local_id, Change::Down(2 * i + 1), &mut events);
     }
-    assert_eq!(registry.own_changes(&own, 1), (2001, Vec::new()));
-    let (first, last) = registry.own_changes(&own, 2000);
+    assert_eq!(registry.local_changes(&local_id, 1), (2001, Vec::new()));
+    let (first, last) = registry.local_changes(&local_id, 2000);
     assert_eq!((first, last), (2000, vec![Change::Down(1999)]));
 }
 
 #[test]
 fn node_with_many_entries_may_return_before_they_are_all_hidden() {
-    let (mut registry, mut events, at) = (Registry::new(1 << 30), Vec::new(), Instant::now());
-    let settle = |registry: &mut Registry, events: &mut Vec<Event>| {
-        std::iter::from_fn(|| (!registry.is_settled()).then(|| registry.settle(events).len())).sum::<usize>()
-    };
-    registry.present(&id(1), at, &mut events);
-    registry.apply(&id(1), 1, vec![up("a", Role::Actor); 3 * SLICE], &mut events);
+    let mut registry = Registry::new(1 << 30);
+    let mut events = Vec::new();
+    let now = Instant::now();
+
+    registry.mark_present(&id(1), now, &mut events);
+    registry.apply_changes(&id(1), 1, vec![up("a", Role::Actor); 3 * SLICE], &mut events);
     assert_eq!(registry.set_unreachable(&id(1), true).len(), SLICE);
     assert_eq!(settle(&mut registry, &mut events), 2 * SLICE);
 
     events.clear();
-    registry.gone(&id(1), Ended::NodeDead, at, &mut events);
+    registry.mark_gone(&id(1), Ended::NodeDead, now, &mut events);
     registry.settle(&mut events);
-    assert_eq!((events.len(), held(&registry).len()), (2 * SLICE, SLICE));
-    registry.present(&id(1), at, &mut events);
+    assert_eq!((events.len(), visible(&registry).len()), (2 * SLICE, SLICE));
+    registry.mark_present(&id(1), now, &mut events);
     assert!(!registry.shows_all_members() && !registry.has_reached(&id(1), 1));
     // Only the entries that never ended were still known as unreachable.
     assert_eq!(settle(&mut registry, &mut events), SLICE);
-    assert_eq!((events.len(), held(&registry).len()), (4 * SLICE, 3 * SLICE));
+    assert_eq!((events.len(), visible(&registry).len()), (4 * SLICE, 3 * SLICE));
     assert!(registry.shows_all_members());
 }

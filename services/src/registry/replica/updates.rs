@@ -1,7 +1,7 @@
 //! Replication of registry entries between nodes.
 //!
 //! Each node gives its own changes consecutive version numbers. An entry's registration number is the version
-//! of the change that created it. Peers keep a copy of each node's entries, and a copy is correct if it
+//! of the change that created it. Peers keep a *copy* of each node's entries, and a copy is correct if it
 //! includes all changes up to its version. A copy is updated in one of two ways:
 //!
 //! - **Changes** that directly follow the copy's version.
@@ -10,13 +10,14 @@
 //!   the pages, and are skipped if a page already included them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
 
 use actix_memberlist::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Event, NodeEntries, Registry, SLICE};
-use crate::registry::entry::Record;
+use crate::registry::entry::{Entry, Record};
 
 /// The maximum size of the changes or entries in one message, in bytes. A message of this size is processed
 /// in less than a millisecond, and is within the limits of any node.
@@ -30,10 +31,17 @@ const CHANGE_OVERHEAD: usize = 24;
 /// further nodes are dropped.
 const MAX_UNKNOWN_NODES: usize = 1024;
 
+/// A node that is not a member yet may use the registry's size limit divided by this number.
+const NON_MEMBER_DIVISOR: usize = 64;
+
+/// A page with a higher version is rejected, so that later changes cannot overflow the version.
+const MAX_VERSION: u64 = u64::MAX / 2;
+
 /// The version of the sender's copy of one node's entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Known")]
 pub(crate) struct NodeVersion {
+    /// The node's name. Together with `run`, it forms the node's [ID](Self::id).
     pub(crate) name: String,
     pub(crate) run: u64,
     pub(crate) version: u64,
@@ -42,27 +50,16 @@ pub(crate) struct NodeVersion {
     pub(crate) covered: Option<u64>,
 }
 
-impl Change {
-    fn len(&self) -> usize {
-        match self {
-            Self::Up(record) => CHANGE_OVERHEAD + record.text(),
-            Self::Down(_) => CHANGE_OVERHEAD,
+impl NodeVersion {
+    fn of(id: &NodeId, copy: &NodeEntries) -> Self {
+        Self {
+            name: id.name().to_owned(),
+            run: id.run(),
+            version: copy.version,
+            covered: copy.snapshot_cursor,
         }
     }
-}
 
-/// Collects items from the start of `items` until their total size reaches `max_bytes`. The last item may
-/// take the total over the limit.
-fn page<T>(items: impl Iterator<Item = T>, mut max_bytes: usize, len: impl Fn(&T) -> usize) -> Vec<T> {
-    let fits = |item: &T| {
-        let fits = max_bytes > 0;
-        max_bytes = max_bytes.saturating_sub(len(item));
-        fits
-    };
-    items.take_while(fits).collect()
-}
-
-impl NodeVersion {
     pub(crate) fn id(&self) -> NodeId {
         NodeId::new(self.name.as_str(), self.run)
     }
@@ -71,6 +68,7 @@ impl NodeVersion {
 /// The part of one node's entries that the receiver is missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Update {
+    /// The node's name. Together with `run`, it forms the node's [ID](Self::id).
     pub(crate) name: String,
     pub(crate) run: u64,
     #[serde(rename = "news")]
@@ -104,29 +102,36 @@ pub(crate) enum UpdatePayload {
 impl Registry {
     /// Applies consecutive changes to a node's entries, of which the first has version `first`. If there are
     /// no changes, the call only records that the node's next change will have that version. Returns `false`
-    /// if earlier changes are missing.
-    pub(crate) fn apply(
+    /// if the changes must be pulled instead, for example because earlier changes are missing.
+    pub(crate) fn apply_changes(
         &mut self,
         node: &NodeId,
         first: u64,
         changes: Vec<Change>,
         events: &mut Vec<Event>,
     ) -> bool {
-        let max_bytes = self.max_bytes;
+        let max_non_member_bytes = self.max_bytes / NON_MEMBER_DIVISOR;
         let Some(copy) = self.copy_of(node) else { return true };
-        let next = copy.version + 1;
-        copy.announced = copy.announced.max(first.saturating_add(changes.len() as u64).saturating_sub(1));
+        let last = first.saturating_add(changes.len() as u64).saturating_sub(1);
+        copy.announced_version = copy.announced_version.max(last);
+
+        let next_version = copy.version + 1;
+        let has_gap = first > next_version;
+        let is_receiving_snapshot = copy.snapshot_cursor.is_some();
         // Limit the data accepted from a node that is not a member yet. The rest is pulled after it joins.
-        let is_unknown_sender = !copy.present && copy.size.total > max_bytes / 64;
-        if first > next || copy.covered.is_some() || is_unknown_sender {
+        let exceeds_limit = !copy.is_present && copy.size.total > max_non_member_bytes;
+        if has_gap || is_receiving_snapshot || exceeds_limit {
             return false;
         }
-        let known = (next - first) as usize;
-        // Defer claims until the last change is applied, so that a claim that has already ended cannot
-        // replace another claim.
-        copy.is_confirmed &= changes.len() <= known + 1;
-        for change in changes.into_iter().skip(known) {
-            self.change(node, change, events);
+
+        // The claims of an unconfirmed copy replace no other claims. Keep the copy unconfirmed until the last change
+        // is applied, because a later change may end a claim that an earlier change adds.
+        let already_applied = (next_version - first) as usize;
+        if changes.len() > already_applied + 1 {
+            copy.is_confirmed = false;
+        }
+        for change in changes.into_iter().skip(already_applied) {
+            self.apply_change(node, change, events);
         }
         self.confirm(node, events);
         true
@@ -142,56 +147,70 @@ impl Registry {
     }
 
     /// Applies an update from a pull response. Returns whether anything changed.
-    pub(crate) fn update(&mut self, update: Update, events: &mut Vec<Event>) -> bool {
+    pub(crate) fn apply_update(&mut self, update: Update, events: &mut Vec<Event>) -> bool {
         let node = NodeId::new(update.name, update.run);
-        let state = |this: &Self| this.nodes.get(&node).map(|copy| (copy.version, copy.covered));
-        let before = state(self);
+        let progress_before = self.progress(&node);
         match update.payload {
-            UpdatePayload::Changes(first, changes) => drop(self.apply(&node, first, changes, events)),
-            UpdatePayload::Page { version, after, entries, ends } => {
-                self.page(&node, version, after, entries, ends, events);
+            UpdatePayload::Changes(first, changes) => {
+                self.apply_changes(&node, first, changes, events);
+            }
+            UpdatePayload::Page { version, after, entries, ends: is_last_page } => {
+                self.apply_page(&node, version, after, entries, is_last_page, events);
             }
         }
-        state(self) != before
+        self.progress(&node) != progress_before
     }
 
-    fn page(
+    /// Returns the version and the snapshot cursor of the copy of a node's entries.
+    fn progress(&self, node: &NodeId) -> Option<(u64, Option<u64>)> {
+        self.nodes.get(node).map(|copy| (copy.version, copy.snapshot_cursor))
+    }
+
+    /// Applies an [`UpdatePayload::Page`], which replaces a range of the copy's entries. Ignores a page that neither
+    /// begins a newer snapshot nor continues the current snapshot.
+    fn apply_page(
         &mut self,
         node: &NodeId,
         version: u64,
         after: u64,
         mut entries: Vec<(u64, Record)>,
-        ends: bool,
+        is_last_page: bool,
         events: &mut Vec<Event>,
     ) {
         // Entry numbers must increase, both within the page and relative to the previous page.
         let numbers = std::iter::once(after).chain(entries.iter().map(|(number, _)| *number));
-        if !numbers.is_sorted_by(|one, next| one < next) || version > u64::MAX / 2 {
+        let is_ascending = numbers.is_sorted_by(|previous, next| previous < next);
+        if !is_ascending || version > MAX_VERSION {
             return;
         }
+
         let Some(copy) = self.copy_of(node) else { return };
-        let begins = after == 0 && copy.covered.is_none() && version > copy.version;
-        if version < copy.version || !(begins || copy.covered == Some(after)) {
+        let is_first_page = after == 0 && copy.snapshot_cursor.is_none() && version > copy.version;
+        let is_next_page = copy.snapshot_cursor == Some(after) && version >= copy.version;
+        if !is_first_page && !is_next_page {
             return;
         }
-        let log = if begins { std::mem::take(&mut copy.log) } else { VecDeque::new() };
-        if begins {
+
+        // The log must end at the copy's version, so a jump to the snapshot's version invalidates the log.
+        let mut old_log = VecDeque::new();
+        if is_first_page {
+            old_log = std::mem::take(&mut copy.log);
             copy.version = version;
         }
-        copy.announced = copy.announced.max(version);
-        let last = entries.last().map_or(after, |(number, _)| *number);
-        copy.covered = (!ends).then_some(last);
-        let covered = (Bound::Excluded(after), Bound::Included(if ends { u64::MAX } else { last }));
-        let has: BTreeSet<u64> = entries.iter().map(|(number, _)| *number).collect();
-        let removed: Vec<u64> =
-            copy.entries.range(covered).map(|(n, _)| *n).filter(|n| !has.contains(n)).take(SLICE).collect();
-        // The page may end any number of entries. The next pull fetches the rest of it again.
-        if let Some(last) = removed.get(SLICE - 1) {
-            copy.covered = Some(*last);
-            entries.retain(|(number, _)| number < last);
+        copy.announced_version = copy.announced_version.max(version);
+
+        let last_number = entries.last().map_or(after, |(number, _)| *number);
+        copy.snapshot_cursor = if is_last_page { None } else { Some(last_number) };
+        let ended = copy.missing_from_page(after, &entries);
+        // A page may end any number of entries, but one step removes only a slice of them. The next pull fetches the
+        // rest of the page again.
+        if let Some(&last_ended) = ended.get(SLICE - 1) {
+            copy.snapshot_cursor = Some(last_ended);
+            entries.retain(|(number, _)| *number < last_ended);
         }
-        self.garbage.push(NodeEntries { log, ..NodeEntries::default() });
-        for number in removed {
+
+        self.garbage.push(NodeEntries { log: old_log, ..NodeEntries::default() });
+        for number in ended {
             self.remove(node, number, events);
         }
         for (number, record) in entries {
@@ -201,83 +220,87 @@ impl Registry {
 
     /// Returns the locally known registry version of each current member that has registered anything.
     pub(crate) fn digest(&self) -> Vec<NodeVersion> {
-        let present = self.nodes.iter().filter(|(_, copy)| copy.present && copy.version > 0);
-        present.map(|(id, copy)| known(id, copy)).collect()
+        let members = self.nodes.iter().filter(|(_, copy)| copy.is_present && copy.version > 0);
+        members.map(|(id, copy)| NodeVersion::of(id, copy)).collect()
     }
 
     /// Returns the locally known registry version of each of the given nodes.
-    pub(crate) fn known<'i>(&self, nodes: impl IntoIterator<Item = &'i NodeId>) -> Vec<NodeVersion> {
-        let none = NodeEntries::default();
-        nodes.into_iter().map(|id| known(id, self.nodes.get(id).unwrap_or(&none))).collect()
+    pub(crate) fn versions_of(&self, nodes: &[NodeId]) -> Vec<NodeVersion> {
+        let empty = NodeEntries::default();
+        nodes.iter().map(|id| NodeVersion::of(id, self.nodes.get(id).unwrap_or(&empty))).collect()
+    }
+
+    /// Returns the locally known registry version of every node.
+    pub(crate) fn all_versions(&self) -> Vec<NodeVersion> {
+        self.nodes.iter().map(|(id, copy)| NodeVersion::of(id, copy)).collect()
     }
 
     /// Records the registry versions that a peer has reported. Returns whether the local registry is missing
     /// any changes.
-    pub(crate) fn is_behind(&mut self, others: &[NodeVersion]) -> bool {
-        let mut behind = false;
-        for other in others {
-            let Some(copy) = self.copy_of(&other.id()) else { continue };
-            copy.announced = copy.announced.max(other.version);
-            behind |= copy.is_incomplete();
+    pub(crate) fn record_digest(&mut self, digest: &[NodeVersion]) -> bool {
+        let mut is_behind = false;
+        for reported in digest {
+            let Some(copy) = self.copy_of(&reported.id()) else { continue };
+            copy.announced_version = copy.announced_version.max(reported.version);
+            is_behind |= copy.is_incomplete();
         }
-        behind
-    }
-
-    /// Returns the locally known registry version of every node.
-    pub(crate) fn all_known(&self) -> Vec<NodeVersion> {
-        self.nodes.iter().map(|(id, copy)| known(id, copy)).collect()
+        is_behind
     }
 
     /// Returns the current members for which some entries are known to be missing locally.
     pub(crate) fn incomplete(&self) -> Vec<NodeId> {
-        let present = self.nodes.iter().filter(|(_, copy)| copy.present && copy.is_incomplete());
-        present.map(|(id, _)| id.clone()).collect()
+        let members = self.nodes.iter().filter(|(_, copy)| copy.is_present && copy.is_incomplete());
+        members.map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns the current members whose entries have not been confirmed as up to date since the member
     /// joined or rejoined.
     pub(crate) fn unconfirmed(&self) -> Vec<NodeId> {
-        let present = self.nodes.iter().filter(|(_, copy)| copy.present && !copy.is_confirmed);
-        present.map(|(id, _)| id.clone()).collect()
+        let members = self.nodes.iter().filter(|(_, copy)| copy.is_present && !copy.is_confirmed);
+        members.map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns whether any current member is unconfirmed or incomplete. A confirmation alone is not enough,
     /// because it may come from a peer that has just joined too, and that lacks the same entries.
     pub(crate) fn may_lack_entries(&self) -> bool {
-        self.nodes.values().any(|copy| copy.present && (!copy.is_confirmed || copy.is_incomplete()))
+        self.nodes.values().any(|copy| copy.is_present && (!copy.is_confirmed || copy.is_incomplete()))
     }
 
     /// Marks the local copy of a node's entries as up to date. The node's claims may have been hidden as
     /// possibly stale. Each such claim becomes visible, unless it loses to another claim.
     pub(crate) fn confirm(&mut self, node: &NodeId, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
-        if !std::mem::replace(&mut copy.is_confirmed, true) {
-            let waiting = self.hidden_claims.values().flatten().filter(|claim| claim.node == *node);
-            for claim in waiting.cloned().collect::<Vec<_>>() {
-                self.unhide(&claim);
-                let claim = self.recreate(&claim);
-                self.list(claim, events);
-            }
+        if copy.is_confirmed {
+            return;
+        }
+        copy.is_confirmed = true;
+
+        let hidden_claims = self.hidden_claims.values().flatten();
+        let claims_of_node: Vec<_> = hidden_claims.filter(|claim| claim.node == *node).cloned().collect();
+        for claim in claims_of_node {
+            self.list_hidden_claim(&claim, events);
         }
     }
 
     /// Returns the highest version of `node`'s entries that the node or any peer has announced.
-    pub(crate) fn announced(&self, node: &NodeId) -> u64 {
-        self.nodes.get(node).map_or(0, |copy| copy.announced)
+    pub(crate) fn announced_version(&self, node: &NodeId) -> u64 {
+        self.nodes.get(node).map_or(0, |copy| copy.announced_version)
     }
 
     /// Records that `node` has sent all its entries in response to a pull request.
     ///
-    /// `announced` is the highest version announced for those entries at the time of the request. If the node
+    /// `announced_version` is the highest version announced for those entries at the time of the request. If the node
     /// sent a lower version, the announcement was wrong and is discarded.
-    pub(crate) fn has_all_of(&mut self, node: &NodeId, announced: u64) {
-        if let Some(copy) = self.nodes.get_mut(node).filter(|copy| copy.announced == announced) {
-            copy.announced = copy.version;
+    pub(crate) fn record_final_response(&mut self, node: &NodeId, announced_version: u64) {
+        if let Some(copy) = self.nodes.get_mut(node)
+            && copy.announced_version == announced_version
+        {
+            copy.announced_version = copy.version;
         }
     }
 
     pub(crate) fn present_nodes(&self) -> impl Iterator<Item = &NodeId> {
-        self.nodes.iter().filter(|(_, copy)| copy.present).map(|(id, _)| id)
+        self.nodes.iter().filter(|(_, copy)| copy.is_present).map(|(id, _)| id)
     }
 
     /// Returns the number of current members.
@@ -285,83 +308,145 @@ impl Registry {
         self.present_nodes().count()
     }
 
-    /// Returns `from` and one page of this node's own registry changes, starting at version `from`.
+    /// Returns `first` and one page of this node's own registry changes, starting at version `first`.
     ///
     /// If there are no such changes, returns the next unused version and an empty list. The result is the
-    /// same if the change log does not reach back to `from`.
-    pub(crate) fn own_changes(&self, own: &NodeId, from: u64) -> (u64, Vec<Change>) {
-        let next = self.version(own) + 1;
-        let changes = self.nodes.get(own).and_then(|copy| copy.since(from));
-        let changes = page(changes.into_iter().flatten(), MAX_PAGE_BYTES, |change| change.len());
-        let changes: Vec<_> = changes.into_iter().cloned().collect();
-        (if changes.is_empty() { next } else { from }, changes)
+    /// same if the change log does not reach back to `first`.
+    pub(crate) fn local_changes(&self, local_id: &NodeId, first: u64) -> (u64, Vec<Change>) {
+        let copy = self.nodes.get(local_id);
+        let changes = copy.and_then(|copy| copy.page_of_changes(first, MAX_PAGE_BYTES));
+        match changes {
+            Some(changes) if !changes.is_empty() => (first, changes),
+            _ => (self.version(local_id) + 1, Vec::new()),
+        }
     }
 
     /// Returns the registry updates that a peer is missing, and a flag that is set if more updates remain.
-    /// `theirs` lists the versions that the peer already has. If `of_all` is set, the updates also cover the
-    /// members that `theirs` does not mention.
-    pub(crate) fn missing(&self, theirs: &[NodeVersion], of_all: bool) -> (Vec<Update>, bool) {
-        let asked: BTreeMap<NodeId, &NodeVersion> = theirs.iter().map(|known| (known.id(), known)).collect();
-        let (mut updates, mut max_bytes, mut more) = (Vec::new(), MAX_PAGE_BYTES, false);
+    /// `peer_versions` lists the versions that the peer already has. If `covers_all_members` is set, the updates also
+    /// cover the members that this list does not mention.
+    pub(crate) fn missing_updates(
+        &self,
+        peer_versions: &[NodeVersion],
+        covers_all_members: bool,
+    ) -> (Vec<Update>, bool) {
+        let peer_versions: BTreeMap<NodeId, &NodeVersion> =
+            peer_versions.iter().map(|version| (version.id(), version)).collect();
+
+        let mut updates = Vec::new();
+        let mut bytes_left = MAX_PAGE_BYTES;
+        let mut has_more = false;
         for (id, copy) in &self.nodes {
-            let known = asked.get(id);
-            if copy.covered.is_some() || known.is_none() && !(of_all && copy.present) {
+            let (peer_version, peer_cursor) = match peer_versions.get(id) {
+                Some(known) => (known.version, known.covered),
+                None if covers_all_members && copy.is_present => (0, None),
+                None => continue,
+            };
+            if !copy.has_update_for(peer_version, peer_cursor) {
                 continue;
             }
-            let (version, covered) = known.map_or((0, None), |known| (known.version, known.covered));
-            if copy.version < version || copy.version == version && covered.is_none() {
-                continue;
-            }
-            if max_bytes == 0 {
-                more = true;
+            if bytes_left == 0 {
+                has_more = true;
                 break;
             }
-            let payload = copy.payload(version, covered, max_bytes);
-            max_bytes = max_bytes.saturating_sub(payload.bytes());
-            more |= !payload.is_all(copy.version);
+
+            let payload = copy.next_payload(peer_version, peer_cursor, bytes_left);
+            bytes_left = bytes_left.saturating_sub(payload.bytes());
+            has_more |= !payload.reaches(copy.version);
             updates.push(Update { name: id.name().to_owned(), run: id.run(), payload });
         }
-        (updates, more)
+        (updates, has_more)
     }
 }
 
-fn known(id: &NodeId, copy: &NodeEntries) -> NodeVersion {
-    let NodeEntries { version, covered, .. } = *copy;
-    NodeVersion { name: id.name().to_owned(), run: id.run(), version, covered }
+impl NodeEntries {
+    /// Returns the registration numbers of up to [`SLICE`] entries that have ended, because a page covers them but
+    /// does not contain them. The page covers the numbers above `after`, up to the snapshot cursor if there is one.
+    fn missing_from_page(&self, after: u64, page: &[(u64, Record)]) -> Vec<u64> {
+        let in_page: BTreeSet<u64> = page.iter().map(|(number, _)| *number).collect();
+        let end = self.snapshot_cursor.unwrap_or(u64::MAX);
+        let covered = self.entries.range((Excluded(after), Included(end))).map(|(number, _)| *number);
+        covered.filter(|number| !in_page.contains(number)).take(SLICE).collect()
+    }
+
+    /// Returns whether this copy can advance a peer's copy that has the given version and snapshot cursor.
+    fn has_update_for(&self, peer_version: u64, peer_cursor: Option<u64>) -> bool {
+        // A copy that has received only a part of a snapshot cannot serve as a source.
+        if self.snapshot_cursor.is_some() {
+            return false;
+        }
+        self.version > peer_version || (self.version == peer_version && peer_cursor.is_some())
+    }
+
+    /// Returns the next update for a peer's copy that has the given version and snapshot cursor. The update is limited
+    /// to about `max_bytes` bytes, but always includes at least one change or entry.
+    fn next_payload(&self, peer_version: u64, peer_cursor: Option<u64>, max_bytes: usize) -> UpdatePayload {
+        if peer_cursor.is_none()
+            && let Some(changes) = self.page_of_changes(peer_version + 1, max_bytes)
+        {
+            return UpdatePayload::Changes(peer_version + 1, changes);
+        }
+
+        let after = peer_cursor.unwrap_or(0);
+        let records = self.entries_above(after).map(|(number, entry)| (*number, entry.record.clone()));
+        let entries = take_page(records, max_bytes, |(_, record)| record_bytes(record));
+
+        let last_number = entries.last().map_or(after, |(number, _)| *number);
+        let is_last_page = self.entries_above(last_number).next().is_none();
+        UpdatePayload::Page { version: self.version, after, entries, ends: is_last_page }
+    }
+
+    /// Returns about `max_bytes` of changes from version `first` onwards, or `None` if the log does not reach back
+    /// that far.
+    fn page_of_changes(&self, first: u64, max_bytes: usize) -> Option<Vec<Change>> {
+        let page = take_page(self.changes_since(first)?, max_bytes, |change| change.bytes());
+        Some(page.into_iter().cloned().collect())
+    }
+
+    fn entries_above(&self, number: u64) -> impl Iterator<Item = (&u64, &Arc<Entry>)> {
+        self.entries.range((Excluded(number), Unbounded))
+    }
 }
 
-impl NodeEntries {
-    /// Returns the next update for a peer whose copy of these entries is at `version`. The update is limited
-    /// to about `max_bytes` bytes, but always includes at least one change or entry.
-    fn payload(&self, version: u64, covered: Option<u64>, max_bytes: usize) -> UpdatePayload {
-        if covered.is_none()
-            && let Some(changes) = self.since(version + 1)
-        {
-            let changes = page(changes, max_bytes, |change| change.len());
-            return UpdatePayload::Changes(version + 1, changes.into_iter().cloned().collect());
+/// Collects items from the start of `items` until their total size reaches `max_bytes`. The last item may
+/// take the total over the limit.
+fn take_page<T>(items: impl Iterator<Item = T>, max_bytes: usize, bytes_of: impl Fn(&T) -> usize) -> Vec<T> {
+    let mut page = Vec::new();
+    let mut bytes = 0;
+    for item in items {
+        if bytes >= max_bytes {
+            break;
         }
-        let after = covered.unwrap_or(0);
-        let above = |number| self.entries.range((Bound::Excluded(number), Bound::Unbounded));
-        let rest = above(after).map(|(number, entry)| (*number, entry.record.clone()));
-        let entries = page(rest, max_bytes, |(_, record)| CHANGE_OVERHEAD + record.text());
-        let last = entries.last().map_or(after, |(number, _)| *number);
-        let ends = above(last).next().is_none();
-        UpdatePayload::Page { version: self.version, after, entries, ends }
+        bytes += bytes_of(&item);
+        page.push(item);
+    }
+    page
+}
+
+/// Returns the estimated size of a record in a message.
+fn record_bytes(record: &Record) -> usize {
+    CHANGE_OVERHEAD + record.text_len()
+}
+
+impl Change {
+    /// Returns the estimated size of this change in a message.
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Up(record) => record_bytes(record),
+            Self::Down(_) => CHANGE_OVERHEAD,
+        }
     }
 }
 
 impl UpdatePayload {
     fn bytes(&self) -> usize {
         match self {
-            Self::Changes(_, changes) => changes.iter().map(Change::len).sum(),
-            Self::Page { entries, .. } => {
-                entries.iter().map(|(_, record)| CHANGE_OVERHEAD + record.text()).sum()
-            }
+            Self::Changes(_, changes) => changes.iter().map(Change::bytes).sum(),
+            Self::Page { entries, .. } => entries.iter().map(|(_, record)| record_bytes(record)).sum(),
         }
     }
 
     /// Returns whether this update contains all remaining changes up to `version`.
-    fn is_all(&self, version: u64) -> bool {
+    fn reaches(&self, version: u64) -> bool {
         match self {
             Self::Changes(first, changes) => first + changes.len() as u64 > version,
             // The changes since the first page may still follow.
