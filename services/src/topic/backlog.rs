@@ -1,7 +1,13 @@
 //! The events of a topic that some local subscribers have not got yet. All subscribers share one copy of each
 //! event. This module does no I/O and reads no clock.
+//!
+//! A *reader* is a subscriber that has events to get. An event is dropped when no reader needs it, or when the backlog
+//! is too long. The readers that still needed the event are then *overtaken*.
 
 use std::collections::{BTreeMap, VecDeque};
+
+/// The capacity that an empty backlog keeps, in events.
+const IDLE_CAPACITY: usize = 4;
 
 /// A number of events and their size in bytes.
 #[derive(Clone, Copy)]
@@ -17,6 +23,7 @@ pub(super) struct Cursor {
     events: u64,
     /// The number of messages that the earlier events stand for.
     messages: u64,
+    /// The size of the earlier events.
     bytes: u64,
 }
 
@@ -24,7 +31,8 @@ pub(super) struct Backlog<T> {
     /// Each event, with the position before it.
     events: VecDeque<(Cursor, T)>,
     end: Cursor,
-    /// The number of subscribers at each position. It omits the subscribers that wait for the next event.
+    /// The number of readers at each position, keyed by [`Cursor::events`]. Subscribers that wait for the next event
+    /// are not included.
     readers: BTreeMap<u64, usize>,
     /// The number of subscribers whose next event has been dropped.
     overtaken: usize,
@@ -32,10 +40,23 @@ pub(super) struct Backlog<T> {
 
 /// The next events for a subscriber.
 pub(super) struct Batch<T> {
+    /// The subscriber's position before the batch.
+    start: Cursor,
     /// The number of messages in the dropped events before the batch, or `None` if no event was dropped.
     pub(super) skipped: Option<u64>,
     /// Each event, with the position after it.
     pub(super) events: Vec<(T, Cursor)>,
+}
+
+impl<T> Batch<T> {
+    /// Returns the position of a subscriber that has got the first `count` events of this batch.
+    pub(super) fn cursor_after(&self, count: usize) -> Cursor {
+        if count == 0 {
+            return self.start;
+        }
+        let (_, after_event) = self.events[count - 1];
+        after_event
+    }
 }
 
 impl<T: Clone> Backlog<T> {
@@ -81,9 +102,9 @@ impl<T: Clone> Backlog<T> {
     }
 
     pub(super) fn remove_readers(&mut self, cursor: Cursor, count: usize) {
-        let left = self.readers.remove(&cursor.events).unwrap_or(count) - count;
-        if left > 0 {
-            self.readers.insert(cursor.events, left);
+        let remaining = self.readers.remove(&cursor.events).map_or(0, |readers| readers - count);
+        if remaining > 0 {
+            self.readers.insert(cursor.events, remaining);
         }
         if cursor.events < self.start().events {
             self.overtaken -= count;
@@ -93,11 +114,16 @@ impl<T: Clone> Backlog<T> {
     /// Returns up to `max` events for a subscriber at `cursor`.
     pub(super) fn batch(&self, cursor: Cursor, max: usize) -> Batch<T> {
         let start = self.start();
-        let first = cursor.events.saturating_sub(start.events) as usize;
-        let after = self.events.iter().skip(first + 1).map(|(before, _)| *before).chain([self.end]);
-        let events = self.events.range(first..).map(|(_, event)| event.clone()).zip(after).take(max);
-        let skipped = (cursor.events < start.events).then(|| start.messages.wrapping_sub(cursor.messages));
-        Batch { skipped, events: events.collect() }
+        let is_overtaken = cursor.events < start.events;
+        let skipped = is_overtaken.then(|| start.messages.wrapping_sub(cursor.messages));
+
+        let first_index = cursor.events.saturating_sub(start.events) as usize;
+        let events = self.events.range(first_index..).map(|(_, event)| event.clone());
+        // The position after an event is the position before the next event.
+        let next_events = self.events.iter().skip(first_index + 1);
+        let positions_after = next_events.map(|(before, _)| *before).chain([self.end]);
+
+        Batch { start: cursor, skipped, events: events.zip(positions_after).take(max).collect() }
     }
 
     /// Returns whether more than `amount` follows `cursor`.
@@ -107,23 +133,27 @@ impl<T: Clone> Backlog<T> {
 
     /// Returns the number of subscribers that are more than `amount` behind, and whose next event is still here.
     pub(super) fn count_behind(&self, amount: Amount) -> usize {
-        let (start, count) =
-            (self.start().events, self.events.partition_point(|(before, _)| self.is_behind(*before, amount)));
-        self.readers.range(start..start + count as u64).map(|(_, readers)| readers).sum()
+        let start = self.start().events;
+        let old_events = self.events.partition_point(|(before, _)| self.is_behind(*before, amount));
+        let old_positions = start..start + old_events as u64;
+        self.readers.range(old_positions).map(|(_, readers)| readers).sum()
     }
 
     /// Removes the oldest event if no subscriber needs it, or if the backlog exceeds `max`. Returns the event, and the
     /// number of subscribers that miss it. The last event stays while it is needed, because it reports the loss.
     pub(super) fn pop(&mut self, max: Amount) -> Option<(T, usize)> {
         let start = self.start();
-        let readers = self.overtaken + self.readers.get(&start.events).copied().unwrap_or(0);
-        if readers > 0 && (self.events.len() == 1 || !self.is_behind(start, max)) {
+        let readers_at_start = self.readers.get(&start.events).copied().unwrap_or(0);
+        let readers = self.overtaken + readers_at_start;
+        let is_last_event = self.events.len() == 1;
+        if readers > 0 && (is_last_event || !self.is_behind(start, max)) {
             return None;
         }
+
         let (_, event) = self.events.pop_front()?;
         self.overtaken = readers;
         if self.events.is_empty() {
-            self.events.shrink_to(4);
+            self.events.shrink_to(IDLE_CAPACITY);
         }
         Some((event, readers))
     }
@@ -144,12 +174,18 @@ mod tests {
         let mut backlog = Backlog::new();
         let start = backlog.end();
         backlog.add_readers(start, 2);
-        (1..=3).for_each(|event| backlog.push(event, 1, 1));
+        for event in 1..=3 {
+            backlog.push(event, 1, 1);
+        }
+
         let batch = backlog.batch(start, 2);
-        assert_eq!((batch.skipped, batch.events[0].0, batch.events[1].0), (None, 1, 2));
+        let events: Vec<u32> = batch.events.iter().map(|(event, _)| *event).collect();
+        assert_eq!(batch.skipped, None);
+        assert_eq!(events, [1, 2]);
+
         for trimmed in [vec![], vec![(1, 0), (2, 0)]] {
             backlog.remove_readers(start, 1);
-            backlog.add_readers(batch.events[1].1, 1);
+            backlog.add_readers(batch.cursor_after(2), 1);
             assert_eq!(trim(&mut backlog), trimmed);
         }
     }
@@ -159,7 +195,9 @@ mod tests {
         let mut backlog = Backlog::new();
         let start = backlog.end();
         backlog.add_readers(start, 1);
-        (1..=5).for_each(|event| backlog.push(event, 10, 1));
+        for event in 1..=5 {
+            backlog.push(event, 10, 1);
+        }
         assert_eq!(backlog.count_behind(MAX), 1);
         assert_eq!(trim(&mut backlog), [(1, 1), (2, 1)]);
         assert_eq!((backlog.batch(start, 9).skipped, backlog.count_behind(MAX)), (Some(20), 0));

@@ -1,14 +1,17 @@
 //! Replays messages to a newly discovered hub (a node's receiver for a topic). These messages were published
-//! after the hub opened, but before this node knew of it.
+//! after the hub opened, but before this node knew of it. The replay is called a *catch-up*.
+//!
+//! This module also sends the *notices* that tell a hub the publisher's first and last sequence numbers, from which
+//! the hub detects lost messages.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, Sent, WeakCluster};
+use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, SendError, Sent, WeakCluster};
 use tokio::time::Instant;
 
-use super::destination::CatchUpState;
-use super::publisher::Publisher;
+use super::destination::{CatchUpState, Destination};
+use super::publisher::{Publisher, PublisherState};
 use crate::registry::exchange::OpenFor;
 
 /// The timeout for an [`OpenFor`] request.
@@ -19,113 +22,135 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_BATCH_MESSAGES: usize = 256;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Identifies a topic hub by its node and registration number.
-type HubAddress = (NodeId, u64);
+/// The age of a hub is increased by the age divided by this number, to allow for clock drift between the nodes.
+const DRIFT_DIVISOR: u32 = 1000;
 
 /// Brings the topic's hubs up to date. Each hub that may have missed messages is sent the publisher's last
 /// sequence number. For each hub that needs earlier messages replayed, a catch-up task is started. The call is
 /// repeated at the next tick until all hubs are up to date. Returns the last notice that was sent.
 pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) -> Option<Sent> {
     let mut state = publisher.lock();
-    let number = state.number;
-    let (mut tasks, mut last_notice) = (Vec::new(), None);
-    for i in 0..state.to.len() {
-        let to = &mut state.to[i];
-        if !to.is_present || publisher.common.awaits_new_instance(node, &to.node) {
+    let mut tasks = Vec::new();
+    let mut last_notice = None;
+    for index in 0..state.destinations.len() {
+        let destination = &mut state.destinations[index];
+        if !destination.is_present || publisher.common.awaits_new_instance(node, &destination.node) {
             continue;
         }
-        if let Some(behind) = &mut to.behind {
-            if !std::mem::replace(&mut behind.has_task, true) {
-                tasks.push(CatchUpTask(publisher.clone(), (to.node.clone(), to.hub)));
+
+        if let Some(catch_up) = &mut destination.catch_up {
+            if !catch_up.has_task {
+                catch_up.has_task = true;
+                tasks.push(CatchUpTask {
+                    publisher: publisher.clone(),
+                    hub_node: destination.node.clone(),
+                    hub_number: destination.hub_number,
+                });
             }
-        } else if to.needs_notice {
-            // If the link drops this notice too, it is sent again.
-            let notice = state.send_last(node, i, number).ok();
-            let needs_notice = notice.is_none();
-            last_notice = notice.or(last_notice);
-            let to = &mut state.to[i];
-            (to.needs_notice, to.lost) = (needs_notice, to.lost.filter(|_| needs_notice));
-            to.may_have_lost &= needs_notice;
+        } else if destination.needs_notice
+            && let Ok(notice) = send_due_notice(&mut state, node, index)
+        {
+            last_notice = Some(notice);
         }
     }
-    if state.to.iter().any(|to| to.is_present && (to.needs_notice || to.behind.is_some())) {
+
+    if state.destinations.iter().any(Destination::needs_sync) {
         publisher.retry_later();
     }
     drop(state);
+
     // Spawn without the lock. If the node has stopped, the task is dropped immediately, and its `Drop` takes
     // the lock.
     for task in tasks {
-        let _ = node.spawn(catch_up(task, node.downgrade()));
+        let _ = node.spawn(task.run(node.downgrade()));
     }
     last_notice
 }
 
-/// A handle for the task that replays earlier messages to one hub. If the task ends early, the next call to
-/// [`sync_hubs`] starts a new one.
-struct CatchUpTask(Arc<Publisher>, HubAddress);
+/// Sends a notice to the destination at `index`, and records that the hub can now detect all earlier losses. If the
+/// link drops the notice, [`Publisher::mark_lost`] makes it due again.
+fn send_due_notice(state: &mut PublisherState, node: &Cluster, index: usize) -> Result<Sent, SendError> {
+    let notice = state.send_notice(node, index, state.last_number)?;
+
+    let destination = &mut state.destinations[index];
+    destination.needs_notice = false;
+    destination.may_have_lost = false;
+    destination.first_lost_number = None;
+    Ok(notice)
+}
+
+/// The task that replays earlier messages to one hub. If the task ends early, the next call to [`sync_hubs`] starts
+/// a new one.
+struct CatchUpTask {
+    publisher: Arc<Publisher>,
+    hub_node: NodeId,
+    /// The hub's registration number.
+    hub_number: u64,
+}
 
 impl Drop for CatchUpTask {
     fn drop(&mut self) {
-        self.with(|behind| behind.has_task = false);
-    }
-}
-
-async fn catch_up(to: CatchUpTask, node: WeakCluster) {
-    if to.with(|behind| behind.next.is_none()) == Some(true) && !to.begin(&node).await {
-        return;
-    }
-    while let Some(node) = node.upgrade()
-        && let Some(last) = to.send_some(&node)
-    {
-        drop(node);
-        // When this completes, all earlier messages have either arrived or failed.
-        let _ = last.await;
+        if let Some(catch_up) = self.catch_up_state(&mut self.publisher.lock()) {
+            catch_up.has_task = false;
+        }
     }
 }
 
 impl CatchUpTask {
-    fn with<T>(&self, change: impl FnOnce(&mut CatchUpState) -> T) -> Option<T> {
-        let (mut state, (node, hub)) = (self.0.lock(), &self.1);
-        let to = state.to.iter_mut().find(|to| to.node == *node && to.hub == *hub);
-        to.and_then(|to| to.behind.as_mut()).map(change)
+    async fn run(self, node: WeakCluster) {
+        if self.needs_starting_point() {
+            let has_starting_point = self.find_starting_point(&node).await;
+            if !has_starting_point {
+                return;
+            }
+        }
+
+        while let Some(node) = node.upgrade()
+            && let Some(batch_sent) = self.replay_batch(&node)
+        {
+            drop(node);
+            // When this completes, all earlier messages have either arrived or failed.
+            let _ = batch_sent.await;
+        }
+    }
+
+    /// Returns the index of the hub among the publisher's destinations, or `None` if the hub has been removed.
+    fn index(&self, state: &PublisherState) -> Option<usize> {
+        state.index_of(&self.hub_node, self.hub_number)
+    }
+
+    fn catch_up_state<'a>(&self, state: &'a mut PublisherState) -> Option<&'a mut CatchUpState> {
+        let index = self.index(state)?;
+        state.destinations[index].catch_up.as_mut()
+    }
+
+    fn needs_starting_point(&self) -> bool {
+        let mut state = self.publisher.lock();
+        self.catch_up_state(&mut state).is_some_and(|catch_up| catch_up.next_number.is_none())
     }
 
     /// Asks the hub's node how long the hub has been open, and determines the first message to replay.
     /// Returns `false` if the request fails or the hub has been removed.
-    async fn begin(&self, node: &WeakCluster) -> bool {
-        let (publisher, (id, hub)) = (&self.0, &self.1);
-        let requests = publisher.common.age_requests(id);
-        let _permit = requests.acquire().await;
-        let (Some(peer), asked) = (node.upgrade().and_then(|node| node.peer(id)), Instant::now()) else {
-            return false;
-        };
-        let open_for = match peer.ask(&OpenFor(*hub), REQUEST_TIMEOUT).await {
-            Ok(open_for) => open_for,
+    async fn find_starting_point(&self, node: &WeakCluster) -> bool {
+        let semaphore = self.publisher.common.age_requests(&self.hub_node);
+        let _permit = semaphore.acquire().await;
+        let Some(peer) = node.upgrade().and_then(|node| node.peer(&self.hub_node)) else { return false };
+
+        let requested_at = Instant::now();
+        let hub_age = match peer.ask(&OpenFor(self.hub_number), REQUEST_TIMEOUT).await {
+            Ok(hub_age) => hub_age,
             // Older releases have no handler for this request. Their hubs get the messages published since
             // this node learned of them.
             Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => None,
             Err(error) => {
-                tracing::debug!(%id, %error, "failed to ask a peer for the age of its subscription");
+                tracing::debug!(id = %self.hub_node, %error, "failed to ask a peer for the age of its subscription");
                 return false;
             }
         };
-        let mut state = publisher.lock();
-        // The peer received the request after `asked`, so the result is no later than the time at which the
-        // hub opened. The margin allows for clock drift.
-        let opened = open_for.map(|open_for| asked.checked_sub(open_for + open_for / 1000));
-        // Do not replay messages that an earlier instance of this node published, because peers would
-        // attribute them to this instance.
-        let is_before = |at| opened.is_some_and(|opened| opened.is_none_or(|opened| opened < at));
-        let oldest = state.renamed.filter(|(at, _)| is_before(*at)).map_or(1, |(_, first)| first);
-        let since = opened.map(|opened| state.recent.since(opened).max(oldest));
-        let Some(at) = state.to.iter().position(|to| to.node == *id && to.hub == *hub) else { return false };
-        let live = since.map_or(state.to[at].first, |since| since.min(state.to[at].first));
-        state.begin(at, live, oldest);
-        let to = &mut state.to[at];
-        let first = to.first;
-        if let Some(behind) = &mut to.behind {
-            behind.next.get_or_insert(first);
-        }
+
+        let mut state = self.publisher.lock();
+        let Some(index) = self.index(&state) else { return false };
+        set_starting_point(&mut state, index, requested_at, hub_age);
         true
     }
 
@@ -136,60 +161,112 @@ impl CatchUpTask {
     /// - The hub's node is no longer a member.
     /// - A message cannot be queued.
     /// - This node is between two instances.
-    fn send_some(&self, node: &Cluster) -> Option<Sent> {
-        let (mut guard, (id, hub)) = (self.0.lock(), &self.1);
-        if self.0.common.awaits_new_instance(node, id) {
+    fn replay_batch(&self, node: &Cluster) -> Option<Sent> {
+        let state = &mut *self.publisher.lock();
+        if self.publisher.common.awaits_new_instance(node, &self.hub_node) {
             return None;
+        }
+        let index = self.index(state)?;
+        let destination = &state.destinations[index];
+        if !destination.is_present {
+            return None;
+        }
+        let mut next_number = destination.catch_up.as_ref()?.next_number?;
+        state.send_keeps_last(node, index).ok()?;
+
+        // Report the messages that are no longer buffered as missed.
+        let oldest_buffered = state.oldest_buffered_number();
+        if next_number < oldest_buffered {
+            let delivery = state.send_notice(node, index, oldest_buffered - 1).ok()?;
+            drop(delivery);
+            next_number = oldest_buffered;
         }
 
-        let state = &mut *guard;
-        let at = state.to.iter().position(|to| to.is_present && to.node == *id && to.hub == *hub)?;
-        let mut next = state.to[at].behind.as_ref()?.next?;
-        state.send_keeps_last(node, at).ok()?;
-        let kept = state.recent.first().unwrap_or(state.number + 1);
-        if next < kept {
-            // Report the messages that are no longer buffered as missed.
-            let notice = state.send_last(node, at, kept - 1).ok()?;
-            drop(notice);
-            next = kept;
-        }
-        let (mut bytes, mut pieces) = (0, Vec::new());
-        for piece in state.recent.from(next) {
-            // Messages from before the subscription are not traced, whether the publisher or a hub retained
-            // them.
-            let trace = piece.trace.as_deref().copied().filter(|_| piece.number >= state.to[at].live);
-            pieces.push((piece.number, piece.ends, piece.bytes.clone(), trace));
-            bytes += piece.bytes.len();
-            if piece.ends && (pieces.len() >= MAX_BATCH_MESSAGES || bytes >= MAX_BATCH_BYTES) {
-                break;
-            }
-        }
-        let (mut sent, mut is_full) = (Vec::new(), false);
-        for (number, ends, bytes, trace) in pieces {
-            let Ok(piece) = state.send(node, at, bytes, trace) else {
-                is_full = true;
-                break;
-            };
-            sent.push(piece);
-            if ends {
-                next = number + 1;
-                state.to[at]
-                    .behind
-                    .iter_mut()
-                    .for_each(|behind| behind.report(number, std::mem::take(&mut sent)));
-            }
-        }
-        let last = state.send_last(node, at, next - 1).ok();
-        let is_done = next > state.number;
-        let to = &mut state.to[at];
-        (to.needs_notice, to.may_have_lost) = (last.is_none(), last.is_none());
-        if is_done {
-            to.behind = None;
+        let queued = queue_batch(state, node, index, &mut next_number);
+        let notice = state.send_notice(node, index, next_number - 1).ok();
+
+        let destination = &mut state.destinations[index];
+        destination.needs_notice = notice.is_none();
+        destination.may_have_lost = notice.is_none();
+        if next_number > state.last_number {
+            destination.catch_up = None;
             return None;
         }
-        to.behind.iter_mut().for_each(|behind| behind.next = Some(next));
-        last.filter(|_| !is_full)
+        if let Some(catch_up) = &mut destination.catch_up {
+            catch_up.next_number = Some(next_number);
+        }
+        if queued.is_ok() { notice } else { None }
     }
+}
+
+/// Sets the first message to replay to the destination at `index`. `hub_age` is the response to a request that was
+/// sent at `requested_at`. Without an age, the hub counts as opened when this node learned of it.
+fn set_starting_point(
+    state: &mut PublisherState,
+    index: usize,
+    requested_at: Instant,
+    hub_age: Option<Duration>,
+) {
+    let mut first_live_number = state.destinations[index].first_number;
+    let mut oldest_allowed = 1;
+
+    if let Some(hub_age) = hub_age {
+        // The peer measured the age after `requested_at`, so this estimate is never too late. `None` is a time that
+        // is too early for the clock to represent.
+        let opened_at = requested_at.checked_sub(hub_age + hub_age / DRIFT_DIVISOR);
+
+        // Do not replay messages that an earlier instance of this node published, because peers would
+        // attribute them to this instance.
+        if let Some(rejoin) = &state.last_rejoin
+            && opened_at.is_none_or(|opened_at| opened_at < rejoin.time)
+        {
+            oldest_allowed = rejoin.first_number;
+        }
+
+        let first_since_opening = state.recent.first_number_since(opened_at).max(oldest_allowed);
+        first_live_number = first_live_number.min(first_since_opening);
+    }
+
+    state.choose_first_message(index, first_live_number, oldest_allowed);
+    let destination = &mut state.destinations[index];
+    if let Some(catch_up) = &mut destination.catch_up {
+        catch_up.next_number.get_or_insert(destination.first_number);
+    }
+}
+
+/// Queues one batch of buffered messages for the destination at `index`. Starts at `next_number`, and advances that
+/// number past each message that was queued completely.
+fn queue_batch(
+    state: &mut PublisherState,
+    node: &Cluster,
+    index: usize,
+    next_number: &mut u64,
+) -> Result<(), SendError> {
+    let destination = &mut state.destinations[index];
+    let mut batch_pieces = 0;
+    let mut batch_bytes = 0;
+    let mut deliveries = Vec::new();
+
+    for piece in state.recent.pieces_from(*next_number) {
+        // Messages from before the subscription are not traced, whether the publisher or a hub retained them.
+        let is_live = piece.number >= destination.first_live_number;
+        let trace = if is_live { piece.trace.as_deref().copied() } else { None };
+        let sent = destination.send(node, state.send_encoded, piece.bytes.clone(), trace)?;
+        deliveries.push(sent);
+        batch_pieces += 1;
+        batch_bytes += piece.bytes.len();
+
+        if piece.is_last {
+            *next_number = piece.number + 1;
+            if let Some(catch_up) = &mut destination.catch_up {
+                catch_up.report_sent(piece.number, std::mem::take(&mut deliveries));
+            }
+            if batch_pieces >= MAX_BATCH_MESSAGES || batch_bytes >= MAX_BATCH_BYTES {
+                break;
+            }
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -198,7 +275,7 @@ mod tests {
 
     use super::*;
     use crate::registry::entry::{Entry, Record, Role};
-    use crate::registry::replica::Event;
+    use crate::topic::publisher::Discovery;
 
     #[test]
     fn sync_hubs_returns_when_the_node_has_stopped_and_a_hub_is_behind() {
@@ -208,11 +285,12 @@ mod tests {
                 let node = Cluster::builder("a").bind_addr("127.0.0.1:0").start().await.unwrap();
                 let key = ("prices".into(), "price/1");
                 let publisher = Publisher::new::<OpenFor>(key, 1, Vec::new(), Arc::default(), Arc::default());
-                publisher.lock().number = 1;
+                publisher.lock().last_number = 1;
                 let record =
                     Record { name: "prices".into(), kind: "price/1".into(), label: None, role: Role::Hub };
                 let hub = Entry::new(NodeId::new("b", 1), 1, record);
-                publisher.apply(&Event::Up(Arc::new(hub)), true);
+                publisher.add_hub(&hub, Discovery::Delayed);
+
                 node.shutdown().await;
                 sync_hubs(&Arc::new(publisher), &node);
                 sender.send(()).unwrap();

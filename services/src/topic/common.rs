@@ -1,4 +1,6 @@
-//! The state that the publishers of a node share.
+//! The state that the publishers of all topics on a node share.
+//!
+//! Publishers send to *hubs*, each of which receives a topic's messages for all subscribers on its node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,68 +16,78 @@ use tokio::time::Instant;
 /// The number of hubs of one peer whose age is requested concurrently. A peer may open 100,000 hubs together.
 const MAX_AGE_REQUESTS: usize = 256;
 
-/// `P` is the type of a publisher.
+/// The minimum time between two warnings about a KIND mismatch.
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shared state of all publishers. `P` is the type of a publisher.
 pub(super) struct Common<P> {
     /// The total size of the buffered messages, in bytes.
-    pub(super) bytes: Arc<AtomicUsize>,
-    /// The publishers with a hub that needs a notice or a replay.
+    pub(super) buffered_bytes: Arc<AtomicUsize>,
+    /// The publishers with a hub that needs a loss notice or a replay.
     retries: Mutex<VecDeque<Weak<P>>>,
+    /// A semaphore for each peer that is being asked how long its hubs have been open.
     age_requests: Mutex<BTreeMap<NodeId, Weak<Semaphore>>>,
-    /// The instance of this node for which the hubs' first sequence numbers are valid. `None` until a hub is known.
-    run: Mutex<Option<u64>>,
-    started: Instant,
-    /// When this node last published to any topic, in whole milliseconds after `started` plus one. Zero until then.
-    last_published: AtomicU64,
+    /// The [run](NodeId::run) of the instance of this node for which the hubs' first sequence numbers are valid.
+    /// `None` until a hub is known.
+    instance: Mutex<Option<u64>>,
+    created_at: Instant,
+    /// When this node last published to any topic, in milliseconds after `created_at`. The value is rounded up to the
+    /// next millisecond, so zero means never.
+    last_published_millis: AtomicU64,
     /// Limits the warnings about a KIND mismatch.
     pub(super) warnings: LogLimiter,
 }
 
 impl<P> Default for Common<P> {
     fn default() -> Self {
-        let (bytes, retries, age_requests, last_published) = Default::default();
         Self {
-            bytes,
-            retries,
-            age_requests,
-            run: Mutex::default(),
-            started: Instant::now(),
-            last_published,
-            warnings: LogLimiter::new(1, Duration::from_secs(1)),
+            buffered_bytes: Arc::default(),
+            retries: Mutex::default(),
+            age_requests: Mutex::default(),
+            instance: Mutex::default(),
+            created_at: Instant::now(),
+            last_published_millis: AtomicU64::new(0),
+            warnings: LogLimiter::new(1, WARNING_INTERVAL),
         }
     }
 }
 
 impl<P> Common<P> {
-    pub(super) fn set_instance(&self, own: &NodeId) {
-        *lock(&self.run) = Some(own.run());
+    pub(super) fn set_instance(&self, local_id: &NodeId) {
+        *lock(&self.instance) = Some(local_id.run());
     }
 
-    /// Returns whether notices and replays to the node `to` must wait, because this node has left and the publishers
+    /// Returns whether notices and replays to `hub_node` must wait, because this node has left and the publishers
     /// have not switched to its next instance yet. A join reopens the links before that switch, so a hub would
     /// attribute the previous instance's messages to the new instance, and report them as missed.
-    pub(super) fn awaits_new_instance(&self, node: &Cluster, to: &NodeId) -> bool {
-        let run = *lock(&self.run);
+    pub(super) fn awaits_new_instance(&self, node: &Cluster, hub_node: &NodeId) -> bool {
+        let instance = *lock(&self.instance);
         node.with_view(|view| {
-            let own = view.local();
-            let has_rejoined = run.is_some_and(|run| run != own.id.run());
-            has_rejoined || own.state == MemberState::Left && own.id != *to
+            let local = view.local();
+            let has_rejoined = instance.is_some_and(|run| run != local.id.run());
+            let has_left = local.state == MemberState::Left;
+            has_rejoined || (has_left && *hub_node != local.id)
         })
     }
 
     /// Returns the time since this node last published, rounded down, or `None` if it never has.
-    pub(super) fn idle(&self) -> Option<Duration> {
-        let last = self.last_published.load(Relaxed);
-        (last > 0).then(|| self.started.elapsed().saturating_sub(Duration::from_millis(last)))
+    pub(super) fn idle_time(&self) -> Option<Duration> {
+        let last_published_millis = self.last_published_millis.load(Relaxed);
+        if last_published_millis == 0 {
+            return None;
+        }
+        Some(self.created_at.elapsed().saturating_sub(Duration::from_millis(last_published_millis)))
     }
 
-    /// Returns the time until which further publications need not be recorded.
+    /// Records that this node publishes at the time `now`. Returns the time until which further publications need not
+    /// be recorded.
     pub(super) fn record_publication(&self, now: Instant) -> Instant {
-        let at = now.saturating_duration_since(self.started).as_millis() as u64 + 1;
-        self.last_published.fetch_max(at, Relaxed);
-        self.started + Duration::from_millis(at)
+        let millis = now.saturating_duration_since(self.created_at).as_millis() as u64 + 1;
+        self.last_published_millis.fetch_max(millis, Relaxed);
+        self.created_at + Duration::from_millis(millis)
     }
 
-    pub(super) fn retries(&self) -> usize {
+    pub(super) fn retry_count(&self) -> usize {
         lock(&self.retries).len()
     }
 
@@ -93,12 +105,14 @@ impl<P> Common<P> {
 
     /// Returns the semaphore that limits the requests to `peer` for the age of a hub.
     pub(super) fn age_requests(&self, peer: &NodeId) -> Arc<Semaphore> {
-        let mut all = lock(&self.age_requests);
-        all.get(peer).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let semaphore = Arc::new(Semaphore::new(MAX_AGE_REQUESTS));
-            all.retain(|_, semaphore| semaphore.strong_count() > 0);
-            all.insert(peer.clone(), Arc::downgrade(&semaphore));
-            semaphore
-        })
+        let mut semaphores = lock(&self.age_requests);
+        if let Some(semaphore) = semaphores.get(peer).and_then(Weak::upgrade) {
+            return semaphore;
+        }
+
+        semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(MAX_AGE_REQUESTS));
+        semaphores.insert(peer.clone(), Arc::downgrade(&semaphore));
+        semaphore
     }
 }

@@ -3,6 +3,9 @@
 //!
 //! A leaving node sends [`Finished`] to each peer that has got all of its messages. Any other departure may have
 //! lost messages. So may a partition, because a publisher on the other side may have left before it healed.
+//!
+//! The result is a set of local *hubs*. A hub receives the messages of one topic for all subscribers on its node. Hubs
+//! that open later have higher registration numbers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -15,7 +18,7 @@ use crate::registry::entry::Ended;
 use crate::registry::replica::Transition;
 
 /// How long a node waits for `Finished` after the sender's departure, because datagrams can overtake each other.
-const GRACE: Duration = Duration::from_millis(250);
+const GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// How long `Finished` is valid if its sender does not leave after all.
 const FINISHED_VALIDITY: Duration = Duration::from_secs(30);
@@ -39,16 +42,18 @@ pub(super) enum Finished {
     Revoked,
 }
 
-/// A set of local hubs that may have missed messages.
+/// A set of local hubs that may have missed messages. It includes each hub that meets both conditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Doubted {
+pub(super) struct AffectedHubs {
+    /// The hub's registration number is higher than this number.
     after_number: u64,
+    /// The hub opened at or before this time.
     opened_by: Instant,
 }
 
-impl Doubted {
-    pub(super) fn includes(self, number: u64, opened: Instant) -> bool {
-        number > self.after_number && opened <= self.opened_by
+impl AffectedHubs {
+    pub(super) fn includes(self, hub_number: u64, opened_at: Instant) -> bool {
+        hub_number > self.after_number && opened_at <= self.opened_by
     }
 
     fn union(self, other: Self) -> Self {
@@ -61,58 +66,90 @@ impl Doubted {
 
 #[derive(Default)]
 pub(super) struct Departures {
-    /// The nodes that have finished, with the time of their report and the hubs that it does not cover.
-    finished: BTreeMap<NodeId, (Instant, Option<Doubted>)>,
-    /// The times of the events that may have lost messages, each with the node whose `Finished` would prove otherwise.
-    doubts: VecDeque<(Instant, Option<NodeId>)>,
+    /// The reports of the nodes that have sent [`Finished::Delivered`].
+    reports: BTreeMap<NodeId, Report>,
+    /// The events that are waiting for their grace period to end, oldest first.
+    possible_losses: VecDeque<PossibleLoss>,
     /// Whether a member was declared dead after the last join. The next join may then be the end of a partition.
     has_lost_member: bool,
 }
 
+/// A leaving node's report that it has delivered all its messages.
+struct Report {
+    received_at: Instant,
+    /// The hubs that the report does not cover, because they were open at the sender's last message but the sender did
+    /// not know them. `None` if the sender has never published.
+    unknown_hubs: Option<AffectedHubs>,
+}
+
+impl Report {
+    fn is_valid_at(&self, time: Instant) -> bool {
+        time < self.received_at + FINISHED_VALIDITY
+    }
+}
+
+/// An event that may have lost messages.
+struct PossibleLoss {
+    time: Instant,
+    /// The node whose report would prove that nothing was lost, or `None` if no report can prove that.
+    publisher: Option<NodeId>,
+}
+
 impl Departures {
-    pub(super) fn finish(&mut self, from: NodeId, finished: Finished, now: Instant) {
-        self.finished.retain(|_, (at, _)| now < *at + FINISHED_VALIDITY);
+    pub(super) fn on_finished(&mut self, from: NodeId, finished: Finished, now: Instant) {
+        self.reports.retain(|_, report| report.is_valid_at(now));
         match finished {
-            Finished::Delivered { last_hub, idle } if self.finished.len() < MAX_FINISHED => {
+            Finished::Delivered { last_hub, idle } if self.reports.len() < MAX_FINISHED => {
                 let last_published = idle.and_then(|idle| now.checked_sub(idle));
-                let unknown = last_published.map(|opened_by| Doubted { after_number: last_hub, opened_by });
-                self.finished.insert(from, (now, unknown));
+                let unknown_hubs =
+                    last_published.map(|opened_by| AffectedHubs { after_number: last_hub, opened_by });
+                self.reports.insert(from, Report { received_at: now, unknown_hubs });
             }
-            Finished::Revoked if self.doubts.len() < MAX_FINISHED => self.doubts.push_back((now, None)),
+            Finished::Revoked if self.possible_losses.len() < MAX_FINISHED => {
+                self.possible_losses.push_back(PossibleLoss { time: now, publisher: None });
+            }
             _ => {}
         }
     }
 
-    pub(super) fn apply(&mut self, transition: &Transition, now: Instant) {
-        let publisher = match transition {
-            Transition::Gone(node, why) => {
-                self.has_lost_member |= *why == Ended::NodeDead && !self.finished.contains_key(node);
-                Some(node.clone())
+    pub(super) fn on_member(&mut self, transition: &Transition, now: Instant) {
+        match transition {
+            Transition::Gone(node, reason) => {
+                if *reason == Ended::NodeDead && !self.reports.contains_key(node) {
+                    self.has_lost_member = true;
+                }
+                self.possible_losses.push_back(PossibleLoss { time: now, publisher: Some(node.clone()) });
             }
-            Transition::Joined if !self.has_lost_member => return,
+            Transition::Joined if !self.has_lost_member => {}
+            // A partition may have ended.
             Transition::Joined | Transition::Reconnected => {
                 self.has_lost_member = false;
-                None
+                self.possible_losses.push_back(PossibleLoss { time: now, publisher: None });
             }
-        };
-        self.doubts.push_back((now, publisher));
+        }
     }
 
-    pub(super) fn has_doubts(&self) -> bool {
-        !self.doubts.is_empty()
+    pub(super) fn has_possible_losses(&self) -> bool {
+        !self.possible_losses.is_empty()
     }
 
-    /// Returns the hubs that must report a possible loss now.
-    pub(super) fn take_due(&mut self, now: Instant) -> Option<Doubted> {
-        let count = self.doubts.partition_point(|(since, _)| now >= *since + GRACE);
-        let doubted = self.doubts.drain(..count).filter_map(|(since, publisher)| {
-            let finished = publisher.and_then(|node| self.finished.remove(&node));
-            match finished.filter(|(at, _)| since < *at + FINISHED_VALIDITY) {
-                Some((_, unknown)) => unknown,
-                None => Some(Doubted { after_number: 0, opened_by: since }),
+    /// Removes the events whose grace period has ended, and returns the hubs that must report a possible loss now.
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<AffectedHubs> {
+        let due_count = self.possible_losses.partition_point(|loss| now >= loss.time + GRACE_PERIOD);
+
+        let mut all_affected: Option<AffectedHubs> = None;
+        for loss in self.possible_losses.drain(..due_count) {
+            let report = loss.publisher.and_then(|node| self.reports.remove(&node));
+            let affected = match report {
+                Some(report) if report.is_valid_at(loss.time) => report.unknown_hubs,
+                // Without a valid report, all hubs that were open at that time are affected.
+                _ => Some(AffectedHubs { after_number: 0, opened_by: loss.time }),
+            };
+            if let Some(affected) = affected {
+                all_affected = Some(all_affected.map_or(affected, |earlier| earlier.union(affected)));
             }
-        });
-        doubted.reduce(Doubted::union)
+        }
+        all_affected
     }
 }
 
@@ -120,35 +157,42 @@ impl Departures {
 mod tests {
     use super::*;
 
+    fn delivered(last_hub: u64, idle_secs: Option<u64>) -> Option<Finished> {
+        Some(Finished::Delivered { last_hub, idle: idle_secs.map(Duration::from_secs) })
+    }
+
     #[test]
     fn leave_affects_only_unknown_hubs_that_were_open_at_the_last_message() {
-        let (mut departures, opened, node) = (Departures::default(), Instant::now(), NodeId::new("a", 1));
-        let now = opened + Duration::from_secs(10);
-        let delivered = |last_hub, idle: Option<u64>| {
-            Some(Finished::Delivered { last_hub, idle: idle.map(Duration::from_secs) })
-        };
+        let mut departures = Departures::default();
+        let node = NodeId::new("a", 1);
+        let opened_at = Instant::now();
+        let now = opened_at + Duration::from_secs(10);
+
         let reports =
             [None, delivered(6, Some(9)), delivered(7, Some(9)), delivered(6, Some(11)), delivered(6, None)];
-        let is_doubted = reports.map(|finished| {
-            departures.apply(&Transition::Gone(node.clone(), Ended::NodeLeft), now);
+        let is_affected = reports.map(|report| {
+            departures.on_member(&Transition::Gone(node.clone(), Ended::NodeLeft), now);
             assert_eq!(departures.take_due(now), None);
-            finished.into_iter().for_each(|finished| departures.finish(node.clone(), finished, now));
-            departures.take_due(now + GRACE).is_some_and(|doubted| doubted.includes(7, opened))
+            if let Some(finished) = report {
+                departures.on_finished(node.clone(), finished, now);
+            }
+            departures.take_due(now + GRACE_PERIOD).is_some_and(|hubs| hubs.includes(7, opened_at))
         });
-        assert_eq!(is_doubted, [true, true, false, false, false]);
+        assert_eq!(is_affected, [true, true, false, false, false]);
     }
 
     #[test]
     fn first_join_after_a_death_may_end_a_partition() {
-        let (mut departures, now) = (Departures::default(), Instant::now());
+        let mut departures = Departures::default();
+        let now = Instant::now();
+
         let dead = Transition::Gone(NodeId::new("a", 1), Ended::NodeDead);
-        let doubts =
-            [Transition::Joined, dead, Transition::Joined, Transition::Joined, Transition::Reconnected].map(
-                |transition| {
-                    departures.apply(&transition, now);
-                    departures.take_due(now + GRACE).is_some()
-                },
-            );
-        assert_eq!(doubts, [false, true, true, false, true]);
+        let transitions =
+            [Transition::Joined, dead, Transition::Joined, Transition::Joined, Transition::Reconnected];
+        let is_possible_loss = transitions.map(|transition| {
+            departures.on_member(&transition, now);
+            departures.take_due(now + GRACE_PERIOD).is_some()
+        });
+        assert_eq!(is_possible_loss, [false, true, true, false, true]);
     }
 }

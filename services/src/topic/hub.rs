@@ -1,5 +1,8 @@
 //! The receiving side of a topic. A node's hub receives each message once, detects gaps, and passes the
-//! message to the [`FanOut`].
+//! message to the [`FanOut`], which serves the local subscribers.
+//!
+//! A publisher may retain its latest messages, and replay them to each new hub. If several publishers do so, the hub
+//! [merges](super::merge) their replays before it passes anything on.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -15,8 +18,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::TopicKey;
-use super::fan_out::FanOut;
-use super::kept::{KeepsLast, Kept};
+use super::fan_out::{Counts, FanOut};
+use super::kept::{KeepsLast, Kept, Retention};
 use super::merge::{MERGE_TIMEOUT, Merge, PublishingTimes};
 use super::publication::{Position, Publication};
 use super::sequence::SequenceState;
@@ -33,8 +36,7 @@ pub(super) trait AnyHub: Any + Send + Sync {
     /// Notifies the subscribers that an unknown number of messages may have been lost.
     fn report_possible_loss(&self);
 
-    /// Returns the numbers of subscribers, of received messages and of missed messages.
-    fn counts(&self) -> (usize, u64, u64);
+    fn counts(&self) -> Counts;
 }
 
 /// Receives the messages of a topic on behalf of all local subscribers.
@@ -47,186 +49,244 @@ pub(super) struct Hub<M: Send + Sync + 'static> {
 
 struct State<M> {
     /// The state of the received sequence numbers, for each node that publishes to the topic.
-    received: BTreeMap<NodeId, SequenceState>,
+    sequences: BTreeMap<NodeId, SequenceState>,
     /// The retained messages, which are replayed to new subscribers.
     kept: Kept,
     /// When the hub opened. `None` once a publisher has announced retained messages.
-    opened: Option<Instant>,
+    opened_at: Option<Instant>,
+    /// Holds back all arrivals while the replays of several publishers are being merged.
     merge: Option<Box<Merge<Arrival<M>>>>,
 }
 
 /// A message or a notice from a publisher.
 struct Arrival<M> {
     from: NodeId,
-    at: Position,
+    position: Position,
+    /// The number of lost messages that this arrival has revealed.
     missed: u64,
+    /// `None` for a notice, and for a message that cannot be decoded.
     message: Option<M>,
     bytes: usize,
     span: SavedSpan,
 }
 
 impl<M: PeerMessage + Sync> Hub<M> {
-    /// `kept` is the total size of the messages that the node's hubs retain.
+    /// `kept_bytes` is the total size of the messages that the node's hubs retain.
     pub(super) fn new(
         inner: &Arc<Inner>,
         topic: TopicKey,
         fan_out: FanOut<M>,
-        kept: Arc<AtomicUsize>,
+        kept_bytes: Arc<AtomicUsize>,
     ) -> Self {
-        let state =
-            State { received: BTreeMap::new(), kept: Kept::new(kept), opened: Some(now()), merge: None };
+        let state = State {
+            sequences: BTreeMap::new(),
+            kept: Kept::new(kept_bytes),
+            opened_at: Some(now()),
+            merge: None,
+        };
         Self { state: Mutex::new(state), fan_out: Arc::new(fan_out), topic, services: Arc::downgrade(inner) }
     }
 
     /// Adds a subscriber, and sends it the retained messages.
-    pub(super) fn add(&self, to: Recipient<TopicEvent<M>>) -> Arc<Subscriber<M>> {
+    pub(super) fn add_subscriber(&self, recipient: Recipient<TopicEvent<M>>) -> Arc<Subscriber<M>> {
         let state = lock(&self.state);
-        for kept in state.kept.all() {
-            let message = kept.bytes.and_then(|bytes| from_bytes(bytes).ok());
-            let unread = u64::from(kept.bytes.is_some() && message.is_none());
-            replay(&to, kept.from, kept.missed + unread, message);
+        for kept in state.kept.messages() {
+            match kept.bytes.map(|bytes| from_bytes(bytes)) {
+                Some(Ok(message)) => replay(&recipient, kept.from, kept.missed, Some(message)),
+                // A message that cannot be decoded counts as missed.
+                Some(Err(_)) => replay(&recipient, kept.from, kept.missed + 1, None),
+                None => replay(&recipient, kept.from, kept.missed, None),
+            }
         }
-        self.fan_out.add(to)
+        self.fan_out.add(recipient)
     }
 
     /// Handles a publication of the size `bytes`. Returns whether the subscribers all keep up on the thread that
-    /// opened the hub.
+    /// opened the hub. The result is also `true` if nothing was passed to them.
     pub(super) fn receive(&self, FromPeer { from, msg }: FromPeer<Publication<M>>, mut bytes: usize) -> bool {
-        let (at, first) = match &msg {
-            Publication::Message(at, _) | Publication::Piece { at, .. } => (*at, None),
-            Publication::Last { first, at } => (*at, Some(*first)),
-        };
+        let position = msg.position();
         let state = &mut *lock(&self.state);
-        let received = match state.received.get_mut(&from) {
-            Some(received) => received,
-            None => {
-                self.forget(state);
-                state
-                    .received
-                    .entry(from.clone())
-                    .or_insert(SequenceState::new(at.epoch, first.unwrap_or(at.number)))
-            }
+        let sequence = match state.sequences.get_mut(&from) {
+            Some(sequence) => sequence,
+            None => self.add_publisher(state, &from, &msg),
         };
-        let message = match msg {
-            Publication::Message(_, message) => Some(message.0),
-            Publication::Last { .. } => None,
+
+        // Record the sequence number, and extract the message.
+        let (missed, message) = match msg {
+            Publication::Message(_, embedded) => (sequence.record_message(position), Some(embedded.0)),
+            Publication::Last { first, .. } => (sequence.record_notice(first, position), None),
             Publication::Piece { index, left, bytes: piece, .. } => {
-                let Some(whole) = received.add(at.number, index, left, &piece) else { return true };
+                let Some(whole) = sequence.add_piece(position.number, index, left, &piece) else {
+                    return true;
+                };
                 bytes = whole.len();
-                self.decode_pieces(&from, &whole)
+                match self.decode_pieces(&from, &whole) {
+                    Some(message) => (sequence.record_message(position), Some(message)),
+                    None => (sequence.record_unreadable_message(position), None),
+                }
             }
         };
-        let Some(missed) = received.note(at, first) else { return true };
-        // A message that cannot be decoded counts as missed.
-        let missed = missed.saturating_add(u64::from(first.is_none() && message.is_none()));
-        let arrival = Arrival { from, at, missed, message, bytes, span: SavedSpan::current() };
-        let Some(merge) = &mut state.merge else { return self.deliver(&mut state.kept, arrival) };
-        merge.hold(arrival.from.clone(), at, bytes, arrival);
-        self.end_merge_if_complete(state);
-        true
+        // Ignore duplicates and outdated publications.
+        let Some(missed) = missed else { return true };
+
+        let arrival = Arrival { from, position, missed, message, bytes, span: SavedSpan::current() };
+        if let Some(merge) = &mut state.merge {
+            merge.hold(arrival.from.clone(), position, bytes, arrival);
+            self.end_merge_if_complete(state);
+            return true;
+        }
+        self.deliver(&mut state.kept, arrival)
     }
 
-    /// Decodes a message that has arrived in pieces. The link saw only bytes, so it cannot report a failure.
+    /// Starts to track the sequence numbers of a publisher, given its first publication. Also discards the state of
+    /// the publishers that the registry no longer knows.
+    fn add_publisher<'a>(
+        &self,
+        state: &'a mut State<M>,
+        from: &NodeId,
+        publication: &Publication<M>,
+    ) -> &'a mut SequenceState {
+        if let Some(services) = self.services.upgrade() {
+            let registry = &services.read().registry;
+            state.sequences.retain(|node, _| registry.knows(node));
+            state.kept.retain_publishers(|node| registry.knows(node));
+        }
+
+        let position = publication.position();
+        let first_number = match publication {
+            Publication::Last { first, .. } => *first,
+            Publication::Message(..) | Publication::Piece { .. } => position.number,
+        };
+        state.sequences.entry(from.clone()).or_insert(SequenceState::new(position.epoch, first_number))
+    }
+
+    /// Decodes a message that has arrived in pieces, and reports a failure. The link that carried the pieces saw only
+    /// bytes, so it cannot report the failure itself.
     fn decode_pieces(&self, from: &NodeId, whole: &[u8]) -> Option<M> {
         let message = from_bytes(whole).ok();
-        if message.is_none() {
-            report_unreadable::<M>(&self.services.upgrade()?.node.upgrade()?, from, whole);
+        if message.is_none()
+            && let Some(services) = self.services.upgrade()
+            && let Some(node) = services.node.upgrade()
+        {
+            report_unreadable::<M>(&node, from, whole);
         }
         message
     }
 
+    /// Passes an arrival to the subscribers, and retains its message if the publisher has asked for that. The result
+    /// has the same meaning as that of [`receive`](Self::receive).
     fn deliver(
         &self,
         kept: &mut Kept,
-        Arrival { from, at, missed, message, bytes, span }: Arrival<M>,
+        Arrival { from, position, missed, message, bytes, span }: Arrival<M>,
     ) -> bool {
-        let is_kept = kept.keeps(&from, at);
-        if is_kept.is_some() {
-            kept.add(&from, at, message.as_ref().and_then(|message| to_bytes(message).ok()));
+        let retention = kept.retention(&from, position);
+        if retention != Retention::Disabled {
+            let encoded = message.as_ref().and_then(|message| to_bytes(message).ok());
+            kept.add(&from, position, encoded);
         }
-        let counters = &self.fan_out.counters;
-        if missed > 0 {
-            self.fan_out.report_lost(&from, missed);
-        } else if message.is_none() {
+
+        if missed == 0 && message.is_none() {
             return true;
         }
-        counters.received.fetch_add(message.is_some().into(), Relaxed);
-        let (missed, message) =
-            ((missed > 0).then_some(missed), message.map(|message| (from, Arc::new(message))));
-        self.fan_out.push(Event { missed, message, is_kept: is_kept == Some(true), span }, bytes)
+        if missed > 0 {
+            self.fan_out.report_lost(&from, missed);
+        }
+        if message.is_some() {
+            self.fan_out.counters.received.fetch_add(1, Relaxed);
+        }
+
+        let event = Event {
+            missed: (missed > 0).then_some(missed),
+            message: message.map(|message| (from, Arc::new(message))),
+            is_kept: retention == Retention::Replayed,
+            span,
+        };
+        self.fan_out.push(event, bytes)
     }
 
     /// Handles a publisher's notice that it retains messages.
-    pub(super) fn keep(self: &Arc<Self>, FromPeer { from, msg }: FromPeer<KeepsLast>) {
+    pub(super) fn on_retention_notice(self: &Arc<Self>, FromPeer { from, msg }: FromPeer<KeepsLast>) {
         let state = &mut *lock(&self.state);
-        if state.opened.take().is_some_and(|opened| now() < opened + MAX_MERGE_AGE) {
+        // Only the first notice can begin a merge.
+        let opened_at = state.opened_at.take();
+        if opened_at.is_some_and(|opened_at| now() < opened_at + MAX_MERGE_AGE) {
             state.merge = self.begin_merge(&from);
         }
-        state.kept.apply(from, msg);
+
+        state.kept.apply_notice(from, msg);
         self.end_merge_if_complete(state);
     }
 
-    /// Asks the nodes that may retain messages when they published them, unless `first` is the only such node.
-    fn begin_merge(self: &Arc<Self>, first: &NodeId) -> Option<Box<Merge<Arrival<M>>>> {
+    /// Asks the nodes that may retain messages when they published them. Returns `None` if there is nothing to merge,
+    /// because `first_publisher` is the only such node.
+    fn begin_merge(self: &Arc<Self>, first_publisher: &NodeId) -> Option<Box<Merge<Arrival<M>>>> {
         let services = self.services.upgrade()?;
-        let (node, state) = (services.node.upgrade()?, services.read());
+        let node = services.node.upgrade()?;
+
+        let state = services.read();
         let marks = state.registry.of_name(RETAINS).filter(|mark| !mark.is_unreachable());
-        let nodes: Vec<_> = marks.map(|mark| mark.node.clone()).collect();
+        let publishers: Vec<NodeId> = marks.map(|mark| mark.node.clone()).collect();
         drop(state);
-        if nodes.iter().all(|node| node == first) {
+        if publishers.iter().all(|publisher| publisher == first_publisher) {
             return None;
         }
-        let (hub, merge) = (self.clone(), Merge::new(nodes.len()));
-        let mut responses: FuturesUnordered<_> =
-            nodes.into_iter().map(|id| PublishingTimes::fetch(&node, id, &self.topic)).collect();
-        let task = async move {
-            let deadline = tokio::time::Instant::now() + MERGE_TIMEOUT;
-            while let Some(times) = responses.next().await {
-                let state = &mut *lock(&hub.state);
-                state.merge.iter_mut().for_each(|merge| merge.add_response(times.clone()));
-                hub.end_merge_if_complete(state);
+
+        let merge = Merge::new(publishers.len());
+        let responses =
+            publishers.into_iter().map(|id| PublishingTimes::fetch(&node, id, &self.topic)).collect();
+        node.spawn(self.clone().run_merge(responses)).ok()?;
+        Some(Box::new(merge))
+    }
+
+    /// Adds the publishers' responses to the merge, and ends the merge at the latest after [`MERGE_TIMEOUT`].
+    async fn run_merge(
+        self: Arc<Self>,
+        mut responses: FuturesUnordered<impl Future<Output = Option<PublishingTimes>>>,
+    ) {
+        let deadline = tokio::time::Instant::now() + MERGE_TIMEOUT;
+        while let Some(response) = responses.next().await {
+            let state = &mut *lock(&self.state);
+            if let Some(merge) = &mut state.merge {
+                merge.add_response(response);
             }
-            if lock(&hub.state).merge.is_some() {
-                tokio::time::sleep_until(deadline).await;
-                hub.end_merge(&mut lock(&hub.state));
-            }
-        };
-        node.spawn(task).ok().map(|()| Box::new(merge))
+            self.end_merge_if_complete(state);
+        }
+
+        let is_merging = lock(&self.state).merge.is_some();
+        if is_merging {
+            tokio::time::sleep_until(deadline).await;
+            self.end_merge(&mut lock(&self.state));
+        }
     }
 
     fn end_merge_if_complete(&self, state: &mut State<M>) {
-        let has_replayed = |node: &NodeId| {
-            state.kept.is_replayed(node, state.received.get(node).map(|received| received.next))
+        let Some(merge) = &state.merge else { return };
+        let has_replayed = |publisher: &NodeId| {
+            let next_number = state.sequences.get(publisher).map(|sequence| sequence.next_number);
+            state.kept.is_replayed(publisher, next_number)
         };
-        if state.merge.as_ref().is_some_and(|merge| merge.is_complete(has_replayed)) {
+        if merge.is_complete(has_replayed) {
             self.end_merge(state);
         }
     }
 
     fn end_merge(&self, state: &mut State<M>) {
-        for arrival in state.merge.take().into_iter().flat_map(|merge| merge.into_ordered()) {
+        let Some(merge) = state.merge.take() else { return };
+        for arrival in merge.into_ordered() {
             self.deliver(&mut state.kept, arrival);
-        }
-    }
-
-    /// Discards the state of publishing nodes that the registry no longer knows. Called before a new
-    /// publisher is added.
-    fn forget(&self, state: &mut State<M>) {
-        if let Some(services) = self.services.upgrade() {
-            let registry = &services.read().registry;
-            state.received.retain(|node, _| registry.knows(node));
-            state.kept.forget(|node| registry.knows(node));
         }
     }
 }
 
 impl<M: PeerMessage + Sync> AnyHub for Hub<M> {
     fn report_possible_loss(&self) {
-        self.fan_out
-            .push(Event { missed: Some(0), message: None, is_kept: false, span: SavedSpan::current() }, 0);
+        // `Missed(0)` stands for an unknown number of messages.
+        let event = Event { missed: Some(0), message: None, is_kept: false, span: SavedSpan::current() };
+        self.fan_out.push(event, 0);
     }
 
-    fn counts(&self) -> (usize, u64, u64) {
+    fn counts(&self) -> Counts {
         self.fan_out.counts()
     }
 }

@@ -1,4 +1,5 @@
-//! Retained messages, which a hub replays to new local subscribers.
+//! Retained messages, which a hub replays to new local subscribers. A hub receives a topic's messages for all
+//! subscribers on its node. It retains the latest messages of each publisher that has sent it [`KeepsLast`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ pub(super) const RETAINS_LABEL: &str = "keeps";
 #[rtype(result = "()")]
 #[peer_message(kind = "services.keeps_last/1")]
 pub(super) struct KeepsLast {
+    /// The [epoch](Position::epoch) of the publisher's sequence numbers.
     pub(super) epoch: u64,
     pub(super) count: u64,
     /// The sequence number of the first message that the hub will receive.
@@ -31,21 +33,33 @@ pub(super) struct KeepsLast {
     pub(super) live: u64,
 }
 
-/// The retained messages of one topic, by publishing node.
+/// The retained messages of one topic.
 #[derive(Default)]
 pub(super) struct Kept {
-    by_node: BTreeMap<NodeId, KeptOfNode>,
+    by_publisher: BTreeMap<NodeId, PublisherMessages>,
     /// The total size of the retained messages in all local hubs, in bytes.
-    total: Arc<AtomicUsize>,
+    total_bytes: Arc<AtomicUsize>,
     /// The arrival time of the latest message. No two messages have the same time, so that their order is defined.
-    latest: Option<Instant>,
+    last_arrival: Option<Instant>,
 }
 
-struct KeptOfNode {
+/// The retained messages of one publisher.
+struct PublisherMessages {
     notice: KeepsLast,
     /// The sequence number of the next message expected from this publisher.
-    next: u64,
+    next_number: u64,
     messages: Recent,
+}
+
+/// Whether a hub retains a message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Retention {
+    /// The publisher does not retain messages.
+    Disabled,
+    /// The message is retained, and was published before the hub opened.
+    Replayed,
+    /// The message is retained, and was published after the hub opened.
+    Live,
 }
 
 /// A retained message, together with the number of messages that were lost directly before it.
@@ -54,74 +68,100 @@ pub(super) struct KeptMessage<'a> {
     pub(super) missed: u64,
     /// The encoded message, or `None` if this item only reports missing messages at the end of the sequence.
     pub(super) bytes: Option<&'a Bytes>,
-    at: Option<Instant>,
+    arrival: Option<Instant>,
 }
 
 impl Kept {
-    pub(super) fn new(total: Arc<AtomicUsize>) -> Self {
-        Self { by_node: BTreeMap::new(), total, latest: None }
+    pub(super) fn new(total_bytes: Arc<AtomicUsize>) -> Self {
+        Self { by_publisher: BTreeMap::new(), total_bytes, last_arrival: None }
     }
 
     /// Handles a publisher's notice that it retains its most recent messages. This hub then retains them too.
-    pub(super) fn apply(&mut self, from: NodeId, notice: KeepsLast) {
-        let new = || KeptOfNode { notice, next: notice.first, messages: Recent::new(self.total.clone()) };
-        let known = self.by_node.entry(from).or_insert_with(new);
-        if known.notice.epoch != notice.epoch {
-            *known = new();
+    pub(super) fn apply_notice(&mut self, from: NodeId, notice: KeepsLast) {
+        let create = || PublisherMessages {
+            notice,
+            next_number: notice.first,
+            messages: Recent::new(self.total_bytes.clone()),
+        };
+        let publisher = self.by_publisher.entry(from).or_insert_with(create);
+        let has_restarted_numbers = publisher.notice.epoch != notice.epoch;
+        if has_restarted_numbers {
+            *publisher = create();
         }
-        known.notice.count = notice.count;
-        known.messages.keep(usize::try_from(notice.count).unwrap_or(usize::MAX));
+
+        publisher.notice.count = notice.count;
+        let count = usize::try_from(notice.count).unwrap_or(usize::MAX);
+        publisher.messages.retain_at_least(count);
     }
 
-    /// Returns whether a message was published before the hub opened, or `None` if its publisher does not
-    /// retain messages.
-    pub(super) fn keeps(&self, from: &NodeId, at: Position) -> Option<bool> {
-        let known = self.by_node.get(from).filter(|known| known.notice.epoch == at.epoch);
-        known.map(|known| at.number < known.notice.live)
+    pub(super) fn retention(&self, from: &NodeId, position: Position) -> Retention {
+        let Some(publisher) = self.by_publisher.get(from) else { return Retention::Disabled };
+        if position.epoch != publisher.notice.epoch {
+            Retention::Disabled
+        } else if position.number < publisher.notice.live {
+            Retention::Replayed
+        } else {
+            Retention::Live
+        }
     }
 
-    /// Returns whether a publisher has replayed its retained messages. `next` is the sequence number that the hub
-    /// expects from that publisher.
-    pub(super) fn is_replayed(&self, from: &NodeId, next: Option<u64>) -> bool {
-        self.by_node.get(from).is_some_and(|known| next.unwrap_or(known.notice.first) >= known.notice.live)
+    /// Returns whether a publisher has replayed its retained messages. `next_number` is the sequence number that the
+    /// hub expects from that publisher, or `None` if nothing has arrived yet.
+    pub(super) fn is_replayed(&self, from: &NodeId, next_number: Option<u64>) -> bool {
+        let Some(publisher) = self.by_publisher.get(from) else { return false };
+        next_number.unwrap_or(publisher.notice.first) >= publisher.notice.live
     }
 
     /// Adds a publisher's next message. If `message` is `None`, records the message as missing.
-    pub(super) fn add(&mut self, from: &NodeId, at: Position, message: Option<Bytes>) {
-        let Some(known) = self.by_node.get_mut(from).filter(|known| known.notice.epoch == at.epoch) else {
+    pub(super) fn add(&mut self, from: &NodeId, position: Position, message: Option<Bytes>) {
+        let Some(publisher) = self.by_publisher.get_mut(from) else { return };
+        if position.epoch != publisher.notice.epoch {
             return;
-        };
-        known.next = known.next.max(at.number.saturating_add(1));
-        if let Some(message) = message {
-            let now = Instant::now();
-            let arrival = self.latest.map_or(now, |latest| now.max(latest + Duration::from_micros(1)));
-            self.latest = Some(arrival);
-            known.messages.push(at.number, arrival, vec![message], None);
-            known.messages.trim();
         }
+        publisher.next_number = publisher.next_number.max(position.number.saturating_add(1));
+        let Some(message) = message else { return };
+
+        let mut arrival = Instant::now();
+        if let Some(last_arrival) = self.last_arrival {
+            arrival = arrival.max(last_arrival + Duration::from_micros(1));
+        }
+        self.last_arrival = Some(arrival);
+
+        publisher.messages.push(position.number, arrival, vec![message], None);
+        publisher.messages.trim();
     }
 
-    /// Returns all retained messages in order of arrival.
-    pub(super) fn all(&self) -> Vec<KeptMessage<'_>> {
-        let mut all = Vec::new();
-        for (from, known) in &self.by_node {
-            let mut next = known.notice.first.max(known.next.saturating_sub(known.notice.count));
-            for piece in known.messages.from(next) {
-                let missed = piece.number - next;
-                all.push(KeptMessage { from, missed, bytes: Some(&piece.bytes), at: Some(piece.at) });
-                next = piece.number + 1;
+    /// Returns all retained messages in order of arrival. The reports of missing messages at the end of a sequence
+    /// come last.
+    pub(super) fn messages(&self) -> Vec<KeptMessage<'_>> {
+        let mut messages = Vec::new();
+        for (from, publisher) in &self.by_publisher {
+            let oldest_retained = publisher.next_number.saturating_sub(publisher.notice.count);
+            let mut expected = oldest_retained.max(publisher.notice.first);
+            for piece in publisher.messages.pieces_from(expected) {
+                let missed = piece.number - expected;
+                messages.push(KeptMessage {
+                    from,
+                    missed,
+                    bytes: Some(&piece.bytes),
+                    arrival: Some(piece.time),
+                });
+                expected = piece.number + 1;
             }
-            if next < known.next {
-                all.push(KeptMessage { from, missed: known.next - next, bytes: None, at: None });
+
+            if expected < publisher.next_number {
+                let missed = publisher.next_number - expected;
+                messages.push(KeptMessage { from, missed, bytes: None, arrival: None });
             }
         }
+
         // The sort is stable, and each publisher's messages are already in order.
-        all.sort_by_key(|message| (message.at.is_none(), message.at));
-        all
+        messages.sort_by_key(|message| (message.arrival.is_none(), message.arrival));
+        messages
     }
 
     /// Discards the retained messages of nodes for which `is_known` returns `false`.
-    pub(super) fn forget(&mut self, is_known: impl Fn(&NodeId) -> bool) {
-        self.by_node.retain(|node, _| is_known(node));
+    pub(super) fn retain_publishers(&mut self, is_known: impl Fn(&NodeId) -> bool) {
+        self.by_publisher.retain(|node, _| is_known(node));
     }
 }

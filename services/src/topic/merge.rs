@@ -1,8 +1,9 @@
 //! Merges the retained messages of several publishers into the order of their publication.
 //!
-//! Each publisher replays its messages to a new hub on its own. The hub holds them back, asks the publishers when
-//! they published them, and passes them on once all replays have arrived.
+//! Each publisher replays its messages to a new hub (a node's receiver for a topic) on its own. The hub holds the
+//! messages back, asks the publishers when they published them, and passes them on once all replays have arrived.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -21,6 +22,9 @@ pub(super) const MERGE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_HELD: usize = 8192;
 const MAX_BYTES: usize = 16 << 20;
 
+/// The time that is assumed for a message whose publishing time is unknown, so that it comes last.
+const LATEST_TIME: u64 = u64::MAX;
+
 /// Asks a node when it published the messages that it retains for a topic.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Ages>")]
@@ -35,6 +39,7 @@ pub(super) struct GetAges {
 pub(super) struct Ages {
     /// The position of the oldest of these messages.
     pub(super) first: Position,
+    /// One age for each message from `first` onwards.
     pub(super) ages: Vec<u64>,
     /// The time since 1970 to which the ages refer.
     pub(super) now: u64,
@@ -46,75 +51,101 @@ pub(super) fn wall_clock(node: &Cluster) -> u64 {
 }
 
 /// The ages of a publisher's messages, which refer to a time on this node's clock.
-#[derive(Clone)]
-pub(super) struct PublishingTimes(NodeId, Ages);
+pub(super) struct PublishingTimes {
+    publisher: NodeId,
+    ages: Ages,
+}
 
 impl PublishingTimes {
-    /// Returns `None` if the node `id` retains nothing for the topic, or does not respond.
+    /// Requests the times from `publisher`. Returns `None` if that node retains nothing for the topic, or does not
+    /// respond.
     pub(super) fn fetch(
         node: &Cluster,
-        id: NodeId,
+        publisher: NodeId,
         (topic, kind): &TopicKey,
     ) -> impl Future<Output = Option<Self>> + Send + use<> {
-        let peer = if node.view().local().id == id { Some(node.loopback()) } else { node.peer(&id) };
-        let (request, asked, node) =
-            (GetAges { topic: topic.clone(), kind: (*kind).into() }, wall_clock(node), node.downgrade());
+        let is_local = node.view().local().id == publisher;
+        let peer = if is_local { Some(node.loopback()) } else { node.peer(&publisher) };
+        let request = GetAges { topic: topic.clone(), kind: (*kind).into() };
+        let requested_at = wall_clock(node);
+        let node = node.downgrade();
+
         async move {
-            let mut ages = peer?.with_trace_context(None).ask(&request, MERGE_TIMEOUT).await.ok()??;
-            // The publisher responded in this interval. A clock that disagrees is wrong, and is corrected.
-            ages.now = ages.now.max(asked).min(wall_clock(&node.upgrade()?));
-            Some(Self(id, ages))
+            let peer = peer?.with_trace_context(None);
+            let Ok(Some(mut ages)) = peer.ask(&request, MERGE_TIMEOUT).await else { return None };
+            let received_at = wall_clock(&node.upgrade()?);
+
+            // The publisher responded between these two times. If its clock disagrees, that clock is wrong.
+            ages.now = ages.now.max(requested_at).min(received_at);
+            Some(Self { publisher, ages })
         }
     }
 }
 
 impl Ages {
     /// Returns when a message was published. The result never decreases from one message to the next.
-    fn time_of(&self, at: Position) -> u64 {
-        if at.epoch != self.first.epoch {
-            return if at.epoch < self.first.epoch { 0 } else { u64::MAX };
+    fn time_of(&self, position: Position) -> u64 {
+        match position.epoch.cmp(&self.first.epoch) {
+            Ordering::Less => return 0,
+            Ordering::Greater => return LATEST_TIME,
+            Ordering::Equal => {}
         }
-        let index = usize::try_from(at.number.saturating_sub(self.first.number)).unwrap_or(usize::MAX);
-        self.ages.get(index).map_or(u64::MAX, |age| self.now.saturating_sub(*age))
+
+        let offset = position.number.saturating_sub(self.first.number);
+        let index = usize::try_from(offset).unwrap_or(usize::MAX);
+        match self.ages.get(index) {
+            Some(age) => self.now.saturating_sub(*age),
+            None => LATEST_TIME,
+        }
     }
 }
 
 /// The messages that a new hub holds back.
 pub(super) struct Merge<T> {
-    held: Vec<(NodeId, Position, T)>,
-    bytes: usize,
+    held: Vec<Held<T>>,
+    held_bytes: usize,
     /// The number of nodes that have not responded yet.
-    unanswered: usize,
+    pending_responses: usize,
     ages: BTreeMap<NodeId, Ages>,
 }
 
+struct Held<T> {
+    from: NodeId,
+    position: Position,
+    message: T,
+}
+
 impl<T> Merge<T> {
-    pub(super) fn new(asked: usize) -> Self {
-        Self { held: Vec::new(), bytes: 0, unanswered: asked, ages: BTreeMap::new() }
+    pub(super) fn new(pending_responses: usize) -> Self {
+        Self { held: Vec::new(), held_bytes: 0, pending_responses, ages: BTreeMap::new() }
     }
 
-    pub(super) fn hold(&mut self, from: NodeId, at: Position, bytes: usize, message: T) {
-        self.held.push((from, at, message));
-        self.bytes += bytes;
+    pub(super) fn hold(&mut self, from: NodeId, position: Position, bytes: usize, message: T) {
+        self.held.push(Held { from, position, message });
+        self.held_bytes += bytes;
     }
 
-    pub(super) fn add_response(&mut self, times: Option<PublishingTimes>) {
-        self.unanswered -= 1;
-        self.ages.extend(times.map(|PublishingTimes(node, ages)| (node, ages)));
+    pub(super) fn add_response(&mut self, response: Option<PublishingTimes>) {
+        self.pending_responses -= 1;
+        if let Some(PublishingTimes { publisher, ages }) = response {
+            self.ages.insert(publisher, ages);
+        }
     }
 
+    /// Returns whether the merge must end, because all replays have arrived or a limit is reached.
     pub(super) fn is_complete(&self, has_replayed: impl Fn(&NodeId) -> bool) -> bool {
-        self.unanswered == 0 && self.ages.keys().all(has_replayed)
-            || self.held.len() >= MAX_HELD
-            || self.bytes >= MAX_BYTES
+        let has_all_replays = self.pending_responses == 0 && self.ages.keys().all(has_replayed);
+        let is_full = self.held.len() >= MAX_HELD || self.held_bytes >= MAX_BYTES;
+        has_all_replays || is_full
     }
 
     /// Returns the messages in the order of their publication. The messages without a known time come last.
     pub(super) fn into_ordered(mut self) -> impl Iterator<Item = T> {
         // The sort is stable, so each publisher's messages stay in order.
-        self.held.sort_by_cached_key(|(from, at, _)| {
-            self.ages.get(from).map_or(u64::MAX, |ages| ages.time_of(*at))
+        self.held.sort_by_cached_key(|held| match self.ages.get(&held.from) {
+            Some(ages) => ages.time_of(held.position),
+            None => LATEST_TIME,
         });
-        self.held.into_iter().map(|(.., message)| message)
+        self.held.into_iter().map(|held| held.message)
     }
 }

@@ -19,7 +19,7 @@ use actix::Recipient;
 use actix_memberlist::internal::{encode_in, topic_counters};
 use actix_memberlist::{PeerMessage, SendError};
 
-use crate::registry::entry::{Record, Role};
+use crate::registry::entry::{Entry, Record, Role};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
@@ -37,7 +37,6 @@ mod kept;
 mod merge;
 mod node_topics;
 mod pacing;
-mod presence;
 mod publication;
 mod publisher;
 mod publishers;
@@ -75,8 +74,12 @@ pub struct Topic<M> {
 
 impl<M> Clone for Topic<M> {
     fn clone(&self) -> Self {
-        let (inner, name) = (self.inner.clone(), self.name.clone());
-        Self { inner, name, publisher: self.publisher.clone(), _publishes: PhantomData }
+        Self {
+            inner: self.inner.clone(),
+            name: self.name.clone(),
+            publisher: self.publisher.clone(),
+            _publishes: PhantomData,
+        }
     }
 }
 
@@ -144,12 +147,22 @@ impl<M: PeerMessage + Sync> Topic<M> {
         label: &str,
         to: impl Into<Recipient<TopicEvent<M>>>,
     ) -> Result<Registration, ServicesError> {
-        let to = to.into();
-        let leave = node_topics::join(&self.inner, self.key(), to.clone())?;
-        let label = Some(label).filter(|label| !label.is_empty()).map(Into::into);
+        let recipient = to.into();
+        let unsubscribe = node_topics::subscribe(&self.inner, self.key(), recipient.clone())?;
+
+        let label = if label.is_empty() { None } else { Some(label.into()) };
         let record = Record { name: self.name.clone(), kind: M::KIND.into(), label, role: Role::Subscriber };
-        let is_connected = Arc::new(move || to.connected());
-        Registration::enter(&self.inner, record, is_connected, Some(leave), |_, _| Ok(None))
+        let is_connected = Arc::new(move || recipient.connected());
+        // The subscriber gets its messages from the hub, so its own entry needs no handler.
+        Registration::enter(&self.inner, record, is_connected, Some(unsubscribe), |_, _| Ok(None))
+    }
+
+    /// Returns the subscribers on all nodes. Use [`Entry::is_unreachable`] to find the subscribers that are
+    /// currently unreachable.
+    pub fn presence(&self) -> Vec<Arc<Entry>> {
+        let state = self.inner.read();
+        let entries = state.registry.all_of_name(&self.name);
+        entries.filter(|entry| entry.is_subscriber() && entry.kind() == M::KIND).cloned().collect()
     }
 
     /// Retains the last `count` messages that this node publishes to the topic, and replays them to later
@@ -173,10 +186,10 @@ impl<M: PeerMessage + Sync> Topic<M> {
         if count > 0 {
             node_topics::mark_as_retaining(&self.inner);
         }
+
         let publisher = self.publisher();
-        if publisher.keep_last(count)
-            && let Some(node) = self.inner.node.upgrade()
-        {
+        let must_notify_hubs = publisher.keep_last(count);
+        if must_notify_hubs && let Some(node) = self.inner.node.upgrade() {
             sync_hubs(publisher, &node);
         }
         self
@@ -185,7 +198,10 @@ impl<M: PeerMessage + Sync> Topic<M> {
     fn publisher(&self) -> &Arc<Publisher> {
         self.publisher.get_or_init(|| {
             let node = self.inner.node.upgrade();
-            let counters = || node.as_ref().map(|node| topic_counters(node, M::KIND)).unwrap_or_default();
+            let counters = || match &node {
+                Some(node) => topic_counters(node, M::KIND),
+                None => Arc::default(),
+            };
             NodeTopics::of(&self.inner).publishers().open::<M>(self.key(), counters)
         })
     }

@@ -1,10 +1,13 @@
 //! The hubs and publishers of one node.
+//!
+//! A *hub* receives the messages of a topic for all subscribers on its node. It opens with the first subscriber, and
+//! closes with the last. Each hub has a registry entry, through which the *publishers* on all nodes find it.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use actix::Recipient;
@@ -18,9 +21,8 @@ use super::departures::Departures;
 use super::fan_out::FanOut;
 use super::hub::{AnyHub, Hub};
 use super::kept::RETAINS_LABEL;
-use super::publisher::Publisher;
 use super::publishers::Publishers;
-use super::subscriber::TopicEvent;
+use super::subscriber::{Subscriber, TopicEvent};
 use crate::registry::entry::{Ended, RETAINS, Record, Role};
 use crate::registry::error::ServicesError;
 use crate::registry::extension::Extension;
@@ -31,7 +33,7 @@ use crate::registry::replica::{Event, Transition};
 /// The minimum time between two warnings about slow subscribers.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// If more publishers find a new hub together, the upkeep task paces their notices.
+/// If one registry change affects more publishers than this, the upkeep task sends their notices in slices.
 const MAX_SYNCED_AT_ONCE: usize = 64;
 
 /// Lock order: `hubs`, then a hub, then the registry's state, then `publishers`.
@@ -42,18 +44,19 @@ pub(crate) struct NodeTopics {
     pub(super) departures: Mutex<Departures>,
     /// The hubs to which a link has lost messages, by their node and registration number.
     pub(super) losses: Mutex<BTreeSet<(NodeId, u64)>>,
+    /// Whether the upkeep task must free old messages and unused topics.
     pub(super) needs_sweep: AtomicBool,
     /// Wakes the task in [`upkeep`](super::upkeep).
     pub(super) has_work: Notify,
     /// Whether this node has the registry entry [`RETAINS`].
-    is_marked: AtomicBool,
+    is_marked_as_retaining: AtomicBool,
 }
 
 /// The hubs of a node, by topic.
 pub(super) struct Hubs {
     pub(super) open: BTreeMap<TopicKey, OpenHub>,
     /// The total size of the messages that the hubs retain for new subscribers, in bytes.
-    kept: Arc<AtomicUsize>,
+    kept_bytes: Arc<AtomicUsize>,
     warnings: Arc<LogLimiter>,
 }
 
@@ -61,7 +64,7 @@ impl Default for Hubs {
     fn default() -> Self {
         Self {
             open: BTreeMap::new(),
-            kept: Arc::default(),
+            kept_bytes: Arc::default(),
             warnings: Arc::new(LogLimiter::new(1, WARNING_INTERVAL)),
         }
     }
@@ -72,8 +75,9 @@ pub(super) struct OpenHub {
     pub(super) hub: Arc<dyn AnyHub>,
     /// The registration number of the hub's registry entry.
     pub(super) number: u64,
-    pub(super) opened: Instant,
-    _keepers: Option<Subscription>,
+    pub(super) opened_at: Instant,
+    /// Receives the publishers' notices that they retain messages.
+    _retention_handler: Option<Subscription>,
 }
 
 impl NodeTopics {
@@ -91,16 +95,16 @@ impl NodeTopics {
 }
 
 impl Extension for NodeTopics {
-    fn on_hub_event(&self, event: &Event, own: &NodeId) {
-        self.publishers().apply(event, own);
+    fn on_hub_event(&self, event: &Event, local_id: &NodeId) {
+        self.publishers().on_hub_event(event, local_id);
     }
 
     fn on_member(&self, transition: &Transition) {
-        lock(&self.departures).apply(transition, now());
+        lock(&self.departures).on_member(transition, now());
     }
 
-    fn on_new_instance(&self, own: &NodeId) {
-        self.publishers().become_instance(own);
+    fn on_new_instance(&self, local_id: &NodeId) {
+        self.publishers().become_instance(local_id);
     }
 
     fn forget_unused(&self) {
@@ -108,89 +112,152 @@ impl Extension for NodeTopics {
     }
 
     fn after_change(&self, node: &WeakCluster) {
-        let due = std::mem::take(&mut self.publishers().due);
-        if due.len() > MAX_SYNCED_AT_ONCE {
-            due.iter().for_each(Publisher::retry_later);
+        let publishers = std::mem::take(&mut self.publishers().needing_sync);
+        if publishers.is_empty() {
+            return;
+        }
+
+        if publishers.len() > MAX_SYNCED_AT_ONCE {
+            for publisher in &publishers {
+                publisher.retry_later();
+            }
             self.has_work.notify_one();
-        } else if !due.is_empty()
-            && let Some(node) = node.upgrade()
-        {
-            due.iter().for_each(|publisher| drop(sync_hubs(publisher, &node)));
+        } else if let Some(node) = node.upgrade() {
+            for publisher in &publishers {
+                sync_hubs(publisher, &node);
+            }
         }
     }
 
     fn on_tick(&self, _: &Cluster) {
-        let has_retries = self.publishers().common.retries() > 0;
-        let has_doubts = lock(&self.departures).has_doubts();
-        if has_retries || has_doubts || self.needs_sweep.load(Relaxed) || !lock(&self.losses).is_empty() {
+        let has_retries = self.publishers().common.retry_count() > 0;
+        let has_possible_losses = lock(&self.departures).has_possible_losses();
+        if has_retries
+            || has_possible_losses
+            || self.needs_sweep.load(Relaxed)
+            || !lock(&self.losses).is_empty()
+        {
             self.has_work.notify_one();
         }
     }
 }
 
 /// Adds a subscriber to the local hub, opening the hub if necessary. Returns a function that removes the subscriber.
-pub(super) fn join<M: PeerMessage + Sync>(
+pub(super) fn subscribe<M: PeerMessage + Sync>(
     inner: &Arc<Inner>,
     key: TopicKey,
-    to: Recipient<TopicEvent<M>>,
+    recipient: Recipient<TopicEvent<M>>,
 ) -> Result<Box<dyn FnOnce() + Send + Sync>, ServicesError> {
     inner.check_type::<M>()?;
+
     let mut hubs = NodeTopics::of(inner).hubs();
-    let open = hubs.open.get(&key).map(|open| -> Arc<dyn Any + Send + Sync> { open.hub.clone() });
-    let (hub, subscriber) = match open.and_then(|hub| hub.downcast::<Hub<M>>().ok()) {
-        Some(hub) => (hub.clone(), hub.add(to)),
-        None => {
-            let counters = topic_counters(&inner.node.upgrade().ok_or(Stopped)?, M::KIND);
-            let fan_out = FanOut::new(inner.node.clone(), key.0.clone(), counters, hubs.warnings.clone());
-            let hub = Arc::new(Hub::new(inner, key.clone(), fan_out, hubs.kept.clone()));
-            // The first message may arrive as soon as the hub is registered.
-            let subscriber = hub.add(to);
-            hubs.open.insert(key.clone(), register(inner, &key, &hub)?);
-            (hub, subscriber)
-        }
+    let open_hub = hubs.get::<M>(&key);
+    let is_new = open_hub.is_none();
+    let hub = match open_hub {
+        Some(hub) => hub,
+        None => hubs.create(inner, &key)?,
     };
+
+    // Add the subscriber first, because a message may arrive as soon as the hub is registered.
+    let subscriber = hub.add_subscriber(recipient);
+    if is_new {
+        let registered = register_hub(inner, &key, &hub)?;
+        hubs.open.insert(key.clone(), registered);
+    }
+
     let inner = Arc::downgrade(inner);
-    Ok(Box::new(move || {
-        // Dropping an actor's address may run application code, so it outlives the lock.
-        let _address = subscriber.cancel();
-        let Some(inner) = inner.upgrade() else { return };
-        let mut hubs = NodeTopics::of(&inner).hubs();
-        let closed = if hub.fan_out.remove(&subscriber) { hubs.open.remove(&key) } else { None };
-        drop(hubs);
-        if let Some(closed) = closed {
-            inner.end(closed.number, Ended::Stopped);
-        }
-    }))
+    Ok(Box::new(move || unsubscribe(&subscriber, &inner, &hub, &key)))
 }
 
-fn register<M: PeerMessage + Sync>(
+/// Removes a subscriber from its hub, and closes the hub if that was the last subscriber.
+fn unsubscribe<M: PeerMessage + Sync>(
+    subscriber: &Subscriber<M>,
+    inner: &Weak<Inner>,
+    hub: &Hub<M>,
+    key: &TopicKey,
+) {
+    // Dropping an actor's address may run application code, so the address outlives the lock.
+    let _address = subscriber.cancel();
+    let Some(inner) = inner.upgrade() else { return };
+
+    let mut hubs = NodeTopics::of(&inner).hubs();
+    let was_last = hub.fan_out.remove(subscriber);
+    let closed_hub = if was_last { hubs.open.remove(key) } else { None };
+    drop(hubs);
+
+    if let Some(closed_hub) = closed_hub {
+        inner.end(closed_hub.number, Ended::Stopped);
+    }
+}
+
+impl Hubs {
+    /// Returns the open hub of a topic, if it has the message type `M`.
+    fn get<M: PeerMessage + Sync>(&self, key: &TopicKey) -> Option<Arc<Hub<M>>> {
+        let hub: Arc<dyn Any + Send + Sync> = self.open.get(key)?.hub.clone();
+        hub.downcast().ok()
+    }
+
+    /// Creates a hub, which is not open until it is [registered](register_hub).
+    fn create<M: PeerMessage + Sync>(
+        &self,
+        inner: &Arc<Inner>,
+        key: &TopicKey,
+    ) -> Result<Arc<Hub<M>>, Stopped> {
+        let (name, _) = key;
+        let counters = topic_counters(&inner.node.upgrade().ok_or(Stopped)?, M::KIND);
+        let fan_out = FanOut::new(inner.node.clone(), name.clone(), counters, self.warnings.clone());
+        Ok(Arc::new(Hub::new(inner, key.clone(), fan_out, self.kept_bytes.clone())))
+    }
+}
+
+/// Installs the message handlers of a hub, and adds its entry to the registry.
+fn register_hub<M: PeerMessage + Sync>(
     inner: &Arc<Inner>,
     key: &TopicKey,
     hub: &Arc<Hub<M>>,
 ) -> Result<OpenHub, ServicesError> {
+    let (name, _) = key;
     let record = Record {
-        name: key.0.clone(),
+        name: name.clone(),
         kind: M::KIND.into(),
         label: Some(RETAINS_LABEL.into()),
         role: Role::Hub,
     };
-    let (opened, mut keepers, keeper, receiver) = (now(), None, hub.clone(), hub.clone());
-    let registration = Registration::enter(inner, record, Arc::new(|| true), None, |node, number| {
-        keepers = Some(node.serve_in_place(number, move |notice| keeper.keep(notice))?);
-        let receive = move |publication, bytes| receiver.receive(publication, bytes);
-        serve_topic(node, number, key.clone(), hub.fan_out.gate.clone(), receive).map(Some)
-    })?;
+    let opened_at = now();
+
+    // The registration owns only the handler for publications, so `OpenHub` owns the second handler.
+    let mut retention_handler = None;
+    let install_handlers = |node: &Cluster, number| {
+        let receiver = hub.clone();
+        let on_notice = move |notice| receiver.on_retention_notice(notice);
+        retention_handler = Some(node.serve_in_place(number, on_notice)?);
+
+        let receiver = hub.clone();
+        let on_publication = move |publication, bytes| receiver.receive(publication, bytes);
+        serve_topic(node, number, key.clone(), hub.fan_out.gate.clone(), on_publication).map(Some)
+    };
+    let is_connected = Arc::new(|| true);
+    let registration = Registration::enter(inner, record, is_connected, None, install_handlers)?;
+
     let number = registration.number();
     registration.detach();
-    Ok(OpenHub { hub: hub.clone(), number, opened, _keepers: keepers })
+    Ok(OpenHub { hub: hub.clone(), number, opened_at, _retention_handler: retention_handler })
 }
 
 /// Announces that this node retains messages, so that new hubs wait for its replays.
 pub(super) fn mark_as_retaining(inner: &Arc<Inner>) {
-    let is_marked = &NodeTopics::of(inner).is_marked;
-    if !is_marked.swap(true, Relaxed) {
-        let record = Record { name: RETAINS.into(), kind: RETAINS.into(), label: None, role: Role::Hub };
-        let mark = Registration::enter(inner, record, Arc::new(|| true), None, |_, _| Ok(None));
-        is_marked.store(mark.map(Registration::detach).is_ok(), Relaxed);
+    let is_marked = &NodeTopics::of(inner).is_marked_as_retaining;
+    let was_marked = is_marked.swap(true, Relaxed);
+    if was_marked {
+        return;
+    }
+
+    // The entry has no actor that could stop, and it receives no messages.
+    let record = Record { name: RETAINS.into(), kind: RETAINS.into(), label: None, role: Role::Hub };
+    let is_connected = Arc::new(|| true);
+    match Registration::enter(inner, record, is_connected, None, |_, _| Ok(None)) {
+        Ok(registration) => registration.detach(),
+        // The next call tries again.
+        Err(_) => is_marked.store(false, Relaxed),
     }
 }

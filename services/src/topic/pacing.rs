@@ -2,24 +2,29 @@
 //!
 //! Publishers wait while many subscribers are behind and are catching up quickly. They wait neither for a few slow
 //! subscribers among many, nor for subscribers that make little progress.
+//!
+//! A subscriber is *overtaken* if the [`Backlog`] has already dropped the next event that the subscriber needs.
 
 use std::time::Duration;
 
 use super::backlog::{Amount, Backlog, Cursor};
 
-/// How often a hub that has a backlog checks the progress of its subscribers.
+/// How often a topic that has a backlog checks the progress of its subscribers.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The number of messages that the subscribers that are behind must get between two checks, all together.
+/// Publishers wait only if the subscribers that are behind get this many messages in total between two checks.
 const MIN_PROGRESS: usize = 500;
 
-/// Publishers pause when this fraction of the subscribers is more than `PAUSE_BEHIND` behind. They resume when
-/// fewer are more than `RESUME_BEHIND` behind.
+/// Publishers wait only for at least one in this many subscribers.
 const BEHIND_DIVISOR: usize = 8;
+
+/// Publishers pause when enough subscribers are more than this far behind.
 const PAUSE_BEHIND: Amount = Amount { events: 1024, bytes: 4 << 20 };
+
+/// Publishers resume when too few subscribers are still more than this far behind.
 const RESUME_BEHIND: Amount = Amount { events: 768, bytes: 3 << 20 };
 
-/// A subscriber that is further behind misses the oldest messages.
+/// A subscriber that is further behind than this misses the oldest messages.
 const MAX_BACKLOG: Amount = Amount { events: 4096, bytes: 16 << 20 };
 
 /// Replaces `MAX_BACKLOG` during a pause, because each publisher may have a full queue in flight.
@@ -28,59 +33,74 @@ const MAX_PAUSED_BACKLOG: Amount = Amount { events: 65_536, bytes: 64 << 20 };
 #[derive(Default)]
 pub(super) struct Pacing {
     is_paused: bool,
-    /// Whether the pause has lasted since the last check.
-    is_long_pause: bool,
+    /// Whether publishers have been paused for the whole time since the last check.
+    was_always_paused: bool,
     /// Whether publishers were paused at any time since the last check.
-    has_paused: bool,
+    was_ever_paused: bool,
     /// The number of subscribers that are behind, including those that were overtaken.
-    behind: usize,
+    behind_count: usize,
     /// How many of those subscribers are known to be too slow to wait for.
-    slow: usize,
+    slow_count: usize,
+    /// The number of messages that the subscribers that are behind have got since the last check.
     progress: usize,
 }
 
 impl Pacing {
     /// Records that subscribers at `cursor` have got `count` messages.
-    pub(super) fn record<T: Clone>(&mut self, backlog: &Backlog<T>, cursor: Cursor, count: usize) {
+    pub(super) fn record_progress<T: Clone>(&mut self, backlog: &Backlog<T>, cursor: Cursor, count: usize) {
         if backlog.is_behind(cursor, RESUME_BEHIND) {
             self.progress += count;
         }
     }
 
-    /// Call this once per [`CHECK_INTERVAL`].
+    /// Estimates how many subscribers are too slow to wait for. Call this once per [`CHECK_INTERVAL`].
     pub(super) fn check(&mut self) {
-        let is_quick = std::mem::take(&mut self.progress) >= MIN_PROGRESS;
-        if self.is_long_pause && !is_quick {
-            self.slow = self.behind;
-        } else if is_quick && !self.has_paused {
+        let has_progressed = self.progress >= MIN_PROGRESS;
+        if self.was_always_paused && !has_progressed {
+            // Waiting has not helped any of the subscribers that are behind.
+            self.slow_count = self.behind_count;
+        } else if has_progressed && !self.was_ever_paused {
             // The slow subscribers have recovered, for example because their thread has a CPU again.
-            self.slow = 0;
+            self.slow_count = 0;
         }
-        (self.is_long_pause, self.has_paused) = (self.is_paused, self.is_paused);
+
+        self.progress = 0;
+        self.was_always_paused = self.is_paused;
+        self.was_ever_paused = self.is_paused;
     }
 
-    /// Returns whether the publishers must pause. `stuck` returns the number of subscribers that have had a full
+    /// Returns whether the publishers must pause. `count_stuck` returns the number of subscribers that have had a full
     /// mailbox for a whole [`CHECK_INTERVAL`].
     pub(super) fn update<T: Clone>(
         &mut self,
         backlog: &Backlog<T>,
         subscribers: usize,
-        stuck: impl FnOnce() -> usize,
+        count_stuck: impl FnOnce() -> usize,
     ) -> bool {
-        let (overtaken, not_resumed) = (backlog.overtaken(), backlog.count_behind(RESUME_BEHIND));
-        self.behind = overtaken + not_resumed;
-        self.slow = self.slow.min(self.behind);
-        let behind = if self.is_paused { not_resumed } else { backlog.count_behind(PAUSE_BEHIND) };
-        // The slow subscribers are probably those that were overtaken.
-        let are_many = |slow: usize| {
-            behind.saturating_sub(slow.saturating_sub(overtaken)) >= (subscribers / BEHIND_DIVISOR).max(1)
+        let overtaken = backlog.overtaken();
+        let beyond_resume_limit = backlog.count_behind(RESUME_BEHIND);
+        self.behind_count = overtaken + beyond_resume_limit;
+        self.slow_count = self.slow_count.min(self.behind_count);
+
+        // `beyond_limit` excludes the overtaken subscribers. Those are probably the slow ones, so only the remaining
+        // slow subscribers are subtracted from it.
+        let beyond_limit =
+            if self.is_paused { beyond_resume_limit } else { backlog.count_behind(PAUSE_BEHIND) };
+        let min_catching_up = (subscribers / BEHIND_DIVISOR).max(1);
+        let is_worth_waiting = |slow_count: usize| {
+            let remaining_slow = slow_count.saturating_sub(overtaken);
+            let catching_up = beyond_limit.saturating_sub(remaining_slow);
+            catching_up >= min_catching_up
         };
-        if !self.is_paused && are_many(self.slow) {
-            self.slow = self.slow.max(stuck());
+
+        // Before a pause begins, count the stuck subscribers as slow too.
+        if !self.is_paused && is_worth_waiting(self.slow_count) {
+            self.slow_count = self.slow_count.max(count_stuck());
         }
-        self.is_paused = are_many(self.slow);
-        self.is_long_pause &= self.is_paused;
-        self.has_paused |= self.is_paused;
+
+        self.is_paused = is_worth_waiting(self.slow_count);
+        self.was_always_paused &= self.is_paused;
+        self.was_ever_paused |= self.is_paused;
         self.is_paused
     }
 

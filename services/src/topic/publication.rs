@@ -1,4 +1,5 @@
-//! The wire format of published messages.
+//! The wire format of published messages. A publisher sends them to hubs, each of which receives a topic's messages
+//! for all subscribers on its node.
 
 use actix::Message;
 use actix_memberlist::internal::{Embedded, Encoding, encode_payload};
@@ -34,8 +35,8 @@ pub(super) struct AnyMessage;
 impl Encoding for AnyMessage {}
 
 impl Serialize for AnyMessage {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_unit()
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_unit()
     }
 }
 
@@ -50,8 +51,8 @@ impl<'de> Deserialize<'de> for AnyMessage {
 #[serde(bound = "M: Encoding")]
 pub(super) enum Publication<M> {
     Message(Position, Embedded<M>),
-    /// One piece of a published message that is too large to send over the link at once. `left` is the number
-    /// of pieces that follow.
+    /// One piece of a published message that is too large to send over the link at once. `at` is the position of
+    /// that message, and `left` is the number of pieces that follow.
     Piece {
         at: Position,
         index: u32,
@@ -64,6 +65,17 @@ pub(super) enum Publication<M> {
         first: u64,
         at: Position,
     },
+}
+
+impl<M> Publication<M> {
+    #[inline]
+    pub(super) fn position(&self) -> Position {
+        match self {
+            Self::Message(position, _)
+            | Self::Piece { at: position, .. }
+            | Self::Last { at: position, .. } => *position,
+        }
+    }
 }
 
 impl<M: 'static> Message for Publication<M> {
@@ -90,19 +102,21 @@ impl PublicationBuffer {
     #[inline]
     pub(super) fn encode(
         &mut self,
-        at: Position,
+        position: Position,
         message: &[u8],
         is_busy: impl FnOnce() -> bool,
     ) -> Result<Bytes, SendError> {
         self.header.clear();
-        let header = Publication::Message(at, Embedded::new(AnyMessage));
+        let header = Publication::Message(position, Embedded::new(AnyMessage));
         encode_payload(&header, &mut self.header).map_err(SendError::Encode)?;
 
         let len = self.header.len() + message.len();
         if self.bytes.capacity() < len {
             let is_shared = len <= MAX_SHORT_MESSAGE && is_busy();
-            self.bytes = BytesMut::with_capacity(if is_shared { SHARED_BUFFER_SIZE } else { len });
+            let capacity = if is_shared { SHARED_BUFFER_SIZE } else { len };
+            self.bytes = BytesMut::with_capacity(capacity);
         }
+
         self.bytes.extend_from_slice(&self.header);
         self.bytes.extend_from_slice(message);
         Ok(self.bytes.split().freeze())
@@ -115,11 +129,16 @@ pub(super) fn max_piece(max_ordered: usize) -> usize {
 }
 
 /// Encodes a message in pieces of at most `max_piece` bytes.
-pub(super) fn encode_pieces(at: Position, message: &[u8], max_piece: usize) -> Result<Vec<Bytes>, SendError> {
+pub(super) fn encode_pieces(
+    position: Position,
+    message: &[u8],
+    max_piece: usize,
+) -> Result<Vec<Bytes>, SendError> {
     let count = message.len().div_ceil(max_piece) as u32;
-    let pieces = (0..).zip(message.chunks(max_piece)).map(|(index, piece)| {
-        let bytes = Bytes::copy_from_slice(piece);
-        to_bytes(&Publication::<AnyMessage>::Piece { at, index, left: count - 1 - index, bytes })
+    let pieces = (0..).zip(message.chunks(max_piece)).map(|(index, chunk)| {
+        let left = count - 1 - index;
+        let bytes = Bytes::copy_from_slice(chunk);
+        to_bytes(&Publication::<AnyMessage>::Piece { at: position, index, left, bytes })
     });
     pieces.collect()
 }

@@ -1,28 +1,30 @@
-//! The sending side of a topic. The publisher numbers this node's messages and sends them to the nodes with
-//! subscribers.
+//! The sending side of a topic. The publisher numbers this node's messages and sends them to the topic's hubs. A *hub*
+//! receives the messages for all subscribers on its node.
+//!
+//! Besides messages, a hub gets *notices* with the first and last sequence numbers, from which it detects losses. A hub
+//! that this node discovers late must first [catch up](super::behind) on the messages that it has missed.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use actix_memberlist::internal::{LogLimiter, TopicCounters, has_version_5, lock};
-use actix_memberlist::{Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, Sent, TraceContext};
+use actix_memberlist::{Cause, Cluster, NodeId, NotSent, PeerMessage, SendError, Sent, TraceContext};
 use bytes::Bytes;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::TopicKey;
 use super::common::Common;
 use super::departures::Finished;
-use super::destination::{CatchUpState, Destination, SendEncoded};
+use super::destination::{CatchUpState, Destination, NewMessage, SendEncoded};
 use super::merge::Ages;
 use super::publication::{
     AnyMessage, MAX_SHORT_MESSAGE, Position, Publication, PublicationBuffer, encode_pieces, max_piece,
 };
-use super::reach::{Delivery, Missed, Published};
+use super::reach::{Missed, Published};
 use super::recent::Recent;
-use crate::registry::entry::Ended;
-use crate::registry::replica::Event;
+use crate::registry::entry::Entry;
+use crate::registry::replica::Registry;
 
 /// The number of messages whose ages are reported in addition to the retained messages. They may have been published
 /// after the hub opened.
@@ -38,18 +40,17 @@ pub(super) struct Publisher {
 }
 
 pub(super) struct PublisherState {
-    pub(super) epoch: u64,
-    /// The sequence number of the most recently published message.
-    pub(super) number: u64,
-    pub(super) to: Vec<Destination>,
+    epoch: u64,
+    /// The sequence number of the most recently published message. The first message has the number 1.
+    pub(super) last_number: u64,
+    pub(super) destinations: Vec<Destination>,
     pub(super) recent: Recent,
     /// The sequence number of the oldest message that may be replayed to new subscribers as a retained
     /// message.
-    kept_from: u64,
-    /// When this node last rejoined as a new instance, and the first sequence number that it used afterwards.
-    pub(super) renamed: Option<(Instant, u64)>,
+    first_retained_number: u64,
+    pub(super) last_rejoin: Option<Rejoin>,
     buffer: PublicationBuffer,
-    /// The time until which a further message would not change the time of the node's last publication.
+    /// Until this time, a further message need not update the time of the node's last publication in [`Common`].
     recorded_until: Option<Instant>,
     topic: TopicKey,
     /// The nodes whose subscribers expect a different message KIND than this publisher sends. Each node is
@@ -57,20 +58,55 @@ pub(super) struct PublisherState {
     pub(super) other_kinds: Vec<(NodeId, Arc<str>)>,
     /// Whether a KIND mismatch has been logged for this topic.
     has_warned: bool,
-    send: SendEncoded,
+    pub(super) send_encoded: SendEncoded,
+}
+
+/// The point at which this node rejoined the cluster as a new instance.
+pub(super) struct Rejoin {
+    pub(super) time: Instant,
+    /// The first sequence number that the new instance uses.
+    pub(super) first_number: u64,
+}
+
+/// How soon a publisher has learned of a hub.
+#[derive(Clone, Copy)]
+pub(super) enum Discovery {
+    /// Nothing has been published since the hub opened.
+    Immediate,
+    /// Messages may have been published since the hub opened.
+    Delayed,
 }
 
 impl PublisherState {
+    /// Returns the index of a hub in `destinations`.
+    pub(super) fn index_of(&self, hub_node: &NodeId, hub_number: u64) -> Option<usize> {
+        self.destinations.iter().position(|destination| destination.is_hub(hub_node, hub_number))
+    }
+
+    /// Returns the sequence number of the oldest buffered message, or of the next message if the buffer is empty.
+    #[inline]
+    pub(super) fn oldest_buffered_number(&self) -> u64 {
+        self.recent.first_number().unwrap_or(self.last_number + 1)
+    }
+
     /// Logs a warning that subscribers expect a different message KIND. The warning is logged only once per
     /// topic, and at most once per second across all topics.
-    fn warn(&mut self, warnings: &LogLimiter, now: Instant) {
-        let Some((node, theirs)) = self.other_kinds.first().filter(|_| !self.has_warned) else { return };
-        if warnings.allow("kind", now.into_std()).is_none() {
+    fn warn_of_other_kinds(&mut self, warnings: &LogLimiter, now: Instant) {
+        let Some((node, expected_kind)) = self.other_kinds.first() else { return };
+        if self.has_warned || warnings.allow("kind", now.into_std()).is_none() {
             return;
         }
+
         self.has_warned = true;
-        let ((topic, kind), nodes) = (&self.topic, self.other_kinds.len());
-        tracing::warn!(%topic, kind, %node, %theirs, nodes, "subscribers expect a different KIND and do not receive the published messages");
+        let (topic, kind) = &self.topic;
+        tracing::warn!(
+            %topic,
+            kind,
+            %node,
+            theirs = %expected_kind,
+            nodes = self.other_kinds.len(),
+            "subscribers expect a different KIND and do not receive the published messages"
+        );
     }
 
     /// Returns the size above which a message of `len` bytes must be split.
@@ -81,56 +117,75 @@ impl PublisherState {
         }
 
         // Include the local limit, because the message may later be replayed to hubs that are not known yet.
-        let peers = self.to.iter_mut().filter(|to| to.is_present).filter_map(|to| to.peer(node).ok());
-        max_piece(peers.map(Peer::max_ordered).fold(node.loopback().max_ordered(), usize::min))
+        let mut link_limit = node.loopback().max_ordered();
+        for destination in &mut self.destinations {
+            if destination.is_present
+                && let Ok(peer) = destination.peer(node)
+            {
+                link_limit = link_limit.min(peer.max_ordered());
+            }
+        }
+        max_piece(link_limit)
     }
 
-    /// Sends a published message, or one piece of a large message, to a hub.
-    pub(super) fn send(
-        &mut self,
-        node: &Cluster,
-        to: usize,
-        bytes: Bytes,
-        trace: Option<TraceContext>,
-    ) -> Result<Sent, SendError> {
-        self.to[to].send(node, self.send, bytes, trace)
+    /// Drops the hubs of dead nodes whose entries the registry has discarded.
+    pub(super) fn forget_unregistered_hubs(&mut self, registry: &Registry) {
+        self.destinations.retain(|destination| {
+            destination.is_present || registry.get(&destination.node, destination.hub_number).is_some()
+        });
     }
 
     /// Drops the old messages, and the spare memory of a quiet topic. Returns the number of messages that were
     /// dropped or copied.
-    pub(super) fn forget(&mut self, now: Instant) -> usize {
-        let before = self.recent.len();
-        self.recent.forget(now);
-        if self.recent.compact_if_quiet(now) {
+    pub(super) fn forget_old_messages(&mut self, now: Instant) -> usize {
+        let len_before = self.recent.len();
+        self.recent.forget_expired(now);
+
+        let has_compacted = self.recent.compact_if_quiet(now);
+        if has_compacted {
             self.buffer = PublicationBuffer::default();
-            return before;
+            return len_before;
         }
-        before - self.recent.len()
+        len_before - self.recent.len()
     }
 
-    /// Chooses the first message to send to a hub. `live` is the sequence number of the first message
-    /// published after the hub opened. If the topic retains messages, sending starts earlier, at the first
-    /// retained message, but never before sequence number `oldest`.
-    pub(super) fn begin(&mut self, to: usize, live: u64, oldest: u64) {
-        let (to, kept) = (&mut self.to[to], self.recent.kept());
-        let first =
-            if to.can_keep { live.saturating_sub(kept).max(oldest).max(self.kept_from) } else { live };
-        (to.first, to.live) = (first.min(live), live);
+    /// Chooses the first message to send to the destination at `index`. `first_live_number` is the sequence number of
+    /// the first message published after the hub opened. If the topic retains messages, sending starts earlier, at the
+    /// first retained message, but never before `oldest_allowed`.
+    pub(super) fn choose_first_message(&mut self, index: usize, first_live_number: u64, oldest_allowed: u64) {
+        let destination = &mut self.destinations[index];
+        destination.first_live_number = first_live_number;
+        destination.first_number = first_live_number;
+
+        if destination.supports_retention {
+            let first_retained = first_live_number.saturating_sub(self.recent.retained_count());
+            let first_allowed = oldest_allowed.max(self.first_retained_number);
+            destination.first_number = first_retained.max(first_allowed).min(first_live_number);
+        }
     }
 
-    /// Sends [`KeepsLast`] to a hub if this topic retains messages and the hub has not been notified.
-    pub(super) fn send_keeps_last(&mut self, node: &Cluster, to: usize) -> Result<(), SendError> {
-        self.to[to].send_keeps_last(node, self.epoch, self.recent.kept())
+    /// Asks the destination at `index` to retain messages, if this topic retains messages and the hub has not been
+    /// asked yet.
+    pub(super) fn send_keeps_last(&mut self, node: &Cluster, index: usize) -> Result<(), SendError> {
+        self.destinations[index].send_keeps_last(node, self.epoch, self.recent.retained_count())
     }
 
-    /// Sends a hub the sequence number of the last published message, so that the hub can detect lost
-    /// messages.
-    pub(super) fn send_last(&mut self, node: &Cluster, to: usize, number: u64) -> Result<Sent, SendError> {
-        self.send_keeps_last(node, to)?;
-        let (first, at) = (self.to[to].first, Position { epoch: self.epoch, number });
-        // This notice also reaches a hub whose message type is incompatible. That hub rejects the messages,
-        // and learns from the notice that it has missed them.
-        self.to[to].peer(node)?.send(&Publication::<AnyMessage>::Last { first, at })
+    /// Notifies the destination at `index` that it should have received the messages up to `last_number`, so that
+    /// the hub can detect lost messages.
+    pub(super) fn send_notice(
+        &mut self,
+        node: &Cluster,
+        index: usize,
+        last_number: u64,
+    ) -> Result<Sent, SendError> {
+        self.send_keeps_last(node, index)?;
+
+        // With `AnyMessage`, the notice also reaches a hub whose message type is incompatible. That hub rejects the
+        // messages, and learns from the notice that it has missed them.
+        let destination = &mut self.destinations[index];
+        let position = Position { epoch: self.epoch, number: last_number };
+        let notice = Publication::<AnyMessage>::Last { first: destination.first_number, at: position };
+        destination.peer(node)?.send(&notice)
     }
 }
 
@@ -144,18 +199,19 @@ impl Publisher {
     ) -> Self {
         let state = PublisherState {
             epoch,
-            number: 0,
-            to: Vec::new(),
-            recent: Recent::new(common.bytes.clone()),
-            kept_from: 1,
-            renamed: None,
+            last_number: 0,
+            destinations: Vec::new(),
+            recent: Recent::new(common.buffered_bytes.clone()),
+            first_retained_number: 1,
+            last_rejoin: None,
             buffer: PublicationBuffer::default(),
             recorded_until: None,
             topic,
             other_kinds,
             has_warned: false,
-            send: |peer, bytes| peer.send_encoded::<Publication<M>>(bytes),
+            send_encoded: |peer, bytes| peer.send_encoded::<Publication<M>>(bytes),
         };
+
         Self { state: Mutex::new(state), common, counters, is_scheduled: AtomicBool::new(false) }
     }
 
@@ -165,20 +221,27 @@ impl Publisher {
 
     /// Schedules a call to [`sync_hubs`](super::behind::sync_hubs) for the next tick.
     pub(super) fn retry_later(self: &Arc<Self>) {
-        if !self.is_scheduled.swap(true, Relaxed) {
+        let was_scheduled = self.is_scheduled.swap(true, Relaxed);
+        if !was_scheduled {
             self.common.add_retry(self);
         }
     }
 
     /// Takes the next publisher from the retries in `common`.
     pub(super) fn next_retry(common: &Common<Self>) -> Option<Arc<Self>> {
-        common.next_retry().inspect(|publisher| publisher.is_scheduled.store(false, Relaxed))
+        let publisher = common.next_retry()?;
+        publisher.is_scheduled.store(false, Relaxed);
+        Some(publisher)
     }
 
     /// Records that a link has lost a message to a hub. A notice lets the hub detect the loss.
-    pub(super) fn mark_lost(self: &Arc<Self>, node: &NodeId, hub: u64) {
-        for to in self.lock().to.iter_mut().filter(|to| to.node == *node && to.hub == hub) {
-            (to.needs_notice, to.may_have_lost, to.knows_retention) = (true, true, false);
+    pub(super) fn mark_lost(self: &Arc<Self>, hub_node: &NodeId, hub_number: u64) {
+        for destination in &mut self.lock().destinations {
+            if destination.is_hub(hub_node, hub_number) {
+                destination.mark_possible_loss();
+                // The lost message may have been the request to retain messages.
+                destination.knows_retention = false;
+            }
         }
         self.retry_later();
     }
@@ -186,83 +249,109 @@ impl Publisher {
     /// Returns the nodes whose hubs may lack messages without knowing it.
     pub(super) fn incomplete_nodes(&self) -> Vec<NodeId> {
         let state = self.lock();
-        state
-            .to
+        let incomplete = state
+            .destinations
             .iter()
-            .filter(|to| to.may_have_lost || to.behind.is_some())
-            .map(|to| to.node.clone())
-            .collect()
+            .filter(|destination| destination.may_have_lost || destination.catch_up.is_some());
+        incomplete.map(|destination| destination.node.clone()).collect()
     }
 
-    /// Returns the ages of the latest messages at the wall-clock time `now`, or `None` if no message is retained.
-    pub(super) fn ages(&self, now: u64) -> Option<Ages> {
-        let (state, instant) = (self.lock(), Instant::now());
-        let kept = Some(state.recent.kept()).filter(|kept| *kept > 0)?;
-        let number = state.recent.first()?.max(state.number.saturating_sub(kept + EXTRA_AGES));
-        let messages = state.recent.from(number).filter(|piece| piece.ends);
-        let ages =
-            messages.map(|piece| instant.saturating_duration_since(piece.at).as_micros() as u64).collect();
-        Some(Ages { first: Position { epoch: state.epoch, number }, ages, now })
-    }
-
-    /// Applies a registry event for a hub. `may_be_behind` indicates that messages may have been published
-    /// since the hub opened. Returns whether anything must be sent to the hub.
-    pub(super) fn apply(&self, event: &Event, may_be_behind: bool) -> bool {
-        let mut state = self.lock();
-        let first = state.number + 1;
-        match event {
-            Event::Up(entry) => {
-                let known = state.to.iter_mut().find(|to| to.node == entry.node && to.hub == entry.number);
-                match known {
-                    // The hub's node was declared dead, so the hub has missed the messages published in the
-                    // meantime.
-                    Some(to) => (to.is_present, to.needs_notice, to.may_have_lost) = (true, true, true),
-                    None => {
-                        let behind = (may_be_behind && first > 1).then(CatchUpState::default);
-                        // A room usually has subscribers on few nodes.
-                        state.to.reserve_exact(1);
-                        state.to.push(Destination::new(entry, first, behind));
-                        if !may_be_behind {
-                            let at = state.to.len() - 1;
-                            state.begin(at, first, 1);
-                            let to = &mut state.to[at];
-                            to.behind = (to.first < first).then(|| CatchUpState::from(to.first));
-                        }
-                    }
-                }
-                return true;
-            }
-            Event::Down(entry, Ended::NodeDead) => {
-                let of = state.to.iter_mut().filter(|to| to.node == entry.node && to.hub == entry.number);
-                of.for_each(|to| {
-                    to.is_present = false;
-                    to.behind.iter_mut().for_each(|behind| behind.waiting.clear());
-                });
-            }
-            Event::Down(entry, _) => {
-                state.to.retain(|to| to.node != entry.node || to.hub != entry.number);
-            }
+    /// Returns the ages of the latest messages, or `None` if no message is retained. `wall_clock` is the current time
+    /// in microseconds since 1970.
+    pub(super) fn ages(&self, wall_clock: u64) -> Option<Ages> {
+        let state = self.lock();
+        let now = Instant::now();
+        let retained_count = state.recent.retained_count();
+        if retained_count == 0 {
+            return None;
         }
-        false
+
+        let oldest_buffered = state.recent.first_number()?;
+        let oldest_needed = state.last_number.saturating_sub(retained_count + EXTRA_AGES);
+        let first = Position { epoch: state.epoch, number: oldest_buffered.max(oldest_needed) };
+
+        let last_pieces = state.recent.pieces_from(first.number).filter(|piece| piece.is_last);
+        let ages =
+            last_pieces.map(|piece| now.saturating_duration_since(piece.time).as_micros() as u64).collect();
+        Some(Ages { first, ages, now: wall_clock })
+    }
+
+    /// Adds a hub that has opened, or resumes a [suspended](Self::suspend_hub) hub.
+    pub(super) fn add_hub(&self, hub: &Entry, discovery: Discovery) {
+        let mut state = self.lock();
+        if let Some(index) = state.index_of(&hub.node, hub.number) {
+            // The hub's node was declared dead, so the hub has missed the messages published in the meantime.
+            let destination = &mut state.destinations[index];
+            destination.is_present = true;
+            destination.mark_possible_loss();
+            return;
+        }
+
+        let next_number = state.last_number + 1;
+        let index = state.destinations.len();
+        // A topic usually has subscribers on few nodes.
+        state.destinations.reserve_exact(1);
+        state.destinations.push(Destination::new(hub, next_number));
+
+        state.destinations[index].catch_up = match discovery {
+            // The hub lacks only the retained messages.
+            Discovery::Immediate => {
+                state.choose_first_message(index, next_number, 1);
+                let first_number = state.destinations[index].first_number;
+                (first_number < next_number).then(|| CatchUpState::starting_at(first_number))
+            }
+            // If anything has been published, a catch-up task must find out what the hub lacks.
+            Discovery::Delayed => (state.last_number > 0).then(CatchUpState::default),
+        };
+    }
+
+    /// Stops sending to a hub whose node was declared dead. The hub stays known, because the node may return.
+    pub(super) fn suspend_hub(&self, hub: &Entry) {
+        let mut state = self.lock();
+        let Some(index) = state.index_of(&hub.node, hub.number) else { return };
+        let destination = &mut state.destinations[index];
+        destination.is_present = false;
+        if let Some(catch_up) = &mut destination.catch_up {
+            catch_up.held_back.clear();
+        }
+    }
+
+    pub(super) fn remove_hub(&self, hub: &Entry) {
+        self.lock().destinations.retain(|destination| !destination.is_hub(&hub.node, hub.number));
+    }
+
+    /// Restarts the sequence of each hub, because this node has rejoined as a new instance.
+    pub(super) fn become_instance(&self) {
+        let mut state = self.lock();
+        let next_number = state.last_number + 1;
+        state.last_rejoin = Some(Rejoin { time: Instant::now(), first_number: next_number });
+        for destination in &mut state.destinations {
+            destination.restart_sequence(next_number);
+        }
     }
 
     /// Retains the last `count` messages for later subscribers. Returns whether the hubs must be notified.
     pub(super) fn keep_last(&self, count: usize) -> bool {
         let mut state = self.lock();
-        if state.recent.kept() == 0 {
-            state.kept_from = state.recent.first().unwrap_or(state.number + 1);
+        if state.recent.retained_count() == 0 {
+            state.first_retained_number = state.oldest_buffered_number();
         }
-        let is_more = state.recent.keep(count);
-        if is_more {
-            state.to.iter_mut().for_each(|to| (to.needs_notice, to.knows_retention) = (true, false));
+
+        let has_increased = state.recent.retain_at_least(count);
+        if has_increased {
+            for destination in &mut state.destinations {
+                destination.needs_notice = true;
+                destination.knows_retention = false;
+            }
         }
-        is_more
+        has_increased
     }
 
+    /// Sends an encoded message to all hubs, and buffers it for replays.
     pub(super) fn publish(self: &Arc<Self>, node: &Cluster, message: &[u8]) -> Result<Published, SendError> {
         let trace = node.trace_context();
         let state = &mut *self.lock();
-        let at = Position { epoch: state.epoch, number: state.number + 1 };
+        let position = Position { epoch: state.epoch, number: state.last_number + 1 };
         let now = Instant::now();
         if state.recorded_until.is_none_or(|until| now >= until) {
             state.recorded_until = Some(self.common.record_publication(now));
@@ -271,22 +360,27 @@ impl Publisher {
         let mut published = Published::new();
         let max_piece = state.max_piece(node, message.len());
         if message.len() <= max_piece {
-            let whole = [state.buffer.encode(at, message, || state.recent.is_busy(now))?];
-            self.send_to_hubs(node, state, at, &whole, trace, &mut published);
-            state.recent.push(at.number, now, whole, trace);
+            // An array avoids an allocation in this usual case.
+            let pieces = [state.buffer.encode(position, message, || state.recent.is_busy(now))?];
+            self.send_to_hubs(node, state, position, &pieces, trace, &mut published);
+            state.recent.push(position.number, now, pieces, trace);
         } else {
-            let pieces = encode_pieces(at, message, max_piece)?;
-            self.send_to_hubs(node, state, at, &pieces, trace, &mut published);
-            state.recent.push(at.number, now, pieces, trace);
+            let pieces = encode_pieces(position, message, max_piece)?;
+            self.send_to_hubs(node, state, position, &pieces, trace, &mut published);
+            state.recent.push(position.number, now, pieces, trace);
         }
-        state.number = at.number;
+        state.last_number = position.number;
         self.counters.published.fetch_add(1, Relaxed);
 
-        for behind in state.to.iter_mut().filter_map(|to| to.behind.as_mut()) {
-            behind.give_up(state.recent.first().unwrap_or(at.number + 1));
+        // The new message may have evicted older messages that are still held back for a hub.
+        for catch_up in state.destinations.iter_mut().filter_map(|destination| destination.catch_up.as_mut())
+        {
+            let oldest_buffered = state.recent.first_number().unwrap_or(position.number + 1);
+            catch_up.fail_messages_before(oldest_buffered);
         }
+
         if !state.other_kinds.is_empty() {
-            state.warn(&self.common.warnings, now);
+            state.warn_of_other_kinds(&self.common.warnings, now);
             published.set_other_kinds(&state.other_kinds);
         }
         Ok(published)
@@ -298,66 +392,50 @@ impl Publisher {
         self: &Arc<Self>,
         node: &Cluster,
         state: &mut PublisherState,
-        at: Position,
+        position: Position,
         pieces: &[Bytes],
         trace: Option<TraceContext>,
         published: &mut Published,
     ) {
-        for to in state.to.iter_mut().filter(|to| to.is_present) {
-            let is_unreachable = to.is_unreachable(node);
-            let mut send = || {
-                if let Some(behind) = &mut to.behind {
-                    let (sender, sent) = oneshot::channel();
-                    behind.waiting.push_back((at.number, sender));
-                    if !is_unreachable {
-                        published.wait_for(&to.node, Delivery::Later(sent));
-                    }
-                    return Ok(());
-                }
+        let retained_count = state.recent.retained_count();
+        let message =
+            NewMessage { position, pieces, trace, retained_count, send_encoded: state.send_encoded };
 
-                to.send_keeps_last(node, at.epoch, state.recent.kept())?;
-                for (index, piece) in pieces.iter().enumerate() {
-                    let ends = index + 1 == pieces.len();
-                    // Subscribers get the message in the span of its last piece.
-                    let sent = to.send(node, state.send, piece.clone(), trace.filter(|_| ends))?;
-                    if !is_unreachable {
-                        published.wait_for(&to.node, Delivery::Sent { sent, ends });
-                    }
-                }
-                Ok(())
-            };
+        for destination in state.destinations.iter_mut().filter(|destination| destination.is_present) {
+            // The report does not wait for an unreachable node, but lists it as missed. The message is queued
+            // anyway, because the node may become reachable in time.
+            let is_unreachable = destination.is_unreachable(node);
+            let report = if is_unreachable { None } else { Some(&mut *published) };
 
-            match send() {
-                Err(error) => {
-                    self.note_not_queued(node, to, at, &error);
-                    published.note_missed(to.node.clone(), Missed::NotQueued(error));
-                }
-                // The message stays queued, because the node may become reachable in time.
-                Ok(()) if is_unreachable => published
-                    .note_missed(to.node.clone(), Missed::NotSent(NotSent::Unknown(Cause::Unreachable))),
-                Ok(()) => {}
+            if let Err(error) = destination.queue(node, &message, report) {
+                self.record_not_queued(node, destination, position, &error);
+                published.record_missed(destination.node.clone(), Missed::NotQueued(error));
+            } else if is_unreachable {
+                let reason = Missed::NotSent(NotSent::Unknown(Cause::Unreachable));
+                published.record_missed(destination.node.clone(), reason);
             }
         }
     }
 
+    /// Schedules the notice from which a hub learns that it has missed a message.
     #[cold]
-    fn note_not_queued(
+    fn record_not_queued(
         self: &Arc<Self>,
         node: &Cluster,
-        to: &mut Destination,
-        at: Position,
+        destination: &mut Destination,
+        position: Position,
         error: &SendError,
     ) {
+        // A leaving node may already have assured the hub's node that all messages were delivered.
         if *error == SendError::Leaving
-            && !to.may_have_lost
-            && let Some(peer) = node.peer(&to.node).filter(has_version_5)
+            && !destination.may_have_lost
+            && let Some(peer) = node.peer(&destination.node).filter(has_version_5)
         {
             let _ = peer.cast(&Finished::Revoked);
         }
 
-        to.needs_notice = true;
-        to.may_have_lost = true;
-        to.lost.get_or_insert(at.number);
+        destination.mark_possible_loss();
+        destination.first_lost_number.get_or_insert(position.number);
         self.retry_later();
     }
 }

@@ -1,4 +1,7 @@
 //! The local publishers, and an index of all nodes' hubs that shows where the subscribers are.
+//!
+//! A hub receives the messages of a topic for all subscribers on its node. A topic is identified by its name and by
+//! the KIND of its messages, which names their type.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -12,12 +15,12 @@ use tokio::time::Instant;
 use super::TopicKey;
 use super::common::Common;
 use super::kept::RETAINS_LABEL;
-use super::publisher::Publisher;
+use super::publisher::{Discovery, Publisher};
 use super::recent::MAX_TOTAL_BYTES;
-use crate::registry::entry::Entry;
+use crate::registry::entry::{Ended, Entry};
 use crate::registry::replica::{Event, Registry};
 
-/// Dropping this many messages takes about as long as visiting a topic.
+/// Cleanup work is measured in visits to a topic. Dropping this many messages takes about as long as one visit.
 const MESSAGES_PER_VISIT: usize = 32;
 
 /// The name and KIND of a topic, as stored in a registry entry.
@@ -26,17 +29,18 @@ type EntryTopicKey = (Arc<str>, Arc<str>);
 /// The publishers of a node, by topic.
 #[derive(Default)]
 pub(super) struct Publishers {
-    all: BTreeMap<TopicKey, Arc<Publisher>>,
+    by_topic: BTreeMap<TopicKey, Arc<Publisher>>,
     /// The number of publishers created so far on this node. Each new publisher uses the incremented count as
     /// its epoch.
-    epoch: u64,
+    last_epoch: u64,
     /// The hubs of all nodes by topic, including topics to which this node has not published.
     hubs: BTreeMap<EntryTopicKey, Vec<Arc<Entry>>>,
-    /// The number of entries in `hubs` that belong to topics. The remaining entries are marks of the library.
-    topic_hubs: usize,
+    /// The number of entries in `hubs` that belong to topics. The library registers some other entries with the role
+    /// of a hub too.
+    topic_hub_count: usize,
     pub(super) common: Arc<Common<Publisher>>,
     /// The publishers that need a call to `sync_hubs`, because a hub of their topic has opened or reappeared.
-    pub(super) due: Vec<Arc<Publisher>>,
+    pub(super) needing_sync: Vec<Arc<Publisher>>,
 }
 
 impl Publishers {
@@ -46,145 +50,194 @@ impl Publishers {
         key: TopicKey,
         counters: impl FnOnce() -> Arc<TopicCounters>,
     ) -> Arc<Publisher> {
-        if let Some(known) = self.all.get(&key) {
-            return known.clone();
+        if let Some(publisher) = self.by_topic.get(&key) {
+            return publisher.clone();
         }
-        self.epoch += 1;
-        let publisher = Publisher::new::<M>(
-            key.clone(),
-            self.epoch,
-            self.other_kinds(&key),
-            self.common.clone(),
-            counters(),
-        );
+
+        self.last_epoch += 1;
+        let other_kinds = self.other_kinds(&key);
+        let publisher =
+            Publisher::new::<M>(key.clone(), self.last_epoch, other_kinds, self.common.clone(), counters());
         let publisher = Arc::new(publisher);
-        let hubs = self.hubs.get(&(key.0.clone(), key.1.into()));
-        hubs.into_iter().flatten().for_each(|hub| {
-            publisher.apply(&Event::Up(hub.clone()), false);
-        });
+
+        let (name, kind) = &key;
+        let hubs = self.hubs.get(&(name.clone(), (*kind).into()));
+        for hub in hubs.into_iter().flatten() {
+            publisher.add_hub(hub, Discovery::Immediate);
+        }
         // These hubs get the first message, and need a notice only after a loss.
-        publisher.lock().to.iter_mut().for_each(|to| to.needs_notice = false);
-        self.all.insert(key, publisher.clone());
+        for destination in &mut publisher.lock().destinations {
+            destination.needs_notice = false;
+        }
+
+        self.by_topic.insert(key, publisher.clone());
         publisher
     }
 
     pub(super) fn get(&self, name: &Arc<str>, kind: &str) -> Option<&Arc<Publisher>> {
-        let of_name =
-            self.all.range::<TopicKey, _>((name.clone(), "")..).take_while(|(key, _)| key.0 == *name);
-        of_name.filter(|(key, _)| key.1 == kind).map(|(_, publisher)| publisher).next()
+        // A direct lookup would need a `'static` KIND.
+        let (_, publisher) =
+            with_name(&self.by_topic, name).find(|((_, other_kind), _)| *other_kind == kind)?;
+        Some(publisher)
     }
 
     /// Returns whether this node has a publisher, or knows of a subscriber on any node.
     pub(super) fn are_topics_used(&self) -> bool {
-        self.epoch > 0 || self.topic_hubs > 0
+        self.last_epoch > 0 || self.topic_hub_count > 0
     }
 
     /// Returns the nodes whose subscribers to the topic `name` expect a message KIND other than `kind`. Each
     /// node is paired with the KIND that it expects.
     fn other_kinds(&self, (name, kind): &TopicKey) -> Vec<(NodeId, Arc<str>)> {
-        let of_name = self
-            .hubs
-            .range::<EntryTopicKey, _>((name.clone(), "".into())..)
-            .take_while(|((other, _), _)| other == name);
-        let others = of_name.filter(|((_, other), _)| **other != **kind);
-        others
-            .flat_map(|((_, kind), hubs)| hubs.iter().map(move |hub| (hub.node.clone(), kind.clone())))
-            .collect()
+        let mut mismatches = Vec::new();
+        let first_key: EntryTopicKey = (name.clone(), "".into());
+        for ((hub_name, hub_kind), hubs) in self.hubs.range(first_key..) {
+            if hub_name != name {
+                break;
+            }
+            if **hub_kind != **kind {
+                mismatches.extend(hubs.iter().map(|hub| (hub.node.clone(), hub_kind.clone())));
+            }
+        }
+        mismatches
     }
 
     /// Updates the publishers after this node has rejoined as a new instance. From the peers' point of view,
     /// the new instance has published nothing yet. Peers are notified of the messages that were lost while
     /// the node was not a member.
-    pub(super) fn become_instance(&mut self, own: &NodeId) {
-        for publisher in self.all.values() {
+    pub(super) fn become_instance(&mut self, local_id: &NodeId) {
+        for publisher in self.by_topic.values() {
             publisher.retry_later();
-            let mut state = publisher.lock();
-            let next = state.number + 1;
-            state.renamed = Some((Instant::now(), next));
-            for to in &mut state.to {
-                (to.first, to.needs_notice) = (to.lost.take().unwrap_or(next), true);
-                (to.live, to.knows_retention) = (to.first, false);
-                if let Some(behind) = &mut to.behind {
-                    behind.next = Some(to.first);
-                }
-            }
+            publisher.become_instance();
         }
-        self.common.set_instance(own);
+        self.common.set_instance(local_id);
     }
 
-    /// Handles the opening or closing of a hub. `own` is the ID of this node.
-    pub(super) fn apply(&mut self, event: &Event, own: &NodeId) {
-        self.common.set_instance(own);
-        let (Event::Up(entry) | Event::Down(entry, _)) = event;
-        if entry.label() == RETAINS_LABEL {
-            self.topic_hubs =
-                self.topic_hubs.saturating_add_signed(if let Event::Up(_) = event { 1 } else { -1 });
+    /// Handles the opening or closing of a hub.
+    pub(super) fn on_hub_event(&mut self, event: &Event, local_id: &NodeId) {
+        self.common.set_instance(local_id);
+        self.update_hub_index(event);
+
+        let (Event::Up(hub) | Event::Down(hub, _)) = event;
+        for (key, publisher) in with_name(&self.by_topic, &hub.record.name) {
+            let (_, kind) = key;
+            if *kind != hub.kind() {
+                publisher.lock().other_kinds = self.other_kinds(key);
+                continue;
+            }
+
+            match event {
+                Event::Up(_) => {
+                    let discovery =
+                        if hub.node == *local_id { Discovery::Immediate } else { Discovery::Delayed };
+                    publisher.add_hub(hub, discovery);
+                    self.needing_sync.push(publisher.clone());
+                }
+                Event::Down(_, Ended::NodeDead) => publisher.suspend_hub(hub),
+                Event::Down(..) => publisher.remove_hub(hub),
+            }
         }
+    }
+
+    fn update_hub_index(&mut self, event: &Event) {
+        let (Event::Up(entry) | Event::Down(entry, _)) = event;
+        let is_up = matches!(event, Event::Up(_));
+
+        let is_topic_hub = entry.label() == RETAINS_LABEL;
+        if is_topic_hub {
+            let difference = if is_up { 1 } else { -1 };
+            self.topic_hub_count = self.topic_hub_count.saturating_add_signed(difference);
+        }
+
         let key = (entry.record.name.clone(), entry.record.kind.clone());
         let hubs = self.hubs.entry(key.clone()).or_default();
         hubs.retain(|hub| hub.node != entry.node || hub.number != entry.number);
-        if let Event::Up(_) = event {
+        if is_up {
             hubs.push(entry.clone());
         } else if hubs.is_empty() {
             self.hubs.remove(&key);
-        }
-        let of_name = self.all.range::<TopicKey, _>((entry.record.name.clone(), "")..);
-        for (key, publisher) in of_name.take_while(|((name, _), _)| *name == entry.record.name) {
-            if key.1 != entry.kind() {
-                publisher.lock().other_kinds = self.other_kinds(key);
-            } else if publisher.apply(event, entry.node != *own) {
-                self.due.push(publisher.clone());
-            }
         }
     }
 
     /// Discards old messages, the state of nodes that are no longer in the registry, and unused topics. A topic is
     /// unused if it has no local handle, no subscribers and no buffered messages, and does not retain messages.
     ///
-    /// Visits up to `max` topics after the topic `after`, and returns the last one unless the end was reached.
+    /// Visits up to `max_visits` topics after the topic `after`, and returns the last one unless the end was reached.
     /// `on_buffered` gets each topic that still has messages, with the time of its last message.
     pub(super) fn forget_unused(
         &mut self,
         registry: &Registry,
         after: Option<TopicKey>,
-        max: usize,
+        max_visits: usize,
         mut on_buffered: impl FnMut(&TopicKey, Instant),
     ) -> Option<TopicKey> {
-        let (now, mut work, mut unused, mut last) = (Instant::now(), 0, Vec::new(), None);
-        for (key, publisher) in self.all.range((after.map_or(Unbounded, Excluded), Unbounded)) {
+        let now = Instant::now();
+        let start = after.map_or(Unbounded, Excluded);
+        let mut visits = 0;
+        let mut unused_topics = Vec::new();
+        let mut last_visited = None;
+
+        for (key, publisher) in self.by_topic.range((start, Unbounded)) {
             let mut state = publisher.lock();
-            state.to.retain(|to| to.is_present || registry.get(&to.node, to.hub).is_some());
-            work += 1 + state.forget(now) / MESSAGES_PER_VISIT;
-            state.recent.last_at().inspect(|at| on_buffered(key, *at));
-            let has_some = !state.recent.is_empty() || state.recent.kept() > 0;
-            if Arc::strong_count(publisher) == 1 && state.to.is_empty() && !has_some {
-                unused.push(key.clone());
+            state.forget_unregistered_hubs(registry);
+            let affected_messages = state.forget_old_messages(now);
+
+            if let Some(last_time) = state.recent.last_time() {
+                on_buffered(key, last_time);
             }
-            if work >= max {
-                last = Some(key.clone());
+            let needs_buffer = !state.recent.is_empty() || state.recent.retained_count() > 0;
+            if !has_handle(publisher) && state.destinations.is_empty() && !needs_buffer {
+                unused_topics.push(key.clone());
+            }
+
+            visits += 1 + affected_messages / MESSAGES_PER_VISIT;
+            if visits >= max_visits {
+                last_visited = Some(key.clone());
                 break;
             }
         }
-        unused.iter().for_each(|key| drop(self.all.remove(key)));
-        last
+
+        for key in &unused_topics {
+            self.by_topic.remove(key);
+        }
+        last_visited
     }
 
     /// Returns whether the buffered messages use so much memory that idle topics must give up theirs.
-    pub(super) fn is_crowded(&self) -> bool {
-        self.common.bytes.load(Relaxed) > MAX_TOTAL_BYTES / 2
+    pub(super) fn is_memory_short(&self) -> bool {
+        self.common.buffered_bytes.load(Relaxed) > MAX_TOTAL_BYTES / 2
     }
 
     /// Drops the messages of a topic if memory is short. Returns the amount of work, in visits to a topic.
-    pub(super) fn evict_if_crowded(&mut self, key: &TopicKey) -> usize {
-        let Some(publisher) = self.all.get(key).filter(|_| self.is_crowded()) else { return 1 };
-        let mut state = publisher.lock();
-        let work = 1 + state.recent.len() / MESSAGES_PER_VISIT;
-        state.recent.clear();
-        let is_used = Arc::strong_count(publisher) > 1 || !state.to.is_empty();
-        drop(state);
-        if !is_used {
-            self.all.remove(key);
+    pub(super) fn evict_if_memory_is_short(&mut self, key: &TopicKey) -> usize {
+        let Some(publisher) = self.by_topic.get(key) else { return 1 };
+        if !self.is_memory_short() {
+            return 1;
         }
-        work
+
+        let mut state = publisher.lock();
+        let visits = 1 + state.recent.len() / MESSAGES_PER_VISIT;
+        state.recent.clear();
+        let is_used = has_handle(publisher) || !state.destinations.is_empty();
+        drop(state);
+
+        if !is_used {
+            self.by_topic.remove(key);
+        }
+        visits
     }
+}
+
+/// Returns the publishers of the topics called `name`, one for each KIND.
+fn with_name<'a>(
+    by_topic: &'a BTreeMap<TopicKey, Arc<Publisher>>,
+    name: &Arc<str>,
+) -> impl Iterator<Item = (&'a TopicKey, &'a Arc<Publisher>)> {
+    let first_key: TopicKey = (name.clone(), "");
+    by_topic.range(first_key..).take_while(move |((other_name, _), _)| other_name == name)
+}
+
+/// Returns whether anything besides [`Publishers::by_topic`] refers to a publisher, such as a `Topic` handle.
+fn has_handle(publisher: &Arc<Publisher>) -> bool {
+    Arc::strong_count(publisher) > 1
 }

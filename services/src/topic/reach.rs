@@ -1,4 +1,7 @@
 //! Delivery reports for published messages.
+//!
+//! A large message is sent in several pieces, each with its own delivery result. A message is held back for a node
+//! that is still catching up on earlier messages.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -45,8 +48,8 @@ pub(super) type SentLater = Result<Vec<Sent>, SendError>;
 /// The delivery of a message or piece to one node.
 #[derive(Debug)]
 pub(super) enum Delivery {
-    /// The message or piece was sent. `ends` is set for the last piece, whose arrival completes the message.
-    Sent { sent: Sent, ends: bool },
+    /// The message or piece was sent. The arrival of the last piece completes the message.
+    Sent { sent: Sent, is_last_piece: bool },
     /// The message will be sent when the node has caught up on all earlier messages.
     Later(oneshot::Receiver<SentLater>),
 }
@@ -58,15 +61,15 @@ pub(super) enum Delivery {
 pub struct Published {
     /// This future is moved several times for each message, so it has inline space for only one node.
     deliveries: SmallVec<[(NodeId, Delivery); 1]>,
-    /// The number of deliveries that have ended.
-    ended: usize,
+    /// The index of the delivery that is being awaited. All earlier deliveries have ended.
+    current: usize,
     /// The report without the nodes that were reached. `None` while that is empty.
     problems: Option<Box<Reach>>,
 }
 
 impl Published {
     pub(super) fn new() -> Self {
-        Self { deliveries: SmallVec::new(), ended: 0, problems: None }
+        Self { deliveries: SmallVec::new(), current: 0, problems: None }
     }
 
     #[inline]
@@ -80,19 +83,22 @@ impl Published {
 
     /// Lists a node as missed, unless it is listed already.
     #[cold]
-    pub(super) fn note_missed(&mut self, node: NodeId, why: Missed) {
+    pub(super) fn record_missed(&mut self, node: NodeId, reason: Missed) {
         let reach = self.problems.get_or_insert_default();
         if !reach.has_missed(&node) {
-            reach.missed.push((node, why));
+            reach.missed.push((node, reason));
         }
     }
 
-    /// Adds the pieces of a message that was held back, behind the current delivery.
+    /// Adds the pieces of a message that was held back, directly after the current delivery.
     #[cold]
-    fn follow_pieces(&mut self, node: &NodeId, pieces: Vec<Sent>) {
+    fn insert_pieces(&mut self, node: &NodeId, pieces: Vec<Sent>) {
         let count = pieces.len();
-        let pieces = (1..).zip(pieces).map(|(number, sent)| Delivery::Sent { sent, ends: number == count });
-        self.deliveries.insert_many(self.ended + 1, pieces.map(|piece| (node.clone(), piece)));
+        let deliveries = pieces.into_iter().enumerate().map(|(index, sent)| {
+            let is_last_piece = index + 1 == count;
+            (node.clone(), Delivery::Sent { sent, is_last_piece })
+        });
+        self.deliveries.insert_many(self.current + 1, deliveries);
     }
 
     #[inline]
@@ -100,7 +106,7 @@ impl Published {
         let mut reach = self.problems.take().map_or_else(Reach::default, |problems| *problems);
         reach.reached = Vec::with_capacity(self.deliveries.len());
         for (node, delivery) in &self.deliveries {
-            if matches!(delivery, Delivery::Sent { ends: true, .. }) && !reach.has_missed(node) {
+            if matches!(delivery, Delivery::Sent { is_last_piece: true, .. }) && !reach.has_missed(node) {
                 reach.reached.push(node.clone());
             }
         }
@@ -121,26 +127,28 @@ impl Future for Published {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reach> {
         let this = self.get_mut();
-        while let Some((node, delivery)) = this.deliveries.get_mut(this.ended) {
+        while let Some((node, delivery)) = this.deliveries.get_mut(this.current) {
             match delivery {
                 Delivery::Sent { sent, .. } => {
-                    if let Err(why) = ready!(Pin::new(sent).poll(cx)) {
+                    if let Err(error) = ready!(Pin::new(sent).poll(cx)) {
                         let node = node.clone();
-                        this.note_missed(node, Missed::NotSent(why));
+                        this.record_missed(node, Missed::NotSent(error));
                     }
                 }
-                Delivery::Later(sent) => {
-                    // The sender is dropped only if the node is gone.
-                    let queued = ready!(Pin::new(sent).poll(cx)).unwrap_or(Err(SendError::Gone));
+                Delivery::Later(receiver) => {
+                    let queued = ready!(Pin::new(receiver).poll(cx));
                     let node = node.clone();
                     match queued {
-                        Ok(pieces) => this.follow_pieces(&node, pieces),
-                        Err(error) => this.note_missed(node, Missed::NotQueued(error)),
+                        Ok(Ok(pieces)) => this.insert_pieces(&node, pieces),
+                        Ok(Err(error)) => this.record_missed(node, Missed::NotQueued(error)),
+                        // The sender is dropped only if the node is gone.
+                        Err(_) => this.record_missed(node, Missed::NotQueued(SendError::Gone)),
                     }
                 }
             }
-            this.ended += 1;
+            this.current += 1;
         }
+
         Poll::Ready(this.take_report())
     }
 }

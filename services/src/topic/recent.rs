@@ -1,4 +1,7 @@
-//! A buffer of a topic's recent messages, for replay to hubs. It uses no I/O and no clock.
+//! A buffer of a topic's recent messages, for replay to new subscribers. It uses no I/O and no clock.
+//!
+//! Messages expire after [`RETENTION`], except for a configured number of *retained* messages. A replay must know how
+//! many messages it lacks, so the buffer also keeps *marks*: the times and sequence numbers of some evicted messages.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -42,149 +45,200 @@ const BUSY_MESSAGES: usize = 64;
 
 /// An encoded message, or one piece of a large message.
 pub(super) struct Piece {
+    /// The sequence number of the message.
     pub(super) number: u64,
-    pub(super) at: Instant,
+    /// When the message was added to the buffer.
+    pub(super) time: Instant,
     /// Whether this is the last piece of its message.
-    pub(super) ends: bool,
+    pub(super) is_last: bool,
     pub(super) bytes: Bytes,
     /// The publisher's trace context. Set only on the last piece of a message.
     pub(super) trace: Option<Box<TraceContext>>,
 }
 
+impl Piece {
+    fn is_expired(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.time) > RETENTION
+    }
+}
+
+/// The publishing time and sequence number of an evicted message.
+struct Mark {
+    time: Instant,
+    number: u64,
+}
+
 /// The recent messages of a topic.
 pub(super) struct Recent {
     pieces: VecDeque<Piece>,
+    /// The size of this buffer, including the overheads.
     bytes: usize,
-    /// The total size of the buffers of all topics on the node, in bytes.
-    total: Arc<AtomicUsize>,
-    /// The publishing times and sequence numbers of a sample of the evicted messages. The newest evicted
-    /// message is always included.
-    marks: VecDeque<(Instant, u64)>,
+    /// The total size of the buffers of all topics on the node.
+    total_bytes: Arc<AtomicUsize>,
+    /// A sample of the evicted messages, oldest first. The newest evicted message is always included.
+    marks: VecDeque<Mark>,
     /// The number of most recent messages to retain regardless of age.
-    keep: u64,
+    retained_count: u64,
     /// Whether the spare memory was freed after the last message.
     is_compact: bool,
 }
 
 impl Recent {
-    pub(super) fn new(total: Arc<AtomicUsize>) -> Self {
-        Self { pieces: VecDeque::new(), bytes: 0, total, marks: VecDeque::new(), keep: 0, is_compact: true }
+    pub(super) fn new(total_bytes: Arc<AtomicUsize>) -> Self {
+        Self {
+            pieces: VecDeque::new(),
+            bytes: 0,
+            total_bytes,
+            marks: VecDeque::new(),
+            retained_count: 0,
+            is_compact: true,
+        }
     }
 
     /// Retains at least the last `count` messages from now on, within the size limits. Returns whether the
     /// retained count increased.
-    pub(super) fn keep(&mut self, count: usize) -> bool {
-        let (before, count) = (self.keep, count.min(MAX_MESSAGES) as u64);
-        if before == 0 && count > 0 {
-            self.bytes += TOPIC_OVERHEAD;
-            self.total.fetch_add(TOPIC_OVERHEAD, Relaxed);
+    pub(super) fn retain_at_least(&mut self, count: usize) -> bool {
+        let count = count.min(MAX_MESSAGES) as u64;
+        if count <= self.retained_count {
+            return false;
         }
-        self.keep = before.max(count);
-        self.keep > before
+
+        if self.retained_count == 0 {
+            self.bytes += TOPIC_OVERHEAD;
+            self.total_bytes.fetch_add(TOPIC_OVERHEAD, Relaxed);
+        }
+        self.retained_count = count;
+        true
     }
 
-    pub(super) fn kept(&self) -> u64 {
-        self.keep
+    pub(super) fn retained_count(&self) -> u64 {
+        self.retained_count
     }
 
     /// Adds the next message, and evicts old messages that exceed the limits.
     pub(super) fn push(
         &mut self,
         number: u64,
-        at: Instant,
+        time: Instant,
         pieces: impl IntoIterator<Item = Bytes, IntoIter: ExactSizeIterator>,
         trace: Option<TraceContext>,
     ) {
         self.is_compact = false;
+        let bytes_before = self.bytes;
+
         let pieces = pieces.into_iter();
-        let last = pieces.len().saturating_sub(1);
-        let before = self.bytes;
+        let last_index = pieces.len().saturating_sub(1);
         for (index, bytes) in pieces.enumerate() {
             self.bytes += bytes.len() + MESSAGE_OVERHEAD;
-            let trace = trace.filter(|_| index == last).map(Box::new);
-            self.pieces.push_back(Piece { number, at, ends: index == last, bytes, trace });
+            let is_last = index == last_index;
+            let trace = if is_last { trace.map(Box::new) } else { None };
+            self.pieces.push_back(Piece { number, time, is_last, bytes, trace });
         }
-        while (self.pieces.len() > MAX_MESSAGES || self.bytes > MAX_BYTES) && self.has_several() {
-            self.remove_first();
-        }
-        self.update_total(before);
 
-        while self.total.load(Relaxed) > MAX_TOTAL_BYTES && !self.pieces.is_empty() {
-            self.drop_first();
+        // The topic's limits never evict the new message.
+        while (self.pieces.len() > MAX_MESSAGES || self.bytes > MAX_BYTES) && self.has_several_messages() {
+            self.pop_oldest();
+        }
+        self.update_total(bytes_before);
+
+        while self.total_bytes.load(Relaxed) > MAX_TOTAL_BYTES && !self.pieces.is_empty() {
+            self.evict_oldest();
         }
     }
 
-    fn has_several(&self) -> bool {
-        self.pieces.front().map(|piece| piece.number) < self.pieces.back().map(|piece| piece.number)
+    fn has_several_messages(&self) -> bool {
+        match (self.pieces.front(), self.pieces.back()) {
+            (Some(oldest), Some(newest)) => oldest.number < newest.number,
+            _ => false,
+        }
     }
 
-    /// Adjusts the node's total after a change of this buffer, which had `before` bytes.
+    /// Adjusts the node's total after a change of this buffer's size.
     #[inline]
-    fn update_total(&self, before: usize) {
-        match self.bytes.cmp(&before) {
-            Ordering::Greater => _ = self.total.fetch_add(self.bytes - before, Relaxed),
-            Ordering::Less => _ = self.total.fetch_sub(before - self.bytes, Relaxed),
+    fn update_total(&self, bytes_before: usize) {
+        match self.bytes.cmp(&bytes_before) {
+            Ordering::Greater => {
+                self.total_bytes.fetch_add(self.bytes - bytes_before, Relaxed);
+            }
+            Ordering::Less => {
+                self.total_bytes.fetch_sub(bytes_before - self.bytes, Relaxed);
+            }
             Ordering::Equal => {}
         }
     }
 
-    /// Evicts the oldest message.
-    fn drop_first(&mut self) {
-        let before = self.bytes;
-        self.remove_first();
-        self.update_total(before);
+    /// Removes the oldest message, and updates the node's total.
+    fn evict_oldest(&mut self) {
+        let bytes_before = self.bytes;
+        self.pop_oldest();
+        self.update_total(bytes_before);
     }
 
-    /// Removes the oldest message, and remembers when it was published. The caller must update the total.
+    /// Removes the oldest message, and remembers when it was published. The caller must update the node's total.
     #[inline]
-    fn remove_first(&mut self) {
+    fn pop_oldest(&mut self) {
         while let Some(piece) = self.pieces.pop_front() {
             self.bytes -= piece.bytes.len() + MESSAGE_OVERHEAD;
-            if piece.ends {
-                return self.mark(piece.at, piece.number);
+            if piece.is_last {
+                self.add_mark(Mark { time: piece.time, number: piece.number });
+                return;
             }
         }
     }
 
+    /// Adds a mark. It replaces the last mark if that one is too close to the mark before it.
     #[inline]
-    fn mark(&mut self, at: Instant, number: u64) {
-        let mut latest = self.marks.iter_mut().rev();
-        match (latest.next(), latest.next()) {
-            (Some(last), Some(previous)) if last.0 < previous.0 + MIN_MARK_GAP => *last = (at, number),
-            _ => {
-                self.marks.push_back((at, number));
-                self.thin_marks(MAX_MARKS);
-            }
+    fn add_mark(&mut self, mark: Mark) {
+        let mut newest_first = self.marks.iter_mut().rev();
+        if let Some(last) = newest_first.next()
+            && let Some(previous) = newest_first.next()
+            && last.time < previous.time + MIN_MARK_GAP
+        {
+            *last = mark;
+        } else {
+            self.marks.push_back(mark);
+            self.thin_marks(MAX_MARKS);
         }
     }
 
-    /// Thins out the timestamps to at most `max`, so that older timestamps are further apart.
+    /// Thins out the marks to at most `max`, so that older marks are further apart.
     fn thin_marks(&mut self, max: usize) {
         while self.marks.len() > max {
-            let last = self.marks.len() - 1;
-            let gap = |i: &usize| {
-                let [before, mark, after, newest] = [i - 1, *i, i + 1, last].map(|i| self.marks[i].0);
-                (after - before).as_secs_f64() / (newest - mark).as_secs_f64()
-            };
-            let least = (1..last).min_by(|one, other| gap(one).total_cmp(&gap(other)));
-            self.marks.remove(least.unwrap_or(0));
+            let inner_marks = 1..self.marks.len() - 1;
+            let least_useful = inner_marks
+                .min_by(|left, right| self.relative_gap(*left).total_cmp(&self.relative_gap(*right)));
+            self.marks.remove(least_useful.unwrap_or(0));
         }
     }
 
+    /// Returns the gap that removing the mark at `index` would leave, divided by the age of that mark.
+    fn relative_gap(&self, index: usize) -> f64 {
+        let newest = &self.marks[self.marks.len() - 1];
+        let age = newest.time - self.marks[index].time;
+        let gap = self.marks[index + 1].time - self.marks[index - 1].time;
+        gap.as_secs_f64() / age.as_secs_f64()
+    }
+
+    /// Returns whether more than [`BUSY_MESSAGES`] of the buffered pieces have not expired.
     pub(super) fn is_busy(&self, now: Instant) -> bool {
-        let earlier = self.pieces.len().checked_sub(BUSY_MESSAGES + 1).map(|index| &self.pieces[index]);
-        earlier.is_some_and(|piece| now.saturating_duration_since(piece.at) <= RETENTION)
+        let Some(index) = self.pieces.len().checked_sub(BUSY_MESSAGES + 1) else { return false };
+        !self.pieces[index].is_expired(now)
     }
 
     /// Frees the spare memory if the topic has had no message for `RETENTION`. Returns whether it has done so.
     pub(super) fn compact_if_quiet(&mut self, now: Instant) -> bool {
-        if self.is_compact || self.last_at().is_some_and(|at| now.saturating_duration_since(at) <= RETENTION)
-        {
+        let is_quiet = self.pieces.back().is_none_or(|newest| newest.is_expired(now));
+        if self.is_compact || !is_quiet {
             return false;
         }
-        // A short message would keep the whole buffer into which it was encoded.
-        let short = self.pieces.iter_mut().filter(|piece| piece.bytes.len() <= MAX_SHORT_MESSAGE);
-        short.for_each(|piece| piece.bytes = Bytes::copy_from_slice(&piece.bytes));
+
+        // Copy the short messages, because each would keep the whole buffer into which it was encoded.
+        for piece in &mut self.pieces {
+            if piece.bytes.len() <= MAX_SHORT_MESSAGE {
+                piece.bytes = Bytes::copy_from_slice(&piece.bytes);
+            }
+        }
+
         self.thin_marks(MAX_QUIET_MARKS);
         self.pieces.shrink_to_fit();
         self.marks.shrink_to_fit();
@@ -194,34 +248,42 @@ impl Recent {
 
     /// Drops the messages that are older than `RETENTION`, except those that are retained for new
     /// subscribers.
-    pub(super) fn forget(&mut self, now: Instant) {
-        let kept = self.pieces.back().map_or(0, |last| (last.number + 1).saturating_sub(self.keep));
-        let is_old =
-            |piece: &Piece| piece.number < kept && now.saturating_duration_since(piece.at) > RETENTION;
-        while self.pieces.front().is_some_and(is_old) {
-            self.drop_first();
+    pub(super) fn forget_expired(&mut self, now: Instant) {
+        let first_retained = self.first_retained_number();
+        while self
+            .pieces
+            .front()
+            .is_some_and(|oldest| oldest.number < first_retained && oldest.is_expired(now))
+        {
+            self.evict_oldest();
         }
     }
 
     /// Drops all messages except the retained messages.
     pub(super) fn trim(&mut self) {
-        let kept = self.pieces.back().map_or(0, |last| (last.number + 1).saturating_sub(self.keep));
-        while self.pieces.front().is_some_and(|piece| piece.number < kept) {
-            self.drop_first();
+        let first_retained = self.first_retained_number();
+        while self.pieces.front().is_some_and(|oldest| oldest.number < first_retained) {
+            self.evict_oldest();
         }
+    }
+
+    fn first_retained_number(&self) -> u64 {
+        let Some(newest) = self.pieces.back() else { return 0 };
+        (newest.number + 1).saturating_sub(self.retained_count)
     }
 
     pub(super) fn clear(&mut self) {
         while !self.pieces.is_empty() {
-            self.drop_first();
+            self.evict_oldest();
         }
     }
 
     /// Returns the time of the newest buffered message.
-    pub(super) fn last_at(&self) -> Option<Instant> {
-        self.pieces.back().map(|piece| piece.at)
+    pub(super) fn last_time(&self) -> Option<Instant> {
+        self.pieces.back().map(|piece| piece.time)
     }
 
+    /// Returns the number of buffered pieces.
     pub(super) fn len(&self) -> usize {
         self.pieces.len()
     }
@@ -231,31 +293,34 @@ impl Recent {
     }
 
     /// Returns the sequence number of the oldest buffered message.
-    pub(super) fn first(&self) -> Option<u64> {
+    pub(super) fn first_number(&self) -> Option<u64> {
         self.pieces.front().map(|piece| piece.number)
     }
 
-    /// Returns the sequence number of the first message published at or after `at`. If the exact number is no
-    /// longer known, returns a lower sequence number. Returns 1 if `at` is `None`.
-    pub(super) fn since(&self, at: Option<Instant>) -> u64 {
-        let Some(at) = at else { return 1 };
-        let before = self.pieces.partition_point(|piece| piece.at < at);
-        let last = match before.checked_sub(1) {
-            Some(last) => Some(self.pieces[last].number),
-            None => self.marks.iter().rev().find(|(mark, _)| *mark < at).map(|(_, number)| *number),
-        };
-        last.map_or(1, |last| last + 1)
+    /// Returns the sequence number of the first message published at or after `time`. If the exact number is no
+    /// longer known, returns a lower sequence number. Returns 1 if `time` is `None`.
+    pub(super) fn first_number_since(&self, time: Option<Instant>) -> u64 {
+        let Some(time) = time else { return 1 };
+
+        let earlier_pieces = self.pieces.partition_point(|piece| piece.time < time);
+        if earlier_pieces > 0 {
+            return self.pieces[earlier_pieces - 1].number + 1;
+        }
+
+        let last_earlier_mark = self.marks.iter().rfind(|mark| mark.time < time);
+        last_earlier_mark.map_or(1, |mark| mark.number + 1)
     }
 
     /// Returns the buffered pieces, starting at the message with sequence number `number`.
-    pub(super) fn from(&self, number: u64) -> impl Iterator<Item = &Piece> {
-        self.pieces.range(self.pieces.partition_point(|piece| piece.number < number)..)
+    pub(super) fn pieces_from(&self, number: u64) -> impl Iterator<Item = &Piece> {
+        let first_index = self.pieces.partition_point(|piece| piece.number < number);
+        self.pieces.range(first_index..)
     }
 }
 
 impl Drop for Recent {
     fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Relaxed);
+        self.total_bytes.fetch_sub(self.bytes, Relaxed);
     }
 }
 
@@ -269,42 +334,48 @@ mod tests {
 
     #[test]
     fn since_returns_the_exact_number_or_an_earlier_one() {
-        let (mut recent, start) = (Recent::new(Arc::default()), Instant::now());
+        let mut recent = Recent::new(Arc::default());
+        let start = Instant::now();
         let at = |n: u64| start + Duration::from_millis(n);
-        assert_eq!(recent.since(Some(start)), 1);
+        assert_eq!(recent.first_number_since(Some(start)), 1);
+
         for n in 1..=100_000 {
             recent.push(n, at(n), message(1), None);
         }
-        assert_eq!(recent.first(), Some(100_001 - MAX_MESSAGES as u64));
+        assert_eq!(recent.first_number(), Some(100_001 - MAX_MESSAGES as u64));
         for n in (1..=100_001).step_by(7) {
-            let since = recent.since(Some(at(n)));
+            let since = recent.first_number_since(Some(at(n)));
             let is_kept = n >= 100_001 - MAX_MESSAGES as u64;
             let distance = if is_kept { 0 } else { 100 + (100_000 - n) / 4 };
             assert!(since <= n && n <= since + distance, "{n} {since}");
         }
-        assert_eq!((recent.since(None), recent.since(Some(start))), (1, 1));
-        recent.forget(at(200_000));
+        assert_eq!((recent.first_number_since(None), recent.first_number_since(Some(start))), (1, 1));
+
+        recent.forget_expired(at(200_000));
         assert!(recent.is_empty());
-        assert_eq!((recent.since(Some(at(100_001))), recent.marks.len() <= MAX_MARKS), (100_001, true));
+        assert_eq!(recent.first_number_since(Some(at(100_001))), 100_001);
+        assert!(recent.marks.len() <= MAX_MARKS);
     }
 
     #[test]
     fn topic_and_total_sizes_are_bounded_and_released() {
-        let (total, now) = (Arc::<AtomicUsize>::default(), Instant::now());
+        let total = Arc::<AtomicUsize>::default();
+        let now = Instant::now();
         let mut all: Vec<_> = (0..40).map(|_| Recent::new(total.clone())).collect();
         for n in 1..=100 {
             for recent in &mut all {
                 recent.push(n, now, vec![vec![0; 50_000].into(), vec![0; 50_000].into()], None);
                 assert!(recent.bytes <= MAX_BYTES && total.load(Relaxed) <= MAX_TOTAL_BYTES);
                 assert!(
-                    recent.from(0).next().is_none_or(|piece| !piece.ends),
+                    recent.pieces_from(0).next().is_none_or(|piece| !piece.is_last),
                     "only whole messages are evicted"
                 );
             }
         }
+
         all.truncate(1);
         all[0].push(101, now, message(10 << 20), None);
-        assert_eq!(all[0].first(), Some(101), "a single message may exceed the limit");
+        assert_eq!(all[0].first_number(), Some(101), "a single message may exceed the limit");
         drop(all);
         assert_eq!(total.load(Relaxed), 0);
     }

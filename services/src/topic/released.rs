@@ -1,4 +1,4 @@
-//! What topics exchange, for the comparison with each release.
+//! Lists the messages that topics exchange. A test compares their formats with those of each published release.
 
 use actix_memberlist::internal::Encoding;
 use actix_memberlist::{MessageType, PeerMessage};

@@ -1,68 +1,105 @@
-//! Detects gaps in the messages of one publisher, and reassembles large messages.
+//! Detects gaps in the messages that a node receives from one publisher, and reassembles large messages.
+//!
+//! A publisher numbers its messages, so a jump in the numbers reveals a loss. Losses before the first and after the
+//! last received message cause no jump. They are revealed by a *notice*, in which the publisher reports the first and
+//! last numbers that it has sent. A higher *epoch* means that the publisher has restarted its numbers.
 
 use super::publication::{MAX_PUBLISHED, Position};
 
 /// Tracks the sequence numbers received from one publisher.
 pub(super) struct SequenceState {
     epoch: u64,
-    pub(super) next: u64,
-    /// The first sequence number that this hub received from the publisher. The publisher later reports where
-    /// the hub's sequence should have started, and the value is then cleared.
-    began: Option<u64>,
-    pieces: Option<Pieces>,
+    /// The sequence number that is expected next.
+    pub(super) next_number: u64,
+    /// The sequence number at which tracking began. The first notice shows whether earlier messages were lost, and
+    /// clears this value.
+    unconfirmed_start: Option<u64>,
+    partial: Option<PartialMessage>,
 }
 
 /// A partially received message that is sent in several pieces.
-struct Pieces {
+struct PartialMessage {
     number: u64,
-    next: u32,
+    next_index: u32,
     bytes: Vec<u8>,
 }
 
 impl SequenceState {
-    /// Records the sequence number of a received message, and returns how many messages were missed before
-    /// it. Returns `None` for a duplicate. If `first` is set, the hub has received a notice instead of a
-    /// message: `first` and `at` are then the publisher's first and last sequence numbers.
-    pub(super) fn note(&mut self, at: Position, first: Option<u64>) -> Option<u64> {
-        let begins = first.unwrap_or(at.number);
-        if at.epoch > self.epoch {
-            *self = Self::new(at.epoch, begins);
+    pub(super) fn new(epoch: u64, first_number: u64) -> Self {
+        Self { epoch, next_number: first_number, unconfirmed_start: Some(first_number), partial: None }
+    }
+
+    /// Records a received message, and returns how many messages were missed before it. Returns `None` for a
+    /// duplicate, and for a message of an earlier epoch.
+    pub(super) fn record_message(&mut self, position: Position) -> Option<u64> {
+        if position.epoch > self.epoch {
+            *self = Self::new(position.epoch, position.number);
         }
-        let is_message = first.is_none();
-        if at.epoch < self.epoch || is_message && at.number < self.next {
+        if position.epoch < self.epoch || position.number < self.next_number {
             return None;
         }
-        let mut missed = first.and_then(|first| Some(self.began.take()?.saturating_sub(first))).unwrap_or(0);
-        missed =
-            missed.saturating_add(at.number.saturating_add(u64::from(!is_message)).saturating_sub(self.next));
-        self.next = self.next.max(at.number.saturating_add(1));
-        // A partially received message counts as missed.
-        self.pieces = self.pieces.take().filter(|pieces| pieces.number >= self.next);
+
+        let missed = position.number - self.next_number;
+        self.advance_past(position.number);
         Some(missed)
     }
 
-    pub(super) fn new(epoch: u64, begins: u64) -> Self {
-        Self { epoch, next: begins, began: Some(begins), pieces: None }
+    /// Like [`record_message`](Self::record_message), but counts the message itself as missed too.
+    pub(super) fn record_unreadable_message(&mut self, position: Position) -> Option<u64> {
+        let missed_before = self.record_message(position)?;
+        Some(missed_before.saturating_add(1))
     }
 
-    /// Adds one piece of a large message, and returns the reassembled message after the last piece. If a
-    /// piece is missing, the whole message is treated as missed.
-    pub(super) fn add(&mut self, number: u64, index: u32, left: u32, bytes: &[u8]) -> Option<Vec<u8>> {
-        let begun = self.pieces.take().filter(|pieces| pieces.number == number && pieces.next == index);
-        let mut pieces = match begun {
-            Some(pieces) => pieces,
-            None if index == 0 => Pieces { number, next: 0, bytes: Vec::new() },
-            None => return None,
-        };
-        if pieces.bytes.len() + bytes.len() > MAX_PUBLISHED {
+    /// Records a notice that the publisher has sent the messages from `first_number` up to `last`. Returns how many
+    /// missed messages this reveals, or `None` for a notice of an earlier epoch.
+    pub(super) fn record_notice(&mut self, first_number: u64, last: Position) -> Option<u64> {
+        if last.epoch > self.epoch {
+            *self = Self::new(last.epoch, first_number);
+        }
+        if last.epoch < self.epoch {
             return None;
         }
-        pieces.bytes.extend_from_slice(bytes);
-        pieces.next += 1;
-        if left == 0 {
-            return Some(pieces.bytes);
+
+        let missed_at_start =
+            self.unconfirmed_start.take().map_or(0, |start| start.saturating_sub(first_number));
+        let missed_at_end = last.number.saturating_add(1).saturating_sub(self.next_number);
+        self.advance_past(last.number);
+        Some(missed_at_start.saturating_add(missed_at_end))
+    }
+
+    #[inline]
+    fn advance_past(&mut self, number: u64) {
+        self.next_number = self.next_number.max(number.saturating_add(1));
+        // A partially received message that has been passed was counted as missed.
+        if self.partial.as_ref().is_some_and(|partial| partial.number < self.next_number) {
+            self.partial = None;
         }
-        self.pieces = Some(pieces);
+    }
+
+    /// Adds one piece of the large message `number`, and returns the reassembled message after the last piece. If a
+    /// piece is missing, the whole message is treated as missed.
+    pub(super) fn add_piece(
+        &mut self,
+        number: u64,
+        index: u32,
+        pieces_left: u32,
+        piece: &[u8],
+    ) -> Option<Vec<u8>> {
+        let mut partial = match self.partial.take() {
+            Some(partial) if partial.number == number && partial.next_index == index => partial,
+            _ if index == 0 => PartialMessage { number, next_index: 0, bytes: Vec::new() },
+            _ => return None,
+        };
+        if partial.bytes.len() + piece.len() > MAX_PUBLISHED {
+            return None;
+        }
+
+        partial.bytes.extend_from_slice(piece);
+        partial.next_index += 1;
+        if pieces_left == 0 {
+            return Some(partial.bytes);
+        }
+        self.partial = Some(partial);
         None
     }
 }

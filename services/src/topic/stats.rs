@@ -1,7 +1,8 @@
-//! The statistics of single topics, which are too many to be metrics.
+//! Statistics for individual topics. They are not exported as metrics, because a node may have too many topics.
 
 use std::sync::Arc;
 
+use super::fan_out::Counts;
 use super::node_topics::NodeTopics;
 use crate::services::Services;
 
@@ -24,11 +25,12 @@ pub struct TopicStats {
 impl Services {
     /// Returns statistics for the topics that have subscribers on this node, ordered by name and `KIND`.
     pub fn topics(&self) -> Vec<TopicStats> {
-        let topics = NodeTopics::of(&self.inner);
-        let hubs: Vec<_> =
-            topics.hubs().open.iter().map(|(key, open)| (key.clone(), open.hub.clone())).collect();
-        let stats = hubs.into_iter().map(|((name, kind), hub)| {
-            let (subscribers, received, missed) = hub.counts();
+        let hubs = NodeTopics::of(&self.inner).hubs();
+        let open_hubs: Vec<_> = hubs.open.iter().map(|(key, open)| (key.clone(), open.hub.clone())).collect();
+        drop(hubs);
+
+        let stats = open_hubs.into_iter().map(|((name, kind), hub)| {
+            let Counts { subscribers, received, missed } = hub.counts();
             TopicStats { name, kind, subscribers, received, missed }
         });
         stats.collect()

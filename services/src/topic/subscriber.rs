@@ -1,4 +1,8 @@
 //! Topic subscribers, and the events that they receive.
+//!
+//! A message is *pending* from when it enters an actor's mailbox until the actor drops it. A subscriber with too many
+//! pending messages is paused, and resumes when it has dropped enough of them. The subscribers of a topic on one node
+//! belong to one *hub*, which receives the messages for all of them.
 
 use std::fmt;
 use std::ops::Deref;
@@ -44,7 +48,7 @@ pub struct TopicMessage<M: Send + Sync + 'static> {
     /// The message.
     pub msg: Arc<M>,
     is_kept: bool,
-    _waiting: Option<PendingGuard<M>>,
+    _pending_guard: Option<PendingGuard<M>>,
 }
 
 impl<M: Send + Sync + 'static> TopicMessage<M> {
@@ -93,7 +97,7 @@ pub(super) struct Subscriber<M: Send + Sync + 'static> {
     /// The index of the subscriber's [`Group`](super::group::Group).
     pub(super) group: usize,
     /// `None` once the subscription has ended.
-    to: Mutex<Option<Recipient<TopicEvent<M>>>>,
+    recipient: Mutex<Option<Recipient<TopicEvent<M>>>>,
     /// The number of messages that have entered the actor's mailbox, and that the actor has not dropped.
     pending: AtomicUsize,
     /// The source is notified when `pending` falls below this number. Zero unless the subscriber is paused.
@@ -102,18 +106,27 @@ pub(super) struct Subscriber<M: Send + Sync + 'static> {
     /// The thread that opened the subscriber's hub, on which the node may run the topic's connections.
     hub_thread: ThreadId,
     /// Whether the latest message was handled on another thread than `hub_thread`.
-    is_elsewhere: AtomicBool,
+    is_on_other_thread: AtomicBool,
 }
 
 impl<M: Send + Sync + 'static> Subscriber<M> {
     pub(super) fn new(
-        (id, group): (u64, usize),
-        to: Recipient<TopicEvent<M>>,
+        id: u64,
+        group: usize,
+        recipient: Recipient<TopicEvent<M>>,
         source: Weak<dyn Source>,
         hub_thread: ThreadId,
     ) -> Self {
-        let (pending, resume_below, is_elsewhere) = Default::default();
-        Self { id, group, to: Mutex::new(Some(to)), pending, resume_below, source, hub_thread, is_elsewhere }
+        Self {
+            id,
+            group,
+            recipient: Mutex::new(Some(recipient)),
+            pending: AtomicUsize::new(0),
+            resume_below: AtomicUsize::new(0),
+            source,
+            hub_thread,
+            is_on_other_thread: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn pending(&self) -> usize {
@@ -121,7 +134,7 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
     }
 
     pub(super) fn is_on_hub_thread(&self) -> bool {
-        !self.is_elsewhere.load(Relaxed)
+        !self.is_on_other_thread.load(Relaxed)
     }
 
     /// Sends `events` to the actor until it has `max_pending` messages. Returns the number of events that were sent,
@@ -131,32 +144,35 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
         events: impl Iterator<Item = &'a Event<M>>,
         max_pending: usize,
     ) -> Option<usize> {
-        let to = lock(&self.to);
-        let (to, mut count) = (to.as_ref()?, 0);
-        for event in events.take(max_pending.saturating_sub(self.pending())) {
+        let guard = lock(&self.recipient);
+        let recipient = guard.as_ref()?;
+        let capacity = max_pending.saturating_sub(self.pending());
+
+        let mut sent = 0;
+        for event in events.take(capacity) {
             if let Some(missed) = event.missed {
-                to.do_send(TopicEvent::Missed(missed));
+                recipient.do_send(TopicEvent::Missed(missed));
             }
             if let Some((from, msg)) = event.message.clone() {
+                // The message's `PendingGuard` decrements this count.
                 self.pending.fetch_add(1, SeqCst);
-                let message = TopicMessage {
-                    from,
-                    msg,
-                    is_kept: event.is_kept,
-                    _waiting: Some(PendingGuard(self.clone())),
-                };
-                event.span.in_scope(|| to.do_send(TopicEvent::Message(message)));
+                let pending_guard = Some(PendingGuard { subscriber: self.clone() });
+                let message =
+                    TopicMessage { from, msg, is_kept: event.is_kept, _pending_guard: pending_guard };
+                event.span.in_scope(|| recipient.do_send(TopicEvent::Message(message)));
             }
-            count += 1;
+            sent += 1;
         }
-        Some(count)
+        Some(sent)
     }
 
-    /// Asks to be resumed when fewer than `below` messages are pending. Returns `false` if that is already the case,
-    /// or if the subscription has ended.
-    pub(super) fn pause(&self, below: usize) -> bool {
-        self.resume_below.store(below, SeqCst);
-        let is_paused = self.pending() >= below && lock(&self.to).is_some();
+    /// Asks to be resumed when fewer than `resume_below` messages are pending. Returns `false` if that is already the
+    /// case, or if the subscription has ended.
+    pub(super) fn pause(&self, resume_below: usize) -> bool {
+        // Store the limit before reading the count. `PendingGuard` accesses them in the opposite order, so no
+        // resumption is lost.
+        self.resume_below.store(resume_below, SeqCst);
+        let is_paused = self.pending() >= resume_below && lock(&self.recipient).is_some();
         if !is_paused {
             self.unpause();
         }
@@ -169,29 +185,32 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
 
     /// Ends the subscription. Returns the actor's address, because dropping it may run application code.
     pub(super) fn cancel(&self) -> Option<Recipient<TopicEvent<M>>> {
-        lock(&self.to).take()
+        lock(&self.recipient).take()
     }
 }
 
 /// Sends a retained message to a new subscriber, after reporting any missed messages. The message does not count as
 /// pending, because a new subscriber has had no time to handle messages yet.
 pub(super) fn replay<M: Send + Sync>(
-    to: &Recipient<TopicEvent<M>>,
+    recipient: &Recipient<TopicEvent<M>>,
     from: &NodeId,
     missed: u64,
     msg: Option<M>,
 ) {
     if missed > 0 {
-        to.do_send(TopicEvent::Missed(missed));
+        recipient.do_send(TopicEvent::Missed(missed));
     }
     if let Some(msg) = msg {
-        let (from, msg) = (from.clone(), Arc::new(msg));
-        to.do_send(TopicEvent::Message(TopicMessage { from, msg, is_kept: true, _waiting: None }));
+        let message =
+            TopicMessage { from: from.clone(), msg: Arc::new(msg), is_kept: true, _pending_guard: None };
+        recipient.do_send(TopicEvent::Message(message));
     }
 }
 
 /// A guard that counts a message as pending for its subscriber.
-struct PendingGuard<M: Send + Sync + 'static>(Arc<Subscriber<M>>);
+struct PendingGuard<M: Send + Sync + 'static> {
+    subscriber: Arc<Subscriber<M>>,
+}
 
 impl<M: Send + Sync + 'static> fmt::Debug for PendingGuard<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -201,11 +220,13 @@ impl<M: Send + Sync + 'static> fmt::Debug for PendingGuard<M> {
 
 impl<M: Send + Sync + 'static> Drop for PendingGuard<M> {
     fn drop(&mut self) {
-        let subscriber = &self.0;
-        subscriber.is_elsewhere.store(thread::current().id() != subscriber.hub_thread, Relaxed);
-        if subscriber.pending.fetch_sub(1, SeqCst) <= subscriber.resume_below.load(SeqCst)
-            && let Some(source) = subscriber.source.upgrade()
-        {
+        let subscriber = &self.subscriber;
+        let is_on_other_thread = thread::current().id() != subscriber.hub_thread;
+        subscriber.is_on_other_thread.store(is_on_other_thread, Relaxed);
+
+        let pending_before = subscriber.pending.fetch_sub(1, SeqCst);
+        let has_capacity_again = pending_before <= subscriber.resume_below.load(SeqCst);
+        if has_capacity_again && let Some(source) = subscriber.source.upgrade() {
             source.resume(subscriber.id);
         }
     }

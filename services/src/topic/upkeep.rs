@@ -1,4 +1,11 @@
-//! The background work for all topics of a node. It runs on the node's thread, in slices.
+//! The background work for all topics of a node. It runs on the node's thread, and yields after each *slice* of a
+//! limited number of topics. The work consists of these parts:
+//!
+//! - Send notices and replays to hubs that have missed messages. A hub receives a topic's messages for all subscribers
+//!   on its node, and a notice tells it the last sequence number.
+//! - Notify the local subscribers when a peer's departure may have lost messages.
+//! - Free old messages and unused topics.
+//! - When this node leaves, confirm to its peers that they have got all messages.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -9,15 +16,17 @@ use std::time::Duration;
 use actix_memberlist::internal::{
     LibraryHandlers, LinkObserver, has_version_5, lock, now, observe_links, spawn_supervised,
 };
-use actix_memberlist::{Cluster, FromPeer, NodeId, Peer, PeerMessage, Stopped, channel};
+use actix_memberlist::{Cluster, FromPeer, NodeId, PeerMessage, Stopped, channel};
 use futures_util::future::OptionFuture;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
+use super::TopicKey;
 use super::behind::sync_hubs;
-use super::departures::{Doubted, Finished};
+use super::common::Common;
+use super::departures::{AffectedHubs, Finished};
 use super::kept::KeepsLast;
-use super::merge::{GetAges, wall_clock};
+use super::merge::{Ages, GetAges, wall_clock};
 use super::node_topics::NodeTopics;
 use super::publication::{AnyMessage, Publication};
 use super::publisher::Publisher;
@@ -29,100 +38,125 @@ const SLICE: usize = 256;
 /// How long a slice waits for a peer that does not acknowledge its notices.
 const NOTICE_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// A leaving node sends no [`Finished`] if it would have to examine more losses and retries than this.
+const MAX_EXAMINED_AT_LEAVE: usize = 16 * SLICE;
+
 /// Starts the background work, which ends with the node.
 pub(crate) fn start(inner: &Arc<Inner>, node: &Cluster) -> Result<(), Stopped> {
-    observe_links(node, Box::new(Observer(Arc::downgrade(inner))));
+    let observer = Observer { inner: Arc::downgrade(inner) };
+    observe_links(node, Box::new(observer));
+
     let services = Arc::downgrade(inner);
-    let finish = move |FromPeer { from, msg }| {
+    let on_finished = move |FromPeer { from, msg }| {
         if let Some(inner) = services.upgrade() {
-            lock(&NodeTopics::of(&inner).departures).finish(from, msg, now());
+            lock(&NodeTopics::of(&inner).departures).on_finished(from, msg, now());
         }
     };
-    node.serve_in_place(0, finish)?.detach();
+    node.serve_in_place(0, on_finished)?.detach();
+
     let services = inner.clone();
     spawn_supervised(node, "topics", move || Box::pin(run(services.clone())))?;
     let services = inner.clone();
     spawn_supervised(node, "topics", move || Box::pin(serve_ages(services.clone())))
 }
 
+/// Responds to the hubs that ask when this node published its retained messages.
 async fn serve_ages(inner: Arc<Inner>) {
     let (recipient, mut requests) = channel::<GetAges>();
-    let Some(Ok(_serving)) = inner.node.upgrade().map(|node| LibraryHandlers(&node).serve(recipient)) else {
-        return;
-    };
+    let Some(node) = inner.node.upgrade() else { return };
+    let Ok(_subscription) = LibraryHandlers(&node).serve(recipient) else { return };
+    // This task must not keep the node running.
+    drop(node);
+
     while let Some((request, responder)) = requests.recv().await {
-        let publisher = NodeTopics::of(&inner).publishers().get(&request.topic, &request.kind).cloned();
-        responder.send(
-            publisher
-                .zip(inner.node.upgrade())
-                .and_then(|(publisher, node)| publisher.ages(wall_clock(&node))),
-        );
+        responder.send(ages(&inner, &request));
         tokio::task::coop::consume_budget().await;
     }
+}
+
+fn ages(inner: &Inner, request: &GetAges) -> Option<Ages> {
+    let publisher = NodeTopics::of(inner).publishers().get(&request.topic, &request.kind).cloned()?;
+    let node = inner.node.upgrade()?;
+    publisher.ages(wall_clock(&node))
 }
 
 async fn run(inner: Arc<Inner>) {
     let topics = NodeTopics::of(&inner);
     loop {
         topics.has_work.notified().await;
-        let losses = lock(&topics.losses).len();
-        for done in 1..=losses {
-            mark_lost(&inner);
-            if done.is_multiple_of(SLICE) {
+
+        let loss_count = lock(&topics.losses).len();
+        for handled in 1..=loss_count {
+            handle_next_loss(&inner);
+            if handled.is_multiple_of(SLICE) {
                 yield_now().await;
             }
         }
-        retry(&inner).await;
-        let doubted = lock(&topics.departures).take_due(now());
-        if let Some(hubs) = doubted {
-            report_possible_loss(topics, hubs).await;
+        run_retries(&inner).await;
+
+        let affected_hubs = lock(&topics.departures).take_due(now());
+        if let Some(affected_hubs) = affected_hubs {
+            report_possible_loss(topics, affected_hubs).await;
         }
-        if topics.needs_sweep.swap(false, Relaxed) {
+
+        let needs_sweep = topics.needs_sweep.swap(false, Relaxed);
+        if needs_sweep {
             sweep(&inner).await;
         }
     }
 }
 
+/// Schedules a notice for one hub to which a link has lost a message.
+fn handle_next_loss(inner: &Inner) {
+    let topics = NodeTopics::of(inner);
+    let Some((hub_node, hub_number)) = lock(&topics.losses).pop_first() else { return };
+    let Some(hub) = inner.read().registry.get(&hub_node, hub_number).cloned() else { return };
+    let Some(publisher) = topics.publishers().get(&hub.record.name, hub.kind()).cloned() else { return };
+    publisher.mark_lost(&hub_node, hub_number);
+}
+
 /// Sends the notices that are due, and starts the replays. Each slice waits for its last notice, so that notices do
 /// not fill the queue that published messages need.
-async fn retry(inner: &Inner) {
-    let (common, mut last_notice) = (NodeTopics::of(inner).publishers().common.clone(), None);
-    for done in 1..=common.retries() {
-        if let Some((publisher, node)) = Publisher::next_retry(&common).zip(inner.node.upgrade()) {
+async fn run_retries(inner: &Inner) {
+    let common = NodeTopics::of(inner).publishers().common.clone();
+    let mut last_notice = None;
+    for handled in 1..=common.retry_count() {
+        if let Some(publisher) = Publisher::next_retry(&common)
+            && let Some(node) = inner.node.upgrade()
+        {
             last_notice = sync_hubs(&publisher, &node).or(last_notice);
         }
-        if done.is_multiple_of(SLICE) {
+
+        if handled.is_multiple_of(SLICE) {
             yield_now().await;
-            let _ = timeout(NOTICE_TIMEOUT, OptionFuture::from(last_notice.take())).await;
+            let delivery = OptionFuture::from(last_notice.take());
+            let _ = timeout(NOTICE_TIMEOUT, delivery).await;
         }
     }
 }
 
-/// Schedules a notice for one hub to which a link has lost a message.
-fn mark_lost(inner: &Inner) {
-    let topics = NodeTopics::of(inner);
-    let Some((node, number)) = lock(&topics.losses).pop_first() else { return };
-    let Some(hub) = inner.read().registry.get(&node, number).cloned() else { return };
-    let publisher = topics.publishers().get(&hub.record.name, hub.kind()).cloned();
-    publisher.inspect(|publisher| publisher.mark_lost(&node, number));
-}
-
-/// Notifies the subscribers of the `doubted` hubs.
-async fn report_possible_loss(topics: &NodeTopics, doubted: Doubted) {
+/// Notifies the subscribers of the `affected` hubs that they may have missed messages.
+async fn report_possible_loss(topics: &NodeTopics, affected: AffectedHubs) {
     let mut start = Unbounded;
     loop {
-        let slice: Vec<_> = {
-            let hubs = topics.hubs();
-            let slice = hubs.open.range((start, Unbounded)).take(SLICE);
-            slice
-                .map(|(topic, open)| {
-                    (topic.clone(), doubted.includes(open.number, open.opened).then(|| open.hub.clone()))
-                })
-                .collect()
-        };
-        slice.iter().filter_map(|(_, hub)| hub.as_ref()).for_each(|hub| hub.report_possible_loss());
-        let Some((last, ..)) = slice.get(SLICE - 1) else { return };
-        start = Excluded(last.clone());
+        // Collect the slice first, so that the subscribers are notified without the lock.
+        let mut hubs = Vec::new();
+        let mut last_topic = None;
+        for (visited, (topic, open)) in (1..=SLICE).zip(topics.hubs().open.range((start, Unbounded))) {
+            if affected.includes(open.number, open.opened_at) {
+                hubs.push(open.hub.clone());
+            }
+            if visited == SLICE {
+                last_topic = Some(topic.clone());
+            }
+        }
+
+        for hub in &hubs {
+            hub.report_possible_loss();
+        }
+
+        let Some(last_topic) = last_topic else { return };
+        start = Excluded(last_topic);
         yield_now().await;
     }
 }
@@ -130,68 +164,91 @@ async fn report_possible_loss(topics: &NodeTopics, doubted: Doubted) {
 /// Frees the publishers' old messages and unused topics. If the messages still use too much memory, drops those of
 /// the topics that have been idle longest.
 async fn sweep(inner: &Inner) {
-    let (topics, mut after, mut by_last_use) = (NodeTopics::of(inner), None, BTreeMap::new());
-    let is_crowded = topics.publishers().is_crowded();
+    let topics = NodeTopics::of(inner);
+    let is_memory_short = topics.publishers().is_memory_short();
+
+    // The second part of the key separates the topics that were last used at the same time.
+    let mut by_last_use = BTreeMap::new();
+    let mut add_eviction_candidate = |topic: &TopicKey, last_use| {
+        if is_memory_short {
+            by_last_use.insert((last_use, by_last_use.len()), topic.clone());
+        }
+    };
+
+    let mut last_topic = None;
     loop {
-        after = {
+        last_topic = {
             let state = inner.read();
-            topics.publishers().forget_unused(&state.registry, after, SLICE, |topic, last_use| {
-                if is_crowded {
-                    by_last_use.insert((last_use, by_last_use.len()), topic.clone());
-                }
-            })
+            topics.publishers().forget_unused(&state.registry, last_topic, SLICE, &mut add_eviction_candidate)
         };
-        if after.is_none() {
+        if last_topic.is_none() {
             break;
         }
         yield_now().await;
     }
-    let mut work = 0;
+
+    let mut work_since_yield = 0;
     for topic in by_last_use.into_values() {
-        work += topics.publishers().evict_if_crowded(&topic);
-        if work >= SLICE {
-            work = 0;
+        work_since_yield += topics.publishers().evict_if_memory_is_short(&topic);
+        if work_since_yield >= SLICE {
+            work_since_yield = 0;
             yield_now().await;
         }
     }
 }
 
-struct Observer(Weak<Inner>);
+/// Receives the events of the node's links, which are the reliable channels to its peers.
+struct Observer {
+    inner: Weak<Inner>,
+}
 
 impl LinkObserver for Observer {
-    fn on_lost(&self, peer: &NodeId, kind: &'static str, number: u64) {
-        if [Publication::<AnyMessage>::KIND, KeepsLast::KIND].contains(&kind)
-            && let Some(inner) = self.0.upgrade()
-        {
-            lock(&NodeTopics::of(&inner).losses).insert((peer.clone(), number));
+    fn on_lost(&self, peer: &NodeId, kind: &'static str, hub_number: u64) {
+        let is_for_hub = kind == Publication::<AnyMessage>::KIND || kind == KeepsLast::KIND;
+        if is_for_hub && let Some(inner) = self.inner.upgrade() {
+            lock(&NodeTopics::of(&inner).losses).insert((peer.clone(), hub_number));
         }
     }
 
-    /// Sends [`Finished`] to the peers whose hubs have got all messages.
+    /// Called when this node is leaving and has closed its links. Sends [`Finished`] to the peers whose hubs have got
+    /// all messages. The other peers assume that messages were lost.
     fn after_drain(&self, unfinished: &[NodeId]) {
-        let Some((inner, node)) =
-            self.0.upgrade().and_then(|inner| Some((inner.clone(), inner.node.upgrade()?)))
-        else {
-            return;
-        };
+        let Some(inner) = self.inner.upgrade() else { return };
+        let Some(node) = inner.node.upgrade() else { return };
         let topics = NodeTopics::of(&inner);
         if !topics.publishers().are_topics_used() {
             return;
         }
+
         let common = topics.publishers().common.clone();
-        let losses = lock(&topics.losses);
-        // Without `Finished`, the peers assume that messages were lost.
-        if losses.len() + common.retries() > 16 * SLICE {
-            return;
-        }
-        let mut incomplete: Vec<_> = losses.iter().map(|(node, _)| node).chain(unfinished).cloned().collect();
-        drop(losses);
-        common.all_retries().iter().for_each(|publisher| incomplete.extend(publisher.incomplete_nodes()));
-        incomplete.sort_unstable();
-        let is_complete = |peer: &&Peer| has_version_5(peer) && incomplete.binary_search(peer.id()).is_err();
-        for peer in node.peers().iter().filter(is_complete) {
-            let last_hub = inner.read().registry.version(peer.id());
-            let _ = peer.cast(&Finished::Delivered { last_hub, idle: common.idle() });
+        let Some(incomplete) = incomplete_peers(topics, &common, unfinished) else { return };
+
+        for peer in &node.peers() {
+            if has_version_5(peer) && incomplete.binary_search(peer.id()).is_err() {
+                let last_hub = inner.read().registry.version(peer.id());
+                let _ = peer.cast(&Finished::Delivered { last_hub, idle: common.idle_time() });
+            }
         }
     }
+}
+
+/// Returns a sorted list of the peers whose hubs may lack messages. It includes the `unfinished` peers, whose queued
+/// messages were abandoned. Returns `None` if there is too much to examine.
+fn incomplete_peers(
+    topics: &NodeTopics,
+    common: &Common<Publisher>,
+    unfinished: &[NodeId],
+) -> Option<Vec<NodeId>> {
+    let losses = lock(&topics.losses);
+    if losses.len() + common.retry_count() > MAX_EXAMINED_AT_LEAVE {
+        return None;
+    }
+    let mut peers: Vec<_> = losses.iter().map(|(node, _)| node).chain(unfinished).cloned().collect();
+    drop(losses);
+
+    for publisher in &common.all_retries() {
+        peers.extend(publisher.incomplete_nodes());
+    }
+    peers.sort_unstable();
+    Some(peers)
 }
