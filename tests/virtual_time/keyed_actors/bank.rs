@@ -69,29 +69,37 @@ impl Bank {
     /// Starts nodes at these addresses concurrently. The new nodes join the running nodes.
     pub async fn start(&mut self, nodes: impl IntoIterator<Item = usize>) {
         let nodes: Vec<_> = nodes.into_iter().collect();
-        let seeds: Vec<_> =
-            self.running().into_iter().chain(nodes.iter().copied().take(1)).map(seed).collect();
-        let started = futures_util::future::join_all(nodes.iter().map(|i| self.process(*i, &seeds))).await;
+        let mut seed_nodes = self.running();
+        seed_nodes.extend(nodes.first());
+        let seeds: Vec<_> = seed_nodes.into_iter().map(seed).collect();
+
+        let starts = nodes.iter().map(|i| self.start_process(*i, &seeds));
+        let started = futures_util::future::join_all(starts).await;
         for (i, process) in nodes.into_iter().zip(started) {
             put(&mut self.processes, i, Rc::new(process));
         }
     }
 
-    async fn process(&self, i: usize, seeds: &[String]) -> Process {
+    async fn start_process(&self, i: usize, seeds: &[String]) -> Process {
         let node =
             self.world.builder(i).seeds(seeds.join(",")).start().await.expect("the node failed to start");
         let services = Services::start(&node).await.expect("the registry failed to start");
-        let (storage, ledger) = (self.storage.clone(), self.ledger.clone());
-        let branch = Branch { node: i, storage, ledger, faults: Rc::default() };
-        let (program, lease_store) = (TaskSet::start(), FaultyLeaseStore::new(&self.lease_store));
-        let own = branch.clone();
+        let branch = Branch {
+            node: i,
+            storage: self.storage.clone(),
+            ledger: self.ledger.clone(),
+            faults: Rc::default(),
+        };
+        let program = TaskSet::start();
+        let lease_store = FaultyLeaseStore::new(&self.lease_store);
+
+        let account_branch = branch.clone();
         let builder = match self.mode {
-            PlacementMode::BestEffort => {
-                services.keyed("account", async move |key| Account::load(own.clone(), key, None).await)
-            }
+            PlacementMode::BestEffort => services
+                .keyed("account", async move |key| Account::load(account_branch.clone(), key, None).await),
             PlacementMode::Fenced => {
                 services.fenced(lease_store.clone()).keyed("account", async move |key, token| {
-                    Account::load(own.clone(), key, Some(token.into())).await
+                    Account::load(account_branch.clone(), key, Some(token.into())).await
                 })
             }
         };
@@ -149,8 +157,9 @@ impl Bank {
 
     /// Panics if the ledger has recorded a violation.
     pub fn check(&self) {
-        let broken = self.ledger.borrow().check(&self.storage.tables.borrow());
-        assert!(broken.is_empty(), "{:?}: {:#?}", self.mode, &broken[..broken.len().min(5)]);
+        let mut violations = self.ledger.borrow().check(&self.storage.tables.borrow());
+        violations.truncate(5);
+        assert!(violations.is_empty(), "{:?}: {violations:#?}", self.mode);
     }
 }
 
@@ -159,13 +168,13 @@ impl Process {
     pub fn deposit(
         &self,
         key: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<Option<u64>, KeyedError>> + use<> {
         let ledger = self.branch.ledger.clone();
-        let id = ledger.borrow_mut().ask(key, within);
-        let asked = self.accounts.at(key).ask(&Deposit(id), within);
+        let id = ledger.borrow_mut().ask(key, timeout);
+        let response = self.accounts.at(key).ask(&Deposit(id), timeout);
         async move {
-            let result = asked.await;
+            let result = response.await;
             ledger.borrow_mut().requests[id as usize].result = Some((Instant::now(), result.clone()));
             result
         }

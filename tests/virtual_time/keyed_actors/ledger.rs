@@ -37,19 +37,23 @@ pub struct Ledger {
     pub starts: BTreeMap<String, Vec<Start>>,
     /// The requests, indexed by ID.
     pub requests: Vec<Request>,
-    pub broken: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 impl Ledger {
     /// Records the start of an actor. Returns its index among the actors of its key.
     pub fn start(&mut self, key: &str, node: usize, token: Option<u64>) -> usize {
         let starts = self.starts.entry(key.into()).or_default();
-        if let Some(last) = starts.last().filter(|last| token.is_some() && last.token >= token) {
-            self.broken.push(format!("{key} starts on {node} with the token {token:?}, after {last:?}"));
+        if token.is_some()
+            && let Some(last) = starts.last()
+            && last.token >= token
+        {
+            self.violations.push(format!("{key} starts on {node} with the token {token:?}, after {last:?}"));
         }
-        if let Some(here) = starts.iter().find(|start| start.node == node && start.end.is_none()) {
-            self.broken.push(format!("{key} started while {here:?} was still running"));
+        if let Some(running) = starts.iter().find(|start| start.node == node && start.end.is_none()) {
+            self.violations.push(format!("{key} started while {running:?} was still running"));
         }
+
         starts.push(Start { node, token, has_state: false, has_worked: false, is_orphan: false, end: None });
         starts.len() - 1
     }
@@ -62,7 +66,7 @@ impl Ledger {
     pub fn work(&mut self, key: &str, actor: usize) {
         let starts = &self.starts[key];
         if self.is_exclusive && actor + 1 < starts.len() {
-            self.broken.push(format!(
+            self.violations.push(format!(
                 "{key}: {:?} was active after the start of {:?}",
                 starts[actor],
                 starts[actor + 1]
@@ -74,72 +78,91 @@ impl Ledger {
     pub fn restore(&mut self, key: &str, actor: usize, from: usize) {
         self.of(key, actor).has_state = true;
         let between = self.starts[key][from + 1..actor].iter().find(|start| start.has_worked);
-        if let Some(newer) = between.filter(|_| self.is_exclusive) {
-            self.broken.push(format!("{key} received a state older than {newer:?}"));
+        if self.is_exclusive
+            && let Some(newer) = between
+        {
+            self.violations.push(format!("{key} received a state older than {newer:?}"));
         }
     }
 
     /// Records that a node's process has terminated.
     pub fn process_ended(&mut self, node: usize) {
-        self.starts.values_mut().flatten().for_each(|start| start.is_orphan |= start.node == node);
+        for start in self.starts.values_mut().flatten() {
+            if start.node == node {
+                start.is_orphan = true;
+            }
+        }
     }
 
     /// Returns an actor that is still running although a newer actor of its key has handled a request on a
     /// live node.
     pub fn outdated(&self, key: &str) -> Option<&Start> {
         let mut starts = self.starts.get(key)?.iter().skip_while(|start| start.end.is_some());
-        starts.next().filter(|_| starts.any(|later| later.has_worked && !later.is_orphan))
+        let oldest_running = starts.next()?;
+        let is_superseded = starts.any(|later| later.has_worked && !later.is_orphan);
+        is_superseded.then_some(oldest_running)
     }
 
-    pub fn ask(&mut self, key: &str, within: Duration) -> u64 {
-        let deadline = Instant::now() + within;
+    /// Records that a request is sent. Returns its ID.
+    pub fn ask(&mut self, key: &str, timeout: Duration) -> u64 {
+        let deadline = Instant::now() + timeout;
         self.requests.push(Request { key: key.into(), deadline, has_begun: false, result: None });
         self.requests.len() as u64 - 1
     }
 
+    /// Records that an actor begins to handle the request `id`.
     pub fn begin(&mut self, key: &str, actor: usize, id: u64) {
         self.work(key, actor);
         self.of(key, actor).has_worked = true;
+
         let request = &mut self.requests[id as usize];
-        if std::mem::replace(&mut request.has_begun, true) || request.key != key {
-            self.broken.push(format!("request {id} started twice, or on the wrong key"));
+        if request.has_begun || request.key != key {
+            self.violations.push(format!("request {id} started twice, or on the wrong key"));
         }
+        request.has_begun = true;
+
         // Deadlines are accurate only to within the latency between two nodes.
         if Instant::now() > request.deadline + ms(20) {
-            self.broken
+            self.violations
                 .push(format!("request {id} started {:?} after its deadline", request.deadline.elapsed()));
         }
     }
 
     /// Returns the violations of the run.
     pub fn check(&self, tables: &Tables) -> Vec<String> {
-        let mut broken = self.broken.clone();
+        let mut violations = self.violations.clone();
         if tables.stale_writes_accepted > 0 {
-            broken.push(format!("storage accepted {} stale writes", tables.stale_writes_accepted));
+            violations.push(format!("storage accepted {} stale writes", tables.stale_writes_accepted));
         }
+
         let mut stored = BTreeSet::new();
         for (key, row) in &tables.rows {
             if row.balance != row.deposits.len() as u64 {
-                broken.push(format!(
+                violations.push(format!(
                     "{key} has a balance of {} after {} deposits",
                     row.balance,
                     row.deposits.len()
                 ));
             }
-            let twice = row.deposits.iter().filter(|id| !stored.insert(**id));
-            broken.extend(twice.map(|id| format!("deposit {id} is stored twice")));
+            for &id in &row.deposits {
+                let is_new = stored.insert(id);
+                if !is_new {
+                    violations.push(format!("deposit {id} is stored twice"));
+                }
+            }
         }
+
         for (id, request) in (0..).zip(&self.requests) {
             match &request.result {
                 Some((_, Ok(Some(_)))) if !stored.contains(&id) => {
-                    broken.push(format!("deposit {id} is lost"))
+                    violations.push(format!("deposit {id} is lost"))
                 }
                 Some((_, Err(KeyedError::Never(why)))) if request.has_begun => {
-                    broken.push(format!("request {id} started, but was reported as not executed: {why}"));
+                    violations.push(format!("request {id} started, but was reported as not executed: {why}"));
                 }
                 _ => {}
             }
         }
-        broken
+        violations
     }
 }
