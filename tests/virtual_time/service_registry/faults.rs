@@ -54,9 +54,19 @@ struct TestNode {
     _subscribed: Registration,
 }
 
+impl TestNode {
+    fn entries(&self) -> Vec<Arc<Entry>> {
+        self.services.list("*").expect("invalid pattern")
+    }
+
+    fn entry_descriptions(&self) -> BTreeSet<String> {
+        self.entries().iter().map(|entry| describe(entry)).collect()
+    }
+}
+
 /// A registered actor.
 struct Registered {
-    on: usize,
+    node: usize,
     desk: Addr<Desk>,
     registration: Registration,
 }
@@ -75,7 +85,7 @@ struct Campaign {
     shared_ledger: SharedLedger,
 }
 
-fn text(entry: &Entry) -> String {
+fn describe(entry: &Entry) -> String {
     format!("{} {} of {}", entry.name(), entry.kind(), entry.node())
 }
 
@@ -83,14 +93,21 @@ impl Campaign {
     async fn begin(seed: u64) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let nodes = rng.random_range(2..=5);
-        let world = World::new(seed, Config::lan()).unrecorded();
-        let (test_nodes, actors, watches, stale_entries, shared_ledger) = Default::default();
-        let mut this =
-            Self { seed, rng, world, test_nodes, actors, watches, stale_entries, runs: 0, shared_ledger };
+        let mut campaign = Self {
+            seed,
+            rng,
+            world: World::new(seed, Config::lan()).unrecorded(),
+            test_nodes: Vec::new(),
+            actors: Vec::new(),
+            watches: Rc::default(),
+            stale_entries: BTreeMap::new(),
+            runs: 0,
+            shared_ledger: SharedLedger::default(),
+        };
         for i in 0..nodes {
-            this.start(i).await;
+            campaign.start(i).await;
         }
-        this
+        campaign
     }
 
     /// Starts or restarts node `i`.
@@ -103,237 +120,308 @@ impl Campaign {
         let node = builder.start().await.expect("the node failed to start");
         let id = node.view().local().id.clone();
         let services = Services::start(&node).await.expect("the registry failed to start");
-        let (stats, shared_ledger) = (Rc::<RefCell<DeliveryStats>>::default(), self.shared_ledger.clone());
-        let present = BTreeMap::new();
-        let listener = Listener { at: id.clone(), shared_ledger, stats: stats.clone(), present }.start();
+
+        let stats = Rc::<RefCell<DeliveryStats>>::default();
+        let listener = Listener {
+            node: id.clone(),
+            shared_ledger: self.shared_ledger.clone(),
+            stats: stats.clone(),
+            present: BTreeMap::new(),
+        };
+        let listener = listener.start();
         services.watch("*", listener.clone()).expect("watch failed").detach();
         let topic = services.topic(TOPIC);
         let subscribed = topic.subscribe(listener).expect("subscribe failed");
+
         let test_node = TestNode { id, services, topic, strikes, stats, _subscribed: subscribed };
         put(&mut self.world.nodes, i, node);
         put(&mut self.test_nodes, i, test_node);
     }
 
-    fn any(&mut self) -> usize {
+    fn any_node(&mut self) -> usize {
         self.rng.random_range(0..self.test_nodes.len())
     }
 
-    /// Performs a random application action: registers, claims, stops or watches an actor, or publishes.
+    /// Performs a random application action.
     fn act(&mut self) {
-        let on = self.any();
+        let node = self.any_node();
         let name = format!("desk/{}", self.rng.random_range(0..5));
         match self.rng.random_range(0..12) {
-            0..3 => {
-                let desk = Desk(0).start();
-                let registration =
-                    self.test_nodes[on].services.register::<Quote>(&name, desk.clone()).expect("room");
-                narrate(|| format!("{on} registers {name}"));
-                self.actors.push(Registered { on, desk, registration });
+            0..3 => self.register(node, &name),
+            3 => self.claim(node),
+            4..7 if !self.actors.is_empty() => self.end_any_registration(),
+            7 => self.watch_end(node, &name),
+            _ => self.publish(node),
+        }
+    }
+
+    fn register(&mut self, node: usize, name: &str) {
+        let desk = Desk(0).start();
+        let registration =
+            self.test_nodes[node].services.register::<Quote>(name, desk.clone()).expect("room");
+        narrate(|| format!("{node} registers {name}"));
+        self.actors.push(Registered { node, desk, registration });
+    }
+
+    fn claim(&mut self, node: usize) {
+        let desk = Desk(0).start();
+        let claimed = self.test_nodes[node].services.claim::<Quote>("leader", desk.clone());
+        narrate(|| format!("{node} claims a name: {claimed:?}"));
+        if let Ok(registration) = claimed {
+            self.actors.push(Registered { node, desk, registration });
+        }
+    }
+
+    /// Drops a random registration, or makes its actor stop or panic.
+    fn end_any_registration(&mut self) {
+        let index = self.rng.random_range(0..self.actors.len());
+        let Registered { node, desk, registration } = self.actors.swap_remove(index);
+        let variant = self.rng.random_range(0..3);
+        narrate(|| format!("{registration:?} on {node} ends, variant {variant}"));
+
+        match variant {
+            0 => {
+                drop(registration);
+                return;
             }
-            3 => {
-                let desk = Desk(0).start();
-                let claimed = self.test_nodes[on].services.claim::<Quote>("leader", desk.clone());
-                narrate(|| format!("{on} claims a name: {claimed:?}"));
-                self.actors.extend(claimed.ok().map(|registration| Registered { on, desk, registration }));
-            }
-            4..7 if !self.actors.is_empty() => {
-                let at = self.rng.random_range(0..self.actors.len());
-                let Registered { on, desk, registration } = self.actors.swap_remove(at);
-                let how = self.rng.random_range(0..3);
-                narrate(|| format!("{registration:?} on {on} ends, variant {how}"));
-                match how {
-                    0 => return drop(registration),
-                    1 => desk.do_send(Stop),
-                    _ => desk.do_send(Panic),
-                }
-                // The entry remains until the registry detects that the actor has stopped.
-                registration.detach();
-            }
-            7 => {
-                let test_node = &self.test_nodes[on];
-                let Some(found) = test_node.services.all::<Quote>(&name).pop() else { return };
-                let (watches, entry, ended) = (self.watches.clone(), found.entry().clone(), found.ended());
-                let by = test_node.id.clone();
-                watches.borrow_mut().push(EndWatch { by, entry, ended: None });
-                let at = watches.borrow().len() - 1;
-                spawn(async move {
-                    let ended = ended.await;
-                    watches.borrow_mut()[at].ended = Some(ended);
-                });
-            }
-            _ => {
-                let run = self.test_nodes[on].id.run();
-                for _ in 0..self.rng.random_range(1..5) {
-                    let mut ledger = self.shared_ledger.borrow_mut();
-                    let number = ledger.published.entry(run).or_default();
-                    *number += 1;
-                    drop(self.test_nodes[on].topic.publish(&Numbered(run, *number)).expect("publish failed"));
-                }
-            }
+            1 => desk.do_send(Stop),
+            _ => desk.do_send(Panic),
+        }
+        // The entry remains until the registry detects that the actor has stopped.
+        registration.detach();
+    }
+
+    /// Makes `node` watch for the end of an actor with this name, if it knows such an actor.
+    fn watch_end(&self, node: usize, name: &str) {
+        let test_node = &self.test_nodes[node];
+        let Some(found) = test_node.services.all::<Quote>(name).pop() else { return };
+        let watch = EndWatch { by: test_node.id.clone(), entry: found.entry().clone(), ended: None };
+        let ended = found.ended();
+
+        let watches = self.watches.clone();
+        let index = watches.borrow().len();
+        watches.borrow_mut().push(watch);
+        spawn(async move {
+            let ended = ended.await;
+            watches.borrow_mut()[index].ended = Some(ended);
+        });
+    }
+
+    /// Publishes a few messages with consecutive numbers.
+    fn publish(&mut self, node: usize) {
+        let run = self.test_nodes[node].id.run();
+        for _ in 0..self.rng.random_range(1..5) {
+            let mut ledger = self.shared_ledger.borrow_mut();
+            let number = ledger.published.entry(run).or_default();
+            *number += 1;
+            drop(self.test_nodes[node].topic.publish(&Numbered(run, *number)).expect("publish failed"));
         }
     }
 
     /// Injects one random fault.
     async fn inject_fault(&mut self) {
-        let (one, n) = (self.any(), self.test_nodes.len());
-        let other = (one + self.rng.random_range(1..n)) % n;
-        let span = ms(self.rng.random_range(1..30_000));
-        let (a, b, network) = (addr(one), addr(other), self.world.network.clone());
+        let node = self.any_node();
+        let node_count = self.test_nodes.len();
+        let peer = (node + self.rng.random_range(1..node_count)) % node_count;
+        let duration = ms(self.rng.random_range(1..30_000));
+
+        // The first node is the seed, so it never leaves or stops.
+        let may_stop = node > 0;
         match self.rng.random_range(0..8) {
             0..3 => {
-                let both = self.rng.random::<bool>();
-                narrate(|| format!("{one} to {other} is cut for {span:?}, both ways: {both}"));
-                cut_for(network, a, b, both, span);
+                let is_both_ways = self.rng.random::<bool>();
+                narrate(|| format!("{node} to {peer} is cut for {duration:?}, both ways: {is_both_ways}"));
+                cut_for(self.world.network.clone(), addr(node), addr(peer), is_both_ways, duration);
             }
             3 => {
-                narrate(|| format!("streams between {one} and {other} break"));
-                network.reset_streams(a, b);
+                narrate(|| format!("streams between {node} and {peer} break"));
+                self.world.network.reset_streams(addr(node), addr(peer));
             }
             4..6 => {
                 let fail_point = FAIL_POINTS[self.rng.random_range(0..FAIL_POINTS.len())];
-                narrate(|| format!("{fail_point:?} of {one} will panic"));
-                self.test_nodes[one].strikes.arm(fail_point);
+                narrate(|| format!("{fail_point:?} of {node} will panic"));
+                self.test_nodes[node].strikes.arm(fail_point);
             }
-            6 if one > 0 => {
-                narrate(|| format!("{one} leaves, and joins again after {span:?}"));
-                let node = self.world.nodes[one].clone();
-                let _ = node.leave(secs(2)).await;
-                self.pass(span).await;
-                // The first node may currently be unreachable.
-                while node.join(&["10.0.0.1:7946"]).await.is_err() {
-                    self.pass(secs(1)).await;
-                }
-                let id = node.view().local().id.clone();
-                let before = std::mem::replace(&mut self.test_nodes[one].id, id.clone());
-                let mut watches = self.watches.borrow_mut();
-                watches.iter_mut().filter(|watch| watch.by == before).for_each(|watch| watch.by = id.clone());
-            }
-            _ if one > 0 => {
-                let leaves = self.rng.random::<bool>();
-                narrate(|| format!("{one} stops (graceful: {leaves}), and restarts after {span:?}"));
-                if leaves {
-                    let _ = self.world.nodes[one].leave(secs(2)).await;
-                }
-                self.world.nodes[one].shutdown().await;
-                self.actors.retain(|registered| registered.on != one);
-                self.pass(span).await;
-                self.start(one).await;
-            }
+            6 if may_stop => self.leave_and_rejoin(node, duration).await,
+            _ if may_stop => self.stop_and_restart(node, duration).await,
             _ => {}
         }
     }
 
-    /// Advances time, and reports nodes that keep entries of former members.
-    async fn pass(&mut self, span: Duration) {
-        let end = Instant::now() + span;
+    async fn leave_and_rejoin(&mut self, i: usize, absence: Duration) {
+        narrate(|| format!("{i} leaves, and joins again after {absence:?}"));
+        let node = self.world.nodes[i].clone();
+        let _ = node.leave(secs(2)).await;
+        self.run_for(absence).await;
+        // The first node may currently be unreachable.
+        while node.join(&["10.0.0.1:7946"]).await.is_err() {
+            self.run_for(secs(1)).await;
+        }
+
+        // The node is now a new instance, which inherits the watches.
+        let new_id = node.view().local().id.clone();
+        let old_id = std::mem::replace(&mut self.test_nodes[i].id, new_id.clone());
+        for watch in self.watches.borrow_mut().iter_mut() {
+            if watch.by == old_id {
+                watch.by = new_id.clone();
+            }
+        }
+    }
+
+    async fn stop_and_restart(&mut self, i: usize, downtime: Duration) {
+        let is_graceful = self.rng.random::<bool>();
+        narrate(|| format!("{i} stops (graceful: {is_graceful}), and restarts after {downtime:?}"));
+        if is_graceful {
+            let _ = self.world.nodes[i].leave(secs(2)).await;
+        }
+        self.world.nodes[i].shutdown().await;
+        self.actors.retain(|registered| registered.node != i);
+
+        self.run_for(downtime).await;
+        self.start(i).await;
+    }
+
+    /// Advances time, and checks for stale entries every 100 ms.
+    async fn run_for(&mut self, duration: Duration) {
+        let end = Instant::now() + duration;
         while Instant::now() < end {
             sleep(ms(100).min(end - Instant::now())).await;
-            let mut seen = BTreeSet::new();
-            for (test_node, node) in self.test_nodes.iter().zip(&self.world.nodes) {
-                if !node.is_running() {
+            self.check_stale_entries();
+        }
+    }
+
+    /// Reports nodes that keep entries of former members for more than a second.
+    fn check_stale_entries(&mut self) {
+        let mut still_stale = BTreeSet::new();
+        for (test_node, node) in self.test_nodes.iter().zip(&self.world.nodes) {
+            if !node.is_running() {
+                continue;
+            }
+            let view = node.view();
+            for entry in test_node.entries() {
+                // A node keeps its own entries, even after it has left.
+                if entry.node().name() == test_node.id.name() {
                     continue;
                 }
-                let view = node.view();
-                for entry in test_node.services.list("*").expect("invalid pattern") {
-                    // A node keeps its own entries, even after it has left.
-                    if entry.node().name() == test_node.id.name() {
-                        continue;
-                    }
-                    let member = view.get(entry.node().name());
-                    if member.is_some_and(|m| m.id == *entry.node() && m.state.is_present()) {
-                        continue;
-                    }
-                    let key = (test_node.id.clone(), text(&entry));
-                    let since = *self.stale_entries.entry(key.clone()).or_insert_with(Instant::now);
-                    if since.elapsed() > secs(1) {
-                        let fault = format!("stale entry: {} still holds {entry:?}", test_node.id);
-                        self.shared_ledger.borrow_mut().faults.push(fault);
-                    }
-                    seen.insert(key);
+                let member = view.get(entry.node().name());
+                if member.is_some_and(|member| member.id == *entry.node() && member.state.is_present()) {
+                    continue;
                 }
+
+                let key = (test_node.id.clone(), describe(&entry));
+                let since = *self.stale_entries.entry(key.clone()).or_insert_with(Instant::now);
+                if since.elapsed() > secs(1) {
+                    let fault = format!("stale entry: {} still holds {entry:?}", test_node.id);
+                    self.shared_ledger.borrow_mut().faults.push(fault);
+                }
+                still_stale.insert(key);
             }
-            self.stale_entries.retain(|key, _| seen.contains(key));
         }
+        self.stale_entries.retain(|key, _| still_stale.contains(key));
     }
 
     /// Ends all faults, and waits until all nodes see each other and hold the expected entries.
     async fn settle(&mut self) {
         narrate(|| "the network heals".into());
         self.world.network.heal();
-        self.test_nodes.iter().for_each(|test_node| drop(test_node.strikes.disarm()));
-        let n = self.test_nodes.len();
-        let healed = Instant::now();
-        while !(0..n).all(|i| self.world.all_hold(0..n, i, MemberState::Alive)) {
-            if healed.elapsed() > secs(300) {
-                let fault = format!("the cluster has not healed: {}", self.world.disagreements(n));
-                return self.shared_ledger.borrow_mut().faults.push(fault);
+        for test_node in &self.test_nodes {
+            test_node.strikes.disarm();
+        }
+
+        let nodes = self.test_nodes.len();
+        let healed_at = Instant::now();
+        while !(0..nodes).all(|i| self.world.all_hold(0..nodes, i, MemberState::Alive)) {
+            if healed_at.elapsed() > secs(300) {
+                let fault = format!("the cluster has not healed: {}", self.world.disagreements(nodes));
+                self.shared_ledger.borrow_mut().faults.push(fault);
+                return;
             }
-            self.pass(secs(1)).await;
+            self.run_for(secs(1)).await;
         }
         narrate(|| "membership has converged".into());
-        let agreed = Instant::now();
+
+        let converged_at = Instant::now();
         loop {
-            self.pass(secs(1)).await;
+            self.run_for(secs(1)).await;
             let faults = self.audit();
             if faults.is_empty() {
                 return;
             }
-            if agreed.elapsed() > secs(60) {
-                return self.shared_ledger.borrow_mut().faults.extend(faults);
+            if converged_at.elapsed() > secs(60) {
+                self.shared_ledger.borrow_mut().faults.extend(faults);
+                return;
             }
         }
     }
 
     /// Returns the violated invariants.
     fn audit(&self) -> Vec<String> {
-        let held = |test_node: &TestNode| -> BTreeSet<String> {
-            test_node.services.list("*").expect("invalid pattern").iter().map(|entry| text(entry)).collect()
-        };
-        let all: Vec<_> =
-            self.test_nodes.iter().map(|test_node| (test_node.id.clone(), held(test_node))).collect();
-        let mut right: BTreeSet<String> = self
+        let mut faults = self.audit_entries();
+        faults.extend(self.audit_watches());
+        faults.extend(self.audit_deliveries());
+        faults
+    }
+
+    /// Checks that all nodes hold the expected entries, and agree on one holder of the claimed name.
+    fn audit_entries(&self) -> Vec<String> {
+        let registries: Vec<_> = self
             .test_nodes
             .iter()
-            .map(|test_node| format!("{TOPIC} numbered/1 of {}", test_node.id))
+            .map(|test_node| (test_node.id.clone(), test_node.entry_descriptions()))
             .collect();
-        right.extend(
-            self.actors
-                .iter()
-                .map(|actor| text(&actor.registration.entry()))
-                .filter(|t| !t.starts_with("leader")),
-        );
-        // All nodes agree on one holder. Every other claimant has been notified of its loss.
+        let (_, first_registry) = &registries[0];
+        let leaders: Vec<_> =
+            first_registry.iter().filter(|entry| entry.starts_with("leader")).cloned().collect();
+
+        let subscribers =
+            self.test_nodes.iter().map(|test_node| format!("{TOPIC} numbered/1 of {}", test_node.id));
+        let actors = self.actors.iter().map(|actor| describe(&actor.registration.entry()));
+        let desks = actors.filter(|entry| !entry.starts_with("leader"));
+        let expected = subscribers.chain(desks).chain(leaders.clone()).collect();
+        let mut faults = differences(&registries, &expected);
+
+        // Every claimant but the holder has been notified of its loss.
         let claims = self.actors.iter().filter(|actor| actor.registration.entry().name() == "leader");
-        let holders = claims.filter(|claim| claim.registration.ended().now_or_never().is_none());
-        let holders: Vec<_> = holders.map(|holder| text(&holder.registration.entry())).collect();
-        let leaders: Vec<_> = all[0].1.iter().filter(|text| text.starts_with("leader")).cloned().collect();
-        let mut faults = differences(&all, &right.into_iter().chain(leaders.clone()).collect());
+        let active_claims = claims.filter(|claim| claim.registration.ended().now_or_never().is_none());
+        let holders: Vec<_> = active_claims.map(|claim| describe(&claim.registration.entry())).collect();
         if leaders != holders || leaders.len() > 1 {
             faults.push(format!(
                 "claims: the holders are {leaders:?}, but the active registrations are {holders:?}"
             ));
         }
+        faults
+    }
+
+    /// Checks that each watch has ended, unless its node still holds the entry.
+    fn audit_watches(&self) -> Vec<String> {
+        let mut faults = Vec::new();
         for EndWatch { by, entry, ended } in &*self.watches.borrow() {
-            let test_node = self.test_nodes.iter().find(|test_node| test_node.id == *by);
+            let watcher = self.test_nodes.iter().find(|test_node| test_node.id == *by);
             // A local actor survives when the watching node leaves and rejoins as a new instance.
             let is_same = |other: &Arc<Entry>| {
-                let is_own = [other.node(), entry.node()].iter().all(|node| node.name() == by.name());
-                other.number() == entry.number() && (is_own || other.node() == entry.node())
+                let is_local = other.node().name() == by.name() && entry.node().name() == by.name();
+                other.number() == entry.number() && (is_local || other.node() == entry.node())
             };
-            let holds = test_node.is_some_and(|test_node| {
-                test_node.services.list("*").expect("invalid pattern").iter().any(is_same)
-            });
-            if ended.is_none() && !holds {
+            let has_entry = watcher.is_some_and(|watcher| watcher.entries().iter().any(is_same));
+            if ended.is_none() && !has_entry {
                 faults.push(format!("watch: {by} was not notified of the end of {entry:?}"));
             }
         }
+        faults
+    }
+
+    /// Checks that each subscriber was notified of the messages that it has missed.
+    fn audit_deliveries(&self) -> Vec<String> {
         let ledger = self.shared_ledger.borrow();
         let published: u64 = ledger.published.values().sum();
+        let mut faults = Vec::new();
         for test_node in &self.test_nodes {
             let stats = test_node.stats.borrow();
             // For running publishers, messages after the last received message also count as missing.
-            let last = |run: &u64| stats.last.get(run).map(|last| ledger.published[run] - last);
-            let late: u64 = self.test_nodes.iter().filter_map(|other| last(&other.id.run())).sum();
+            let outstanding = |run: u64| stats.last.get(&run).map(|last| ledger.published[&run] - last);
+            let late: u64 =
+                self.test_nodes.iter().filter_map(|publisher| outstanding(publisher.id.run())).sum();
+
             let DeliveryStats { received, gaps, reported_missed, .. } = *stats;
             if reported_missed < gaps + late || received + reported_missed > published {
                 let id = &test_node.id;
@@ -347,26 +435,28 @@ impl Campaign {
     }
 }
 
-async fn campaign(seed: u64) -> Vec<String> {
-    let mut this = Campaign::begin(seed).await;
-    for _ in 0..this.rng.random_range(10..80) {
-        for _ in 0..this.rng.random_range(0..4) {
-            this.act();
+/// Runs one seed, and returns the violated invariants.
+async fn run(seed: u64) -> Vec<String> {
+    let mut campaign = Campaign::begin(seed).await;
+    for _ in 0..campaign.rng.random_range(10..80) {
+        for _ in 0..campaign.rng.random_range(0..4) {
+            campaign.act();
         }
-        if this.rng.random_range(0..4) == 0 {
-            this.inject_fault().await;
+        if campaign.rng.random_range(0..4) == 0 {
+            campaign.inject_fault().await;
         }
-        let span = ms(this.rng.random_range(0..2000));
-        this.pass(span).await;
+        let delay = ms(campaign.rng.random_range(0..2000));
+        campaign.run_for(delay).await;
     }
-    this.settle().await;
-    for node in &this.world.nodes {
+    campaign.settle().await;
+
+    // Every watch must end after the shutdown.
+    for node in &campaign.world.nodes {
         node.shutdown().await;
     }
-    // Every watch must end after the shutdown.
     sleep(secs(1)).await;
-    let open = this.watches.borrow().iter().filter(|watch| watch.ended.is_none()).count();
-    let mut faults = std::mem::take(&mut this.shared_ledger.borrow_mut().faults);
+    let open = campaign.watches.borrow().iter().filter(|watch| watch.ended.is_none()).count();
+    let mut faults = std::mem::take(&mut campaign.shared_ledger.borrow_mut().faults);
     if open > 0 {
         faults.push(format!("watch: {open} watches are still open after their nodes stopped"));
     }
@@ -376,7 +466,7 @@ async fn campaign(seed: u64) -> Vec<String> {
 #[test]
 fn registries_converge_after_faults_and_report_each_end_and_gap_once() {
     seeds(0..by_tier(20, 20, 2000)).run(|seed| {
-        let mut violations = paused(campaign(seed));
+        let mut violations = paused(run(seed));
         violations.truncate(5);
         assert!(violations.is_empty(), "{violations:#?}");
     });

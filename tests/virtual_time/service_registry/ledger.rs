@@ -41,7 +41,7 @@ pub struct DeliveryStats {
 
 /// An actor that subscribes to a topic and watches all names.
 pub struct Listener {
-    pub at: NodeId,
+    pub node: NodeId,
     pub shared_ledger: SharedLedger,
     pub stats: Rc<RefCell<DeliveryStats>>,
     pub present: BTreeMap<(NodeId, u64), Arc<Entry>>,
@@ -53,7 +53,7 @@ impl Actor for Listener {
 
 impl Listener {
     fn fault(&self, text: String) {
-        self.shared_ledger.borrow_mut().faults.push(format!("{}: {text}", self.at));
+        self.shared_ledger.borrow_mut().faults.push(format!("{}: {text}", self.node));
     }
 }
 
@@ -63,13 +63,14 @@ impl Handler<TopicEvent<Numbered>> for Listener {
         let mut stats = self.stats.borrow_mut();
         match event {
             TopicEvent::Missed(count) => stats.reported_missed += count,
-            TopicEvent::Message(m) => {
-                let Numbered(run, number) = *m.msg;
+            TopicEvent::Message(message) => {
+                let Numbered(run, number) = *message.msg;
                 stats.received += 1;
-                let before = stats.last.insert(run, number);
-                if m.from.run() != run {
-                    self.fault(format!("a message of {run} was attributed to {}", m.from));
+                if message.from.run() != run {
+                    self.fault(format!("a message of {run} was attributed to {}", message.from));
                 }
+
+                let before = stats.last.insert(run, number);
                 match before {
                     Some(before) if number <= before => {
                         self.fault(format!("order: {number} of {run} after {before}"))
@@ -87,7 +88,9 @@ impl Handler<ServiceEvent> for Listener {
     fn handle(&mut self, event: ServiceEvent, _: &mut Context<Self>) {
         let key = |entry: &Entry| (entry.node().clone(), entry.number());
         match event {
-            ServiceEvent::Snapshot(all) => self.present = all.into_iter().map(|e| (key(&e), e)).collect(),
+            ServiceEvent::Snapshot(entries) => {
+                self.present = entries.into_iter().map(|entry| (key(&entry), entry)).collect();
+            }
             ServiceEvent::Up(entry) => {
                 if let Some(before) = self.present.insert(key(&entry), entry) {
                     self.fault(format!("watch: {before:?} is up twice"));
@@ -116,10 +119,10 @@ pub struct EndWatch {
 pub fn differences(held: &[(NodeId, BTreeSet<String>)], registered: &BTreeSet<String>) -> Vec<String> {
     let mut faults = Vec::new();
     for (node, names) in held {
-        let lacks: Vec<_> = registered.difference(names).collect();
-        let over: Vec<_> = names.difference(registered).collect();
-        if !lacks.is_empty() || !over.is_empty() {
-            faults.push(format!("entries: {node} lacks {lacks:?}, and has unexpected {over:?}"));
+        let missing: Vec<_> = registered.difference(names).collect();
+        let unexpected: Vec<_> = names.difference(registered).collect();
+        if !missing.is_empty() || !unexpected.is_empty() {
+            faults.push(format!("entries: {node} lacks {missing:?}, and has unexpected {unexpected:?}"));
         }
     }
     faults
