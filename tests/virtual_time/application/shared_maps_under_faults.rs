@@ -42,22 +42,42 @@ impl Values {
     }
 
     fn read(&self) -> Model {
-        let (map, set) = (self.map.to_vec().into_iter().collect(), self.set.to_vec().into_iter().collect());
+        let map = self.map.to_vec().into_iter().collect();
+        let set = self.set.to_vec().into_iter().collect();
         Model { map, set, cell: self.cell.get(), counter: self.counter.get() }
     }
 
     /// Applies one random write to this node and to the model.
     fn write(&self, model: &mut Model, rng: &mut Xoshiro256PlusPlus) {
-        let (key, value) = (rng.random_range(0..30), rng.random());
-        let written = match rng.random_range(0..6) {
-            0 => self.map.insert(key, value).map(|()| _ = model.map.insert(key, value)),
-            1 => self.map.remove(&key).map(|()| _ = model.map.remove(&key)),
-            2 => self.set.insert(key).map(|()| _ = model.set.insert(key)),
-            3 => self.set.remove(&key).map(|()| _ = model.set.remove(&key)),
-            4 => self.cell.set(value).map(|()| model.cell = Some(value)),
-            _ => self.counter.add(i64::from(key) - 10).map(|()| model.counter += i64::from(key) - 10),
-        };
-        written.unwrap();
+        let key = rng.random_range(0..30);
+        let value = rng.random();
+        match rng.random_range(0..6) {
+            0 => {
+                self.map.insert(key, value).unwrap();
+                model.map.insert(key, value);
+            }
+            1 => {
+                self.map.remove(&key).unwrap();
+                model.map.remove(&key);
+            }
+            2 => {
+                self.set.insert(key).unwrap();
+                model.set.insert(key);
+            }
+            3 => {
+                self.set.remove(&key).unwrap();
+                model.set.remove(&key);
+            }
+            4 => {
+                self.cell.set(value).unwrap();
+                model.cell = Some(value);
+            }
+            _ => {
+                let amount = i64::from(key) - 10;
+                self.counter.add(amount).unwrap();
+                model.counter += amount;
+            }
+        }
     }
 }
 
@@ -66,47 +86,72 @@ async fn run(run_seed: u64) {
     let mut world = World::new(run_seed, Config::lan()).unrecorded();
     world.start(rng.random_range(2..8)).await;
     world.meet().await;
-    let (mut all, mut model) = (Vec::new(), Model::default());
+    let mut replicas = Vec::new();
     for (i, node) in world.nodes.iter().enumerate() {
-        all.push(Values::open(i, node).await);
+        replicas.push(Values::open(i, node).await);
     }
+
+    let mut model = Model::default();
     for round in 0..3 {
-        all.shuffle(rng);
-        let addrs: Vec<_> = all.iter().map(|values| addr(values.node)).collect();
-        let (one, other) = addrs.split_at(rng.random_range(0..addrs.len()));
-        // The partition is either too short to be detected, or long enough for each side to declare the other
-        // dead.
-        let (loss, step) =
-            ([0.0, 0.2][rng.random_range(0..2)], [ms(10), ms(100), secs(1)][rng.random_range(0..3)]);
-        narrate(|| format!("{one:?} partitioned from {other:?} for {:?}, loss {loss}", step * 100));
-        world.network.set_default(Link::lossy(loss));
-        world.network.partition(one, other);
-        for _ in 0..100 {
-            all[rng.random_range(0..all.len())].write(&mut model, rng);
-            sleep(step).await;
-        }
-        world.network.heal();
-        world.network.set_default(Link::default());
-        let is_whole =
-            |world: &World| all.iter().all(|v| world.nodes[v.node].view().alive_count() == all.len());
-        let took = world
-            .wait_until(secs(180), |world| is_whole(world) && all.iter().all(|v| v.read() == model))
-            .await;
-        narrate(|| format!("converged after {took:?}"));
-        for values in &all {
+        replicas.shuffle(rng);
+        write_during_partition(&world, &replicas, &mut model, rng).await;
+        wait_for_convergence(&world, &replicas, &model).await;
+        for values in &replicas {
             assert_eq!(values.read(), model, "round {round}, node {}", values.node);
         }
 
         // As in a deploy, a node writes, leaves immediately, and is replaced.
-        let old = all.swap_remove(0);
-        (0..5).for_each(|_| old.counter.add(1).map(|()| model.counter += 1).unwrap());
+        let old = replicas.swap_remove(0);
+        for _ in 0..5 {
+            old.counter.add(1).unwrap();
+            model.counter += 1;
+        }
         world.nodes[old.node].leave(secs(5)).await.unwrap();
         world.kill(old.node).await;
+
         let i = world.nodes.len();
-        world.add(world.builder(i).seeds(seed(all[0].node))).await;
-        all.push(Values::open(i, &world.nodes[i]).await);
-        assert_eq!(all[all.len() - 1].read(), model, "round {round}: the new node");
+        world.add(world.builder(i).seeds(seed(replicas[0].node))).await;
+        let new = Values::open(i, &world.nodes[i]).await;
+        assert_eq!(new.read(), model, "round {round}: the new node");
+        replicas.push(new);
     }
+}
+
+/// Partitions the replicas, makes 100 random writes, and heals the network.
+async fn write_during_partition(
+    world: &World,
+    replicas: &[Values],
+    model: &mut Model,
+    rng: &mut Xoshiro256PlusPlus,
+) {
+    let addrs: Vec<_> = replicas.iter().map(|values| addr(values.node)).collect();
+    let (side, other_side) = addrs.split_at(rng.random_range(0..addrs.len()));
+    let loss = [0.0, 0.2][rng.random_range(0..2)];
+    // The partition is either too short to be detected, or long enough for each side to declare the other dead.
+    let write_interval = [ms(10), ms(100), secs(1)][rng.random_range(0..3)];
+    narrate(|| {
+        format!("{side:?} partitioned from {other_side:?} for {:?}, loss {loss}", write_interval * 100)
+    });
+    world.network.set_default(Link::lossy(loss));
+    world.network.partition(side, other_side);
+
+    for _ in 0..100 {
+        let writer = &replicas[rng.random_range(0..replicas.len())];
+        writer.write(model, rng);
+        sleep(write_interval).await;
+    }
+
+    world.network.heal();
+    world.network.set_default(Link::default());
+}
+
+/// Waits for at most three minutes until all replicas see each other and equal the model.
+async fn wait_for_convergence(world: &World, replicas: &[Values], model: &Model) {
+    let sees_all = |values: &Values| world.nodes[values.node].view().alive_count() == replicas.len();
+    let equals_model = |values: &Values| values.read() == *model;
+    let has_converged = |_: &World| replicas.iter().all(sees_all) && replicas.iter().all(equals_model);
+    let elapsed = world.wait_until(secs(180), has_converged).await;
+    narrate(|| format!("converged after {elapsed:?}"));
 }
 
 #[test]
