@@ -40,7 +40,7 @@ const TARGET: usize = 3;
 const NODES: usize = 7;
 
 /// The permanent node that sends even short broadcasts over links.
-const STREAMS: usize = 5;
+const LINKS_ONLY: usize = 5;
 
 /// A node that repeatedly joins and crashes.
 const VICTIM: usize = 7;
@@ -138,8 +138,8 @@ fn encrypted(builder: ClusterBuilder, seed: u64) -> ClusterBuilder {
 type EncodeIds = fn(&NodeId, &[BroadcastId], usize) -> (Vec<u8>, usize);
 
 /// Waits for a call to return any result, for at most `CALL_TIMEOUT`.
-async fn answered<T>(what: &str, answer: impl Future<Output = T>) -> Result<T, String> {
-    timeout(CALL_TIMEOUT, answer).await.map_err(|_| format!("{what}: timed out"))
+async fn with_timeout<T>(name: &str, call: impl Future<Output = T>) -> Result<T, String> {
+    timeout(CALL_TIMEOUT, call).await.map_err(|_| format!("{name}: timed out"))
 }
 
 /// A cluster that exercises every message type between actors.
@@ -150,49 +150,49 @@ struct Fixture {
     /// A second port on node 0's host. Its packets are attributed to node 0.
     neighbour: Arc<dyn Endpoint>,
     /// Encrypts the packets of the outsider, which has the key but is not a member.
-    seal: RefCell<PacketCodec>,
+    codec: RefCell<PacketCodec>,
     verdicts: Rc<RefCell<Vec<String>>>,
 }
 
 impl Fixture {
-    async fn set(seed: u64, restarts: RestartPolicy) -> Self {
+    async fn start(seed: u64, restarts: RestartPolicy) -> Self {
         let strikes = Strikes::default();
         let config = config(restarts);
         let mut world = World::new(seed, config.clone());
         for i in 0..NODES {
             let mut builder = world.builder(i);
-            if i == STREAMS {
+            if i == LINKS_ONLY {
                 builder = builder.config(Config { gossiped_broadcast_size: 0, ..config.clone() });
             }
-            let builder = encrypted(builder, i as u64 + 1000 * seed);
-            let builder = if i == TARGET {
-                let gate = Listener.start();
-                builder.strikes(strikes.clone()).admit(gate.recipient())
-            } else {
-                builder
-            };
+            builder = encrypted(builder, i as u64 + 1000 * seed);
+            if i == TARGET {
+                let admission = Listener.start();
+                builder = builder.strikes(strikes.clone()).admit(admission.recipient());
+            }
             world.nodes.push(builder.start().await.expect("a node starts"));
         }
         world.join(1..NODES).await;
+
         let verdicts = Records::default();
         for (peer, node) in world.nodes.iter().enumerate().filter(|(i, _)| *i != TARGET) {
             assert_eq!(node.ready(Until::Members(NODES), CALL_TIMEOUT).await, Ok(true));
-            let judge = record_verdicts(peer, verdicts.clone());
-            node.subscribe(judge.recipient(), Replay::None).expect("the node is running").detach();
+            let recorder = record_verdicts(peer, verdicts.clone());
+            node.subscribe(recorder.recipient(), Replay::None).expect("the node is running").detach();
             node.share(Listener.start()).expect("the node is running").detach();
         }
         world.nodes[TARGET]
             .subscribe_pings(Listener.start().recipient())
             .expect("the node is running")
             .detach();
+
         let outsider =
             world.network.bind(SocketAddr::from(([10, 9, 9, 9], 1))).await.expect("a free address");
-        let host = SocketAddr::new(addr(0).ip(), 1);
-        let neighbour = world.network.bind(host).await.expect("a free port");
-        let ring = [key()];
-        let guard = PacketCodec::new(&Config::lan(), Labels::new(""), Some(&ring), EncryptionMode::Required);
-        let seal = RefCell::new(guard.expect("no label"));
-        Self { world, strikes, outsider, neighbour, seal, verdicts }
+        let neighbour_addr = SocketAddr::new(addr(0).ip(), 1);
+        let neighbour = world.network.bind(neighbour_addr).await.expect("a free port");
+        let keys = [key()];
+        let codec = PacketCodec::new(&Config::lan(), Labels::new(""), Some(&keys), EncryptionMode::Required);
+        let codec = RefCell::new(codec.expect("no label"));
+        Self { world, strikes, outsider, neighbour, codec, verdicts }
     }
 
     fn target(&self) -> &Cluster {
@@ -209,30 +209,34 @@ impl Fixture {
             from: "nobody".into(),
             evidence: Evidence::Hearsay,
         };
-        self.tell(&Message::Suspect(suspect));
+        self.send_from_outsider(&Message::Suspect(suspect));
     }
 
     /// Sends the target node a name conflict in which the outsider claims the victim's name. Does nothing
     /// unless the victim is a member.
-    fn claim(&self) {
+    fn send_name_conflict(&self) {
         let view = self.target().view();
-        let Some(victim) = view.alive().find(|m| m.name() == format!("n{VICTIM:03}")) else { return };
+        let Some(victim) = view.alive().find(|member| member.name() == format!("n{VICTIM:03}")) else {
+            return;
+        };
         let id = NodeId::new(victim.name(), victim.id.run() ^ 1);
         let rival = Member::new(id, self.outsider.local_addr(), 1, victim.since);
-        self.tell(&Message::Alive(Alive::of(&rival)));
+        self.send_from_outsider(&Message::Alive(Alive::of(&rival)));
     }
 
     /// Announces a new member with an unresponsive host to the target node.
     fn add_unresponsive_member(&self, number: u64) {
-        let at = SocketAddr::from(([10, 9, 9, 10], 1000 + (number % 60_000) as u16));
-        self.world.network.unplug(at);
-        let ghost =
-            Member::new(NodeId::new(format!("z{number}").as_str(), 1), at, 1, Instant::now().into_std());
-        self.tell(&Message::Alive(Alive::of(&ghost)));
+        let port = 1000 + (number % 60_000) as u16;
+        let address = SocketAddr::from(([10, 9, 9, 10], port));
+        self.world.network.unplug(address);
+
+        let id = NodeId::new(format!("z{number}").as_str(), 1);
+        let member = Member::new(id, address, 1, Instant::now().into_std());
+        self.send_from_outsider(&Message::Alive(Alive::of(&member)));
     }
 
     /// Sends the target node a message from the outsider.
-    fn tell(&self, message: &Message) {
+    fn send_from_outsider(&self, message: &Message) {
         self.send(&*self.outsider, |packer| packer.push(message));
     }
 
@@ -244,30 +248,34 @@ impl Fixture {
         self.send(&*self.neighbour, |packer| packer.push_encoded(&message));
     }
 
+    /// Sends the target node an encrypted packet, whose message `push` adds.
     fn send(&self, from: &dyn Endpoint, push: impl FnOnce(&mut Packer<'_>) -> bool) {
-        let local = self.target().view().local().clone();
-        let (mut buf, mut out) = ([0; 1400], Vec::new());
-        let mut packer = Packer::body(&mut buf);
+        let mut buffer = [0; 1400];
+        let mut packer = Packer::body(&mut buffer);
         assert!(push(&mut packer));
         let body = packer.finish().expect("a message");
-        let wrapped = self.seal.borrow_mut().wrap(77, Some(local.id.run()), &body, &mut out);
+
+        let target = self.target().view().local().clone();
+        let mut packet = Vec::new();
+        let wrapped = self.codec.borrow_mut().wrap(77, Some(target.id.run()), &body, &mut packet);
         wrapped.expect("there is a key");
-        from.try_send(&out, local.addr).expect("the queue has capacity");
+        from.try_send(&packet, target.addr).expect("the queue has capacity");
     }
 
     /// Calls each application-facing API once on the target node.
     async fn call_target_api(&self, round: usize) -> Result<(), String> {
         let node = self.target();
         let meta = Bytes::from(format!("round {round}"));
-        let _ = answered("set_meta", node.set_meta(meta)).await?;
-        let _ = answered("join", node.join(&["10.0.0.2:7946"])).await?;
-        let _ = answered("ready", node.ready(Until::Members(3), secs(1))).await?;
-        let _ = answered("ping", node.ping("n000", addr(0))).await?;
-        let _ = answered("ping", node.ping("nobody", addr(0))).await?;
-        let _ = answered("probe_stats", node.probe_stats()).await?;
+        let _ = with_timeout("set_meta", node.set_meta(meta)).await?;
+        let _ = with_timeout("join", node.join(&["10.0.0.2:7946"])).await?;
+        let _ = with_timeout("ready", node.ready(Until::Members(3), secs(1))).await?;
+        let _ = with_timeout("ping", node.ping("n000", addr(0))).await?;
+        let _ = with_timeout("ping", node.ping("nobody", addr(0))).await?;
+        let _ = with_timeout("probe_stats", node.probe_stats()).await?;
         let victim = format!("n{VICTIM:03}");
-        let _ = answered("force_leave", node.force_leave(&victim)).await?;
+        let _ = with_timeout("force_leave", node.force_leave(&victim)).await?;
         let _ = node.set_ping_payload(format!("round {round}").into());
+
         let listener = Listener.start();
         let subscriptions = (
             node.subscribe(listener.clone().recipient(), Replay::Snapshot),
@@ -280,39 +288,41 @@ impl Fixture {
         if let Ok(sharing) = node.share(listener) {
             sharing.detach();
         }
-        if let Some(peer) = self.world.nodes[round % TARGET].peer(&self.world.id(TARGET)) {
-            peer.cast_bytes(Bytes::from_static(b"cast")).map_err(|e| e.to_string())?;
-            let sent = peer.send_bytes(Bytes::from_static(b"sent")).map_err(|e| e.to_string())?;
-            let _ = answered("send", sent).await?;
+
+        let sender = &self.world.nodes[round % TARGET];
+        if let Some(peer) = sender.peer(&self.world.id(TARGET)) {
+            peer.cast_bytes(Bytes::from_static(b"cast")).map_err(|error| error.to_string())?;
+            let sent = peer.send_bytes(Bytes::from_static(b"sent")).map_err(|error| error.to_string())?;
+            let _ = with_timeout("send", sent).await?;
         }
         sleep(ms(5)).await;
         drop(subscriptions);
-        let spread =
-            node.broadcast_bytes(Broadcast::new("from the struck one")).map_err(|e| e.to_string())?;
-        let _ = answered("broadcast", spread).await?;
-        self.world.nodes[round % TARGET]
-            .broadcast_bytes(Broadcast::new("from another"))
-            .map_err(|e| e.to_string())?;
-        let spread = self.world.nodes[round % TARGET].broadcast(&Round(round));
-        spread.map_err(|e| e.to_string())?;
+
+        let broadcast =
+            node.broadcast_bytes(Broadcast::new("from the struck one")).map_err(|error| error.to_string())?;
+        let _ = with_timeout("broadcast", broadcast).await?;
+        sender.broadcast_bytes(Broadcast::new("from another")).map_err(|error| error.to_string())?;
+        sender.broadcast(&Round(round)).map_err(|error| error.to_string())?;
         Ok(())
     }
 
     /// Sends messages from the target node to all peers, breaks the link to node 0, and changes the metadata
     /// of node 0.
-    async fn talk(&self, round: usize) -> Result<(), String> {
+    async fn use_links(&self, round: usize) -> Result<(), String> {
         let node = self.target();
         for peer in node.peers() {
             // A member that has just crashed does not answer.
             drop(peer.send_bytes(Bytes::from_static(b"to all")));
         }
+
         let Some(peer) = node.peer(&self.world.id(0)) else { return Ok(()) };
-        let sent = peer.send_bytes(Bytes::from_static(b"one")).map_err(|e| e.to_string())?;
-        let _ = answered("send", sent).await?;
-        let _ = answered("upload", peer.upload(&Round(round), futures_util::stream::empty())).await?;
+        let sent = peer.send_bytes(Bytes::from_static(b"one")).map_err(|error| error.to_string())?;
+        let _ = with_timeout("send", sent).await?;
+        let _ = with_timeout("upload", peer.upload(&Round(round), futures_util::stream::empty())).await?;
+
         self.world.network.reset_streams(addr(TARGET), addr(0));
-        let news = Bytes::from(format!("talk {round} {:?}", Instant::now()));
-        let _ = answered("set_meta", self.world.nodes[0].set_meta(news)).await?;
+        let meta = Bytes::from(format!("talk {round} {:?}", Instant::now()));
+        let _ = with_timeout("set_meta", self.world.nodes[0].set_meta(meta)).await?;
         sleep(ms(200)).await;
         Ok(())
     }
@@ -321,17 +331,20 @@ impl Fixture {
     async fn churn(&self) {
         for round in 1.. {
             // With an admission handler, the victim's joins end with a different message.
-            let gate = Listener.start();
-            let victim = encrypted(self.world.builder(VICTIM), 1_000_000 + round).admit(gate.recipient());
+            let admission = Listener.start();
+            let victim =
+                encrypted(self.world.builder(VICTIM), 1_000_000 + round).admit(admission.recipient());
             let victim = victim.start().await.expect("the victim starts");
             let guest = encrypted(self.world.builder(GUEST), 2_000_000 + round);
             let guest = guest.start().await.expect("the guest starts");
+
             // A join may fail because the target node panics.
             let _ = victim.join(&["10.0.0.1:7946", "10.0.0.4:7946"]).await;
             // The target node learns of the guest either directly or through gossip.
             let seeds = ["10.0.0.5:7946", "10.0.0.4:7946"];
             let _ = guest.join(&seeds[..1 + round as usize % 2]).await;
             sleep(secs(3)).await;
+
             // In every second round, the victim's host disappears too. Otherwise pings would always be
             // refused and never time out.
             let all: Vec<_> = (0..NODES).map(addr).collect();
@@ -346,7 +359,7 @@ impl Fixture {
         }
     }
 
-    fn verdict(&self) -> Result<(), String> {
+    fn check_not_suspected(&self) -> Result<(), String> {
         match self.verdicts.borrow().first() {
             Some(verdict) => Err(format!("the target node was suspected: {verdict}")),
             None => Ok(()),
@@ -356,8 +369,9 @@ impl Fixture {
     /// Causes one panic, and waits until it has happened.
     async fn strike(&self, pair: Pair, round: usize) -> Result<(), String> {
         let start = Instant::now();
-        let before = self.hits(pair);
+        let hits_before = self.hits(pair);
         self.strikes.arm(pair);
+
         // While the rejected node runs, the target node's view differs from the views of its peers.
         let refused = if pair == ("NodeState", "differs") {
             let node = encrypted(self.world.builder(REFUSED), 3_000_000 + round as u64).start().await;
@@ -368,84 +382,99 @@ impl Fixture {
             None
         };
         // The target node and node 0 can reach each other only over streams.
-        let is_blocked = ["stream_only", "stream_connected"].contains(&pair.1);
+        let is_blocked = matches!(pair, (_, "stream_only" | "stream_connected"));
         self.block_datagrams(is_blocked);
-        // Some messages only occur when they are triggered explicitly.
-        while self.hits(pair) == before {
+
+        while self.hits(pair) == hits_before {
             if start.elapsed() > secs(120) {
                 return Err(format!("{pair:?} did not occur in round {round}"));
             }
-            let number = round as u64 * 1_000_000 + start.elapsed().as_millis() as u64;
-            match pair {
-                ("FailureDetector", "doubt") | ("NodeState", "suspect") => self.send_suspicion(TARGET),
-                ("FailureDetector", "refuted") => {
-                    self.send_suspicion(0);
-                    sleep(secs(1)).await;
-                }
-                // "claimant" follows "claimed" when the victim is declared dead.
-                ("FailureDetector", "claimed" | "claimant") => self.claim(),
-                // Peers send these responses only if the target node pings an unresponsive member before it
-                // learns that the member is dead. The victim alone rarely causes that.
-                ("FailureDetector", "nack" | "silent_host") => {
-                    self.add_unresponsive_member(number);
-                    sleep(secs(2)).await;
-                }
-                ("NodeState", "differs") => {
-                    // No membership changes may happen in the meantime.
-                    sleep(secs(1)).await;
-                    continue;
-                }
-                ("FailureDetector", "send_failed") => {
-                    // Block the node's network too briefly for a suspicion, and overflow its packet buffer.
-                    self.world.network.pause(addr(TARGET));
-                    let pings = (0..80).map(|_| self.target().ping("n000", addr(0)));
-                    let _ = timeout(ms(20), join_all(pings)).await;
-                    self.world.network.resume(addr(TARGET));
-                }
-                ("Transport", "order") => {
-                    // The caller gets an error and retries.
-                    let within = secs(3);
-                    let report = answered("orders", self.target().seal_cluster(within)).await?;
-                    let report = report.unwrap_or_else(|report| report);
-                    // Only nodes that have crashed or not joined yet may be missing.
-                    let stay = report.failed.keys().filter(|id| id.name() < "n007");
-                    if let Some(missing) = stay.into_iter().next() {
-                        return Err(format!("{missing} did not receive the command: {report}"));
-                    }
-                }
-                ("BroadcastQueue", "missing") => self.send_broadcast_ids(encode_i_have, number),
-                ("BroadcastQueue", "graft") => self.send_broadcast_ids(encode_graft, number),
-                ("BroadcastQueue", "forward") => {
-                    // This is how nodes without relay support gossip a broadcast.
-                    let origin = NodeId::new("old", 1);
-                    let bytes = Bytes::from_static(b"gossip");
-                    self.tell(&Message::User(UserBroadcast { origin, id: number, kind: "".into(), bytes }));
-                }
-                ("BroadcastQueue", "adopt") => {
-                    let short = Broadcast::new("over a link");
-                    drop(self.world.nodes[STREAMS].broadcast_bytes(short).map_err(|e| e.to_string())?);
-                }
-                ("Delegates", "deliver") => {
-                    // Too large for gossip.
-                    let large = Broadcast::new(vec![7; 2000]);
-                    drop(self.world.nodes[0].broadcast_bytes(large).map_err(|e| e.to_string())?);
-                }
-                ("Replicator", _) => self.use_map(number).await?,
-                ("PeerLink", _) | ("Transport", "link" | "upload") => self.talk(round).await?,
-                _ => {}
+            if pair == ("NodeState", "differs") {
+                // No membership changes may happen in the meantime.
+                sleep(secs(1)).await;
+                continue;
             }
+
+            let number = round as u64 * 1_000_000 + start.elapsed().as_millis() as u64;
+            self.trigger(pair, round, number).await?;
             if round.is_multiple_of(4) || start.elapsed() > secs(1) {
                 self.call_target_api(round).await?;
             }
             sleep(ms(20)).await;
         }
+
         self.block_datagrams(false);
         if let Some(node) = refused {
             let _ = node.leave(secs(1)).await;
             node.shutdown().await;
         }
         sleep(PANIC_INTERVAL).await;
-        self.verdict()
+        self.check_not_suspected()
+    }
+
+    /// Provokes a message that does not occur by itself. `number` is unique to this attempt.
+    async fn trigger(&self, pair: Pair, round: usize, number: u64) -> Result<(), String> {
+        match pair {
+            ("FailureDetector", "doubt") | ("NodeState", "suspect") => self.send_suspicion(TARGET),
+            ("FailureDetector", "refuted") => {
+                self.send_suspicion(0);
+                sleep(secs(1)).await;
+            }
+            // "claimant" follows "claimed" when the victim is declared dead.
+            ("FailureDetector", "claimed" | "claimant") => self.send_name_conflict(),
+            // Peers send these responses only if the target node pings an unresponsive member before it
+            // learns that the member is dead. The victim alone rarely causes that.
+            ("FailureDetector", "nack" | "silent_host") => {
+                self.add_unresponsive_member(number);
+                sleep(secs(2)).await;
+            }
+            ("FailureDetector", "send_failed") => self.overflow_packet_buffer().await,
+            ("Transport", "order") => self.send_command().await?,
+            ("BroadcastQueue", "missing") => self.send_broadcast_ids(encode_i_have, number),
+            ("BroadcastQueue", "graft") => self.send_broadcast_ids(encode_graft, number),
+            ("BroadcastQueue", "forward") => self.gossip_without_relay(number),
+            ("BroadcastQueue", "adopt") => {
+                let short = Broadcast::new("over a link");
+                drop(self.world.nodes[LINKS_ONLY].broadcast_bytes(short).map_err(|error| error.to_string())?);
+            }
+            ("Delegates", "deliver") => {
+                // Too large for gossip.
+                let large = Broadcast::new(vec![7; 2000]);
+                drop(self.world.nodes[0].broadcast_bytes(large).map_err(|error| error.to_string())?);
+            }
+            ("Replicator", _) => self.use_map(number).await?,
+            ("PeerLink", _) | ("Transport", "link" | "upload") => self.use_links(round).await?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Blocks the target node's network too briefly for a suspicion, and overflows its packet buffer.
+    async fn overflow_packet_buffer(&self) {
+        self.world.network.pause(addr(TARGET));
+        let pings = (0..80).map(|_| self.target().ping("n000", addr(0)));
+        let _ = timeout(ms(20), join_all(pings)).await;
+        self.world.network.resume(addr(TARGET));
+    }
+
+    /// Sends a command from the target node to all members, and checks that the permanent nodes receive it.
+    async fn send_command(&self) -> Result<(), String> {
+        // The caller gets an error and retries.
+        let (Ok(report) | Err(report)) = with_timeout("orders", self.target().seal_cluster(secs(3))).await?;
+
+        // Only nodes that have crashed or not joined yet may be missing.
+        let is_permanent = |id: &&NodeId| id.name() < "n007";
+        if let Some(missing) = report.failed.keys().find(is_permanent) {
+            return Err(format!("{missing} did not receive the command: {report}"));
+        }
+        Ok(())
+    }
+
+    /// Gossips a broadcast to the target node, as nodes without relay support do.
+    fn gossip_without_relay(&self, id: u64) {
+        let origin = NodeId::new("old", 1);
+        let bytes = Bytes::from_static(b"gossip");
+        self.send_from_outsider(&Message::User(UserBroadcast { origin, id, kind: "".into(), bytes }));
     }
 
     /// Opens, flushes, refreshes, searches and closes a map with a TTL on the target node. Each step must
@@ -453,17 +482,22 @@ impl Fixture {
     async fn use_map(&self, key: u64) -> Result<(), String> {
         let options = MapOptions::new().ttl(ms(300));
         let open = async |node: &Cluster| node.shared_map_with::<u64, ()>("map", options.clone()).await;
-        let other = answered("open", open(&self.world.nodes[0])).await?.map_err(|error| error.to_string())?;
-        let own = answered("open", open(self.target())).await?.map_err(|error| error.to_string())?;
-        own.insert(key, ()).map_err(|error| error.to_string())?;
-        let report = answered("flush", own.flush(secs(5))).await?;
+        let other =
+            with_timeout("open", open(&self.world.nodes[0])).await?.map_err(|error| error.to_string())?;
+        let target_map =
+            with_timeout("open", open(self.target())).await?.map_err(|error| error.to_string())?;
+
+        target_map.insert(key, ()).map_err(|error| error.to_string())?;
+        let report = with_timeout("flush", target_map.flush(secs(5))).await?;
         assert!(report.confirmed.len() == 1 && other.contains_key(&key), "{report:?}");
+
         sleep(ms(500)).await;
-        let report = answered("refresh", own.refresh(secs(5))).await?;
+        let report = with_timeout("refresh", target_map.refresh(secs(5))).await?;
         assert!(report.is_complete() && report.confirmed.len() == 1, "{report:?}");
-        let found = answered("look_up", LocalCopy::of_map(&own).look_up(Vec::new())).await?;
+        let found = with_timeout("look_up", LocalCopy::of_map(&target_map).look_up(Vec::new())).await?;
         assert_eq!(found, Some(Vec::new()));
-        answered("close", own.close(secs(5))).await?;
+
+        with_timeout("close", target_map.close(secs(5))).await?;
         assert!(self.target().metrics().maps.is_empty());
         Ok(())
     }
@@ -481,7 +515,7 @@ impl Fixture {
     }
 
     /// Checks that each actor message was handled, is still queued, or was lost in an injected panic.
-    fn account(&self) -> Result<(), String> {
+    fn check_accounting(&self) -> Result<(), String> {
         let metrics = self.target().metrics();
         for (actor, inbox) in &metrics.inboxes {
             if inbox.dropped + inbox.refused > 0 {
@@ -500,21 +534,25 @@ impl Fixture {
     }
 }
 
+/// Injects `panics` panics, cycling through all (actor, message) pairs. Returns the first violation.
 async fn chaos(seed: u64, panics: usize, restarts: RestartPolicy) -> Result<(), String> {
-    let fixture = Fixture::set(seed, restarts).await;
+    let fixture = Fixture::start(seed, restarts).await;
     let pairs: Vec<Pair> = Strikes::pairs().into_iter().filter(|pair| !LEAVING.contains(pair)).collect();
     let strikes = async {
         for round in 0..panics - LEAVING.len() {
             fixture.strike(pairs[round % pairs.len()], round).await?;
         }
-        fixture.account()
+        fixture.check_accounting()
     };
     tokio::select! {
         biased;
         () = fixture.churn() => unreachable!("churn never ends"),
         done = strikes => done?,
     }
-    answered("open", fixture.target().shared_counter("count")).await?.map_err(|error| error.to_string())?;
+    with_timeout("open", fixture.target().shared_counter("count"))
+        .await?
+        .map_err(|error| error.to_string())?;
+
     // Leave once with a panic for each leave-related message, and once without a panic.
     for pair in LEAVING.map(Some).into_iter().chain([None]) {
         // The broadcast is sent before the leave message.
@@ -522,11 +560,12 @@ async fn chaos(seed: u64, panics: usize, restarts: RestartPolicy) -> Result<(), 
         if let Some(pair) = pair {
             fixture.strikes.arm(pair);
         }
-        let report = answered("leave", fixture.target().leave(secs(5))).await?;
+        let report = with_timeout("leave", fixture.target().leave(secs(5))).await?;
         assert_eq!(report.map(|report| report.announced), Ok(true), "{pair:?}");
         sleep(PANIC_INTERVAL).await;
     }
-    fixture.account()?;
+
+    fixture.check_accounting()?;
     let never: Vec<_> = Strikes::pairs().into_iter().filter(|pair| fixture.hits(*pair) == 0).collect();
     if never.is_empty() { Ok(()) } else { Err(format!("never panicked: {never:?}")) }
 }

@@ -28,11 +28,11 @@ const ROUNDS: f64 = 5.0;
 const BROADCASTS: usize = 6;
 
 /// Packet size, in bytes. Small packets need less churn to fill up.
-const PACKET: usize = 1024;
+const PACKET_SIZE: usize = 1024;
 
 /// Broadcast size, in bytes. All broadcasts together fit into the quarter of a packet that is reserved for
 /// the application.
-const LEN: usize = 60;
+const BROADCAST_SIZE: usize = 60;
 
 /// Time between two broadcasts. It is short enough that several are in flight concurrently.
 const BROADCAST_INTERVAL: Duration = ms(500);
@@ -54,6 +54,13 @@ struct Size {
 /// The times at which each node received each broadcast.
 type Deliveries = Rc<RefCell<BTreeMap<Bytes, BTreeMap<usize, Vec<Instant>>>>>;
 
+/// A broadcast that was sent.
+struct Sent {
+    origin: usize,
+    bytes: Bytes,
+    time: Instant,
+}
+
 /// A cluster under observation.
 struct Run {
     world: World,
@@ -64,8 +71,12 @@ struct Run {
 impl Run {
     async fn begin(seed: u64, size: Size) -> Self {
         // Bound the queue, or the updates for 1,000 joins would be gossiped for a minute.
-        let config =
-            Config { gossip_interval: ROUND, max_broadcasts: 128, udp_buffer_size: PACKET, ..Config::lan() };
+        let config = Config {
+            gossip_interval: ROUND,
+            max_broadcasts: 128,
+            udp_buffer_size: PACKET_SIZE,
+            ..Config::lan()
+        };
         let mut world = World::new(seed, config);
         world.network.set_default(Link {
             latency: Duration::from_micros(200)..ms(3),
@@ -73,6 +84,7 @@ impl Run {
             ..Link::default()
         });
         world.start(size.nodes).await;
+
         // The first pass makes all nodes known to the seed, and the second pass to each other.
         for _ in 0..2 {
             for group in world.nodes[1..].chunks(100) {
@@ -81,19 +93,16 @@ impl Run {
                 }
             }
         }
+
         let deliveries = Deliveries::default();
         for (i, node) in world.nodes.iter().enumerate() {
             let ready = node.ready(Until::Members(size.nodes), secs(60)).await;
             assert_eq!(ready, Ok(true), "seed {seed}");
             let deliveries = deliveries.clone();
             let recorder = Recorder::spawn(move |message: UserBytes| {
-                deliveries
-                    .borrow_mut()
-                    .entry(message.bytes)
-                    .or_default()
-                    .entry(i)
-                    .or_default()
-                    .push(Instant::now());
+                let mut deliveries = deliveries.borrow_mut();
+                let receivers = deliveries.entry(message.bytes).or_default();
+                receivers.entry(i).or_default().push(Instant::now());
             });
             node.serve_bytes(recorder.recipient()).expect("the node is running").detach();
         }
@@ -112,68 +121,87 @@ impl Run {
     }
 
     /// Returns the number of nodes that stay until the end.
-    fn stay(&self) -> usize {
-        self.size.nodes - self.changes() / 2
+    fn staying_nodes(&self) -> usize {
+        self.size.nodes - self.total_changes() / 2
     }
 
-    fn changes(&self) -> usize {
+    fn total_changes(&self) -> usize {
         self.size.changes * PHASE_DURATION.as_secs() as usize
     }
 
     /// Sends broadcasts, and returns the number of rounds that each took to reach all staying nodes.
-    async fn broadcasts(&self, part: &str, start: Instant) -> Vec<f64> {
-        let mut sent = Vec::new();
-        for k in 0..BROADCASTS {
-            sleep_until(start + BROADCAST_INTERVAL * k as u32).await;
-            let mut bytes = format!("{part} {k}").into_bytes();
-            bytes.resize(LEN, b'.');
-            let bytes = Bytes::from(bytes);
-            let origin = k * 37 % self.stay();
-            self.world.nodes[origin]
-                .broadcast_bytes(Broadcast::new(bytes.clone()))
-                .expect("the queue has capacity");
-            sent.push((origin, bytes, Instant::now()));
+    async fn broadcasts(&self, phase: &str, start: Instant) -> Vec<f64> {
+        let mut broadcasts = Vec::new();
+        for number in 0..BROADCASTS {
+            sleep_until(start + BROADCAST_INTERVAL * number as u32).await;
+            let mut bytes = format!("{phase} {number}").into_bytes();
+            bytes.resize(BROADCAST_SIZE, b'.');
+            broadcasts.push(self.send(number, bytes.into()));
         }
-        let everybody = |(origin, bytes, _): &(usize, Bytes, Instant)| {
-            let deliveries = self.deliveries.borrow();
-            let by = deliveries.get(bytes);
-            (0..self.stay()).all(|i| i == *origin || by.is_some_and(|by| by.contains_key(&i)))
-        };
-        let all = |_: &World| sent.iter().all(everybody);
-        let left = PHASE_DURATION.saturating_sub(Instant::now() - start + CHURN_WARMUP);
-        let reached = self.world.wait_until(left, all).await;
+
+        let time_left = PHASE_DURATION.saturating_sub(start.elapsed() + CHURN_WARMUP);
+        let is_complete = |_: &World| broadcasts.iter().all(|sent| self.has_reached_all(sent));
+        let completed_after = self.world.wait_until(time_left, is_complete).await;
+        let reach: Vec<_> = broadcasts.iter().map(|sent| self.arrival_times(sent).len()).collect();
+        assert!(completed_after.is_some(), "{phase}: {reach:?} of {}", self.staying_nodes());
+
+        broadcasts.iter().map(|sent| self.rounds(sent)).collect()
+    }
+
+    /// Sends a broadcast from a staying node that depends on `number`.
+    fn send(&self, number: usize, bytes: Bytes) -> Sent {
+        let origin = number * 37 % self.staying_nodes();
+        self.world.nodes[origin]
+            .broadcast_bytes(Broadcast::new(bytes.clone()))
+            .expect("the queue has capacity");
+        Sent { origin, bytes, time: Instant::now() }
+    }
+
+    fn has_reached_all(&self, sent: &Sent) -> bool {
         let deliveries = self.deliveries.borrow();
-        let reach = |(_, bytes, _): &(usize, Bytes, Instant)| {
-            deliveries.get(bytes).map_or(0, |by| by.keys().filter(|i| **i < self.stay()).count())
-        };
-        let reach: Vec<_> = sent.iter().map(reach).collect();
-        assert!(reached.is_some(), "{part}: {reach:?} of {}", self.stay());
-        let rounds = |(_, bytes, at): &(usize, Bytes, Instant)| {
-            let last =
-                deliveries[bytes].iter().filter(|(i, _)| **i < self.stay()).map(|(_, times)| times[0]).max();
-            (last.expect("a node received the broadcast") - *at).as_secs_f64() / ROUND.as_secs_f64()
-        };
-        sent.iter().map(rounds).collect()
+        let receivers = deliveries.get(&sent.bytes);
+        let has_received = |i| receivers.is_some_and(|receivers| receivers.contains_key(&i));
+        (0..self.staying_nodes()).all(|i| i == sent.origin || has_received(i))
+    }
+
+    /// Returns the times at which the staying nodes first received a broadcast.
+    fn arrival_times(&self, sent: &Sent) -> Vec<Instant> {
+        let deliveries = self.deliveries.borrow();
+        let Some(receivers) = deliveries.get(&sent.bytes) else { return Vec::new() };
+        receivers.range(..self.staying_nodes()).map(|(_, times)| times[0]).collect()
+    }
+
+    /// Returns the number of rounds until a broadcast's last arrival at a staying node.
+    fn rounds(&self, sent: &Sent) -> f64 {
+        let last = self.arrival_times(sent).into_iter().max().expect("a node received the broadcast");
+        (last - sent.time).as_secs_f64() / ROUND.as_secs_f64()
     }
 
     /// Makes members join, leave and crash. Returns the nodes that joined.
     async fn churn(&self, start: Instant) -> Vec<Cluster> {
-        let change = |k: usize| async move {
-            sleep_until(start + secs(1) * k as u32 / self.size.changes as u32).await;
-            match k % 4 {
-                0 | 2 => {
-                    let node = self.world.builder(self.size.nodes + k).start().await.expect("a node starts");
-                    let seed = self.world.nodes[k % self.stay()].view().local().addr.to_string();
-                    node.join(&[&seed]).await.expect("a node joins");
-                    return Some(node);
-                }
-                1 => drop(self.world.nodes[self.stay() + k / 2].leave(secs(5)).await),
-                _ => {}
-            }
-            self.world.kill(self.stay() + k / 2).await;
-            None
-        };
-        join_all((0..self.changes()).map(change)).await.into_iter().flatten().collect()
+        let changes = (0..self.total_changes()).map(|number| self.change_membership(start, number));
+        join_all(changes).await.into_iter().flatten().collect()
+    }
+
+    /// Makes one change when it is due. Returns the new node if the change is a join.
+    async fn change_membership(&self, start: Instant, number: usize) -> Option<Cluster> {
+        sleep_until(start + secs(1) * number as u32 / self.size.changes as u32).await;
+
+        let is_join = number.is_multiple_of(2);
+        if is_join {
+            let node = self.world.builder(self.size.nodes + number).start().await.expect("a node starts");
+            let seed = self.world.nodes[number % self.staying_nodes()].view().local().addr.to_string();
+            node.join(&[&seed]).await.expect("a node joins");
+            return Some(node);
+        }
+
+        let departing = self.staying_nodes() + number / 2;
+        let is_graceful = number % 4 == 1;
+        if is_graceful {
+            let _ = self.world.nodes[departing].leave(secs(5)).await;
+        }
+        self.world.kill(departing).await;
+        None
     }
 }
 
@@ -187,7 +215,7 @@ fn worst(rounds: &[f64]) -> f64 {
     rounds.iter().copied().fold(0.0, f64::max)
 }
 
-fn received(world: &World) -> u64 {
+fn received_copies(world: &World) -> u64 {
     world.nodes.iter().map(|node| node.metrics().messages_received["user"]).sum()
 }
 
@@ -195,27 +223,32 @@ fn check_spread(seed: u64, size: Size) {
     paused(async move {
         let clock = Clock::now();
         let run = Run::begin(seed, size).await;
-        let begun = clock.elapsed();
+        let join_time = clock.elapsed();
         let calm = run.broadcasts("calm", Instant::now()).await;
         run.drain_gossip().await;
 
         // Each member receives the payload once, except for a few retransmissions after packet loss.
-        let (all, copies) = ((size.nodes * BROADCASTS) as u64, received(&run.world));
-        assert!(copies <= all * 3 / 2, "seed {seed}: {copies} copies were received for {all} members");
+        let members = (size.nodes * BROADCASTS) as u64;
+        let copies = received_copies(&run.world);
+        assert!(
+            copies <= members * 3 / 2,
+            "seed {seed}: {copies} copies were received for {members} members"
+        );
 
         let start = Instant::now();
-        let told = run.broadcasts("changes", start + CHURN_WARMUP);
-        let (newcomers, rough) = join(run.churn(start), told).await;
+        let broadcasts = run.broadcasts("changes", start + CHURN_WARMUP);
+        let (newcomers, rough) = join(run.churn(start), broadcasts).await;
         sleep(secs(3)).await;
-        for (bytes, by) in run.deliveries.borrow().iter() {
-            for (i, times) in by {
-                let what = String::from_utf8_lossy(&bytes[..12]);
-                assert_eq!(times.len(), 1, "seed {seed}: node {i} handled {what:?} at {times:?}");
+        for (bytes, receivers) in run.deliveries.borrow().iter() {
+            for (i, times) in receivers {
+                let label = String::from_utf8_lossy(&bytes[..12]);
+                assert_eq!(times.len(), 1, "seed {seed}: node {i} handled {label:?} at {times:?}");
             }
         }
+
         eprintln!(
             "seed {seed}: {} nodes, {} joined; rounds: {calm:.1?} without churn, {rough:.1?} with \
-                churn; {begun:?} to join, {:?} in total",
+                churn; {join_time:?} to join, {:?} in total",
             size.nodes,
             newcomers.len(),
             clock.elapsed(),
@@ -238,11 +271,11 @@ fn broadcasts_reach_all_staying_members_once_and_soon_despite_churn() {
 }
 
 /// Returns the expected number of rounds until all `nodes` have a broadcast, if each informed node sends it
-/// to `told` peers per round. The number of informed nodes grows exponentially at first. Once most nodes are
+/// to `fanout` peers per round. The number of informed nodes grows exponentially at first. Once most nodes are
 /// informed, the remainder shrinks exponentially.
-fn expected(nodes: usize, told: f64) -> f64 {
-    let n = nodes as f64;
-    n.ln() / (1.0 + told).ln() + n.ln() / told
+fn expected(nodes: usize, fanout: f64) -> f64 {
+    let log_nodes = (nodes as f64).ln();
+    log_nodes / (1.0 + fanout).ln() + log_nodes / fanout
 }
 
 /// Sends broadcasts under loss. Returns how many deliveries were missed, summed over all nodes, and
@@ -251,25 +284,24 @@ async fn lossy(seed: u64, nodes: usize, loss: f64) -> (usize, Vec<f64>) {
     let run = Run::begin(seed, Size { nodes, changes: 0 }).await;
     let latency = Duration::from_micros(200)..ms(3);
     run.world.network.set_default(Link { latency, loss, ..Link::default() });
-    let sent: Vec<_> = (0..BROADCASTS).map(|k| (k * 37 % nodes, Bytes::from(vec![k as u8; LEN]))).collect();
-    let mut starts = Vec::new();
-    for (origin, bytes) in &sent {
-        starts.push(Instant::now());
-        run.world.nodes[*origin]
-            .broadcast_bytes(Broadcast::new(bytes.clone()))
-            .expect("the queue has capacity");
+
+    let mut broadcasts = Vec::new();
+    for number in 0..BROADCASTS {
+        let bytes = Bytes::from(vec![number as u8; BROADCAST_SIZE]);
+        broadcasts.push(run.send(number, bytes));
         // Send sequentially, because broadcasts that share packets are lost together.
         sleep(PHASE_DURATION / 3).await;
     }
     sleep(PHASE_DURATION).await;
+
     let deliveries = run.deliveries.borrow();
-    let (mut missed, mut rounds) = (0, Vec::new());
-    for ((_, bytes), start) in sent.iter().zip(starts) {
-        let times: Vec<_> = deliveries[bytes].values().collect();
+    let mut missed = 0;
+    let mut rounds = Vec::new();
+    for sent in &broadcasts {
+        let times: Vec<_> = deliveries[&sent.bytes].values().collect();
         assert!(times.iter().all(|times| times.len() == 1), "{nodes} nodes, loss {loss}: duplicate delivery");
         missed += nodes - 1 - times.len();
-        let last = times.iter().map(|times| times[0]).max().expect("a node received the broadcast");
-        rounds.push((last - start).as_secs_f64() / ROUND.as_secs_f64());
+        rounds.push(run.rounds(sent));
     }
     (missed, rounds)
 }
