@@ -174,7 +174,7 @@ fn stopping_node_logs_whether_it_has_left() {
 }
 
 #[test]
-fn node_that_gives_up_or_whose_system_ends_logs_an_error() {
+fn node_whose_system_ends_logs_an_error() {
     let (log, node) = Log::of(|log| async move {
         let world = World::new(55, Config::lan());
         (log, started(world.builder(0)).await)
@@ -182,11 +182,16 @@ fn node_that_gives_up_or_whose_system_ends_logs_an_error() {
     let ended: Vec<_> = log.with("the node's actix system has stopped before the node left");
     assert!(ended.len() == 1 && ended[0].level == Level::ERROR, "{:#?}", log.lines());
     drop(node);
+}
 
+#[test]
+fn node_that_gives_up_logs_an_error() {
     Log::of(|log| async move {
         let world = World::new(56, Config::lan());
-        let (strikes, mut config) = (Strikes::default(), Config::lan());
-        (config.restarts.immediate, config.restarts.delayed_before_all) = (1, 1);
+        let strikes = Strikes::default();
+        let mut config = Config::lan();
+        config.restarts.immediate = 1;
+        config.restarts.delayed_before_all = 1;
         let node = started(world.builder(0).config(config).strikes(strikes.clone())).await;
         while node.is_running() {
             strikes.arm(("NodeState", "update"));
