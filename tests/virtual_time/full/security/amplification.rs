@@ -42,9 +42,14 @@ fn each_kind(from: &NodeId, here: &Member, peer: &Member) -> Vec<(&'static str, 
         |of: &Member, incarnation| Message::Alive(Alive { incarnation, meta: Bytes::new(), ..Alive::of(of) });
     let other_run = Alive { id: NodeId::new(peer.id.shared_name().clone(), 1), ..Alive::of(peer) };
     let dead = |id: &NodeId, incarnation| {
-        let (from, by, evidence) =
-            (from.shared_name().clone(), from.shared_name().clone(), Evidence::Hearsay);
-        Message::Dead(Dead { id: id.clone(), incarnation, from, by, confirmed_by: Vec::new(), evidence })
+        Message::Dead(Dead {
+            id: id.clone(),
+            incarnation,
+            from: from.shared_name().clone(),
+            by: from.shared_name().clone(),
+            confirmed_by: Vec::new(),
+            evidence: Evidence::Hearsay,
+        })
     };
     vec![
         ("ping", of(&here.id).ping(u32::MAX)),

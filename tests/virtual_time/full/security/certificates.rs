@@ -77,7 +77,8 @@ fn certificates_and_keys_are_read_in_all_usual_text_forms() {
 fn unusable_key_error_names_the_format_and_leaks_no_key_material() {
     let authority = Authority::new();
     let own = authority.sign(&[NAME], |_| ());
-    let ((certificate, key), trusted) = (own.pem(), authority.pem());
+    let (certificate, key) = own.pem();
+    let trusted = authority.pem();
     let section = |label: &str, head: &str| {
         format!("-----BEGIN {label}-----\n{head}{}\n-----END {label}-----\n", digits(&key)).into_bytes()
     };
@@ -105,7 +106,15 @@ fn unusable_key_error_names_the_format_and_leaks_no_key_material() {
         let error = Tls::from_pem(NAME, &certificate, &key, &bytes).expect_err("containers are unsupported");
         assert!(matches!(&error, TlsError::Unusable(_, is) if *is == form), "{error}");
     }
-    // Arguments in the wrong order.
+}
+
+#[test]
+fn errors_for_arguments_in_the_wrong_order_leak_no_key_material() {
+    let authority = Authority::new();
+    let own = authority.sign(&[NAME], |_| ());
+    let (certificate, key) = own.pem();
+    let trusted = authority.pem();
+
     for (how, change) in CHANGED {
         let Ok(value) = String::from_utf8(change(&key)) else { continue };
         for error in [
@@ -117,6 +126,14 @@ fn unusable_key_error_names_the_format_and_leaks_no_key_material() {
             shows_nothing(&error.expect_err(how), &key, how);
         }
     }
+}
+
+#[test]
+fn errors_for_damaged_keys_leak_no_key_material() {
+    let authority = Authority::new();
+    let (certificate, key) = authority.sign(&[NAME], |_| ()).pem();
+    let trusted = authority.pem();
+
     // Keys with bytes missing or added, whose line ends are right, missing or escaped.
     for (how, change) in
         CHANGED.into_iter().filter(|(how, _)| ["as it is", "one line", "an escaped line end"].contains(how))

@@ -241,7 +241,8 @@ impl Intruder {
 
     /// Reads until the node closes the stream. Returns the response and the elapsed time.
     async fn end(&self, mut stream: Stream) -> (Vec<u8>, Duration) {
-        let (start, mut answer) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut answer = Vec::new();
         let ended = timeout(secs(60), stream.read_to_end(&mut answer)).await;
         assert!(ended.is_ok(), "the node did not close the stream");
         (answer, start.elapsed())

@@ -64,9 +64,11 @@ impl Arrivals {
 }
 
 fn serve(node: &Cluster, to: usize, arrivals: &Arrivals) {
-    let (notes, chunks) = (arrivals.clone(), arrivals.clone());
+    let notes = arrivals.clone();
     let on_note = concurrent_handler_fn(8, async move |note: Note| notes.record((note.from, to, note.kind)));
     node.serve(on_note).unwrap().detach();
+
+    let chunks = arrivals.clone();
     let on_upload = concurrent_handler_fn(8, async move |mut upload: Upload<Note>| {
         while let Some(Ok(_)) = upload.body.next().await {
             chunks.record((upload.head.from, to, Kind::UploadChunk));
@@ -124,15 +126,24 @@ fn without_probes() -> Config {
 
 fn replace_key(nodes: &[Cluster]) {
     let rings: Vec<_> = nodes.iter().map(|node| node.keyring().unwrap()).collect();
-    rings.iter().for_each(|ring| ring.install(key(2)).unwrap());
-    rings.iter().for_each(|ring| ring.use_key(&key(2)).unwrap());
-    rings.iter().for_each(|ring| ring.remove(&key(1)).unwrap());
+    for ring in &rings {
+        ring.install(key(2)).unwrap();
+    }
+    for ring in &rings {
+        ring.use_key(&key(2)).unwrap();
+    }
+    for ring in &rings {
+        ring.remove(&key(1)).unwrap();
+    }
 }
 
 /// Calls `exclude` with the remaining nodes while all nodes exchange every kind of message.
 async fn assert_excludes(world: &World, exclude: impl FnOnce(&[Cluster])) {
     let arrivals = Arrivals::default();
-    world.nodes.iter().enumerate().for_each(|(i, node)| serve(node, i, &arrivals));
+    for (i, node) in world.nodes.iter().enumerate() {
+        serve(node, i, &arrivals);
+    }
+
     let pairs = (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to)));
     let traffic =
         pairs.filter(|(from, to)| from != to).map(|(from, to)| send_everything(world, from, to, &arrivals));

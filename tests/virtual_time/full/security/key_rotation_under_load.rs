@@ -169,9 +169,11 @@ impl LoadScenario {
     /// Sends messages and broadcasts between all steady members indefinitely.
     async fn traffic(&self, sent: &RefCell<Vec<(usize, usize, Sent)>>) {
         for round in 0.. {
-            let (from, to) = (round % STEADY, (round * 7 + 3) % (STEADY + 1));
+            let from = round % STEADY;
             let node = &self.world.nodes[from];
             let _ = node.broadcast_bytes(Broadcast::new(format!("round {round}")));
+
+            let to = (round * 7 + 3) % (STEADY + 1);
             let id = self.world.nodes[to].view().local().id.clone();
             if let Some(peer) = node.peer(&id) {
                 let _ = peer.cast_bytes(Bytes::from_static(b"cast"));

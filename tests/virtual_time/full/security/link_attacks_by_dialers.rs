@@ -22,8 +22,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::lying_peer::{
-    AttackScenario, Fetch, MIB, Note, Plant, RUN, TestHandler, Tree, WAIT_TIMEOUT, hello, in_both,
-    in_both_within, note, payload, said, tell,
+    AttackScenario, Fetch, MIB, Note, Plant, RUN, TestHandler, Tree, WAIT_TIMEOUT, encode_frame, hello,
+    in_both, in_both_within, note, payload, tell,
 };
 use super::streams::framed;
 
@@ -50,13 +50,13 @@ fn nonsense(id: &NodeId, there: &NodeId) -> Vec<(&'static str, Vec<u8>, &'static
         ("a frame of nothing", framed(&[]), "empty"),
         ("an unknown frame", framed(&[99, 1, 2, 3]), "kind"),
         ("a second hello", framed(&codec::encode_hello(&hello)), "trailing"),
-        ("an ack, the wrong way round", said(&ack, b""), "kind"),
-        ("an answer, the wrong way round", said(&answer, b"x"), "kind"),
+        ("an ack, the wrong way round", encode_frame(&ack, b""), "kind"),
+        ("an answer, the wrong way round", encode_frame(&answer, b"x"), "kind"),
         ("a pause, the wrong way round", pause, "kind"),
         ("a type that is served, the wrong way round", served, "kind"),
-        ("a pong, the wrong way round", said(&Frame::Pong(1), b""), "kind"),
-        ("answers that were never given", said(&Frame::Answered(5), b""), "stream_refused"),
-        ("answers without number", said(&Frame::Answered(u64::MAX), b""), "stream_refused"),
+        ("a pong, the wrong way round", encode_frame(&Frame::Pong(1), b""), "kind"),
+        ("answers that were never given", encode_frame(&Frame::Answered(5), b""), "stream_refused"),
+        ("answers without number", encode_frame(&Frame::Answered(u64::MAX), b""), "stream_refused"),
         ("a number that jumps", note(1, 1), "replayed"),
         ("a number that jumps far", note(1 << 40, 1), "replayed"),
         ("the last number there is", note(u64::MAX, 1), "replayed"),
@@ -73,12 +73,12 @@ fn nonsense(id: &NodeId, there: &NodeId) -> Vec<(&'static str, Vec<u8>, &'static
 fn malformed_frame_closes_only_its_connection() {
     in_both(|mut scenario| async move {
         scenario.serves().await;
-        for (lie, bytes, reason) in nonsense(&scenario.id, &scenario.there()) {
+        for (lie, bytes, reason) in nonsense(&scenario.id, &scenario.node_id()) {
             let line = scenario.link(Carrier::Main).await;
             // A valid message follows, which would be accepted without the malformed frame.
             let took = scenario.assert_closed(line, lie, &[bytes, note(0, 1)].concat(), reason).await;
             assert!(took <= secs(2), "{lie}: {took:?}");
-            assert_eq!(scenario.believed(), [""; 0], "{lie}");
+            assert_eq!(scenario.delivered(), [""; 0], "{lie}");
             scenario.quiet().await;
         }
         // A frame that is truncated by the end of the connection.
@@ -87,7 +87,7 @@ fn malformed_frame_closes_only_its_connection() {
         line.write(&note(0, 1)[..9]).await.unwrap();
         line.stream.shutdown().await.unwrap();
         line.end().await;
-        assert_eq!((scenario.dropped("truncated"), scenario.believed().len()), (before + 1, 0));
+        assert_eq!((scenario.dropped("truncated"), scenario.delivered().len()), (before + 1, 0));
         scenario.quiet().await;
     });
 }
@@ -102,7 +102,7 @@ fn invalid_messages_are_refused_individually_and_duplicates_are_dropped() {
             (note(0, 1), None),
             (tell(Lane::Ordered, 1, "nobody/1", b"x"), Some("no_handler")),
             (tell(Lane::Ordered, 2, Note::KIND, b"\xff\xff"), Some("undecodable")),
-            (said(&broadcast, b"x"), Some("undecodable")),
+            (encode_frame(&broadcast, b"x"), Some("undecodable")),
             // Replay messages that were already received.
             (note(0, 1), Some("replayed")),
             (note(0, 2), Some("replayed")),
@@ -115,7 +115,7 @@ fn invalid_messages_are_refused_individually_and_duplicates_are_dropped() {
             sleep(ms(50)).await;
             assert_eq!(reason.map(|reason| scenario.dropped(reason)), before.map(|n| n + 1), "{reason:?}");
         }
-        assert_eq!(scenario.believed(), ["note 1", "note 4"]);
+        assert_eq!(scenario.delivered(), ["note 1", "note 4"]);
         // Each refused message is reported once.
         let mut refused = Vec::new();
         while refused.len() < 3 {
@@ -143,7 +143,7 @@ fn malformed_hellos_are_refused_with_the_reason() {
             change(&mut hello);
             hello
         };
-        let there = scenario.there();
+        let there = scenario.node_id();
         let last = SentRange { first: u64::MAX, next: u64::MAX };
         let ones = SentRange { first: 2, next: 1 };
         let lies = [
@@ -166,7 +166,7 @@ fn malformed_hellos_are_refused_with_the_reason() {
         ];
         for (lie, hello, why) in lies {
             // A ping keeps the first connection open.
-            first_line.write(&said(&Frame::Ping(1), b"")).await.unwrap();
+            first_line.write(&encode_frame(&Frame::Ping(1), b"")).await.unwrap();
             let before = (scenario.dropped("refused_other"), scenario.refused.borrow().len());
             let (mut line, answer) = scenario.greet(&hello).await;
             assert_eq!(answer, Err(why.clone()), "a hello {lie}");
@@ -199,7 +199,7 @@ fn malformed_hellos_are_refused_with_the_reason() {
         // The original connection is unaffected.
         first_line.write(&note(1, 2)).await.unwrap();
         sleep(ms(50)).await;
-        assert_eq!(scenario.believed(), ["note 1", "note 2"]);
+        assert_eq!(scenario.delivered(), ["note 1", "note 2"]);
     });
 }
 
@@ -217,7 +217,7 @@ fn link_cannot_start_with_sequence_numbers_near_overflow() {
                 line.end().await;
             }
         }
-        assert!(scenario.believed().is_empty());
+        assert!(scenario.delivered().is_empty());
         scenario.quiet().await;
     });
 }
@@ -241,7 +241,7 @@ fn a_million_messages_of_unknown_kinds_only_increment_a_counter() {
                 }
                 let all = |_: &World| scenario.dropped("no_handler") == MESSAGES;
                 scenario.world.wait_until(WAIT_TIMEOUT, all).await.expect("each drop should be counted");
-                assert!(scenario.believed().is_empty());
+                assert!(scenario.delivered().is_empty());
                 assert!(log.lines().len() <= 20, "{} lines: {:?}", log.lines().len(), log.lines());
                 drop(line);
                 scenario.quiet().await;
@@ -312,7 +312,7 @@ fn payloads_with_excessive_nesting_or_lengths_are_refused() {
                 let good = payload(&Plant(Tree::Branch(vec![Tree::Next(None), Tree::Leaf(vec![(); 9])])));
                 line.write(&tell(lane, 1, Plant::KIND, &good)).await.unwrap();
                 sleep(ms(50)).await;
-                assert_eq!(scenario.believed().len(), n + 1, "{lie}");
+                assert_eq!(scenario.delivered().len(), n + 1, "{lie}");
                 drop(line);
                 scenario.quiet().await;
             }
@@ -361,7 +361,7 @@ fn slow_or_idle_dialer_times_out_and_is_counted() {
         assert!((40..=42).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
         assert_eq!(scenario.dropped("stream_timeout"), before + 5);
         scenario.quiet().await;
-        assert!(scenario.believed().is_empty());
+        assert!(scenario.delivered().is_empty());
     });
 }
 
@@ -397,7 +397,7 @@ fn unread_responses_use_bounded_memory() {
         let ask = |number| {
             let what = MessageKind::Ask(Fetch::KIND, 60_000);
             let frame = Frame::Message { lane: Lane::Ordered, number, what, payload: &[] };
-            said(&frame, &payload(&Fetch(100_000)))
+            encode_frame(&frame, &payload(&Fetch(100_000)))
         };
         for number in 0..2000 {
             line.write(&ask(number)).await.unwrap();
@@ -417,7 +417,7 @@ fn unread_responses_use_bounded_memory() {
                 Frame::Answer { how: AnswerKind::Unfit, .. } => unfit += 1,
                 _ => continue,
             }
-            line.write(&said(&Frame::Answered(whole + unfit), &[])).await.unwrap();
+            line.write(&encode_frame(&Frame::Answered(whole + unfit), &[])).await.unwrap();
         }
         assert_eq!(unfit, lost);
     });
@@ -447,8 +447,8 @@ fn misplaced_encrypted_record_closes_the_connection() {
             line.end().await;
             assert_eq!(scenario.dropped("seal"), before + 1, "{lie}");
             let honest = usize::from(lie == "repeated");
-            assert_eq!(scenario.believed().len(), honest, "{lie}");
-            scenario.book.borrow_mut().retain(|(from, _)| from != "liar");
+            assert_eq!(scenario.delivered().len(), honest, "{lie}");
+            scenario.received_log.borrow_mut().retain(|(from, _)| from != "liar");
             drop((line, other));
             scenario.quiet().await;
         }
@@ -460,22 +460,22 @@ fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
     paused(async {
         let scenario = AttackScenario::new(false).await;
         let refused_at = |node: &Cluster| {
-            let desk = TestHandler::default();
-            let (refused, book) = (desk.refused.clone(), desk.book.clone());
-            let desk = desk.start();
-            node.serve_from::<Note>(desk.clone().recipient()).unwrap().detach();
-            node.subscribe_links(desk.recipient()).unwrap().detach();
-            (refused, book)
+            let handler = TestHandler::default();
+            let (refused, received_log) = (handler.refused.clone(), handler.received_log.clone());
+            let handler = handler.start();
+            node.serve_from::<Note>(handler.clone().recipient()).unwrap().detach();
+            node.subscribe_links(handler.recipient()).unwrap().detach();
+            (refused, received_log)
         };
         // Node 1 believes that node 0 has left, and node 0 is unaware of that.
-        let (there, book) = refused_at(&scenario.world.nodes[1]);
+        let (there, received_log) = refused_at(&scenario.world.nodes[1]);
         let lost = Link { loss: 1.0, ..Link::default() };
         for (from, to) in [(0, 1), (1, 0)] {
             scenario.world.network.set_link(addr(from), addr(to), lost.clone());
         }
-        let name = scenario.there().shared_name().clone();
+        let name = scenario.node_id().shared_name().clone();
         let left = Dead {
-            id: scenario.there(),
+            id: scenario.node_id(),
             incarnation: scenario.node().view().local().incarnation,
             from: name.clone(),
             by: name,
@@ -489,14 +489,14 @@ fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
         let told = peer.send(&Note(1)).unwrap();
         sleep(ms(500)).await;
         assert_eq!(scenario.refused.borrow()[0], ("n001".to_owned(), Refusal::Removed));
-        assert!(scenario.book.borrow().contains(&("n001".to_owned(), "removed".to_owned())));
+        assert!(scenario.received_log.borrow().contains(&("n001".to_owned(), "removed".to_owned())));
         assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::Removed));
-        assert!(book.borrow().is_empty(), "no message should be delivered");
+        assert!(received_log.borrow().is_empty(), "no message should be delivered");
 
         // A different node, which is not a member, takes over the address.
         scenario.world.nodes[1].shutdown().await;
         let other = scenario.world.renamed(1, "other").start().await.unwrap();
-        let (there, book) = refused_at(&other);
+        let (there, received_log) = refused_at(&other);
         scenario.refused.borrow_mut().clear();
         assert!(timeout(secs(60), told).await.expect("an outcome").is_err());
         assert_eq!(scenario.refused.borrow()[0], ("n001".to_owned(), Refusal::NotMe));
@@ -517,6 +517,6 @@ fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
         assert!(timeout(secs(60), told).await.expect("an outcome").is_err());
         assert_eq!(scenario.refused.borrow()[0], ("other".to_owned(), Refusal::Stranger));
         assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::Stranger));
-        assert!(book.borrow().is_empty(), "no message should be delivered");
+        assert!(received_log.borrow().is_empty(), "no message should be delivered");
     });
 }

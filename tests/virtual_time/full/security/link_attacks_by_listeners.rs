@@ -12,17 +12,17 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::lying_peer::{
-    Fetch, MIB, Note, Plant, Tree, WAIT_TIMEOUT, in_both, in_both_within, note, payload, received, said,
-    welcome_to, welcomed,
+    Fetch, MIB, Note, Plant, Tree, WAIT_TIMEOUT, encode_frame, encode_welcome, in_both, in_both_within, note,
+    payload, received, welcome_to,
 };
 use super::streams::framed;
 
 fn ack(next: u64, refused: &[u8]) -> Vec<u8> {
-    said(&Frame::Ack { lane: Lane::Ordered, next, refused }, b"")
+    encode_frame(&Frame::Ack { lane: Lane::Ordered, next, refused }, b"")
 }
 
 fn answer(number: u64, lane: Lane, question: u64, payload: &[u8]) -> Vec<u8> {
-    said(&Frame::Answer { number, lane, question, how: AnswerKind::Reply, payload: &[] }, payload)
+    encode_frame(&Frame::Answer { number, lane, question, how: AnswerKind::Reply, payload: &[] }, payload)
 }
 
 /// Returns frames that a dialled peer must not send, each with its drop reason. They assume that a message
@@ -38,12 +38,12 @@ fn denials() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("an ack of everything", ack(u64::MAX, &[]), "stream_refused"),
         (
             "an ack of another lane",
-            said(&Frame::Ack { lane: Lane::Urgent, next: 1, refused: &[] }, b""),
+            encode_frame(&Frame::Ack { lane: Lane::Urgent, next: 1, refused: &[] }, b""),
             "stream_refused",
         ),
         (
             "an ack of the bulk lane",
-            said(&Frame::Ack { lane: Lane::Bulk, next: 0, refused: &[] }, b""),
+            encode_frame(&Frame::Ack { lane: Lane::Bulk, next: 0, refused: &[] }, b""),
             "kind",
         ),
         ("half a receipt", ack(1, &[0, 0, 0]), "malformed"),
@@ -54,8 +54,8 @@ fn denials() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("an answer of another lane", answer(0, Lane::Urgent, 1, b"\0"), "stream_refused"),
         ("an answer of an unknown sort", how, "kind"),
         ("a message, the wrong way round", note(0, 1), "kind"),
-        ("a ping, the wrong way round", said(&Frame::Ping(1), b""), "kind"),
-        ("answers that have arrived", said(&Frame::Answered(0), b""), "kind"),
+        ("a ping, the wrong way round", encode_frame(&Frame::Ping(1), b""), "kind"),
+        ("answers that have arrived", encode_frame(&Frame::Answered(0), b""), "kind"),
         ("a length of 2^32 - 1", [&u32::MAX.to_le_bytes()[..], &[1; 100]].concat(), "too_long"),
         ("a long ack", framed(&[&[16, 1][..], &[0; 8], &[0; 300_000]].concat()), "too_long"),
         ("a long answer to what was never asked", answer(0, Lane::Bulk, 5, &[7; 2 << 20]), "stream_refused"),
@@ -86,8 +86,8 @@ fn invalid_responses_complete_no_message_and_close_the_connection() {
                 assert_eq!(peer.status().queued, 2, "{lie} should complete no message");
                 // The node redials, and the peer has forgotten the link, so the outcome of the messages is
                 // unknown.
-                let (mut line, _) = scenario.greeted().await;
-                line.write(&welcomed(vec![received(Some(0)), received(None)])).await.unwrap();
+                let (mut line, _) = scenario.accept_hello().await;
+                line.write(&encode_welcome(vec![received(Some(0)), received(None)])).await.unwrap();
                 sleep(ms(100)).await;
             };
             let (told, asked, ()) = tokio::join!(told, asked, lying);
@@ -111,7 +111,7 @@ fn duplicate_responses_complete_each_message_once() {
             sleep(ms(10)).await;
             // The peer acknowledges the message, then reports it as refused several times, and sends an
             // unsolicited pong.
-            for bytes in [ack(1, &[]), ack(1, &busy), ack(1, &[]), said(&Frame::Pong(7), b"")] {
+            for bytes in [ack(1, &[]), ack(1, &busy), ack(1, &[]), encode_frame(&Frame::Pong(7), b"")] {
                 line.write(&bytes).await.unwrap();
             }
             // The request is acknowledged, and answered twice with one number and once more with the next.
@@ -142,7 +142,7 @@ fn duplicate_responses_complete_each_message_once() {
 #[test]
 fn malformed_welcomes_are_refused_and_complete_no_message() {
     in_both(|mut scenario| async move {
-        let welcome = |next: &[u64]| welcomed(next.iter().map(|next| received(Some(*next))).collect());
+        let welcome = |next: &[u64]| encode_welcome(next.iter().map(|next| received(Some(*next))).collect());
         let lies = [
             ("no lanes", welcome(&[]), "stream_refused"),
             ("a lane too few", welcome(&[0]), "stream_refused"),
@@ -165,7 +165,7 @@ fn malformed_welcomes_are_refused_and_complete_no_message() {
             let peer = scenario.peer();
             let told = peer.send(&Note(1)).unwrap();
             let lying = async {
-                let (line, _) = scenario.greeted().await;
+                let (line, _) = scenario.accept_hello().await;
                 let took = scenario.assert_closed(line, lie, &bytes, reason).await;
                 assert!(took <= WAIT_TIMEOUT, "{lie}: {took:?}");
                 assert_eq!(peer.status().queued, 1, "{lie}");
@@ -194,7 +194,7 @@ fn large_responses_are_buffered_only_while_awaited() {
             // The node would replace a silent connection.
             for _ in 0..7 {
                 sleep(secs(1)).await;
-                line.write(&said(&Frame::Pong(1), b"")).await.unwrap();
+                line.write(&encode_frame(&Frame::Pong(1), b"")).await.unwrap();
             }
             // The request has timed out. The late response is still valid, and the connection stays open.
             for number in 0..3 {
@@ -228,7 +228,7 @@ fn dialled_peer_that_reads_nothing_fills_only_its_own_queue() {
             let large = Plant(Tree::Text("x".repeat(10_000), Vec::new()));
             let lying = async {
                 loop {
-                    let (mut line, hello) = scenario.greeted().await;
+                    let (mut line, hello) = scenario.accept_hello().await;
                     let _ = line.write(&welcome_to(&hello)).await;
                     let start = Instant::now();
                     // The node closes the connection and redials for as long as messages are pending.
@@ -237,7 +237,9 @@ fn dialled_peer_that_reads_nothing_fills_only_its_own_queue() {
                         let mut byte = [0];
                         let broken = match manner {
                             "reads a byte a second" => line.stream.read(&mut byte).await.is_err(),
-                            "sends pongs for ever" => line.write(&said(&Frame::Pong(1), b"")).await.is_err(),
+                            "sends pongs for ever" => {
+                                line.write(&encode_frame(&Frame::Pong(1), b"")).await.is_err()
+                            }
                             _ => false,
                         };
                         if broken {

@@ -1,4 +1,7 @@
 //! A malicious member with a hand-written link protocol, in a cluster with two honest nodes.
+//!
+//! The malicious member is named `liar`. It attacks node 0, which this file calls "the node". Node 1 is the honest
+//! peer, whose messages show that the node still works.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -92,7 +95,7 @@ pub(super) type ReceivedLog = Rc<RefCell<Vec<(String, String)>>>;
 
 #[derive(Default)]
 pub(super) struct TestHandler {
-    pub(super) book: ReceivedLog,
+    pub(super) received_log: ReceivedLog,
     pub(super) refused: Rc<RefCell<Vec<(String, Refusal)>>>,
 }
 
@@ -104,52 +107,55 @@ impl Actor for TestHandler {
 }
 
 impl TestHandler {
-    pub(super) fn write(&self, from: &NodeId, what: String) {
-        self.book.borrow_mut().push((from.name().to_owned(), what));
+    fn record(&self, from: &NodeId, entry: String) {
+        self.received_log.borrow_mut().push((from.name().to_owned(), entry));
     }
 }
 
 impl Handler<FromPeer<Note>> for TestHandler {
     type Result = ();
-    fn handle(&mut self, m: FromPeer<Note>, _: &mut Context<Self>) {
-        self.write(&m.from, format!("note {}", m.msg.0));
+    fn handle(&mut self, note: FromPeer<Note>, _: &mut Context<Self>) {
+        let Note(number) = note.msg;
+        self.record(&note.from, format!("note {number}"));
     }
 }
 
 impl Handler<FromPeer<Plant>> for TestHandler {
     type Result = ();
-    fn handle(&mut self, m: FromPeer<Plant>, _: &mut Context<Self>) {
-        self.write(&m.from, "plant".into());
+    fn handle(&mut self, plant: FromPeer<Plant>, _: &mut Context<Self>) {
+        self.record(&plant.from, "plant".into());
     }
 }
 
 impl Handler<FromPeer<Fetch>> for TestHandler {
     type Result = MessageResult<FromPeer<Fetch>>;
-    fn handle(&mut self, m: FromPeer<Fetch>, _: &mut Context<Self>) -> Self::Result {
-        MessageResult(Some(Bytes::from(vec![7; m.msg.0])))
+    fn handle(&mut self, request: FromPeer<Fetch>, _: &mut Context<Self>) -> Self::Result {
+        let Fetch(size) = request.msg;
+        let response = Bytes::from(vec![7; size]);
+        MessageResult(Some(response))
     }
 }
 
 impl Handler<Upload<Store>> for TestHandler {
     type Result = ResponseFuture<u64>;
-    fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
-        let (book, from) = (self.book.clone(), m.from.name().to_owned());
+    fn handle(&mut self, mut upload: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
+        let received_log = self.received_log.clone();
+        let from = upload.from.name().to_owned();
         Box::pin(async move {
-            if !m.head.read {
+            if !upload.head.read {
                 // Delay reading the body.
                 sleep(secs(300)).await;
             }
-            let mut read = 0;
-            while let Some(piece) = m.body.next().await {
-                match piece {
-                    Ok(piece) => read += piece.len() as u64,
-                    Err(_) => {
-                        book.borrow_mut().push((from, "cut".into()));
-                        return 0;
-                    }
-                }
+
+            let mut body_len = 0;
+            while let Some(chunk) = upload.body.next().await {
+                let Ok(chunk) = chunk else {
+                    received_log.borrow_mut().push((from, "cut".into()));
+                    return 0;
+                };
+                body_len += chunk.len() as u64;
             }
-            read
+            body_len
         })
     }
 }
@@ -161,7 +167,7 @@ impl Handler<LinkEvent> for TestHandler {
             LinkEvent::Refused { peer, why, .. } => {
                 self.refused.borrow_mut().push((peer.name().to_owned(), why));
             }
-            LinkEvent::Removed { by } => self.write(&by, "removed".into()),
+            LinkEvent::Removed { by } => self.record(&by, "removed".into()),
             _ => {}
         }
     }
@@ -171,6 +177,7 @@ impl Handler<LinkEvent> for TestHandler {
 pub(super) struct Line {
     pub(super) stream: Box<dyn Connection>,
     pub(super) seals: Option<memberlist_protocol::wire::encryption::StreamSeals>,
+    /// Plaintext that has been received, but not read yet.
     pub(super) opened: Vec<u8>,
 }
 
@@ -193,26 +200,32 @@ impl Line {
 
     pub(super) async fn read(&mut self, len: usize) -> io::Result<Vec<u8>> {
         while self.opened.len() < len {
-            match &mut self.seals {
-                None => {
-                    let mut some = [0; 4096];
-                    match self.stream.read(&mut some).await? {
-                        0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                        read => self.opened.extend_from_slice(&some[..read]),
-                    }
-                }
-                Some(seals) => {
-                    let len = self.stream.read_u16_le().await?;
-                    let mut record = vec![0; usize::from(len)];
-                    self.stream.read_exact(&mut record).await?;
-                    seals.open(&mut record).map_err(|_| io::ErrorKind::InvalidData)?;
-                    self.opened.extend_from_slice(&record);
-                }
-            }
+            self.receive_more().await?;
         }
         Ok(self.opened.drain(..len).collect())
     }
 
+    /// Buffers the next record of an encrypted stream, or the available bytes of an unencrypted stream.
+    async fn receive_more(&mut self) -> io::Result<()> {
+        if let Some(seals) = &mut self.seals {
+            let len = self.stream.read_u16_le().await?;
+            let mut record = vec![0; usize::from(len)];
+            self.stream.read_exact(&mut record).await?;
+            seals.open(&mut record).map_err(|_| io::ErrorKind::InvalidData)?;
+            self.opened.extend_from_slice(&record);
+            return Ok(());
+        }
+
+        let mut buffer = [0; 4096];
+        let len = self.stream.read(&mut buffer).await?;
+        if len == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        self.opened.extend_from_slice(&buffer[..len]);
+        Ok(())
+    }
+
+    /// Reads a frame, and returns it without its length prefix.
     pub(super) async fn frame(&mut self) -> io::Result<Vec<u8>> {
         let len = self.read(4).await?;
         let len = u32::from_le_bytes(*len.first_chunk().unwrap());
@@ -221,15 +234,16 @@ impl Line {
 
     /// Reads until the node closes the stream, and returns how long that takes.
     pub(super) async fn end(&mut self) -> Duration {
-        let (start, mut some) = (Instant::now(), vec![0; 4096]);
-        let closed = async { while matches!(self.stream.read(&mut some).await, Ok(1..)) {} };
+        let start = Instant::now();
+        let mut buffer = vec![0; 4096];
+        let closed = async { while matches!(self.stream.read(&mut buffer).await, Ok(1..)) {} };
         assert!(timeout(secs(180), closed).await.is_ok(), "the node did not close the connection");
         start.elapsed()
     }
 }
 
 /// Encodes a frame and its payload.
-pub(super) fn said(frame: &Frame<'_>, payload: &[u8]) -> Vec<u8> {
+pub(super) fn encode_frame(frame: &Frame<'_>, payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     frames::begin(frame, payload.len(), &mut out);
     out.extend_from_slice(payload);
@@ -237,8 +251,9 @@ pub(super) fn said(frame: &Frame<'_>, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes the welcome and the clock reading that start each connection.
-pub(super) fn welcomed(lanes: Vec<ReceivedRange>) -> Vec<u8> {
-    let mut bytes = framed(&codec::encode_welcome(&Ok(Welcome { lanes, limits: Limits::of(&config()) })));
+pub(super) fn encode_welcome(lanes: Vec<ReceivedRange>) -> Vec<u8> {
+    let welcome = Welcome { lanes, limits: Limits::of(&config()) };
+    let mut bytes = framed(&codec::encode_welcome(&Ok(welcome)));
     ClockFrame::Now(5000).begin(0, &mut bytes);
     bytes
 }
@@ -250,7 +265,7 @@ pub(super) fn received(next: Option<u64>) -> ReceivedRange {
 
 /// Encodes a welcome that acknowledges no new messages.
 pub(super) fn welcome_to(hello: &Hello) -> Vec<u8> {
-    welcomed(hello.lanes.iter().map(|sent| received(Some(sent.first))).collect())
+    encode_welcome(hello.lanes.iter().map(|sent| received(Some(sent.first))).collect())
 }
 
 /// Returns a valid hello that uses `number` for both the link and the connection.
@@ -278,11 +293,13 @@ pub(super) fn payload(value: &impl Serialize) -> Vec<u8> {
 pub(super) struct AttackScenario {
     pub(super) world: World,
     pub(super) endpoint: Arc<dyn Endpoint>,
-    pub(super) guard: PacketCodec,
+    pub(super) packet_codec: PacketCodec,
     pub(super) id: NodeId,
-    pub(super) book: ReceivedLog,
+    pub(super) received_log: ReceivedLog,
     pub(super) refused: Rc<RefCell<Vec<(String, Refusal)>>>,
+    /// The number of notes that the honest peer has sent.
     pub(super) notes: u64,
+    /// The connection number in the latest hello.
     pub(super) connection: u64,
     pub(super) incarnation: u32,
 }
@@ -298,41 +315,61 @@ pub(super) fn config() -> Config {
 }
 
 impl AttackScenario {
-    pub(super) async fn new(sealed: bool) -> Self {
+    pub(super) async fn new(is_encrypted: bool) -> Self {
         let mut world = World::new(5, config()).unrecorded();
         for i in 0..2 {
-            world.add(if sealed { with_key(&world, i, 3) } else { world.builder(i) }).await;
+            let builder = if is_encrypted { with_key(&world, i, 3) } else { world.builder(i) };
+            world.add(builder).await;
         }
         world.join_to(1, 0).await;
-        let at = SocketAddr::from(([10, 9, 9, 9], 7946));
-        let endpoint = world.network.bind(at).await.unwrap();
-        let ring = [key(3)];
-        let ring = sealed.then_some(&ring[..]);
-        let guard = PacketCodec::new(&config(), Labels::new(""), ring, EncryptionMode::Required).unwrap();
+
+        let address = SocketAddr::from(([10, 9, 9, 9], 7946));
+        let endpoint = world.network.bind(address).await.unwrap();
+        let keys = [key(3)];
+        let keys = is_encrypted.then_some(&keys[..]);
+        let packet_codec =
+            PacketCodec::new(&config(), Labels::new(""), keys, EncryptionMode::Required).unwrap();
         let id = NodeId::new("liar", RUN);
-        let desk = TestHandler::default();
-        let (book, refused) = (desk.book.clone(), desk.refused.clone());
-        let desk = desk.start();
+
+        let handler = TestHandler::default();
+        let received_log = handler.received_log.clone();
+        let refused = handler.refused.clone();
+        let handler = handler.start();
         let node = &world.nodes[0];
-        node.serve_from::<Note>(desk.clone().recipient()).unwrap().detach();
-        node.serve_from::<Plant>(desk.clone().recipient()).unwrap().detach();
-        node.serve_from::<Fetch>(desk.clone().recipient()).unwrap().detach();
-        node.serve_upload::<Store>(desk.clone().recipient()).unwrap().detach();
-        node.subscribe_links(desk.recipient()).unwrap().detach();
-        let mut scenario =
-            Self { world, endpoint, guard, id, book, refused, notes: 0, connection: 0, incarnation: 1 };
+        node.serve_from::<Note>(handler.clone().recipient()).unwrap().detach();
+        node.serve_from::<Plant>(handler.clone().recipient()).unwrap().detach();
+        node.serve_from::<Fetch>(handler.clone().recipient()).unwrap().detach();
+        node.serve_upload::<Store>(handler.clone().recipient()).unwrap().detach();
+        node.subscribe_links(handler.recipient()).unwrap().detach();
+
+        let mut scenario = Self {
+            world,
+            endpoint,
+            packet_codec,
+            id,
+            received_log,
+            refused,
+            notes: 0,
+            connection: 0,
+            incarnation: 1,
+        };
         scenario.join().await;
-        let three = |w: &World| w.nodes.iter().all(|node| node.view().alive_count() == 3);
-        scenario.world.wait_until(secs(20), three).await.unwrap();
+        let has_joined = |world: &World| world.nodes.iter().all(|node| node.view().alive_count() == 3);
+        scenario.world.wait_until(secs(20), has_joined).await.unwrap();
         scenario
     }
 
+    /// Announces the malicious member to the node in a push/pull.
     pub(super) async fn join(&mut self) {
         let mut line = self.open(StreamKind::PushPull).await;
+
         let member =
             Member::new(self.id.clone(), self.endpoint.local_addr(), self.incarnation, StdInstant::now());
-        let me = Remembered { alive: Alive::of(&member), state: MemberState::Alive };
-        line.write(&framed(&State::encode(header_of(self.id.clone()), [me].into_iter(), &[]))).await.unwrap();
+        let record = Remembered { alive: Alive::of(&member), state: MemberState::Alive };
+        let header = header_of(self.id.clone());
+        let state = State::encode(header, [record].into_iter(), &[]);
+
+        line.write(&framed(&state)).await.unwrap();
         line.frame().await.unwrap();
     }
 
@@ -340,7 +377,7 @@ impl AttackScenario {
         &self.world.nodes[0]
     }
 
-    pub(super) fn there(&self) -> NodeId {
+    pub(super) fn node_id(&self) -> NodeId {
         self.node().view().local().id.clone()
     }
 
@@ -348,13 +385,13 @@ impl AttackScenario {
     pub(super) async fn open(&mut self, kind: StreamKind) -> Line {
         let stream = self.endpoint.dial(addr(0)).await.unwrap();
         let mut line = Line { stream, seals: None, opened: Vec::new() };
-        match self.guard.open_stream(RUN) {
+        match self.packet_codec.open_stream(RUN) {
             StreamPreamble::Plain(head) => line.write(&[&head[..], &[kind.byte()]].concat()).await.unwrap(),
             StreamPreamble::Sealed(head, opening) => {
                 line.write(&head).await.unwrap();
-                let half = line.frame().await.unwrap();
-                let half = KeyShare::read(*half.first_chunk().unwrap());
-                line.seals = self.guard.seals().stream(b"", opening, half, StreamEnd::Dialled);
+                let response = line.frame().await.unwrap();
+                let key_share = KeyShare::read(*response.first_chunk().unwrap());
+                line.seals = self.packet_codec.seals().stream(b"", opening, key_share, StreamEnd::Dialled);
                 line.write(&[kind.byte()]).await.unwrap();
             }
             StreamPreamble::HashiCorp => unreachable!("these nodes speak the native wire"),
@@ -368,36 +405,40 @@ impl AttackScenario {
         loop {
             let accepted = poll_fn(|cx| self.endpoint.poll_accept(cx));
             let (stream, _) = timeout(secs(120), accepted).await.expect("the node should dial").unwrap();
-            if let Ok(accepted) = self.agree(stream).await {
+            if let Ok(accepted) = self.handshake(stream).await {
                 return accepted;
             }
         }
     }
 
-    pub(super) async fn agree(&mut self, stream: Box<dyn Connection>) -> io::Result<(Line, StreamKind)> {
+    /// Reads the preamble of an accepted stream, and completes the key exchange if the stream is encrypted.
+    async fn handshake(&mut self, stream: Box<dyn Connection>) -> io::Result<(Line, StreamKind)> {
         let mut line = Line { stream, seals: None, opened: Vec::new() };
         // The wire version and the flags.
         line.read(2).await?;
-        if self.guard.seals_out() {
+
+        if self.packet_codec.seals_out() {
             let opening = line.read(SEAL_HEAD).await?;
             let opening = Opening::read(*opening.first_chunk().unwrap());
-            let half = self.guard.seals().half(RUN);
-            line.write(&framed(&half.to_bytes())).await?;
-            line.seals = self.guard.seals().stream(b"", opening, half, StreamEnd::Accepted);
+            let key_share = self.packet_codec.seals().half(RUN);
+            line.write(&framed(&key_share.to_bytes())).await?;
+            line.seals = self.packet_codec.seals().stream(b"", opening, key_share, StreamEnd::Accepted);
             assert!(line.opened.is_empty(), "no data should precede the response");
         }
+
         let kind = line.read(1).await?[0];
         Ok((line, StreamKind::of(kind).unwrap()))
     }
 
     /// Accepts a link with a welcome that acknowledges no new messages.
     pub(super) async fn welcome(&mut self) -> (Line, Hello) {
-        let (mut line, hello) = self.greeted().await;
+        let (mut line, hello) = self.accept_hello().await;
         line.write(&welcome_to(&hello)).await.unwrap();
         (line, hello)
     }
 
-    pub(super) async fn greeted(&mut self) -> (Line, Hello) {
+    /// Accepts the next link that the node dials, and reads its hello without responding.
+    pub(super) async fn accept_hello(&mut self) -> (Line, Hello) {
         loop {
             let (mut line, kind) = self.accept().await;
             assert_eq!(kind, StreamKind::Link);
@@ -410,9 +451,10 @@ impl AttackScenario {
     /// Returns a valid hello for a new link without previous state.
     pub(super) fn hello(&mut self, carrier: Carrier) -> Hello {
         self.connection += 1;
-        hello(self.id.clone(), self.there(), carrier, self.connection)
+        hello(self.id.clone(), self.node_id(), carrier, self.connection)
     }
 
+    /// Dials a link with `hello`, and returns the node's welcome or refusal.
     pub(super) async fn greet(&mut self, hello: &Hello) -> (Line, Answer) {
         let mut line = self.open(StreamKind::Link).await;
         line.write(&framed(&codec::encode_hello(hello))).await.unwrap();
@@ -444,9 +486,9 @@ impl AttackScenario {
         let before = self.dropped(reason);
         // The node may have closed the stream before all is written.
         let _ = line.write(bytes).await;
-        let took = line.end().await;
+        let elapsed = line.end().await;
         assert_eq!(self.dropped(reason), before + 1, "{lie}: {:?}", self.node().metrics().dropped);
-        took
+        elapsed
     }
 
     pub(super) fn dropped(&self, reason: &str) -> u64 {
@@ -459,20 +501,26 @@ impl AttackScenario {
     }
 
     /// Returns the malicious member's messages that reached a handler.
-    pub(super) fn believed(&self) -> Vec<String> {
-        self.book.borrow().iter().filter(|(from, _)| from == "liar").map(|(_, what)| what.clone()).collect()
+    pub(super) fn delivered(&self) -> Vec<String> {
+        self.received_from("liar")
+    }
+
+    fn received_from(&self, sender: &str) -> Vec<String> {
+        let entries = self.received_log.borrow();
+        entries.iter().filter(|(from, _)| from == sender).map(|(_, entry)| entry.clone()).collect()
     }
 
     /// Asserts that the node still serves the messages and requests of an honest peer.
     pub(super) async fn serves(&mut self) {
-        let peer = self.world.nodes[1].peer(&self.there()).expect("the peer should be known");
+        let peer = self.world.nodes[1].peer(&self.node_id()).expect("the peer should be known");
         for _ in 0..3 {
             self.notes += 1;
-            let told = peer.send(&Note(self.notes)).expect("the queue should have capacity");
-            assert_eq!(timeout(secs(1), told).await.expect("timed out"), Ok(()));
+            let delivery = peer.send(&Note(self.notes)).expect("the queue should have capacity");
+            assert_eq!(timeout(secs(1), delivery).await.expect("timed out"), Ok(()));
         }
-        let asked = peer.ask(&Fetch(100), secs(1)).await;
-        assert_eq!(asked.unwrap().unwrap().len(), 100);
+
+        let response = peer.ask(&Fetch(100), secs(1)).await;
+        assert_eq!(response.unwrap().unwrap().len(), 100);
     }
 
     /// Asserts that the honest peer is served, each of its notes arrived once, nothing panicked, and no
@@ -480,9 +528,9 @@ impl AttackScenario {
     pub(super) async fn assert_unharmed(&mut self) {
         self.serves().await;
         sleep(ms(100)).await;
-        let honest: Vec<_> =
-            self.book.borrow().iter().filter(|(from, _)| from == "n001").map(|(_, n)| n.clone()).collect();
-        assert_eq!(honest, (1..=self.notes).map(|n| format!("note {n}")).collect::<Vec<_>>());
+        let expected: Vec<_> = (1..=self.notes).map(|number| format!("note {number}")).collect();
+        assert_eq!(self.received_from("n001"), expected);
+
         self.world.nodes[1].ping("n000", addr(0)).await.unwrap();
         let metrics = self.node().metrics();
         assert_eq!((metrics.restarts.values().sum::<u64>(), metrics.dropped["panicked"]), (0, 0));
@@ -501,27 +549,30 @@ impl AttackScenario {
         self.id = NodeId::new("liar", self.id.run() + 1);
         self.incarnation += 1;
         self.join().await;
-        let known = |w: &World| w.nodes[0].view().get("liar").is_some_and(|m| m.id == self.id);
-        self.world.wait_until(WAIT_TIMEOUT, known).await.expect("the name should be known");
+
+        let is_known =
+            |world: &World| world.nodes[0].view().get("liar").is_some_and(|member| member.id == self.id);
+        self.world.wait_until(WAIT_TIMEOUT, is_known).await.expect("the name should be known");
     }
 }
 
 /// Runs a test with and without encryption.
 pub(super) fn in_both<F: Future<Output = ()>>(test: impl Fn(AttackScenario) -> F) {
-    for sealed in [false, true] {
-        paused(async { test(AttackScenario::new(sealed).await).await });
+    for is_encrypted in [false, true] {
+        paused(async { test(AttackScenario::new(is_encrypted).await).await });
     }
 }
 
-/// Runs a test with and without encryption, and checks that peak memory is at most `most` bytes.
-pub(super) fn in_both_within<F: Future<Output = ()>>(most: u64, test: impl Fn(AttackScenario) -> F) {
+/// Runs a test with and without encryption, and checks that peak memory is at most `max_bytes` bytes.
+pub(super) fn in_both_within<F: Future<Output = ()>>(max_bytes: u64, test: impl Fn(AttackScenario) -> F) {
     let memory = measure(|| in_both(test));
-    assert!(memory.bytes_max <= most, "{memory:?}");
+    assert!(memory.bytes_max <= max_bytes, "{memory:?}");
 }
 
+/// Encodes the first frame of an upload from the malicious member to the node.
 pub(super) fn upload(scenario: &AttackScenario, kind: &str, head: &impl Serialize) -> Vec<u8> {
     let address =
-        codec::encode_address(&PayloadAddress::Direct { from: scenario.id.clone(), to: scenario.there() });
+        codec::encode_address(&PayloadAddress::Direct { from: scenario.id.clone(), to: scenario.node_id() });
     framed(&[&address[..], &[kind.len() as u8], kind.as_bytes(), &payload(head)].concat())
 }
 
@@ -534,10 +585,12 @@ pub(super) async fn begin(scenario: &mut AttackScenario, read: bool) -> (Line, R
     (line, codec::decode_receipt(receipt[0]).unwrap())
 }
 
-pub(super) fn note(number: u64, n: u64) -> Vec<u8> {
-    tell(Lane::Ordered, number, Note::KIND, &payload(&Note(n)))
+/// Encodes `Note(value)` as the message with the sequence number `number` on the ordered lane.
+pub(super) fn note(number: u64, value: u64) -> Vec<u8> {
+    tell(Lane::Ordered, number, Note::KIND, &payload(&Note(value)))
 }
 
+/// Encodes a message that expects no response.
 pub(super) fn tell(lane: Lane, number: u64, kind: &str, payload: &[u8]) -> Vec<u8> {
-    said(&Frame::Message { lane, number, what: MessageKind::Tell(kind), payload: &[] }, payload)
+    encode_frame(&Frame::Message { lane, number, what: MessageKind::Tell(kind), payload: &[] }, payload)
 }

@@ -8,11 +8,11 @@ use memberlist_protocol::wire::message::Receipt;
 use memberlist_tests::ms;
 use tokio::time::{sleep, timeout};
 
-use super::lying_peer::{Line, Note, in_both, note, payload, said, tell};
+use super::lying_peer::{Line, Note, encode_frame, in_both, note, payload, tell};
 
 fn request(number: u64, timeout_ms: u32) -> Vec<u8> {
     let what = MessageKind::Ask(Note::KIND, timeout_ms);
-    said(&Frame::Message { lane: Lane::Ordered, number, what, payload: &[] }, &payload(&Note(number)))
+    encode_frame(&Frame::Message { lane: Lane::Ordered, number, what, payload: &[] }, &payload(&Note(number)))
 }
 
 /// Reads until the node is silent. Returns the refused messages, and the numbers of the requests that got a response.
@@ -46,7 +46,7 @@ fn each_message_of_one_read_has_its_own_receipt() {
         line.write(&frames.concat()).await.unwrap();
 
         assert_eq!(outcomes(&mut line).await.0, [(1, Receipt::Undecodable), (5, Receipt::NoHandler)]);
-        assert_eq!(scenario.believed(), ["note 0", "note 2", "note 3", "note 4"]);
+        assert_eq!(scenario.delivered(), ["note 0", "note 2", "note 3", "note 4"]);
         let after = &scenario.node().metrics().lanes["ordered"];
         assert_eq!(after.received - before.received, 6);
         assert_eq!(after.received_bytes - before.received_bytes, 6);
@@ -62,7 +62,7 @@ fn each_request_of_one_read_has_its_own_deadline() {
         line.write(&frames.concat()).await.unwrap();
 
         assert_eq!(outcomes(&mut line).await, (Vec::new(), vec![1, 4]));
-        assert_eq!(scenario.believed(), ["note 1", "note 3", "note 4"]);
+        assert_eq!(scenario.delivered(), ["note 1", "note 3", "note 4"]);
     });
 }
 
@@ -74,7 +74,7 @@ fn gap_after_a_valid_message_closes_the_connection() {
             let line = scenario.link(Carrier::Main).await;
             scenario.assert_closed(line, "a gap", frames, "replayed").await;
             sleep(ms(50)).await;
-            assert_eq!(scenario.believed(), ["note 0"]);
+            assert_eq!(scenario.delivered(), ["note 0"]);
         });
     }
 }

@@ -66,25 +66,33 @@ struct ObservedNode {
 }
 
 impl ObservedNode {
-    async fn at(builder: ClusterBuilder) -> Self {
+    async fn start(builder: ClusterBuilder) -> Self {
         let node = builder.start().await.expect("the node should start");
-        let (bytes, ear) = record::<UserBytes>();
-        node.serve_bytes(ear.recipient()).expect("the node should be running").detach();
-        let (events, ear) = record::<MemberEvent>();
-        node.subscribe(ear.recipient(), Replay::None).expect("the node should be running").detach();
+        let (bytes, recorder) = record::<UserBytes>();
+        node.serve_bytes(recorder.recipient()).expect("the node should be running").detach();
+        let (events, recorder) = record::<MemberEvent>();
+        node.subscribe(recorder.recipient(), Replay::None).expect("the node should be running").detach();
         Self { node, bytes, events }
     }
 
+    fn sees(&self, name: &str, state: MemberState) -> bool {
+        self.node.view().get(name).is_some_and(|member| member.state == state)
+    }
+
     /// Returns the node state that replayed traffic must not change.
-    fn stands(&self) -> String {
-        let (view, metrics) = (self.node.view(), self.node.metrics());
+    fn snapshot(&self) -> String {
+        let view = self.node.view();
+        let metrics = self.node.metrics();
         let members: Vec<_> = view
             .all()
-            .map(|m| (m.id.clone(), m.state, m.incarnation, m.addr, m.meta.clone(), m.tags.clone()))
+            .map(|member| {
+                (&member.id, member.state, member.incarnation, member.addr, &member.meta, &member.tags)
+            })
             .collect();
-        let bytes: Vec<_> = self.bytes.borrow().iter().map(|m| m.bytes.len()).collect();
-        let keys: Vec<_> =
-            self.node.keyring().expect("the node should have a keyring").list().iter().map(Key::id).collect();
+        let bytes: Vec<_> = self.bytes.borrow().iter().map(|message| message.bytes.len()).collect();
+        let keyring = self.node.keyring().expect("the node should have a keyring");
+        let keys: Vec<_> = keyring.list().iter().map(Key::id).collect();
+
         format!(
             "{} {members:?} events {:?} bytes {bytes:?} health {} {keys:?} {:?} {:?} orders {} {} refuted {}",
             view.rev(),
@@ -101,19 +109,19 @@ impl ObservedNode {
 
 struct ReplayScenario {
     world: World,
-    seats: Vec<ObservedNode>,
+    nodes: Vec<ObservedNode>,
     tap: Tap,
     attacker: std::sync::Arc<dyn Endpoint>,
 }
 
 /// Returns a builder with the given label and key.
-fn builder(world: &World, i: usize, label: &str, n: u8) -> ClusterBuilder {
-    with_key(world, i, n).label(label)
+fn builder(world: &World, i: usize, label: &str, key_number: u8) -> ClusterBuilder {
+    with_key(world, i, key_number).label(label)
 }
 
 impl ReplayScenario {
     /// Starts a cluster and generates messages of every kind.
-    async fn set(seed: u64) -> Self {
+    async fn start(seed: u64) -> Self {
         let config = Config {
             push_pull_interval: secs(3),
             compress_streams: seed.is_multiple_of(2),
@@ -124,42 +132,65 @@ impl ReplayScenario {
         let tap = Tap::default();
         world.network.tap(tap.clone());
         let attacker = world.network.bind(outsider()).await.expect("a free address");
-        let mut stage = Self { world, seats: Vec::new(), tap, attacker };
+
+        let mut scenario = Self { world, nodes: Vec::new(), tap, attacker };
         for i in 0..=VICTIM {
-            let builder = builder(&stage.world, i, "ours", 1).meta(Bytes::from(format!("meta of {i}")));
-            stage.seats.push(ObservedNode::at(builder).await);
+            let builder = builder(&scenario.world, i, "ours", 1).meta(Bytes::from(format!("meta of {i}")));
+            scenario.nodes.push(ObservedNode::start(builder).await);
             if i > 0 {
-                stage.seats[i].node.join(&["10.0.0.1"]).await.expect("the join should succeed");
+                scenario.nodes[i].node.join(&["10.0.0.1"]).await.expect("the join should succeed");
             }
         }
-        let whole = |_: &World| stage.seats.iter().all(|seat| seat.node.view().alive_count() == NODES + 1);
-        stage.world.wait_until(secs(30), whole).await.expect("the cluster should form");
-        stage.live().await;
-        stage
+        scenario
+            .world
+            .wait_until(secs(30), |_| scenario.all_are_alive())
+            .await
+            .expect("the cluster should form");
+
+        scenario.generate_traffic().await;
+        scenario
     }
 
-    fn whole(&self) -> bool {
-        self.seats[..NODES].iter().all(|seat| seat.node.view().alive_count() == NODES)
+    /// Returns whether every node sees all members as alive, including the victim.
+    fn all_are_alive(&self) -> bool {
+        self.nodes.iter().all(|observed| observed.node.view().alive_count() == NODES + 1)
     }
 
-    async fn until_whole(&self) {
-        self.world.wait_until(secs(60), |_| self.whole()).await.expect("all members should rejoin");
+    fn survivors(&self) -> &[ObservedNode] {
+        &self.nodes[..NODES]
     }
 
-    async fn live(&self) {
-        let (seats, network) = (&self.seats, &self.world.network);
-        // Suspicions, and refutations.
+    async fn wait_for_survivors(&self) {
+        let have_converged =
+            |_: &World| self.survivors().iter().all(|observed| observed.node.view().alive_count() == NODES);
+        self.world.wait_until(secs(60), have_converged).await.expect("all members should rejoin");
+    }
+
+    async fn generate_traffic(&self) {
+        self.suspect_and_refute().await;
+        self.send_user_messages().await;
+        self.kill_victim().await;
+        self.rotate_and_revert().await;
+        self.wait_for_survivors().await;
+    }
+
+    async fn suspect_and_refute(&self) {
         let others: Vec<_> = (0..=VICTIM).filter(|i| *i != 2).map(addr).collect();
-        network.partition(&[addr(2)], &others);
-        let suspected =
-            |_: &World| seats[0].node.view().get("n002").is_some_and(|m| m.state == MemberState::Suspect);
-        self.world.wait_until(secs(20), suspected).await.expect("the member should be suspected");
-        network.heal();
-        let six = |_: &World| seats.iter().all(|seat| seat.node.view().alive_count() == NODES + 1);
-        self.world.wait_until(secs(60), six).await.expect("the suspicion should be refuted");
-        // User messages of each kind.
-        let id = |i: usize| seats[i].node.view().local().id.clone();
-        for (i, ObservedNode { node, .. }) in seats[..NODES].iter().enumerate() {
+        self.world.network.partition(&[addr(2)], &others);
+        let is_suspected = |_: &World| self.nodes[0].sees("n002", MemberState::Suspect);
+        self.world.wait_until(secs(20), is_suspected).await.expect("the member should be suspected");
+
+        self.world.network.heal();
+        self.world
+            .wait_until(secs(60), |_| self.all_are_alive())
+            .await
+            .expect("the suspicion should be refuted");
+    }
+
+    /// Sends user messages of each kind from every survivor.
+    async fn send_user_messages(&self) {
+        let id = |i: usize| self.nodes[i].node.view().local().id.clone();
+        for (i, ObservedNode { node, .. }) in self.survivors().iter().enumerate() {
             let to = (i + 1) % NODES;
             let peer = node.peer(&id(to)).expect("the peer should be known");
             peer.cast_bytes(Bytes::from(format!("cast by {i}"))).expect("the send should succeed");
@@ -174,39 +205,48 @@ impl ReplayScenario {
                 .expect("the value should be within the size limit");
             node.ping(&format!("n{to:03}"), addr(to)).await.expect("the node should respond");
         }
-        // A death.
-        seats[VICTIM].node.shutdown().await;
-        let dead = |_: &World| {
-            seats[..NODES]
-                .iter()
-                .all(|seat| seat.node.view().get("n005").is_some_and(|m| m.state == MemberState::Dead))
-        };
-        self.world.wait_until(secs(60), dead).await.expect("the member should be dead");
-        let forced = seats[0].node.force_leave("n005").await;
-        forced.expect("the member should be dead");
+    }
+
+    async fn kill_victim(&self) {
+        self.nodes[VICTIM].node.shutdown().await;
+        let is_dead =
+            |_: &World| self.survivors().iter().all(|observed| observed.sees("n005", MemberState::Dead));
+        self.world.wait_until(secs(60), is_dead).await.expect("the member should be dead");
+
+        self.nodes[0].node.force_leave("n005").await.expect("the member should be dead");
         sleep(secs(10)).await;
-        // Rotation requests of each kind, followed by a rotation back.
-        let leader = &seats[1].node;
-        let ring = leader.keyring().expect("the node should have a keyring");
-        for n in [2, 1] {
-            ring.rotate_cluster(leader, key(n), secs(30)).await.expect("all members should apply the change");
+    }
+
+    /// Sends rotation requests of each kind, and ends with the original key and label.
+    async fn rotate_and_revert(&self) {
+        let leader = &self.nodes[1].node;
+        let keyring = leader.keyring().expect("the node should have a keyring");
+        for key_number in [2, 1] {
+            keyring
+                .rotate_cluster(leader, key(key_number), secs(30))
+                .await
+                .expect("all members should apply the change");
         }
         for label in ["others", "ours"] {
             leader.relabel_cluster(label, secs(30)).await.expect("all members should apply the change");
         }
         leader.seal_cluster(secs(30)).await.expect("all members should apply the change");
         sleep(secs(20)).await;
-        self.until_whole().await;
     }
 
-    fn stand(&self) -> Vec<String> {
-        self.seats[..NODES].iter().map(ObservedNode::stands).collect()
+    fn snapshots(&self) -> Vec<String> {
+        self.survivors().iter().map(ObservedNode::snapshot).collect()
     }
 
+    fn packets_received(&self) -> u64 {
+        self.survivors().iter().map(|observed| observed.node.metrics().packets_received).sum()
+    }
+
+    /// Sums the drop counters of the survivors, by reason.
     fn dropped(&self) -> BTreeMap<&'static str, u64> {
         let mut sum = BTreeMap::new();
-        for seat in &self.seats[..NODES] {
-            let dropped = seat.node.metrics().dropped;
+        for observed in self.survivors() {
+            let dropped = observed.node.metrics().dropped;
             for reason in REASONS {
                 *sum.entry(reason).or_default() += dropped[reason];
             }
@@ -215,48 +255,53 @@ impl ReplayScenario {
     }
 
     fn dropped_since(&self, before: &BTreeMap<&'static str, u64>) -> BTreeMap<&'static str, u64> {
-        let since = self.dropped().into_iter().map(|(reason, n)| (reason, n - before[reason]));
-        since.filter(|(_, n)| *n > 0).collect()
+        let increases = self.dropped().into_iter().map(|(reason, count)| (reason, count - before[reason]));
+        increases.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// Replays datagrams, and asserts that all are dropped.
-    async fn play(&self, what: &str, datagrams: impl IntoIterator<Item = (SocketAddr, SocketAddr, Vec<u8>)>) {
-        self.play_late(what, datagrams, 0).await;
-    }
-
-    /// Like `play`, but allows up to `late` datagrams to be accepted because their originals were lost. They
-    /// must change nothing.
-    async fn play_late(
+    /// Replays datagrams, each given as `(from, to, bytes)`, and asserts that all are dropped.
+    async fn replay_datagrams(
         &self,
-        what: &str,
+        case: &str,
         datagrams: impl IntoIterator<Item = (SocketAddr, SocketAddr, Vec<u8>)>,
-        late: u64,
     ) {
-        let (before, stood) = (self.dropped(), self.stand());
-        let received =
-            || -> u64 { self.seats[..NODES].iter().map(|seat| seat.node.metrics().packets_received).sum() };
-        let start = received();
-        let mut played = 0;
+        self.replay_datagrams_allowing(case, datagrams, 0).await;
+    }
+
+    /// Like `replay_datagrams`, but allows up to `max_accepted` datagrams to be accepted because their originals
+    /// were lost. They must change nothing.
+    async fn replay_datagrams_allowing(
+        &self,
+        case: &str,
+        datagrams: impl IntoIterator<Item = (SocketAddr, SocketAddr, Vec<u8>)>,
+        max_accepted: u64,
+    ) {
+        let dropped_before = self.dropped();
+        let snapshots_before = self.snapshots();
+        let received_before = self.packets_received();
+
+        let mut replayed = 0;
         for (from, to, bytes) in datagrams {
             self.world.network.forge(&bytes, from, to).expect("the send should succeed");
-            played += 1;
-            if played % BATCH_SIZE == 0 {
+            replayed += 1;
+            if replayed % BATCH_SIZE == 0 {
                 sleep(ms(50)).await;
             }
         }
         // Wait for any refutations and gossip.
         sleep(secs(5)).await;
-        assert!(played > 0, "{what}: nothing was replayed");
-        assert!(received() - start >= played as u64, "{what}: not all arrived");
-        let counted = self.dropped_since(&before);
-        println!("{what}: {played} datagrams, dropped {counted:?}");
-        let opened = played as u64 - counted.values().sum::<u64>();
-        assert!(opened <= late, "{what}: {opened} of {played} were accepted, {counted:?}");
-        assert_eq!(self.stand(), stood, "{what}");
+
+        assert!(replayed > 0, "{case}: nothing was replayed");
+        assert!(self.packets_received() - received_before >= replayed as u64, "{case}: not all arrived");
+        let dropped = self.dropped_since(&dropped_before);
+        println!("{case}: {replayed} datagrams, dropped {dropped:?}");
+        let accepted = replayed as u64 - dropped.values().sum::<u64>();
+        assert!(accepted <= max_accepted, "{case}: {accepted} of {replayed} were accepted, {dropped:?}");
+        assert_eq!(self.snapshots(), snapshots_before, "{case}");
     }
 
     /// Dials `to`, sends `bytes`, and reads until the peer closes the stream.
-    async fn say(&self, to: SocketAddr, bytes: &[u8]) {
+    async fn replay_stream(&self, to: SocketAddr, bytes: &[u8]) {
         let dialled = self.attacker.dial(to).await;
         let mut stream = dialled.expect("the node should be listening");
         let _ = stream.write_all(bytes).await;
@@ -264,51 +309,57 @@ impl ReplayScenario {
         let _ = timeout(secs(30), stream.read_to_end(&mut Vec::new())).await;
     }
 
-    async fn say_all(&self, what: &str, streams: impl IntoIterator<Item = (SocketAddr, Vec<u8>)>) {
-        let (before, stood) = (self.dropped(), self.stand());
-        let mut played = 0;
+    /// Replays streams, each given as `(to, bytes)`, and asserts that all are dropped.
+    async fn replay_streams(&self, case: &str, streams: impl IntoIterator<Item = (SocketAddr, Vec<u8>)>) {
+        let dropped_before = self.dropped();
+        let snapshots_before = self.snapshots();
+
+        let mut replayed = 0;
         for (to, bytes) in streams {
-            self.say(to, &bytes).await;
-            played += 1;
+            self.replay_stream(to, &bytes).await;
+            replayed += 1;
         }
         sleep(secs(5)).await;
-        let counted = self.dropped_since(&before);
-        println!("{what}: {played} streams, dropped {counted:?}");
-        assert!(played > 0 && counted.values().sum::<u64>() >= played, "{what}: {played}, {counted:?}");
-        assert_eq!(self.stand(), stood, "{what}");
+
+        let dropped = self.dropped_since(&dropped_before);
+        println!("{case}: {replayed} streams, dropped {dropped:?}");
+        assert!(replayed > 0 && dropped.values().sum::<u64>() >= replayed, "{case}: {replayed}, {dropped:?}");
+        assert_eq!(self.snapshots(), snapshots_before, "{case}");
     }
 }
 
-/// Returns the recorded datagrams of the surviving nodes.
+/// Returns the recorded datagrams between members, including the victim.
 fn datagrams(tap: &Tap) -> Vec<TappedDatagram> {
-    let there: Vec<_> = (0..=VICTIM).map(addr).collect();
-    let recorded: Vec<_> =
-        tap.datagrams().into_iter().filter(|d| there.contains(&d.from) && there.contains(&d.to)).collect();
+    let members: Vec<_> = (0..=VICTIM).map(addr).collect();
+    let mut recorded = tap.datagrams();
+    recorded.retain(|datagram| members.contains(&datagram.from) && members.contains(&datagram.to));
     assert!(recorded.len() > 500 && tap.missed() == 0, "{}", recorded.len());
     recorded
 }
 
+/// Returns the recorded streams to the survivors.
 fn streams(tap: &Tap) -> Vec<TappedStream> {
-    let there: Vec<_> = (0..NODES).map(addr).collect();
-    let recorded: Vec<_> = tap.streams().into_iter().filter(|s| there.contains(&s.to)).collect();
+    let mut recorded = tap.streams();
+    recorded.retain(|stream| is_survivor(stream.to));
     assert!(recorded.len() > 100, "{}", recorded.len());
     recorded
 }
 
 /// Returns the address of the next live node.
-fn beside(to: SocketAddr) -> SocketAddr {
-    let at = (0..=VICTIM).position(|i| addr(i) == to).unwrap_or_default();
-    addr((at + 1) % NODES)
+fn next_survivor(address: SocketAddr) -> SocketAddr {
+    let index = (0..=VICTIM).position(|i| addr(i) == address).unwrap_or_default();
+    addr((index + 1) % NODES)
 }
 
-fn there(to: SocketAddr) -> bool {
-    (0..NODES).any(|i| addr(i) == to)
+fn is_survivor(address: SocketAddr) -> bool {
+    (0..NODES).any(|i| addr(i) == address)
 }
 
-fn flipped(bytes: &[u8], n: usize) -> Vec<u8> {
+/// Returns the bytes with one bit flipped, which `seed` selects.
+fn flipped(bytes: &[u8], seed: usize) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
-    let at = (n * 7919) % (bytes.len() * 8);
-    bytes[at / 8] ^= 1 << (at % 8);
+    let bit = (seed * 7919) % (bytes.len() * 8);
+    bytes[bit / 8] ^= 1 << (bit % 8);
     bytes
 }
 
@@ -322,21 +373,26 @@ fn is_for_anybody(packet: &[u8]) -> bool {
 fn replayed_packets_change_nothing_wherever_they_are_sent() {
     for seed in seeds(1..3) {
         paused(async {
-            let stage = ReplayScenario::set(seed).await;
-            let recorded = datagrams(&stage.tap);
-            let to_living = || recorded.iter().filter(|d| there(d.to));
+            let scenario = ReplayScenario::start(seed).await;
+            let recorded = datagrams(&scenario.tap);
+            let to_living = || recorded.iter().filter(|d| is_survivor(d.to));
             let again = to_living().map(|d| (d.from, d.to, d.bytes.to_vec()));
-            stage.play_late("again", again, stage.world.network.stats().cut).await;
+            scenario.replay_datagrams_allowing("again", again, scenario.world.network.stats().cut).await;
             let elsewhere = to_living().rev().map(|d| (outsider(), d.to, d.bytes.to_vec()));
-            stage.play("backwards, from elsewhere", elsewhere).await;
+            scenario.replay_datagrams("backwards, from elsewhere", elsewhere).await;
             let corrupted = to_living().enumerate().map(|(n, d)| (d.from, d.to, flipped(&d.bytes, n)));
-            stage.play("with a bit flipped", corrupted).await;
+            scenario.replay_datagrams("with a bit flipped", corrupted).await;
             // A packet encrypted for one node fails to decrypt on any other.
             let for_one = || recorded.iter().filter(|d| !is_for_anybody(&d.bytes));
-            stage.play("to others", for_one().map(|d| (d.from, beside(d.to), d.bytes.to_vec()))).await;
-            let back = recorded.iter().filter(|d| there(d.from));
-            stage.play("reflected", back.map(|d| (d.to, d.from, d.bytes.to_vec()))).await;
-            let dropped = stage.dropped();
+            scenario
+                .replay_datagrams(
+                    "to others",
+                    for_one().map(|d| (d.from, next_survivor(d.to), d.bytes.to_vec())),
+                )
+                .await;
+            let back = recorded.iter().filter(|d| is_survivor(d.from));
+            scenario.replay_datagrams("reflected", back.map(|d| (d.to, d.from, d.bytes.to_vec()))).await;
+            let dropped = scenario.dropped();
             for reason in ["seal", "replayed", "reflected"] {
                 assert!(dropped[reason] > 100, "{reason}: {dropped:?}");
             }
@@ -347,71 +403,74 @@ fn replayed_packets_change_nothing_wherever_they_are_sent() {
 #[test]
 fn replayed_packets_are_dropped_by_a_restarted_node() {
     paused(async {
-        let mut stage = ReplayScenario::set(3).await;
-        let recorded = datagrams(&stage.tap);
-        stage.seats[3].node.shutdown().await;
-        stage.seats[3] = ObservedNode::at(builder(&stage.world, 3, "ours", 1).rng_seed(99)).await;
-        stage.seats[3].node.join(&["10.0.0.1"]).await.expect("the join should succeed");
+        let mut scenario = ReplayScenario::start(3).await;
+        let recorded = datagrams(&scenario.tap);
+        scenario.nodes[3].node.shutdown().await;
+        scenario.nodes[3] = ObservedNode::start(builder(&scenario.world, 3, "ours", 1).rng_seed(99)).await;
+        scenario.nodes[3].node.join(&["10.0.0.1"]).await.expect("the join should succeed");
         sleep(secs(30)).await;
-        stage.until_whole().await;
+        scenario.wait_for_survivors().await;
         let for_one = recorded.iter().filter(|d| d.to == addr(3) && !is_for_anybody(&d.bytes));
-        stage.play("started anew", for_one.map(|d| (d.from, d.to, d.bytes.to_vec()))).await;
+        scenario.replay_datagrams("started anew", for_one.map(|d| (d.from, d.to, d.bytes.to_vec()))).await;
     });
 }
 
 #[test]
 fn a_recorded_ping_is_answered_once_elsewhere_and_changes_nothing() {
     paused(async {
-        let stage = ReplayScenario::set(4).await;
-        let heard =
-            |seat: &ObservedNode| seat.bytes.borrow().iter().filter(|m| m.bytes == TO_ANYBODY).count();
-        for seat in &stage.seats[..NODES] {
-            assert_eq!(heard(seat), 1, "each was sent one such message by its neighbour");
+        let scenario = ReplayScenario::start(4).await;
+        let heard = |observed: &ObservedNode| {
+            observed.bytes.borrow().iter().filter(|m| m.bytes == TO_ANYBODY).count()
+        };
+        for observed in &scenario.nodes[..NODES] {
+            assert_eq!(heard(observed), 1, "each was sent one such message by its neighbour");
         }
-        let recorded = datagrams(&stage.tap);
+        let recorded = datagrams(&scenario.tap);
         let for_anybody: Vec<_> =
-            recorded.iter().filter(|d| is_for_anybody(&d.bytes) && there(d.to)).cloned().collect();
+            recorded.iter().filter(|d| is_for_anybody(&d.bytes) && is_survivor(d.to)).cloned().collect();
         assert!(for_anybody.len() >= NODES, "{}", for_anybody.len());
-        let stood = stage.stand();
+        let snapshots_before = scenario.snapshots();
         // In the second round, the new receiver has also seen each packet.
         for _ in 0..2 {
             for d in &for_anybody {
-                stage
+                scenario
                     .world
                     .network
-                    .forge(&d.bytes, outsider(), beside(d.to))
+                    .forge(&d.bytes, outsider(), next_survivor(d.to))
                     .expect("the send should succeed");
             }
             sleep(secs(5)).await;
         }
-        assert_eq!(stage.stand(), stood);
+        assert_eq!(scenario.snapshots(), snapshots_before);
     });
 }
 
 #[test]
 fn replayed_streams_change_nothing_wherever_they_are_sent() {
     paused(async {
-        let stage = ReplayScenario::set(5).await;
-        let recorded = streams(&stage.tap);
+        let scenario = ReplayScenario::start(5).await;
+        let recorded = streams(&scenario.tap);
         let dialled = |s: &TappedStream| s.of(true);
-        stage.say_all("again", recorded.iter().map(|s| (s.to, dialled(s)))).await;
-        stage.say_all("to others", recorded.iter().map(|s| (beside(s.to), dialled(s)))).await;
-        let back = recorded.iter().filter(|s| there(s.from));
-        stage.say_all("reflected", back.map(|s| (s.from, dialled(s)))).await;
+        scenario.replay_streams("again", recorded.iter().map(|s| (s.to, dialled(s)))).await;
+        scenario
+            .replay_streams("to others", recorded.iter().map(|s| (next_survivor(s.to), dialled(s))))
+            .await;
+        let back = recorded.iter().filter(|s| is_survivor(s.from));
+        scenario.replay_streams("reflected", back.map(|s| (s.from, dialled(s)))).await;
         // A flipped bit in a record's length may only make the node wait for more data.
         let corrupted = recorded.iter().enumerate().map(|(n, s)| (s.to, flipped(&dialled(s), n)));
-        stage.say_all("with a bit flipped", corrupted).await;
+        scenario.replay_streams("with a bit flipped", corrupted).await;
         let answers = recorded.iter().filter(|s| !s.of(false).is_empty());
-        stage.say_all("what was answered", answers.map(|s| (s.to, s.of(false)))).await;
+        scenario.replay_streams("what was answered", answers.map(|s| (s.to, s.of(false)))).await;
     });
 }
 
 #[test]
 fn replayed_response_from_a_dead_members_address_fails_to_decrypt() {
     paused(async {
-        let stage = ReplayScenario::set(6).await;
-        let stood = stage.stand();
-        let answers: Vec<_> = stage
+        let scenario = ReplayScenario::start(6).await;
+        let snapshots_before = scenario.snapshots();
+        let answers: Vec<_> = scenario
             .tap
             .streams()
             .into_iter()
@@ -420,7 +479,7 @@ fn replayed_response_from_a_dead_members_address_fails_to_decrypt() {
             .take(50)
             .collect();
         assert!(answers.len() > 20);
-        let place = stage.world.network.bind(addr(VICTIM)).await.expect("the address should be free");
+        let place = scenario.world.network.bind(addr(VICTIM)).await.expect("the address should be free");
         for answer in answers {
             let answering = async {
                 let (mut stream, _) =
@@ -430,23 +489,23 @@ fn replayed_response_from_a_dead_members_address_fails_to_decrypt() {
             };
             let at = addr(VICTIM).to_string();
             let seeds = [at.as_str()];
-            let (joined, ()) = tokio::join!(stage.seats[0].node.join(&seeds), answering);
+            let (joined, ()) = tokio::join!(scenario.nodes[0].node.join(&seeds), answering);
             let error = joined.expect_err("decryption should fail");
             assert!(!matches!(error, JoinError::Timeout), "{error:?}");
         }
         sleep(secs(5)).await;
-        assert_eq!(stage.stand(), stood);
+        assert_eq!(scenario.snapshots(), snapshots_before);
     });
 }
 
 #[test]
 fn neighbours_with_the_same_key_or_the_same_label_change_nothing() {
     paused(async {
-        let stage = ReplayScenario::set(7).await;
+        let scenario = ReplayScenario::start(7).await;
         for (first, label, n, reason) in [(10, "them", 1, "label"), (20, "ours", 9, "sealed")] {
             let mut others = Vec::new();
             for i in first..first + 3 {
-                others.push(ObservedNode::at(builder(&stage.world, i, label, n)).await);
+                others.push(ObservedNode::start(builder(&scenario.world, i, label, n)).await);
             }
             for other in &others[1..] {
                 other.node.join(&[&addr(first).to_string()]).await.expect("the join should succeed");
@@ -457,12 +516,12 @@ fn neighbours_with_the_same_key_or_the_same_label_change_nothing() {
             sleep(secs(20)).await;
             let theirs: Vec<_> = (first..first + 3).map(addr).collect();
             let packets: Vec<_> =
-                stage.tap.datagrams().into_iter().filter(|d| theirs.contains(&d.from)).collect();
+                scenario.tap.datagrams().into_iter().filter(|d| theirs.contains(&d.from)).collect();
             assert!(packets.iter().any(|d| is_for_anybody(&d.bytes)), "{label}");
-            let before = stage.dropped()[reason];
+            let before = scenario.dropped()[reason];
             let at = |d: &TappedDatagram| addr(d.bytes.len() % NODES);
-            stage.play(label, packets.iter().map(|d| (d.from, at(d), d.bytes.to_vec()))).await;
-            assert!(stage.dropped()[reason] >= before + packets.len() as u64);
+            scenario.replay_datagrams(label, packets.iter().map(|d| (d.from, at(d), d.bytes.to_vec()))).await;
+            assert!(scenario.dropped()[reason] >= before + packets.len() as u64);
             if reason == "label" {
                 // Also overwrite the foreign label with this cluster's label. The original label is
                 // authenticated.
@@ -471,12 +530,15 @@ fn neighbours_with_the_same_key_or_the_same_label_change_nothing() {
                     bytes[3..7].copy_from_slice(b"ours");
                     bytes
                 };
-                let before = stage.dropped()["seal"];
-                stage.play("relabelled", packets.iter().map(|d| (d.from, at(d), relabelled(d)))).await;
-                assert!(stage.dropped()["seal"] >= before + packets.len() as u64);
+                let before = scenario.dropped()["seal"];
+                scenario
+                    .replay_datagrams("relabelled", packets.iter().map(|d| (d.from, at(d), relabelled(d))))
+                    .await;
+                assert!(scenario.dropped()["seal"] >= before + packets.len() as u64);
             }
-            let said: Vec<_> = stage.tap.streams().into_iter().filter(|s| theirs.contains(&s.from)).collect();
-            stage.say_all(label, said.iter().map(|s| (addr(1), s.of(true)))).await;
+            let said: Vec<_> =
+                scenario.tap.streams().into_iter().filter(|s| theirs.contains(&s.from)).collect();
+            scenario.replay_streams(label, said.iter().map(|s| (addr(1), s.of(true)))).await;
             for other in others {
                 assert_eq!(other.node.view().alive_count(), 3);
                 assert_eq!(other.node.sealing(), EncryptionMode::Required);

@@ -33,8 +33,10 @@ async fn cluster(seed: u64, n: usize, config: Config) -> World {
     world
 }
 
-pub(super) async fn agree(world: &World, n: usize) -> bool {
-    world.wait_until(secs(60), |w| (0..n).all(|i| w.all_hold(0..n, i, MemberState::Alive))).await.is_some()
+/// Waits until the first `count` nodes see each other as alive. Returns `false` on a timeout.
+pub(super) async fn agree(world: &World, count: usize) -> bool {
+    let all_are_alive = |world: &World| (0..count).all(|i| world.all_hold(0..count, i, MemberState::Alive));
+    world.wait_until(secs(60), all_are_alive).await.is_some()
 }
 
 /// Returns a node's keys, primary key first.

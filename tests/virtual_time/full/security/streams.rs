@@ -35,7 +35,8 @@ pub(super) fn head(kind: StreamKind) -> Vec<u8> {
 }
 
 pub(super) fn framed(body: &[u8]) -> Vec<u8> {
-    [&u32::try_from(body.len()).expect("a valid length").to_le_bytes()[..], body].concat()
+    let len = u32::try_from(body.len()).expect("a valid length");
+    [&len.to_le_bytes()[..], body].concat()
 }
 
 /// Encodes the push/pull state of a tentative joiner with `members` members.
@@ -48,22 +49,26 @@ pub(super) fn joiner(members: usize) -> Bytes {
 pub(super) fn state_of(members: usize, tentative: bool) -> Bytes {
     let header = StateHeader { tentative, ..header_of(NodeId::new("stranger", 1)) };
     let now = std::time::Instant::now();
-    let member = |i: usize| {
-        let name = if i == 0 { "stranger".to_owned() } else { format!("made-up-{i}") };
-        let at = SocketAddr::from(([10, 5, (i / 250) as u8, (i % 250) as u8], 9));
-        let mut member = Member::new(NodeId::new(name, 1), at, 1, now);
-        // Random bytes are incompressible.
-        let mut meta = [0; 100];
-        Xoshiro256PlusPlus::seed_from_u64(i as u64).fill_bytes(&mut meta);
-        member.meta = Bytes::copy_from_slice(&meta).into();
-        member
-    };
-    let members =
-        (0..members).map(|i| Remembered { alive: Alive::of(&member(i)), state: MemberState::Alive });
+    let members = (0..members).map(|index| made_up_member(index, now));
     State::encode(header, members, &[])
 }
 
+/// Returns the record of an alive member with 100 bytes of metadata. Member 0 is the sender of the state.
+fn made_up_member(index: usize, now: std::time::Instant) -> Remembered {
+    let name = if index == 0 { "stranger".to_owned() } else { format!("made-up-{index}") };
+    let address = SocketAddr::from(([10, 5, (index / 250) as u8, (index % 250) as u8], 9));
+    let mut member = Member::new(NodeId::new(name, 1), address, 1, now);
+
+    // Random bytes are incompressible.
+    let mut meta = [0; 100];
+    Xoshiro256PlusPlus::seed_from_u64(index as u64).fill_bytes(&mut meta);
+    member.meta = Bytes::copy_from_slice(&meta).into();
+
+    Remembered { alive: Alive::of(&member), state: MemberState::Alive }
+}
+
 pub(super) async fn start(world: &World, name: &str, bind: &str, label: &str, config: Config) -> Cluster {
-    let node = world.renamed(0, name).config(config).bind(at(bind)).label(label);
-    node.rng_seed(name.bytes().map(u64::from).sum()).start().await.expect("the node should start")
+    let builder = world.renamed(0, name).config(config).bind(at(bind)).label(label);
+    let seed = name.bytes().map(u64::from).sum();
+    builder.rng_seed(seed).start().await.expect("the node should start")
 }

@@ -25,6 +25,7 @@ impl PeerMessage for Double {
     const KIND: &'static str = "double/1";
 }
 
+/// The head of an upload. The response is the sum of the body's bytes, and whether the body was complete.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "(u64, bool)")]
 pub(super) struct Store;
@@ -35,7 +36,7 @@ impl PeerMessage for Store {
 
 #[derive(Default)]
 pub(super) struct TestHandler {
-    pub(super) heard: Rc<RefCell<Vec<u64>>>,
+    pub(super) received: Rc<RefCell<Vec<u64>>>,
 }
 
 impl Actor for TestHandler {
@@ -44,35 +45,34 @@ impl Actor for TestHandler {
 
 impl Handler<Double> for TestHandler {
     type Result = u64;
-    fn handle(&mut self, Double(n): Double, _: &mut Context<Self>) -> u64 {
-        self.heard.borrow_mut().push(n);
-        n * 2
+    fn handle(&mut self, Double(number): Double, _: &mut Context<Self>) -> u64 {
+        self.received.borrow_mut().push(number);
+        number * 2
     }
 }
 
 impl Handler<Upload<Store>> for TestHandler {
     type Result = ResponseFuture<(u64, bool)>;
-    fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, mut upload: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
         Box::pin(async move {
             let mut sum = 0;
-            while let Some(piece) = m.body.next().await {
-                match piece {
-                    Ok(piece) => sum += piece.iter().map(|byte| u64::from(*byte)).sum::<u64>(),
-                    Err(_) => return (sum, false),
-                }
+            while let Some(chunk) = upload.body.next().await {
+                let Ok(chunk) = chunk else { return (sum, false) };
+                sum += chunk.iter().map(|byte| u64::from(*byte)).sum::<u64>();
             }
             (sum, true)
         })
     }
 }
 
+/// Serves [`Double`] and [`Store`] on a node. Returns the log of the numbers that the node is asked to double.
 pub(super) fn serve(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
-    let desk = TestHandler::default();
-    let heard = desk.heard.clone();
-    let desk = desk.start();
-    node.serve::<Double>(desk.clone().recipient()).expect("the node should be running").detach();
-    node.serve_upload::<Store>(desk.recipient()).expect("the node should be running").detach();
-    heard
+    let handler = TestHandler::default();
+    let received = handler.received.clone();
+    let handler = handler.start();
+    node.serve::<Double>(handler.clone().recipient()).expect("the node should be running").detach();
+    node.serve_upload::<Store>(handler.recipient()).expect("the node should be running").detach();
+    received
 }
 
 pub(super) fn peer(from: &Cluster, to: &Cluster) -> Peer {

@@ -17,7 +17,7 @@ fn malicious_uploads_use_bounded_memory_and_time() {
         // Malformed heads.
         let address = codec::encode_address(&PayloadAddress::Direct {
             from: scenario.id.clone(),
-            to: scenario.there(),
+            to: scenario.node_id(),
         });
         let broadcast = codec::encode_address(&PayloadAddress::Broadcast {
             origin: scenario.id.clone(),
@@ -70,7 +70,7 @@ fn malicious_uploads_use_bounded_memory_and_time() {
             .await;
         assert!(took <= secs(61), "{took:?}");
         sleep(ms(10)).await;
-        assert_eq!(scenario.believed(), ["cut"; 3], "each handler should see a truncated body");
+        assert_eq!(scenario.delivered(), ["cut"; 3], "each handler should see a truncated body");
         // An endless upload to a handler that does not read can fill only the window.
         let (mut line, _) = begin(&mut scenario, false).await;
         let mut written = 0;
@@ -94,7 +94,7 @@ fn one_peer_does_not_take_all_of_a_handlers_uploads() {
             lines.push(line);
         }
         assert_eq!(lines.len(), 64, "one peer should get half of a handler's upload capacity");
-        let peer = scenario.world.nodes[1].peer(&scenario.there()).unwrap();
+        let peer = scenario.world.nodes[1].peer(&scenario.node_id()).unwrap();
         let body = futures_util::stream::iter([Ok(Bytes::from_static(b"honest"))]);
         assert_eq!(peer.upload(&Store { read: true }, body).await, Ok(6));
     });
