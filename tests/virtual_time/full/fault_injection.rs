@@ -29,13 +29,15 @@ struct Parcel(u64);
 
 /// Records the numbers of the notes and parcels that a node receives after this call.
 fn listen(node: &Cluster) -> Records<u64> {
-    let heard = Records::default();
-    let (notes, parcels) = (heard.clone(), heard.clone());
-    let notes = Recorder::spawn(move |note: Note| notes.borrow_mut().push(note.0));
-    let parcels = Recorder::spawn(move |parcel: Upload<Parcel>| parcels.borrow_mut().push(parcel.head.0));
-    node.serve(notes.recipient()).unwrap().detach();
-    node.serve_upload(parcels.recipient()).unwrap().detach();
-    heard
+    let received = Records::default();
+    let notes = received.clone();
+    let on_note = Recorder::spawn(move |Note(number): Note| notes.borrow_mut().push(number));
+    let parcels = received.clone();
+    let on_parcel = Recorder::spawn(move |parcel: Upload<Parcel>| parcels.borrow_mut().push(parcel.head.0));
+
+    node.serve(on_note.recipient()).unwrap().detach();
+    node.serve_upload(on_parcel.recipient()).unwrap().detach();
+    received
 }
 
 /// Waits until `node` sees the member `name` in `state`.

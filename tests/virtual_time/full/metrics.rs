@@ -179,14 +179,17 @@ fn schedule_metrics_are_exported_only_while_they_have_a_value() {
 
 /// Scrapes a node three times in ten seconds. Returns the last scrape and the metrics recorded for it.
 fn scraped(recommended: bool) -> (String, Metrics) {
-    let (mut text, mut value) = (String::new(), Metrics::default());
+    let mut text = String::new();
+    let mut value = Metrics::default();
     with_cluster(21, Config::lan(), 3, async |world| {
         let mut builder = PrometheusBuilder::new().with_recommended_naming(recommended);
         for (name, bounds) in histograms() {
             builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &bounds).expect("buckets");
         }
-        let (recorder, reporter) = (builder.build_recorder(), Reporter::new(&[("node", "a")]));
+        let recorder = builder.build_recorder();
+        let reporter = Reporter::new(&[("node", "a")]);
         metrics::with_local_recorder(&recorder, Metrics::describe);
+
         for seconds in [0, 3, 7] {
             sleep(secs(seconds)).await;
             value = metrics(&world, 0);
@@ -276,13 +279,15 @@ fn documented() -> BTreeMap<String, [String; 3]> {
     let text = include_str!("../../../docs/metrics.md");
     let (_, text) = text.split_once("## All metrics").expect("the section with all metrics");
     let rows = text.lines().filter(|line| line.starts_with("| `memberlist_"));
-    rows.map(|line| {
-        let mut cells = line.split('|').skip(1).map(|cell| cell.replace('`', "").trim().to_owned());
-        let mut next = || cells.next().expect("a cell");
-        let (name, kind, unit, labels) = (next(), next(), next(), next());
-        (name, [kind.split(',').next().unwrap_or_default().to_owned(), unit, labels])
-    })
-    .collect()
+    rows.map(parse_row).collect()
+}
+
+/// Returns the name in a row of the table of metrics, with the kind, unit and labels.
+fn parse_row(row: &str) -> (String, [String; 3]) {
+    let cells: Vec<_> = row.split('|').skip(1).map(|cell| cell.replace('`', "").trim().to_owned()).collect();
+    let [name, kind, unit, labels] = cells.first_chunk().expect("a cell").clone();
+    let kind = kind.split(',').next().unwrap_or_default().to_owned();
+    (name, [kind, unit, labels])
 }
 
 #[test]

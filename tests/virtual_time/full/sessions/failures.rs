@@ -95,7 +95,9 @@ async fn deploy_under_traffic(cluster: &TestCluster, deploy: &Deploy) {
     let sites = ready_sites(cluster);
     assert_eq!(sites.len(), 3);
     assert!(sessions.len() > 10, "{} sessions", sessions.len());
-    sessions.iter().for_each(|(cookie, user)| assert_on(&sites, cookie, *user));
+    for (cookie, user) in &sessions {
+        assert_on(&sites, cookie, *user);
+    }
 }
 
 #[cluster_test(seeds = 5)]

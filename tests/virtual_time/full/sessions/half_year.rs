@@ -136,9 +136,13 @@ impl Simulation {
     }
 
     async fn deploy(&mut self) {
-        (0..3).for_each(|number| self.retire(number));
+        for number in 0..3 {
+            self.retire(number);
+        }
         self.cluster.rolling_deploy(self.app()).await;
-        (0..3).for_each(|number| self.set_clock(number));
+        for number in 0..3 {
+            self.set_clock(number);
+        }
     }
 
     async fn crash(&mut self) {

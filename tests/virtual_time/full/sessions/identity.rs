@@ -37,12 +37,18 @@ async fn send(
         .route("/password", web::to(change_password))
         .route("/me", web::to(async |identity: Identity| identity.id().unwrap()))
         .route("/logout", web::to(async |identity: Identity| (identity.logout(), "").1));
-    let request =
-        cookie.into_iter().fold(TestRequest::with_uri(uri), |request, cookie| request.cookie(cookie.clone()));
-    let response = call_service(&init_service(app).await, request.to_request()).await;
-    let (status, cookie) =
-        (response.status().as_u16(), response.response().cookies().next().map(Cookie::into_owned));
-    (status, String::from_utf8(read_body(response).await.to_vec()).unwrap(), cookie)
+
+    let mut request = TestRequest::with_uri(uri);
+    if let Some(cookie) = cookie {
+        request = request.cookie(cookie.clone());
+    }
+    let service = init_service(app).await;
+    let response = call_service(&service, request.to_request()).await;
+
+    let status = response.status().as_u16();
+    let cookie = response.response().cookies().next().map(Cookie::into_owned);
+    let body = read_body(response).await;
+    (status, String::from_utf8(body.to_vec()).unwrap(), cookie)
 }
 
 #[cluster_test]

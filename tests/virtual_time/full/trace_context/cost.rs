@@ -33,7 +33,10 @@ enum Tracing {
 fn ask_repeatedly(tracing: Tracing, version: u8, count: usize, len: usize, tap: Option<Tap>) {
     paused(async {
         let mut world = World::new(1, silent()).unrecorded();
-        tap.into_iter().for_each(|tap| world.network.tap(tap));
+        if let Some(tap) = tap {
+            world.network.tap(tap);
+        }
+
         for (i, version) in [(0, 4), (1, version)] {
             let builder = world.builder(i).max_wire_version(version);
             let builder = match tracing {
@@ -45,9 +48,11 @@ fn ask_repeatedly(tracing: Tracing, version: u8, count: usize, len: usize, tap: 
         }
         world.join_first().await;
         tokio::time::sleep(SETTLE_TIME).await;
-        let (to, message) = (peer(&world.nodes[0], &world.nodes[1]), Probe("x".repeat(len)));
+
+        let receiver = peer(&world.nodes[0], &world.nodes[1]);
+        let request = Probe("x".repeat(len));
         for _ in 0..count {
-            assert_eq!(to.ask(&message, TIMEOUT).await, Ok(None));
+            assert_eq!(receiver.ask(&request, TIMEOUT).await, Ok(None));
         }
     });
 }

@@ -92,7 +92,8 @@ async fn order_twice(
 ) -> String {
     let span = continue_trace("POST", request.headers().get("traceparent").unwrap().to_str().unwrap());
     let respond = async {
-        let (orders, order) = (services.find::<Order>("orders").unwrap(), Order(user.into_inner()));
+        let orders = services.find::<Order>("orders").unwrap();
+        let order = Order(user.into_inner());
         orders.ask(&order, TIMEOUT).await.unwrap();
         first_host.stop_hosting().await;
         orders.ask(&order, TIMEOUT).await.unwrap().to_string()

@@ -69,7 +69,7 @@ impl Script {
     }
 
     pub fn has(&self, step: &str) -> bool {
-        self.text.split(' ').any(|own| own == step)
+        self.text.split(' ').any(|word| word == step)
     }
 
     /// Returns each step with its argument.
@@ -97,7 +97,7 @@ impl Response {
     }
 
     pub fn header(&self, name: &str) -> Vec<&str> {
-        self.headers.iter().filter(|header| header.0 == name).map(|header| &*header.1).collect()
+        self.headers.iter().filter(|(key, _)| key == name).map(|(_, value)| value.as_str()).collect()
     }
 
     pub fn cookie_with_attributes(&self) -> Option<Cookie<'_>> {
@@ -181,8 +181,8 @@ impl Site {
             Adapter::Tower => tower::worker(&self.store, &self.settings),
         });
 
-        // Tokio would otherwise interrupt a request that has nothing to wait for.
         let script = Script { text: script.to_owned(), store: self.store.clone() };
+        // Tokio would otherwise interrupt a request that has nothing to wait for.
         unconstrained(worker(script, cookie)).boxed_local()
     }
 
