@@ -3,7 +3,7 @@
 //! A *hub* receives the messages of a topic for all subscribers on its node. It opens with the first subscriber, and
 //! closes with the last. Each hub has a registry entry, through which the *publishers* on all nodes find it.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -52,9 +52,22 @@ pub(crate) struct NodeTopics {
     is_marked_as_retaining: AtomicBool,
 }
 
-/// The hubs of a node, by topic.
+/// Identifies a hub. Two Rust types with the same `KIND` and fields share a topic, but each needs its own hub.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct HubKey {
+    pub(super) topic: TopicKey,
+    message_type: TypeId,
+}
+
+impl HubKey {
+    fn of<M: PeerMessage>(topic: &TopicKey) -> Self {
+        Self { topic: topic.clone(), message_type: TypeId::of::<M>() }
+    }
+}
+
+/// The hubs of a node.
 pub(super) struct Hubs {
-    pub(super) open: BTreeMap<TopicKey, OpenHub>,
+    pub(super) open: BTreeMap<HubKey, OpenHub>,
     /// The total size of the messages that the hubs retain for new subscribers, in bytes.
     kept_bytes: Arc<AtomicUsize>,
     warnings: Arc<LogLimiter>,
@@ -162,7 +175,7 @@ pub(super) fn subscribe<M: PeerMessage + Sync>(
     let subscriber = hub.add_subscriber(recipient);
     if is_new {
         let registered = register_hub(inner, &key, &hub)?;
-        hubs.open.insert(key.clone(), registered);
+        hubs.open.insert(HubKey::of::<M>(&key), registered);
     }
 
     let inner = Arc::downgrade(inner);
@@ -182,7 +195,7 @@ fn unsubscribe<M: PeerMessage + Sync>(
 
     let mut hubs = NodeTopics::of(&inner).hubs();
     let was_last = hub.fan_out.remove(subscriber);
-    let closed_hub = if was_last { hubs.open.remove(key) } else { None };
+    let closed_hub = if was_last { hubs.open.remove(&HubKey::of::<M>(key)) } else { None };
     drop(hubs);
 
     if let Some(closed_hub) = closed_hub {
@@ -191,9 +204,9 @@ fn unsubscribe<M: PeerMessage + Sync>(
 }
 
 impl Hubs {
-    /// Returns the open hub of a topic, if it has the message type `M`.
+    /// Returns the open hub of a topic for the message type `M`.
     fn get<M: PeerMessage + Sync>(&self, key: &TopicKey) -> Option<Arc<Hub<M>>> {
-        let hub: Arc<dyn Any + Send + Sync> = self.open.get(key)?.hub.clone();
+        let hub: Arc<dyn Any + Send + Sync> = self.open.get(&HubKey::of::<M>(key))?.hub.clone();
         hub.downcast().ok()
     }
 

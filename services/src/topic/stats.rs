@@ -26,7 +26,8 @@ impl Services {
     /// Returns statistics for the topics that have subscribers on this node, ordered by name and `KIND`.
     pub fn topics(&self) -> Vec<TopicStats> {
         let hubs = NodeTopics::of(&self.inner).hubs();
-        let open_hubs: Vec<_> = hubs.open.iter().map(|(key, open)| (key.clone(), open.hub.clone())).collect();
+        let open_hubs: Vec<_> =
+            hubs.open.iter().map(|(key, open)| (key.topic.clone(), open.hub.clone())).collect();
         drop(hubs);
 
         let stats = open_hubs.into_iter().map(|((name, kind), hub)| {

@@ -141,13 +141,13 @@ async fn report_possible_loss(topics: &NodeTopics, affected: AffectedHubs) {
     loop {
         // Collect the slice first, so that the subscribers are notified without the lock.
         let mut hubs = Vec::new();
-        let mut last_topic = None;
-        for (visited, (topic, open)) in (1..=SLICE).zip(topics.hubs().open.range((start, Unbounded))) {
+        let mut last_key = None;
+        for (visited, (key, open)) in (1..=SLICE).zip(topics.hubs().open.range((start, Unbounded))) {
             if affected.includes(open.number, open.opened_at) {
                 hubs.push(open.hub.clone());
             }
             if visited == SLICE {
-                last_topic = Some(topic.clone());
+                last_key = Some(key.clone());
             }
         }
 
@@ -155,8 +155,8 @@ async fn report_possible_loss(topics: &NodeTopics, affected: AffectedHubs) {
             hub.report_possible_loss();
         }
 
-        let Some(last_topic) = last_topic else { return };
-        start = Excluded(last_topic);
+        let Some(last_key) = last_key else { return };
+        start = Excluded(last_key);
         yield_now().await;
     }
 }
@@ -175,13 +175,13 @@ async fn sweep(inner: &Inner) {
         }
     };
 
-    let mut last_topic = None;
+    let mut last_key = None;
     loop {
-        last_topic = {
+        last_key = {
             let state = inner.read();
-            topics.publishers().forget_unused(&state.registry, last_topic, SLICE, &mut add_eviction_candidate)
+            topics.publishers().forget_unused(&state.registry, last_key, SLICE, &mut add_eviction_candidate)
         };
-        if last_topic.is_none() {
+        if last_key.is_none() {
             break;
         }
         yield_now().await;

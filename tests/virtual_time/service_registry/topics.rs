@@ -319,3 +319,37 @@ fn subscribers_to_another_kind_are_reported_to_the_publisher() {
         assert_eq!(received.take(), [price(0, 1)]);
     });
 }
+
+/// Another crate's copy of [`Price`].
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "price/1")]
+struct CopiedPrice(u32);
+
+impl Numeric for CopiedPrice {
+    fn number(&self) -> u32 {
+        self.0
+    }
+}
+
+#[test]
+fn subscriber_keeps_receiving_when_one_with_an_equal_type_unsubscribes() {
+    with_cluster(1, 2, async |_world, nodes| {
+        let (first, first_received) = subscriber::<Price>();
+        let (second, second_received) = subscriber::<CopiedPrice>();
+        let first = nodes[0].topic::<Price>("prices").subscribe(first).unwrap();
+        let _second = nodes[0].topic::<CopiedPrice>("prices").subscribe(second).unwrap();
+        let topic = nodes[1].topic::<Price>("prices");
+        sleep(PROPAGATION_DELAY).await;
+
+        topic.publish(&Price(1)).unwrap().await;
+        sleep(PROPAGATION_DELAY).await;
+        drop(first);
+        sleep(PROPAGATION_DELAY).await;
+        topic.publish(&Price(2)).unwrap().await;
+        sleep(PROPAGATION_DELAY).await;
+
+        assert_eq!(first_received.take(), [price(1, 1)]);
+        assert_eq!(second_received.take(), [price(1, 1), price(1, 2)]);
+    });
+}
