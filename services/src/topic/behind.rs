@@ -213,7 +213,8 @@ fn set_starting_point(
     if let Some(hub_age) = hub_age {
         // The peer measured the age after `requested_at`, so this estimate is never too late. `None` is a time that
         // is too early for the clock to represent.
-        let opened_at = requested_at.checked_sub(hub_age + hub_age / DRIFT_DIVISOR);
+        let max_age = hub_age.saturating_add(hub_age / DRIFT_DIVISOR);
+        let opened_at = requested_at.checked_sub(max_age);
 
         // Do not replay messages that an earlier instance of this node published, because peers would
         // attribute them to this instance.
@@ -277,19 +278,36 @@ mod tests {
     use crate::registry::entry::{Entry, Record, Role};
     use crate::topic::publisher::Discovery;
 
+    /// Returns a publisher that has published one message before it learned of a hub.
+    fn publisher_with_late_hub() -> Publisher {
+        let key = ("prices".into(), "price/1");
+        let publisher = Publisher::new::<OpenFor>(key, 1, Vec::new(), Arc::default(), Arc::default());
+        publisher.lock().last_number = 1;
+
+        let record = Record { name: "prices".into(), kind: "price/1".into(), label: None, role: Role::Hub };
+        let hub = Entry::new(NodeId::new("b", 1), 1, record);
+        publisher.add_hub(&hub, Discovery::Delayed);
+        publisher
+    }
+
+    #[test]
+    fn hub_that_reports_an_endless_age_is_treated_like_an_old_hub() {
+        let first_number = |hub_age| {
+            let publisher = publisher_with_late_hub();
+            let state = &mut *publisher.lock();
+            set_starting_point(state, 0, Instant::now(), Some(hub_age));
+            state.destinations[0].first_number
+        };
+        assert_eq!(first_number(Duration::MAX), first_number(Duration::from_secs(60)));
+    }
+
     #[test]
     fn sync_hubs_returns_when_the_node_has_stopped_and_a_hub_is_behind() {
         let (sender, returned) = mpsc::channel();
         std::thread::spawn(move || {
             actix::System::new().block_on(async {
                 let node = Cluster::builder("a").bind_addr("127.0.0.1:0").start().await.unwrap();
-                let key = ("prices".into(), "price/1");
-                let publisher = Publisher::new::<OpenFor>(key, 1, Vec::new(), Arc::default(), Arc::default());
-                publisher.lock().last_number = 1;
-                let record =
-                    Record { name: "prices".into(), kind: "price/1".into(), label: None, role: Role::Hub };
-                let hub = Entry::new(NodeId::new("b", 1), 1, record);
-                publisher.add_hub(&hub, Discovery::Delayed);
+                let publisher = publisher_with_late_hub();
 
                 node.shutdown().await;
                 sync_hubs(&Arc::new(publisher), &node);
