@@ -1,4 +1,5 @@
-//! Lets operators see and steer the application's data: shared maps, jobs, sessions, rate limits, keyed actors and topics.
+//! Lets operators inspect and change the application's data: shared maps, jobs, sessions, rate limits, keyed actors
+//! and topics.
 //!
 //! Each submodule adds the methods for one kind of data to [`ClusterData`].
 

@@ -1,4 +1,7 @@
-//! The keyed actors of all members.
+//! The keyed actors (virtual actors) of all members, and the commands that find or delete the actor of one key.
+//!
+//! The keys of a group are divided into slots (shards). The states of a slot have two copies: one on the host that
+//! runs the actors, and one on a backup host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::DataError;
 use super::handle::ClusterData;
-use super::survey::{Status, Survey, own_name, survey};
+use super::survey::{Status, Survey, local_name, survey};
 
 /// The lease of a fenced singleton or scheduled job has the metrics of keyed actors, under a name with this
 /// prefix.
@@ -18,7 +21,7 @@ const JOB_PREFIX: &str = "job/";
 /// The keys are spread evenly over this many slots, in every release.
 const SLOTS: u64 = 1024;
 
-/// Long enough for a key to move after a crash, and shorter than the CLI's timeout.
+/// Timeout for deleting a state. It is long enough for a key to move after a crash, and shorter than the CLI's timeout.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The status of a named group of keyed actors.
@@ -50,14 +53,16 @@ impl Status for ActorStatus {
 
     async fn of_node(node: &Cluster) -> Vec<Self> {
         let groups = node.metrics().keyed.into_iter().filter(|(name, _)| !name.starts_with(JOB_PREFIX));
-        let statuses = groups.map(|(name, keyed)| Self {
+
+        let statuses = groups.map(|(name, metrics)| Self {
             name: name.to_string(),
-            keys: keyed.keys,
-            hosts: [(own_name(node), keyed.keys)].into(),
-            states_at_risk: keyed.states.max(keyed.unprotected_states),
-            lost_states: keyed.lost_states.values().sum(),
-            lost_slots: keyed.events.get("lost_slot").copied().unwrap_or(0),
-            maybe_lost_slots: keyed.maybe_lost_slots,
+            keys: metrics.keys,
+            hosts: BTreeMap::from([(local_name(node), metrics.keys)]),
+            states_at_risk: metrics.states.max(metrics.unprotected_states),
+            lost_states: metrics.lost_states.values().sum(),
+            lost_slots: metrics.events.get("lost_slot").copied().unwrap_or(0),
+            maybe_lost_slots: metrics.maybe_lost_slots,
+            // `ClusterData::actors` computes this after the merge.
             percent_maybe_lost: 0,
         });
         statuses.collect()
@@ -95,12 +100,12 @@ impl ClusterData {
     /// Returns a [`DataError`] if the group has no host, the key is too long, or this node has no services.
     pub fn owner_of(&self, name: &str, key: &str) -> Result<NodeId, DataError> {
         if key.len() > MAX_KEY {
-            return Err(DataError::Invalid(format!(
-                "the key is too long: {} bytes (max {MAX_KEY})",
-                key.len()
-            )));
+            let message = format!("the key is too long: {} bytes (max {MAX_KEY})", key.len());
+            return Err(DataError::Invalid(message));
         }
-        let owner = self.services()?.keys(name).at(key).node();
+
+        let group = self.services()?.keys(name);
+        let owner = group.at(key).node();
         owner.ok_or_else(|| DataError::NotFound(format!("no replica hosts keyed actors named {name:?}")))
     }
 
@@ -114,8 +119,8 @@ impl ClusterData {
         // Without this check, a misspelt name would wait for a host until the timeout.
         self.owner_of(name, key)?;
 
-        let actors = self.services()?.keys(name);
-        actors.at(key).delete_state(DELETE_TIMEOUT).await.map_err(deletion_error)
+        let group = self.services()?.keys(name);
+        group.at(key).delete_state(DELETE_TIMEOUT).await.map_err(deletion_error)
     }
 }
 
@@ -125,9 +130,9 @@ fn deletion_error(error: KeyedError) -> DataError {
             "nothing was deleted: {} hosts these actors without `keep_state`, or runs version 0.1.4 or earlier",
             node.name()
         )),
-        KeyedError::Never(why) => DataError::Refused(format!("nothing was deleted: {why}")),
-        KeyedError::Unknown(why) => {
-            DataError::Incomplete(format!("the state may still exist, so repeat the command: {why}"))
+        KeyedError::Never(reason) => DataError::Refused(format!("nothing was deleted: {reason}")),
+        KeyedError::Unknown(reason) => {
+            DataError::Incomplete(format!("the state may still exist, so repeat the command: {reason}"))
         }
     }
 }

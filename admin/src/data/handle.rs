@@ -82,7 +82,8 @@ impl ClusterData {
     ///
     /// An operator can store any value of the type `V`, so the application's own checks do not apply.
     pub fn expose_map<K: Shareable + Clone, V: Shareable>(&self, map: &SharedMap<K, V>) {
-        lock(&self.maps).insert(LocalCopy::of_map(map).name().to_owned(), Arc::new(map.clone()));
+        let name = LocalCopy::of_map(map).name().to_owned();
+        lock(&self.maps).insert(name, Arc::new(map.clone()));
     }
 
     /// Lets the operators of this node count and end the sessions of a store. They can see the names of the
@@ -98,7 +99,8 @@ impl ClusterData {
     }
 
     pub(super) fn services(&self) -> Result<Services, DataError> {
-        let why = "this node has not started `Services`; run the command beside a replica of the application";
-        running_services(&self.node).ok_or_else(|| DataError::Refused(why.to_owned()))
+        let message =
+            "this node has not started `Services`; run the command beside a replica of the application";
+        running_services(&self.node).ok_or_else(|| DataError::Refused(message.to_owned()))
     }
 }

@@ -1,4 +1,4 @@
-//! The scheduled jobs of all members, and the commands that steer them.
+//! The scheduled jobs of all members, and the commands that run, pause and resume them.
 
 use std::time::Duration;
 
@@ -21,10 +21,14 @@ impl Status for JobStatus {
         self.name.clone()
     }
 
-    /// The owner writes the job's record, so its status is the latest.
+    /// Keeps the more recent status. The job's owner writes the job's record, so a status with an owner wins.
+    /// Otherwise, the status with the later run wins.
     fn merge(&mut self, other: Self) {
-        let rank = |job: &Self| (job.owner.is_some(), job.runs.first().map(|run| run.started));
-        if rank(&other) > rank(self) {
+        let recency = |job: &Self| {
+            let latest_start = job.runs.first().map(|run| run.started);
+            (job.owner.is_some(), latest_start)
+        };
+        if recency(&other) > recency(self) {
             *self = other;
         }
     }

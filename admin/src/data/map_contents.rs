@@ -1,11 +1,14 @@
-//! Reads and changes the entries of exposed maps.
+//! Reads and changes the entries of the shared maps that the application has exposed to operators.
+//!
+//! A change is made on this node's copy of the map. It then waits for the confirmations of the holders, which are the
+//! members that have the map open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::NodeId;
 use actix_memberlist::internal::lock;
+use actix_memberlist::{FlushReport, NodeId};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::task::spawn_blocking;
@@ -46,6 +49,14 @@ pub struct MapChange {
     pub pending: Vec<String>,
 }
 
+impl MapChange {
+    /// Returns a change that lists no members.
+    fn from_counts(counts: Counts) -> Self {
+        let Counts { written, unchanged, removed, kept } = counts;
+        Self { written, unchanged, removed, kept, confirmed: Vec::new(), pending: Vec::new() }
+    }
+}
+
 /// These methods use this node's copy of a map, which must be [exposed](Self::expose_map) and synced.
 ///
 /// A key is given as text: a string as it is, and any other type as JSON.
@@ -56,14 +67,16 @@ impl ClusterData {
     /// Returns a [`DataError`] if the map is unavailable or larger than 64 MiB, or if an entry is unreadable.
     pub async fn entries(&self, map: &str) -> Result<BTreeMap<String, Box<RawValue>>, DataError> {
         let map = self.synced_map(map)?;
-        let (entries, unreadable) = off_thread(move || Ok(map.entries())).await?;
+        let (entries, unreadable) = run_blocking(move || Ok(map.entries())).await?;
         if unreadable > 0 {
-            let why = format!(
+            let message = format!(
                 "this node cannot write {unreadable} of the entries as JSON; they may be from a newer release, or contain NaN"
             );
-            return Err(DataError::Refused(why));
+            return Err(DataError::Refused(message));
         }
-        check_size(entries.iter().map(|(key, value)| key.len() + value.get().len()).sum())?;
+
+        let total_size = entries.iter().map(|(key, value)| key.len() + value.get().len()).sum();
+        check_size(total_size)?;
         Ok(entries)
     }
 
@@ -83,7 +96,8 @@ impl ClusterData {
     /// not confirmed.
     pub async fn set_entry(&self, map: &str, key: &str, value: &str) -> Result<MapChange, DataError> {
         let map = self.synced_map(map)?;
-        confirm(&*map, map.set(key, value)?).await
+        let counts = map.set(key, value)?;
+        wait_for_confirmation(&*map, counts).await
     }
 
     /// Removes a key.
@@ -92,7 +106,8 @@ impl ClusterData {
     /// Returns a [`DataError`] if the map is unavailable, the key is invalid or absent, or the change is not confirmed.
     pub async fn delete_entry(&self, map: &str, key: &str) -> Result<MapChange, DataError> {
         let map = self.synced_map(map)?;
-        confirm(&*map, map.delete(key)?).await
+        let counts = map.delete(key)?;
+        wait_for_confirmation(&*map, counts).await
     }
 
     /// Returns all entries as a JSON object, which [`import`](Self::import) can restore.
@@ -102,8 +117,9 @@ impl ClusterData {
     #[doc(alias = "backup")]
     pub async fn export(&self, map: &str) -> Result<String, DataError> {
         let entries = self.entries(map).await?;
-        let file = off_thread(move || Ok(map_file::write(&entries))).await?;
-        check_size(file.len()).map(|()| file)
+        let file = run_blocking(move || Ok(map_file::write(&entries))).await?;
+        check_size(file.len())?;
+        Ok(file)
     }
 
     /// Writes the entries of an exported file to all holders. The whole file is checked first, so a file that is
@@ -115,9 +131,8 @@ impl ClusterData {
     #[doc(alias = "restore")]
     pub async fn import(&self, map: &str, file: String, mode: Import) -> Result<MapChange, DataError> {
         let map = self.synced_map(map)?;
-        let importing = map.clone();
-        confirm(&*map, off_thread(move || importing.import(&file, mode == Import::Replace, Run::Real)).await?)
-            .await
+        let counts = run_import(map.clone(), file, mode, Run::Real).await?;
+        wait_for_confirmation(&*map, counts).await
     }
 
     /// Checks a file and counts its changes like [`import`](Self::import), but changes nothing.
@@ -127,59 +142,90 @@ impl ClusterData {
     #[doc(alias = "dry run")]
     pub async fn check_import(&self, map: &str, file: String, mode: Import) -> Result<MapChange, DataError> {
         let map = self.synced_map(map)?;
-        let check = move || map.import(&file, mode == Import::Replace, Run::Dry);
-        let Counts { written, unchanged, removed, kept } = off_thread(check).await?;
-        Ok(MapChange { written, unchanged, removed, kept, confirmed: Vec::new(), pending: Vec::new() })
+        let counts = run_import(map, file, mode, Run::Dry).await?;
+        Ok(MapChange::from_counts(counts))
     }
 
+    /// Returns the map with this name. Fails unless it is open, exposed and synced.
     fn synced_map(&self, name: &str) -> Result<Arc<dyn ExposedMap>, DataError> {
-        let exposed = lock(&self.maps).get(name).cloned();
-        match (exposed, self.node.metrics().maps.get(name)) {
-            (_, None) => Err(DataError::NotFound(format!("this node has no map named {name:?}"))),
-            (None, Some(map)) => Err(DataError::NotExposed(format!(
+        let exposed_map = lock(&self.maps).get(name).cloned();
+        let open_maps = self.node.metrics().maps;
+
+        let Some(metrics) = open_maps.get(name) else {
+            return Err(DataError::NotFound(format!("this node has no map named {name:?}")));
+        };
+        let Some(map) = exposed_map else {
+            return Err(DataError::NotExposed(format!(
                 "the application does not expose the contents of {name:?} (entries: {}, bytes: {}); see \
                  `ClusterData::expose_map`",
-                map.entries, map.bytes
-            ))),
-            (Some(map), _) if map.is_synced() => Ok(map),
-            (Some(_), _) => Err(DataError::Refused(format!(
+                metrics.entries, metrics.bytes
+            )));
+        };
+        if !map.is_synced() {
+            return Err(DataError::Refused(format!(
                 "this node's copy of {name:?} is not synced and may lack entries; use another replica"
-            ))),
+            )));
         }
+        Ok(map)
     }
 }
 
 fn check_size(len: usize) -> Result<(), DataError> {
-    let why = || format!("the entries are too large for one file: {len} bytes (max {MAX_FILE})");
-    if len > MAX_FILE { Err(DataError::Refused(why())) } else { Ok(()) }
+    if len > MAX_FILE {
+        let message = format!("the entries are too large for one file: {len} bytes (max {MAX_FILE})");
+        return Err(DataError::Refused(message));
+    }
+    Ok(())
 }
 
-/// Runs work that grows with a map, so that it does not stall a thread of the application.
-async fn off_thread<T: Send + 'static>(
+async fn run_import(
+    map: Arc<dyn ExposedMap>,
+    file: String,
+    mode: Import,
+    run: Run,
+) -> Result<Counts, DataError> {
+    let removes_others = mode == Import::Replace;
+    run_blocking(move || map.import(&file, removes_others, run)).await
+}
+
+/// Runs work that grows with a map on a blocking thread, so that it does not stall a thread of the application.
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, DataError> + Send + 'static,
 ) -> Result<T, DataError> {
-    spawn_blocking(work)
-        .await
-        .unwrap_or_else(|error| Err(DataError::Incomplete(format!("the request failed: {error}"))))
+    match spawn_blocking(work).await {
+        Ok(outcome) => outcome,
+        Err(error) => Err(DataError::Incomplete(format!("the request failed: {error}"))),
+    }
 }
 
-async fn confirm(
-    map: &dyn ExposedMap,
-    Counts { written, unchanged, removed, kept }: Counts,
-) -> Result<MapChange, DataError> {
+/// Waits until the reachable holders have a change of this node's copy, and until the change is saved.
+async fn wait_for_confirmation(map: &dyn ExposedMap, counts: Counts) -> Result<MapChange, DataError> {
     let report = map.flush(FLUSH_TIMEOUT).await;
     if !report.is_complete() {
-        let missing = report.missing.iter().map(|(holder, why)| format!("{} lacks it: {why}", holder.name()));
-        let unsaved = report.save_error.iter().map(|error| format!("it is not saved: {error}"));
-        let unsynced = (!report.sync_state.is_synced()).then(|| "the copy is no longer synced".to_owned());
-        let problems: Vec<_> = missing.chain(unsaved).chain(unsynced).collect();
-        return Err(DataError::Incomplete(format!("this node has the change, but {}", problems.join("; "))));
+        return Err(unconfirmed_error(&report));
     }
-    let names = |ids: &[NodeId]| {
-        let mut names: Vec<_> = ids.iter().map(|id| id.name().to_owned()).collect();
-        names.sort();
-        names
-    };
-    let pending = names(&[report.unreachable, report.unsynced].concat());
-    Ok(MapChange { written, unchanged, removed, kept, confirmed: names(&report.confirmed), pending })
+
+    let confirmed = sorted_names(&report.confirmed);
+    let pending_ids = [report.unreachable, report.unsynced].concat();
+    Ok(MapChange { confirmed, pending: sorted_names(&pending_ids), ..MapChange::from_counts(counts) })
+}
+
+fn unconfirmed_error(report: &FlushReport) -> DataError {
+    let mut problems = Vec::new();
+    for (holder, reason) in &report.missing {
+        problems.push(format!("{} lacks it: {reason}", holder.name()));
+    }
+    if let Some(error) = &report.save_error {
+        problems.push(format!("it is not saved: {error}"));
+    }
+    if !report.sync_state.is_synced() {
+        problems.push("the copy is no longer synced".to_owned());
+    }
+    DataError::Incomplete(format!("this node has the change, but {}", problems.join("; ")))
+}
+
+fn sorted_names(ids: &[NodeId]) -> Vec<String> {
+    let mut names: Vec<_> = ids.iter().map(|id| id.name().to_owned()).collect();
+    names.sort();
+    names
 }

@@ -1,4 +1,6 @@
 //! The sizes and the health of all shared maps.
+//!
+//! Each member that has a map open, a holder, has its own copy. A survey merges the statuses of all copies.
 
 use actix_memberlist::Cluster;
 use actix_memberlist::internal::lock;
@@ -6,7 +8,7 @@ use actix_memberlist::metrics::MapMetrics;
 use serde::{Deserialize, Serialize};
 
 use super::handle::ClusterData;
-use super::survey::{Status, Survey, own_name, survey};
+use super::survey::{Status, Survey, local_name, survey};
 
 /// The status of a shared map, set, cell or counter. The sizes are those of the fullest copy.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -33,35 +35,44 @@ pub struct MapStatus {
 }
 
 impl MapStatus {
-    fn of_copy(node: &str, name: &str, map: &MapMetrics) -> Self {
-        let problems = [
-            (map.is_save_failing, "not saved"),
-            (!map.is_synced, "not synced"),
-            (!map.differing_holders.is_empty(), "differs"),
-        ];
+    /// Returns the status of the copy on the member `node`.
+    fn of_copy(node: &str, name: &str, metrics: &MapMetrics) -> Self {
+        let mut problems = Vec::new();
+        if metrics.is_save_failing {
+            problems.push(format!("not saved on {node}"));
+        }
+        if !metrics.is_synced {
+            problems.push(format!("not synced on {node}"));
+        }
+        if !metrics.differing_holders.is_empty() {
+            problems.push(format!("differs on {node}"));
+        }
+
         Self {
             name: name.to_owned(),
             is_exposed: false,
-            entries: map.entries,
-            bytes: map.bytes,
-            budget: map.budget,
-            percent_full: map.budget_used.saturating_mul(100).checked_div(map.budget).unwrap_or(0),
+            entries: metrics.entries,
+            bytes: metrics.bytes,
+            budget: metrics.budget,
+            percent_full: percent_full(metrics),
             holders: vec![node.to_owned()],
-            problems: problems
-                .iter()
-                .filter(|(has, _)| *has)
-                .map(|(_, what)| format!("{what} on {node}"))
-                .collect(),
+            problems,
         }
     }
+}
+
+/// Returns the used percentage of a map's size limit, rounded down. A limit of zero gives 0.
+pub(super) fn percent_full(metrics: &MapMetrics) -> u64 {
+    metrics.budget_used.saturating_mul(100).checked_div(metrics.budget).unwrap_or(0)
 }
 
 impl Status for MapStatus {
     const SUBJECT: &str = "maps";
 
     async fn of_node(node: &Cluster) -> Vec<Self> {
-        let own = own_name(node);
-        node.metrics().maps.iter().map(|(name, map)| Self::of_copy(&own, name, map)).collect()
+        let local_name = local_name(node);
+        let maps = node.metrics().maps;
+        maps.iter().map(|(name, metrics)| Self::of_copy(&local_name, name, metrics)).collect()
     }
 
     fn key(&self) -> String {
@@ -69,13 +80,16 @@ impl Status for MapStatus {
     }
 
     fn merge(&mut self, mut other: Self) {
-        if (other.percent_full, other.bytes) > (self.percent_full, self.bytes) {
+        // The fuller copy provides the sizes.
+        let is_other_fuller = (other.percent_full, other.bytes) > (self.percent_full, self.bytes);
+        if is_other_fuller {
             std::mem::swap(self, &mut other);
         }
-        for (all, more) in [(&mut self.holders, other.holders), (&mut self.problems, other.problems)] {
-            all.extend(more);
-            all.sort();
-        }
+
+        self.holders.extend(other.holders);
+        self.holders.sort();
+        self.problems.extend(other.problems);
+        self.problems.sort();
     }
 }
 
@@ -84,7 +98,9 @@ impl ClusterData {
     pub async fn maps(&self) -> Survey<MapStatus> {
         let mut maps = survey::<MapStatus>(&self.node).await;
         let exposed = lock(&self.maps);
-        maps.items.iter_mut().for_each(|map| map.is_exposed = exposed.contains_key(&map.name));
+        for map in &mut maps.items {
+            map.is_exposed = exposed.contains_key(&map.name);
+        }
         maps
     }
 }

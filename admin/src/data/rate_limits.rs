@@ -1,4 +1,4 @@
-//! The keys of the exposed rate limiters.
+//! Shows and resets the keys of the rate limiters that the application has exposed to operators.
 
 use std::collections::BTreeMap;
 
@@ -24,10 +24,14 @@ pub struct RateLimitStatus {
 impl ClusterData {
     /// Returns the names of this node's rate limiters, each with whether it is exposed.
     pub fn rate_limiters(&self) -> BTreeMap<String, bool> {
-        let started = self.node.metrics().rate_limits.into_keys();
-        let mut all: BTreeMap<_, _> = started.map(|name| (name.to_string(), false)).collect();
-        all.extend(lock(&self.rate_limiters).keys().map(|name| (name.clone(), true)));
-        all
+        let mut is_exposed_by_name = BTreeMap::new();
+        for started_name in self.node.metrics().rate_limits.into_keys() {
+            is_exposed_by_name.insert(started_name.to_string(), false);
+        }
+        for exposed_name in lock(&self.rate_limiters).keys() {
+            is_exposed_by_name.insert(exposed_name.clone(), true);
+        }
+        is_exposed_by_name
     }
 
     /// Returns what `key` has left, without counting a request. An unknown key has its whole burst.
@@ -35,11 +39,12 @@ impl ClusterData {
     /// # Errors
     /// Returns a [`DataError`] if the limiter is not exposed, or if the key's owner does not answer in two seconds.
     pub async fn rate_limit(&self, name: &str, key: &str) -> Result<RateLimitStatus, DataError> {
-        let Some(left) = allowance(&self.rate_limiter(name)?, key).await else {
+        let limiter = self.exposed_limiter(name)?;
+        let Some(allowance) = allowance(&limiter, key).await else {
             return Err(DataError::Refused("the owner of the key did not answer; try again".to_owned()));
         };
-        let retry_after_seconds = left.retry_after.as_secs_f64().ceil() as u64;
-        Ok(RateLimitStatus { remaining: left.remaining, retry_after_seconds })
+        let retry_after_seconds = allowance.retry_after.as_secs_f64().ceil() as u64;
+        Ok(RateLimitStatus { remaining: allowance.remaining, retry_after_seconds })
     }
 
     /// Calls [`RateLimiter::reset`].
@@ -47,10 +52,11 @@ impl ClusterData {
     /// # Errors
     /// Returns a [`DataError`] if the limiter is not exposed, or if the key may still be limited.
     pub async fn reset_rate_limit(&self, name: &str, key: &str) -> Result<(), DataError> {
-        Ok(self.rate_limiter(name)?.reset(key).await?)
+        let limiter = self.exposed_limiter(name)?;
+        limiter.reset(key).await.map_err(DataError::from)
     }
 
-    fn rate_limiter(&self, name: &str) -> Result<RateLimiter, DataError> {
+    fn exposed_limiter(&self, name: &str) -> Result<RateLimiter, DataError> {
         if let Some(limiter) = lock(&self.rate_limiters).get(name) {
             return Ok(limiter.clone());
         }
@@ -58,9 +64,9 @@ impl ClusterData {
         let is_started = self.node.metrics().rate_limits.contains_key(name);
         let name = quoted(name);
         if is_started {
-            let why =
+            let message =
                 format!("the rate limiter {name} is not exposed; see `ClusterData::expose_rate_limiter`");
-            return Err(DataError::NotExposed(why));
+            return Err(DataError::NotExposed(message));
         }
         Err(DataError::NotFound(format!(
             "this node has no rate limiter {name}; see `memberlist rate-limits`"

@@ -1,4 +1,5 @@
-//! Answers the surveys of peers.
+//! Answers the surveys of peers. In a survey, a peer asks every member for the status of its maps, jobs, keyed
+//! actors or topics.
 
 use actix_memberlist::internal::LibraryHandlers;
 use actix_memberlist::{Cluster, Stopped, concurrent_handler_fn};
@@ -14,21 +15,27 @@ const MAX_SURVEYS: usize = 16;
 
 /// Answers on the current runtime until the node stops.
 pub(crate) fn serve(node: &Cluster) -> Result<(), Stopped> {
-    let weak = node.downgrade();
-    let handle = async move |AskData { subject }| {
-        let Some(node) = weak.upgrade() else { return String::new() };
-        match &*subject {
-            MapStatus::SUBJECT => answer::<MapStatus>(&node).await,
-            JobStatus::SUBJECT => answer::<JobStatus>(&node).await,
-            ActorStatus::SUBJECT => answer::<ActorStatus>(&node).await,
-            TopicStatus::SUBJECT => answer::<TopicStatus>(&node).await,
-            _ => String::new(),
-        }
-    };
-    LibraryHandlers(node).serve(concurrent_handler_fn(MAX_SURVEYS, handle))?.detach();
+    let weak_node = node.downgrade();
+    let handler = concurrent_handler_fn(MAX_SURVEYS, async move |AskData { subject }| {
+        let Some(node) = weak_node.upgrade() else { return String::new() };
+        answer(&node, &subject).await
+    });
+    LibraryHandlers(node).serve(handler)?.detach();
     Ok(())
 }
 
-async fn answer<T: Status>(node: &Cluster) -> String {
-    serde_json::to_string(&T::of_node(node).await).unwrap_or_default()
+/// Returns this node's items as JSON, or an empty string if the subject is unknown.
+async fn answer(node: &Cluster, subject: &str) -> String {
+    match subject {
+        MapStatus::SUBJECT => items_json::<MapStatus>(node).await,
+        JobStatus::SUBJECT => items_json::<JobStatus>(node).await,
+        ActorStatus::SUBJECT => items_json::<ActorStatus>(node).await,
+        TopicStatus::SUBJECT => items_json::<TopicStatus>(node).await,
+        _ => String::new(),
+    }
+}
+
+async fn items_json<T: Status>(node: &Cluster) -> String {
+    let items = T::of_node(node).await;
+    serde_json::to_string(&items).unwrap_or_default()
 }

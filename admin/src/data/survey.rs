@@ -1,4 +1,4 @@
-//! Collects the status of one kind of data from the members, and merges their answers.
+//! Surveys, which collect the status of one kind of data from the members, and merge their answers.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -10,8 +10,8 @@ use futures_util::StreamExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The number of peers that a survey asks, because each of them needs a connection.
-const MAX_ASKED: usize = 256;
+/// Maximum number of peers that a survey asks, because each of them needs a connection.
+const MAX_PEERS: usize = 256;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -32,11 +32,13 @@ pub struct Survey<T> {
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.data/1")]
 pub(crate) struct AskData {
+    /// The [`Status::SUBJECT`] of the requested kind of data.
     pub(super) subject: String,
 }
 
 /// The status of one item, on one node or merged from several nodes.
 pub(crate) trait Status: Serialize + DeserializeOwned {
+    /// The name of this kind of data in a request.
     const SUBJECT: &str;
 
     /// Returns the items of one node.
@@ -45,35 +47,47 @@ pub(crate) trait Status: Serialize + DeserializeOwned {
     /// Returns the key that identifies the item across nodes.
     fn key(&self) -> String;
 
+    /// Merges in the status that another node has reported for the same item.
     fn merge(&mut self, other: Self);
 }
 
+/// Collects the items of this node and of its live peers, ordered by key.
 pub(super) async fn survey<T: Status>(node: &Cluster) -> Survey<T> {
     let view = node.view();
     let mut peers: Vec<_> =
         view.alive().map(|member| member.id.clone()).filter(|id| *id != view.local().id).collect();
-    let unasked = peers.split_off(peers.len().min(MAX_ASKED)).len();
-    let answers =
-        node.ask_all(Select::Only(peers), &AskData { subject: T::SUBJECT.to_owned() }, ANSWER_TIMEOUT);
-    let (mut parts, mut answers) = tokio::join!(T::of_node(node), answers.collect::<Vec<_>>());
-    answers.sort_by(|(one, _), (other, _)| one.cmp(other));
+    let unasked = peers.len().saturating_sub(MAX_PEERS);
+    peers.truncate(MAX_PEERS);
+
+    let request = AskData { subject: T::SUBJECT.to_owned() };
+    let replies = node.ask_all(Select::Only(peers), &request, ANSWER_TIMEOUT);
+    let (mut items, mut replies) = tokio::join!(T::of_node(node), replies.collect::<Vec<_>>());
+    replies.sort_by(|(left_id, _), (right_id, _)| left_id.cmp(right_id));
+
     let mut missing = Vec::new();
-    for (id, answer) in answers {
-        match answer.ok().and_then(|text| serde_json::from_str::<Vec<T>>(&text).ok()) {
-            Some(items) => parts.extend(items),
+    for (id, reply) in replies {
+        let peer_items = reply.ok().and_then(|json| serde_json::from_str::<Vec<T>>(&json).ok());
+        match peer_items {
+            Some(peer_items) => items.extend(peer_items),
             None => missing.push(id.name().to_owned()),
         }
     }
-    let mut merged = BTreeMap::<_, T>::new();
-    for part in parts {
-        match merged.entry(part.key()) {
-            Entry::Vacant(entry) => _ = entry.insert(part),
-            Entry::Occupied(mut entry) => entry.get_mut().merge(part),
-        }
-    }
-    Survey { items: merged.into_values().collect(), missing, unasked }
+    Survey { items: merge_by_key(items), missing, unasked }
 }
 
-pub(super) fn own_name(node: &Cluster) -> String {
+fn merge_by_key<T: Status>(items: Vec<T>) -> Vec<T> {
+    let mut merged = BTreeMap::<String, T>::new();
+    for item in items {
+        match merged.entry(item.key()) {
+            Entry::Vacant(entry) => {
+                entry.insert(item);
+            }
+            Entry::Occupied(mut entry) => entry.get_mut().merge(item),
+        }
+    }
+    merged.into_values().collect()
+}
+
+pub(super) fn local_name(node: &Cluster) -> String {
     node.view().local().name().to_owned()
 }
