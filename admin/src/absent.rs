@@ -1,7 +1,10 @@
 //! Combines what all members know about [absent members](actix_memberlist::Cluster::expected_back).
 //!
-//! Gossip spreads deaths, but a node knows of a leave or of a missing member only if it was there at the time.
-//! Each node therefore lists those members in its report, and is told directly when one will not return.
+//! An absent member is not running now, but is expected back. It blocks key rotations and label changes, which would
+//! lock it out. The command `force-leave` declares that the member will not return.
+//!
+//! Gossip spreads deaths, but a node knows of a leave or of a missing member only if it was running at the time.
+//! Each node therefore lists those members in its report, and is notified directly of a forced leave.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,39 +32,53 @@ pub(crate) struct AskForceLeave {
 }
 
 impl AskForceLeave {
+    /// Carries out the request on `node`, and returns the reply.
     pub(crate) async fn run(self, node: Cluster) -> bool {
-        let is_expected = unspread(&node).any(|name| name == self.name);
-        is_expected && node.force_leave(&self.name).await.is_ok()
+        let is_expected = not_gossiped(&node).any(|name| name == self.name);
+        if !is_expected {
+            return false;
+        }
+        node.force_leave(&self.name).await.is_ok()
     }
 }
 
 /// Returns the names of the absent members about which gossip does not keep all nodes informed.
-fn unspread(node: &Cluster) -> impl Iterator<Item = String> {
+fn not_gossiped(node: &Cluster) -> impl Iterator<Item = String> {
     let view = node.view();
-    let is_dead = move |name: &str| view.get(name).is_some_and(|member| member.state == MemberState::Dead);
-    node.expected_back().into_iter().map(|member| member.name().to_owned()).filter(move |name| !is_dead(name))
+    let names = node.expected_back().into_iter().map(|member| member.name().to_owned());
+    names.filter(move |name| !is_dead(&view, name))
 }
 
+fn is_dead(view: &View, name: &str) -> bool {
+    view.get(name).is_some_and(|member| member.state == MemberState::Dead)
+}
+
+/// Returns the names of the absent members that this node lists in its report.
 pub(crate) fn for_report(node: &Cluster) -> Vec<String> {
-    unspread(node).take(MAX_REPORTED).collect()
+    not_gossiped(node).take(MAX_REPORTED).collect()
 }
 
 /// Returns a description of each member that this node or a peer expects back, by name.
 pub(crate) async fn all(admin: &AdminState) -> BTreeMap<String, String> {
     let reports = reports::all(admin).await;
     let view = admin.node.view();
-    let mut absent = BTreeMap::new();
+
+    let mut descriptions = BTreeMap::new();
     for (peer, report) in &reports {
-        let names = report.iter().flat_map(|report| &report.expected_back);
-        for name in names.filter(|name| view.get(name).is_none()) {
-            absent
-                .entry(name.clone())
-                .or_insert_with(|| format!("{name} is absent, and {peer} expects it back"));
+        let Ok(report) = report else { continue };
+        for name in &report.expected_back {
+            let is_known_locally = view.get(name).is_some();
+            if !is_known_locally && !descriptions.contains_key(name) {
+                descriptions.insert(name.clone(), format!("{name} is absent, and {peer} expects it back"));
+            }
         }
     }
-    let own = admin.node.expected_back();
-    absent.extend(own.iter().map(|member| (member.name().to_owned(), describe(member, &view))));
-    absent
+
+    // This node's description replaces that of a peer.
+    for member in admin.node.expected_back() {
+        descriptions.insert(member.name().to_owned(), describe(&member, &view));
+    }
+    descriptions
 }
 
 fn describe(member: &Member, view: &View) -> String {
@@ -73,12 +90,19 @@ fn describe(member: &Member, view: &View) -> String {
 
 /// Declares on all nodes that the member `name` will not return.
 pub(crate) async fn force_leave(admin: &AdminState, name: &str) -> Result<(), UpdateError> {
-    let was_dead = admin.node.view().get(name).is_some_and(|member| member.state == MemberState::Dead);
-    let outcome = admin.node.force_leave(name).await;
-    if was_dead || !matches!(outcome, Ok(()) | Err(UpdateError::Unknown)) {
-        return outcome;
+    let was_dead = is_dead(&admin.node.view(), name);
+    let local_outcome = admin.node.force_leave(name).await;
+    // Gossip spreads the forced leave of a dead member.
+    if was_dead {
+        return local_outcome;
     }
-    let asked = AskForceLeave { name: name.to_owned() };
-    let answers: Vec<_> = admin.node.ask_all(Select::Others, &asked, FORCE_LEAVE_TIMEOUT).collect().await;
-    if answers.iter().any(|(_, answer)| matches!(answer, Ok(true))) { Ok(()) } else { outcome }
+    // Peers may expect a member back that this node does not know. Any other error is final.
+    if !matches!(local_outcome, Ok(()) | Err(UpdateError::Unknown)) {
+        return local_outcome;
+    }
+
+    let request = AskForceLeave { name: name.to_owned() };
+    let replies: Vec<_> = admin.node.ask_all(Select::Others, &request, FORCE_LEAVE_TIMEOUT).collect().await;
+    let was_expected_by_peer = replies.iter().any(|(_, reply)| matches!(reply, Ok(true)));
+    if was_expected_by_peer { Ok(()) } else { local_outcome }
 }

@@ -1,4 +1,5 @@
-//! Access control for the admin routes.
+//! Access control for the admin routes: bearer tokens, trusted Unix sockets, and the rejection of cross-origin
+//! requests.
 
 use std::any::Any;
 use std::fmt;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 
 use actix_web::HttpRequest;
 use actix_web::dev::Extensions;
-use actix_web::http::header::{AUTHORIZATION, HOST, HeaderMap, ORIGIN};
+use actix_web::http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
 use actix_web::http::{Method, StatusCode};
 use subtle::ConstantTimeEq;
 
@@ -18,9 +19,24 @@ use crate::state::AdminState;
 /// Minimum token length. A random token of 16 characters cannot be guessed over a network.
 const MIN_TOKEN_LEN: usize = 16;
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
 /// A secret that clients send as `Authorization: Bearer TOKEN`.
 #[derive(Clone)]
-pub struct Token(Arc<str>);
+pub struct Token {
+    secret: Arc<str>,
+}
+
+impl Token {
+    /// Checks that the `Authorization` header carries this token. The comparison takes constant time.
+    fn verify(&self, headers: &HeaderMap) -> Result<(), Refused> {
+        let Some(presented) = bearer_token(headers) else {
+            return Err(Refused::unauthorized("missing token; send `Authorization: Bearer TOKEN`"));
+        };
+        let is_correct = bool::from(presented.as_bytes().ct_eq(self.secret.as_bytes()));
+        if is_correct { Ok(()) } else { Err(Refused::unauthorized("wrong token")) }
+    }
+}
 
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -49,11 +65,14 @@ impl FromStr for Token {
 
     /// Parses a token. Surrounding whitespace is ignored, so the contents of a file can be passed unchanged.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = text.trim_start_matches('\u{feff}').trim();
-        if !text.chars().all(|c| c.is_ascii_graphic()) {
+        let text = text.trim_start_matches(BYTE_ORDER_MARK).trim();
+        if !text.chars().all(|character| character.is_ascii_graphic()) {
             return Err(TokenError::Characters);
         }
-        if text.len() < MIN_TOKEN_LEN { Err(TokenError::Short) } else { Ok(Self(text.into())) }
+        if text.len() < MIN_TOKEN_LEN {
+            return Err(TokenError::Short);
+        }
+        Ok(Self { secret: text.into() })
     }
 }
 
@@ -83,13 +102,13 @@ struct Trusted;
 ///
 /// Pass this function to [`HttpServer::on_connect`](actix_web::HttpServer::on_connect). Do not use it if a
 /// proxy forwards untrusted requests over the socket.
-pub fn trust_socket(connection: &dyn Any, of: &mut Extensions) {
+pub fn trust_socket(connection: &dyn Any, extensions: &mut Extensions) {
     #[cfg(unix)]
     if connection.is::<actix_web::rt::net::UnixStream>() {
-        of.insert(Trusted);
+        extensions.insert(Trusted);
     }
     #[cfg(not(unix))]
-    let _ = (connection, of);
+    let _ = (connection, extensions);
 }
 
 /// Returns whether the request arrived on a connection marked by [`trust_socket`].
@@ -100,70 +119,89 @@ pub(crate) fn is_trusted(request: &HttpRequest) -> bool {
 impl Access {
     /// Checks that the client is authorized to query and change the node.
     pub(crate) fn check(&self, request: &HttpRequest, admin: &AdminState) -> Result<(), Refused> {
-        let (headers, is_trusted) = (request.headers(), is_trusted(request));
-        self.check_headers(request.method(), headers, is_trusted)?;
-        match self {
-            Self::Anybody if !is_trusted => hosts::check(headers, |name| admin.is_own_host(name)),
-            _ => Ok(()),
+        let headers = request.headers();
+        let is_trusted = is_trusted(request);
+        self.check_origin_and_token(request.method(), headers, is_trusted)?;
+
+        // Without a token, only the host name protects against DNS rebinding.
+        if matches!(self, Self::Anybody) && !is_trusted {
+            hosts::check(headers, |name| admin.is_own_host(name))?;
         }
+        Ok(())
     }
 
-    fn check_headers(&self, method: &Method, headers: &HeaderMap, is_trusted: bool) -> Result<(), Refused> {
-        let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        // Prevent cross-site request forgery. Browsers name the site that caused a request in the `Origin`
-        // header.
-        let is_cross_origin = text(ORIGIN).is_some_and(|origin| {
-            let site = origin.split_once("://").map_or(origin, |(_, site)| site);
-            text(HOST) != Some(site)
-        });
-        if is_cross_origin && *method != Method::GET {
-            return Err(Refused(StatusCode::FORBIDDEN, "cross-origin request rejected".into()));
+    fn check_origin_and_token(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+        is_trusted: bool,
+    ) -> Result<(), Refused> {
+        // This prevents cross-site request forgery.
+        if is_cross_origin(headers) && *method != Method::GET {
+            return Err(Refused::new(StatusCode::FORBIDDEN, "cross-origin request rejected"));
         }
         if is_trusted {
             return Ok(());
         }
-        let refused = |why: &str| Err(Refused(StatusCode::UNAUTHORIZED, why.into()));
+
         match self {
             Self::Anybody => Ok(()),
-            Self::Nobody => refused("this node has no token configured; use its Unix socket"),
-            Self::Token(token) => {
-                let given = text(AUTHORIZATION).and_then(|value| value.split_once(' '));
-                match given.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) {
-                    Some((_, given)) if bool::from(given.trim().as_bytes().ct_eq(token.0.as_bytes())) => {
-                        Ok(())
-                    }
-                    Some(_) => refused("wrong token"),
-                    None => refused("missing token; send `Authorization: Bearer TOKEN`"),
-                }
+            Self::Nobody => {
+                Err(Refused::unauthorized("this node has no token configured; use its Unix socket"))
             }
+            Self::Token(token) => token.verify(headers),
         }
     }
 }
 
+/// Returns whether another site caused the request. Browsers name that site in the `Origin` header.
+fn is_cross_origin(headers: &HeaderMap) -> bool {
+    let Some(origin) = header_text(headers, ORIGIN) else { return false };
+    let origin_host = origin.split_once("://").map_or(origin, |(_scheme, host)| host);
+    header_text(headers, HOST) != Some(origin_host)
+}
+
+/// Returns the token in the header `Authorization: Bearer TOKEN`.
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = header_text(headers, AUTHORIZATION)?.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("bearer") { Some(token.trim()) } else { None }
+}
+
+fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
 #[cfg(test)]
 mod tests {
-    use actix_web::http::header::{HeaderName, HeaderValue};
+    use actix_web::http::header::HeaderValue;
 
     use super::*;
 
     const SECRET: &str = "0123456789abcdef-secret";
 
+    /// Returns the HTTP status of a request on an untrusted connection.
     fn check(access: &Access, method: Method, headers: &[(HeaderName, &str)]) -> u16 {
-        let headers =
-            headers.iter().map(|(name, value)| (name.clone(), HeaderValue::from_str(value).unwrap()));
-        let headers: HeaderMap = headers.collect();
-        access
-            .check_headers(&method, &headers, false)
-            .map_or_else(|Refused(status, _)| status.as_u16(), |()| 200)
+        let mut header_map = HeaderMap::new();
+        for (name, value) in headers {
+            header_map.append(name.clone(), HeaderValue::from_str(value).unwrap());
+        }
+
+        let is_trusted = false;
+        match access.check_origin_and_token(&method, &header_map, is_trusted) {
+            Ok(()) => 200,
+            Err(refused) => refused.status.as_u16(),
+        }
     }
 
     #[test]
     fn token_ignores_surrounding_whitespace_and_is_redacted() {
         let token: Token = format!("\u{feff}  {SECRET}\r\n").parse().unwrap();
-        assert_eq!(
-            (&*token.0, format!("{:?}", Access::Token(token.clone()))),
-            (SECRET, "Token(Token(..))".into())
-        );
+        assert_eq!(&*token.secret, SECRET);
+        assert_eq!(format!("{:?}", Access::Token(token)), "Token(Token(..))");
+    }
+
+    #[test]
+    fn short_or_unprintable_token_is_rejected() {
         assert_eq!("short".parse::<Token>().unwrap_err(), TokenError::Short);
         assert_eq!("".parse::<Token>().unwrap_err(), TokenError::Short);
         assert_eq!("0123456789 abcdef".parse::<Token>().unwrap_err(), TokenError::Characters);

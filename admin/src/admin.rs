@@ -1,4 +1,4 @@
-//! The handle that an application uses to mount the admin routes.
+//! The handle that an application uses to mount the admin routes, and the middleware that guards them.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::{fmt, io};
@@ -18,7 +18,7 @@ use crate::data::{self, ClusterData};
 use crate::exporter::Exporter;
 use crate::logs::LogLines;
 use crate::refused::Refused;
-use crate::state::AdminState;
+use crate::state::{AdminState, StreamPermits};
 use crate::{history, reports, routes};
 
 /// Maximum number of concurrent event streams. The limit applies separately to trusted Unix socket clients
@@ -41,7 +41,8 @@ const MAX_REQUESTS: usize = 64;
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let node = ClusterBuilder::from_env()?.start().await?;
-/// let (admin, access) = (Admin::new(&node)?, Access::Token(std::env::var("ADMIN_TOKEN")?.parse()?));
+/// let admin = Admin::new(&node)?;
+/// let access = Access::Token(std::env::var("ADMIN_TOKEN")?.parse()?);
 /// let app = move || App::new().service(admin.scope("/cluster", access.clone()));
 /// HttpServer::new(app).bind("127.0.0.1:8080")?.run().await?;
 /// # Ok(())
@@ -63,11 +64,13 @@ const MAX_REQUESTS: usize = 64;
 /// An application that runs no [`GracefulShutdown`](actix_memberlist::GracefulShutdown) keeps running outside the
 /// cluster. It should exit when [`left`](Self::left) returns.
 #[derive(Clone)]
-pub struct Admin(Arc<AdminState>);
+pub struct Admin {
+    state: Arc<AdminState>,
+}
 
 impl fmt::Debug for Admin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Admin").field(&self.0.node).finish()
+        f.debug_tuple("Admin").field(&self.state.node).finish()
     }
 }
 
@@ -81,16 +84,28 @@ impl Admin {
     /// Returns [`Stopped`] if the node has stopped. The same error is returned if the thread cannot be started, and
     /// the log then has the cause.
     pub fn new(node: &Cluster) -> Result<Self, Stopped> {
+        let awaits_startup = false;
         if System::is_registered() {
-            return Self::create(node, false);
+            return Self::create(node, awaits_startup);
         }
+
         let node = node.clone();
-        start_system("admin", move || (Self::create(&node, false), stopped(&node))).unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot start the thread of the admin routes");
-            Err(Stopped)
-        })
+        let started = start_system("admin", move || {
+            let admin = Self::create(&node, awaits_startup);
+            let run_until = stopped(&node);
+            (admin, run_until)
+        });
+        match started {
+            Ok(admin) => admin,
+            Err(error) => {
+                tracing::error!(%error, "cannot start the thread of the admin routes");
+                Err(Stopped)
+            }
+        }
     }
 
+    /// Creates the routes, and starts their actors on the current arbiter. If `awaits_startup` is true, `/readyz`
+    /// fails until the application's startup is over.
     pub(crate) fn create(node: &Cluster, awaits_startup: bool) -> Result<Self, Stopped> {
         let state = Arc::new(AdminState {
             node: node.clone(),
@@ -98,32 +113,33 @@ impl Admin {
             awaits_startup,
             exporter: Exporter::new(),
             history: history::record(node)?,
-            streams: [(); 2].map(|()| Arc::new(Semaphore::new(MAX_STREAMS))),
-            requests: Semaphore::new(MAX_REQUESTS),
-            imports: Semaphore::new(1),
+            stream_permits: StreamPermits::new(MAX_STREAMS),
+            request_permits: Semaphore::new(MAX_REQUESTS),
+            import_permit: Semaphore::new(1),
             left: Notify::new(),
             shutdown_requested: Notify::new(),
             save_tags: OnceLock::new(),
             logs: OnceLock::new(),
             recent: Mutex::default(),
             onsets: Mutex::default(),
-            hosts: Mutex::default(),
+            allowed_hosts: Mutex::default(),
         });
+
         reports::serve(&state)?;
         data::serve(node)?;
-        Ok(Self(state))
+        Ok(Self { state })
     }
 
     /// Returns the handle that exposes maps and sessions to operators, and that has a method for each command about
     /// the application's data.
     pub fn data(&self) -> &ClusterData {
-        &self.0.data
+        &self.state.data
     }
 
     /// Exposes the application's log through the routes, for `memberlist monitor` and `memberlist doctor`.
     #[must_use]
     pub fn with_logs(self, lines: &LogLines) -> Self {
-        let _ = self.0.logs.set(lines.clone());
+        let _ = self.state.logs.set(lines.clone());
         self
     }
 
@@ -135,7 +151,7 @@ impl Admin {
     /// request fails with status 507 and the error's message.
     #[must_use]
     pub fn with_saved_tags(self, save: impl Fn(&Cluster) -> io::Result<()> + Send + Sync + 'static) -> Self {
-        let _ = self.0.save_tags.set(Arc::new(save));
+        let _ = self.state.save_tags.set(Arc::new(save));
         self
     }
 
@@ -146,21 +162,24 @@ impl Admin {
     /// through a visitor's browser.
     #[must_use]
     pub fn with_host(self, name: &str) -> Self {
-        lock(&self.0.hosts).push(name.to_owned());
+        lock(&self.state.allowed_hosts).push(name.to_owned());
         self
     }
 
     /// Returns the routes mounted under `path`. Pass the result to [`App::service`](actix_web::App::service).
     pub fn scope(&self, path: &str, access: Access) -> impl HttpServiceFactory + use<> {
-        let (state, policy) = (self.0.clone(), access.clone());
-        let check = move |request, next| check(state.clone(), policy.clone(), request, next);
+        let state = self.state.clone();
+        let policy = access.clone();
+        let middleware = from_fn(move |request, next| guard(state.clone(), policy.clone(), request, next));
+        let guarded_routes = web::scope("").configure(routes::register_guarded).wrap(middleware);
+
         // The first matching route wins. Every request that does not match an unauthenticated route is
         // therefore checked, even if its path does not exist.
         web::scope(path)
-            .app_data(web::Data::from(self.0.clone()))
+            .app_data(web::Data::from(self.state.clone()))
             .app_data(web::Data::new(access))
-            .configure(routes::open)
-            .service(web::scope("").configure(routes::guarded).wrap(from_fn(check)))
+            .configure(routes::register_unauthenticated)
+            .service(guarded_routes)
     }
 
     /// Returns only `/livez`, `/readyz` and `/metrics`. Pass the result to
@@ -169,8 +188,12 @@ impl Admin {
     /// These routes are read-only and require no authentication. Note that the metrics include the names of
     /// unhealthy members.
     pub fn probes_and_metrics(&self) -> impl HttpServiceFactory + use<> {
-        let (state, access) = (web::Data::from(self.0.clone()), web::Data::new(Access::Nobody));
-        Vec::from(routes::monitoring().map(|route| route.app_data(state.clone()).app_data(access.clone())))
+        let state = web::Data::from(self.state.clone());
+        // With this policy, `/readyz` omits its details unless the connection is trusted.
+        let access = web::Data::new(Access::Nobody);
+        let resources =
+            routes::monitoring().map(|route| route.app_data(state.clone()).app_data(access.clone()));
+        Vec::from(resources)
     }
 
     /// Waits until the node has left the cluster at an operator's request.
@@ -180,11 +203,11 @@ impl Admin {
     pub async fn left(&self) {
         // In this order, a cancelled call does not consume the notification.
         let shut_down = async {
-            stopped(&self.0.node).await;
-            self.0.shutdown_requested.notified().await;
+            stopped(&self.state.node).await;
+            self.state.shutdown_requested.notified().await;
         };
         tokio::select! {
-            () = self.0.left.notified() => {}
+            () = self.state.left.notified() => {}
             () = shut_down => {}
         }
     }
@@ -192,20 +215,27 @@ impl Admin {
 
 /// Middleware that guards the admin routes. It passes a request on only if the client is authorized and the
 /// concurrency limit allows another request.
-async fn check(
+async fn guard(
     admin: Arc<AdminState>,
     access: Access,
     request: ServiceRequest,
     next: Next<BoxBody>,
 ) -> Result<ServiceResponse<BoxBody>, Error> {
-    let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    let max = routes::max_body(request.path());
-    if length.is_some_and(|length: usize| length > max) {
-        return Ok(request.into_response(Refused::too_large(max).error_response()));
+    let max_size = routes::max_body_size(request.path());
+    if content_length(&request).is_some_and(|length| length > max_size) {
+        let refused = Refused::too_large(max_size);
+        return Ok(request.into_response(refused.error_response()));
     }
-    let permit = admin.requests.try_acquire().map_err(|_| Refused::busy("requests"));
-    match access.check(request.request(), &admin).and(permit) {
+
+    let permit = admin.request_permits.try_acquire().map_err(|_| Refused::busy("requests"));
+    let authorized = access.check(request.request(), &admin);
+    match authorized.and(permit) {
         Ok(_permit) => next.call(request).await,
         Err(refused) => Ok(request.into_response(refused.error_response())),
     }
+}
+
+fn content_length(request: &ServiceRequest) -> Option<usize> {
+    let header = request.headers().get(CONTENT_LENGTH)?;
+    header.to_str().ok()?.parse().ok()
 }

@@ -26,16 +26,18 @@ use actix_web::middleware::{Next, from_fn};
 /// # }
 /// ```
 #[doc(alias = "keep-alive")]
-pub fn drain_connections<S, B>(
+pub fn drain_connections<Inner, Body>(
     shutdown: &GracefulShutdown,
-) -> impl Transform<S, ServiceRequest, Response = ServiceResponse<B>, Error = Error, InitError = ()> + use<S, B>
+) -> impl Transform<Inner, ServiceRequest, Response = ServiceResponse<Body>, Error = Error, InitError = ()>
++ use<Inner, Body>
 where
-    S: Service<ServiceRequest, Response = ServiceResponse<B>, Error = Error> + 'static,
-    B: MessageBody + 'static,
+    Inner: Service<ServiceRequest, Response = ServiceResponse<Body>, Error = Error> + 'static,
+    Body: MessageBody + 'static,
 {
     // Cloning the shutdown handle for each request would update counters that all workers share.
     let shutdown = Rc::new(shutdown.clone());
-    from_fn(move |request: ServiceRequest, next: Next<B>| {
+
+    from_fn(move |request: ServiceRequest, next: Next<Body>| {
         let shutdown = shutdown.clone();
         async move {
             let mut response = next.call(request).await?;

@@ -21,32 +21,44 @@ const LOCAL_DOMAINS: [&str; 3] = ["localhost", "local", "internal"];
 /// cannot remove: `Accept-Language` on every request, and `Origin` on requests that change state. `Referer`
 /// is unsuitable because a page can suppress it. `User-Agent` is unsuitable because pages and PowerShell can
 /// set it.
-pub(crate) fn check(headers: &HeaderMap, is_own: impl Fn(&str) -> bool) -> Result<(), Refused> {
+pub(crate) fn check(headers: &HeaderMap, is_own_host: impl Fn(&str) -> bool) -> Result<(), Refused> {
     let is_browser = headers.contains_key(ACCEPT_LANGUAGE) || headers.contains_key(ORIGIN);
     // Pages cannot set this header, and browsers send it only over HTTPS or to the local host. Node.js always
     // sends it, together with `Accept-Language`.
     let is_secure_context = headers.contains_key("sec-fetch-mode");
-    let Some(host) = headers.get(HOST).filter(|_| is_browser && !is_secure_context) else { return Ok(()) };
-    let host =
-        Authority::try_from(host.as_bytes()).map(|host| host.host().to_lowercase()).unwrap_or_default();
-    let name = host.trim_end_matches('.');
-    if is_address(name) || is_local(name) || is_own(name) {
+    if !is_browser || is_secure_context {
         return Ok(());
     }
-    let why = format!(
+
+    let Some(header) = headers.get(HOST) else { return Ok(()) };
+    let host = match Authority::try_from(header.as_bytes()) {
+        Ok(authority) => authority.host().to_lowercase(),
+        // An empty name is rejected below.
+        Err(_) => String::new(),
+    };
+    let name = host.trim_end_matches('.');
+    if is_ip_address(name) || is_local(name) || is_own_host(name) {
+        return Ok(());
+    }
+
+    let message = format!(
         "host name {name:?} is rejected to prevent DNS rebinding; use an IP address or https, \
             require a token, or allow the name with Admin::with_host"
     );
-    Err(Refused(StatusCode::MISDIRECTED_REQUEST, why))
+    Err(Refused::new(StatusCode::MISDIRECTED_REQUEST, message))
 }
 
-fn is_address(name: &str) -> bool {
-    name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok()
+fn is_ip_address(name: &str) -> bool {
+    let without_brackets = name.trim_start_matches('[').trim_end_matches(']');
+    without_brackets.parse::<IpAddr>().is_ok()
 }
 
 /// Returns whether the name is valid only in a local network.
 fn is_local(name: &str) -> bool {
-    !name.is_empty() && name.rsplit_once('.').is_none_or(|(_, end)| LOCAL_DOMAINS.contains(&end))
+    match name.rsplit_once('.') {
+        Some((_, top_level_domain)) => LOCAL_DOMAINS.contains(&top_level_domain),
+        None => !name.is_empty(),
+    }
 }
 
 #[cfg(test)]
@@ -56,11 +68,13 @@ mod tests {
     use super::*;
 
     /// Returns whether a node named `Node.example` accepts a request with these headers.
-    fn is_accepted(host: &str, others: &[(&'static str, &str)]) -> bool {
-        let headers = [("host", host)].into_iter().chain(others.iter().copied());
-        let headers = headers
-            .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).unwrap()));
-        check(&headers.collect(), |name| name.eq_ignore_ascii_case("Node.example")).is_ok()
+    fn is_accepted(host: &str, other_headers: &[(&'static str, &str)]) -> bool {
+        let mut headers = HeaderMap::new();
+        headers.append(HOST, HeaderValue::from_str(host).unwrap());
+        for (name, value) in other_headers {
+            headers.append(HeaderName::from_static(name), HeaderValue::from_str(value).unwrap());
+        }
+        check(&headers, |name| name.eq_ignore_ascii_case("Node.example")).is_ok()
     }
 
     #[test]

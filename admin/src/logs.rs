@@ -1,4 +1,7 @@
 //! Captures the application's log, so that operators can read it remotely.
+//!
+//! A reader first receives the recent lines from a buffer, and then follows new lines. The `debug` and `trace`
+//! levels are enabled only while a reader requests them.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -40,27 +43,38 @@ const READER_CAPACITY: usize = 1024;
 /// // Then: Admin::new(&node)?.with_logs(&lines)
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct LogLines(Arc<Lines>);
+pub struct LogLines {
+    shared: Arc<Lines>,
+}
 
+/// The state that all clones of a [`LogLines`] share.
 struct Lines {
-    kept: Mutex<VecDeque<LogLine>>,
+    /// The most recent lines at `info` level and above, oldest first.
+    buffer: Mutex<VecDeque<LogLine>>,
     warnings: Warnings,
-    live: broadcast::Sender<LogLine>,
-    /// The log levels requested by the clients that are currently following the log.
-    wanted: Mutex<Vec<LevelFilter>>,
+    /// Sends each new line to the readers.
+    new_lines: broadcast::Sender<LogLine>,
+    /// The log level of each reader that is currently following the log.
+    reader_levels: Mutex<Vec<LevelFilter>>,
+    /// Changes the level that the `tracing` layer captures. It is set when the layer is created.
     set_level: OnceLock<Box<dyn Fn(LevelFilter) + Send + Sync>>,
 }
 
 impl Default for Lines {
     fn default() -> Self {
-        let (kept, warnings, wanted, set_level) = Default::default();
-        Self { kept, warnings, live: broadcast::Sender::new(READER_CAPACITY), wanted, set_level }
+        Self {
+            buffer: Mutex::default(),
+            warnings: Warnings::default(),
+            new_lines: broadcast::Sender::new(READER_CAPACITY),
+            reader_levels: Mutex::default(),
+            set_level: OnceLock::new(),
+        }
     }
 }
 
 impl fmt::Debug for Lines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lines").field("kept", &lock(&self.kept).len()).finish_non_exhaustive()
+        f.debug_struct("Lines").field("kept", &lock(&self.buffer).len()).finish_non_exhaustive()
     }
 }
 
@@ -70,16 +84,24 @@ pub(crate) struct LogLine {
     pub(crate) text: Arc<str>,
 }
 
+impl LogLine {
+    /// Returns whether `filter` admits this line. In `tracing`, a more verbose level compares as greater.
+    fn passes(&self, filter: LevelFilter) -> bool {
+        self.level <= filter
+    }
+}
+
 /// Returns the log filter for the level that a reader requested.
 ///
 /// At `debug` and `trace` level, the filter admits only this library's lines. Without this restriction, the
 /// web server would write a new log line for every line that it sends to a reader.
-fn targets(level: LevelFilter) -> Targets {
-    let own = level.max(LevelFilter::INFO);
+fn filter_for(level: LevelFilter) -> Targets {
+    // The buffer needs the `info` lines, even if the reader wants less.
+    let library_level = level.max(LevelFilter::INFO);
     Targets::new()
         .with_default(LevelFilter::INFO)
-        .with_target("actix_memberlist", own)
-        .with_target("memberlist", own)
+        .with_target("actix_memberlist", library_level)
+        .with_target("memberlist", library_level)
 }
 
 impl LogLines {
@@ -88,48 +110,59 @@ impl LogLines {
     where
         S: Subscriber + for<'a> LookupSpan<'a>,
     {
-        let (filter, handle) = reload::Layer::new(targets(LevelFilter::INFO));
-        // This fails only if the subscriber was dropped.
-        let set = move |level| drop(handle.reload(targets(level)));
-        let _ = self.0.set_level.set(Box::new(set));
-        let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(self.clone());
+        let (filter, filter_handle) = reload::Layer::new(filter_for(LevelFilter::INFO));
+        let set_level = move |level| {
+            // This fails only if the subscriber was dropped.
+            let _ = filter_handle.reload(filter_for(level));
+        };
+        let _ = self.shared.set_level.set(Box::new(set_level));
+
+        let formatter = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(self.clone());
+        let warnings_layer = self.shared.warnings.clone().with_filter(LevelFilter::WARN);
+        let lines_layer = formatter.with_filter(filter);
         // Directly on a registry, the last layer sets the maximum level, so it must be the more verbose one.
-        self.0.warnings.clone().with_filter(LevelFilter::WARN).and_then(lines.with_filter(filter))
+        warnings_layer.and_then(lines_layer)
     }
 
     /// Returns the buffered lines and a reader for new lines, both filtered by `level`.
     pub(crate) fn follow(&self, level: LevelFilter) -> (Vec<LogLine>, LogReader) {
-        lock(&self.0.wanted).push(level);
-        self.set_level();
-        let kept = lock(&self.0.kept);
-        let reader = LogReader { lines: self.clone(), level, live: self.0.live.subscribe() };
-        (kept.iter().filter(|line| line.level <= level).cloned().collect(), reader)
+        lock(&self.shared.reader_levels).push(level);
+        self.update_level();
+
+        // Subscribe while holding the lock, so that each line is either in the buffer or sent to the reader.
+        let buffer = lock(&self.shared.buffer);
+        let reader = LogReader { lines: self.clone(), level, new_lines: self.shared.new_lines.subscribe() };
+        let buffered_lines = buffer.iter().filter(|line| line.passes(level)).cloned().collect();
+        (buffered_lines, reader)
     }
 
     pub(crate) fn warnings(&self) -> &Warnings {
-        &self.0.warnings
+        &self.shared.warnings
     }
 
-    fn set_level(&self) {
-        let level = lock(&self.0.wanted).iter().copied().max().unwrap_or(LevelFilter::INFO);
-        if let Some(set) = self.0.set_level.get() {
-            set(level);
+    /// Makes the layer capture the most verbose level that any reader has requested.
+    fn update_level(&self) {
+        let most_verbose = lock(&self.shared.reader_levels).iter().copied().max();
+        if let Some(set_level) = self.shared.set_level.get() {
+            set_level(most_verbose.unwrap_or(LevelFilter::INFO));
         }
     }
 
-    fn add(&self, level: Level, line: &[u8]) {
-        let line = String::from_utf8_lossy(&line[..line.len().min(MAX_LINE_LEN)]);
-        let line = LogLine { level, text: line.trim_end().into() };
+    fn add(&self, level: Level, bytes: &[u8]) {
+        let len = bytes.len().min(MAX_LINE_LEN);
+        let text = String::from_utf8_lossy(&bytes[..len]);
+        let line = LogLine { level, text: text.trim_end().into() };
+
         // Send while holding the lock, so that a new reader misses no line between the buffer and the live
         // stream.
-        let mut kept = lock(&self.0.kept);
-        if level <= Level::INFO {
-            if kept.len() == MAX_LINES {
-                kept.pop_front();
+        let mut buffer = lock(&self.shared.buffer);
+        if line.passes(LevelFilter::INFO) {
+            if buffer.len() == MAX_LINES {
+                buffer.pop_front();
             }
-            kept.push_back(line.clone());
+            buffer.push_back(line.clone());
         }
-        let _ = self.0.live.send(line);
+        let _ = self.shared.new_lines.send(line);
     }
 }
 
@@ -137,15 +170,15 @@ impl LogLines {
 pub(crate) struct LogReader {
     lines: LogLines,
     level: LevelFilter,
-    live: broadcast::Receiver<LogLine>,
+    new_lines: broadcast::Receiver<LogLine>,
 }
 
 impl LogReader {
     /// Returns the next line, or the number of lines skipped if the reader fell behind.
     pub(crate) async fn next(&mut self) -> Result<LogLine, u64> {
         loop {
-            match self.live.recv().await {
-                Ok(line) if line.level <= self.level => return Ok(line),
+            match self.new_lines.recv().await {
+                Ok(line) if line.passes(self.level) => return Ok(line),
                 Ok(_) => {}
                 Err(broadcast::error::RecvError::Lagged(missed)) => return Err(missed),
                 // `self.lines` owns the sender, so the channel never closes.
@@ -157,27 +190,31 @@ impl LogReader {
 
 impl Drop for LogReader {
     fn drop(&mut self) {
-        let mut wanted = lock(&self.lines.0.wanted);
-        if let Some(place) = wanted.iter().position(|level| *level == self.level) {
-            wanted.swap_remove(place);
+        let mut reader_levels = lock(&self.lines.shared.reader_levels);
+        if let Some(index) = reader_levels.iter().position(|level| *level == self.level) {
+            reader_levels.swap_remove(index);
         }
-        drop(wanted);
-        self.lines.set_level();
+        // `update_level` takes the same lock.
+        drop(reader_levels);
+        self.lines.update_level();
     }
 }
 
 /// Writes one formatted line to [`LogLines`].
-pub struct LineWriter(LogLines, Level);
+pub struct LineWriter {
+    lines: LogLines,
+    level: Level,
+}
 
 impl fmt::Debug for LineWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("LineWriter").field(&self.1).finish()
+        f.debug_tuple("LineWriter").field(&self.level).finish()
     }
 }
 
 impl io::Write for LineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.add(self.1, line);
+        self.lines.add(self.level, line);
         Ok(line.len())
     }
 
@@ -190,11 +227,11 @@ impl<'a> MakeWriter<'a> for LogLines {
     type Writer = LineWriter;
 
     fn make_writer(&'a self) -> LineWriter {
-        LineWriter(self.clone(), Level::INFO)
+        LineWriter { lines: self.clone(), level: Level::INFO }
     }
 
-    fn make_writer_for(&'a self, line: &Metadata<'_>) -> LineWriter {
-        LineWriter(self.clone(), *line.level())
+    fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> LineWriter {
+        LineWriter { lines: self.clone(), level: *metadata.level() }
     }
 }
 
@@ -220,13 +257,16 @@ mod tests {
             tracing::debug!("nobody reads it");
             let (kept, mut reader) = lines.follow(LevelFilter::DEBUG);
             assert!(kept.len() == 1 && kept[0].text.contains("first"), "{kept:?}");
+
             tracing::debug!(target: "actix_memberlist::x", "read");
             tracing::debug!(target: "actix_http", "about that line");
             tracing::warn!("last");
             assert!(reader.next().await.unwrap().text.contains("read"));
             assert!(reader.next().await.unwrap().text.contains("last"));
+
             drop(reader);
-            assert!(lock(&lines.0.wanted).is_empty());
+            assert!(lock(&lines.shared.reader_levels).is_empty());
+
             for n in 0..2 * MAX_LINES {
                 tracing::info!(n, "{}", "x".repeat(10_000));
             }

@@ -24,12 +24,14 @@ const PAGE: &str = concat!(
     "</script>\n"
 );
 
-const POLICY: &str = "default-src 'none'; connect-src 'self'; script-src 'unsafe-inline'; \
-                      style-src 'unsafe-inline'; frame-ancestors 'none'; form-action 'none'; base-uri 'none'";
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; connect-src 'self'; script-src 'unsafe-inline'; \
+    style-src 'unsafe-inline'; frame-ancestors 'none'; form-action 'none'; base-uri 'none'";
 
 /// Serves the live page. The page itself contains no cluster data, and prompts for the token if required.
 pub(crate) async fn serve() -> HttpResponse {
-    let mut response = HttpResponse::Ok();
-    response.content_type("text/html; charset=utf-8").insert_header(("content-security-policy", POLICY));
-    response.insert_header(("referrer-policy", "no-referrer")).body(PAGE)
+    HttpResponse::Ok()
+        .content_type("text/html; charset=utf-8")
+        .insert_header(("content-security-policy", CONTENT_SECURITY_POLICY))
+        .insert_header(("referrer-policy", "no-referrer"))
+        .body(PAGE)
 }

@@ -1,4 +1,7 @@
-//! The reasons that reports and findings give for an unready replica.
+//! Explains why a replica fails its readiness probe or is given no work.
+//!
+//! A node puts these reasons into the status report that it sends to peers, and `doctor` shows them. A node is
+//! drained if an operator has taken it out of service with `memberlist drain`.
 
 use actix_memberlist::internal::{Eligibility, JoinHealth, Probe, eligibility, is_new, join_health};
 use actix_memberlist::{Cluster, Readiness};
@@ -6,20 +9,6 @@ use serde::{Deserialize, Serialize};
 
 /// The reason that the report of a drained node gives, in every release.
 pub(crate) const DRAINED: &str = "drained";
-
-/// Returns whether a replica is unready only because it has not been running for long.
-pub(crate) fn is_starting(node: &Cluster, probe: &Probe) -> bool {
-    match probe.readiness {
-        _ if probe.is_drained => false,
-        Readiness::NotJoined(_) => join_health(node) == JoinHealth::Starting,
-        Readiness::Waiting(_) => is_new(node),
-        _ => false,
-    }
-}
-
-pub(crate) fn why_unready(probe: &Probe) -> Option<String> {
-    if probe.is_drained { Some(DRAINED.to_owned()) } else { reason(&probe.readiness) }
-}
 
 /// The result of a member's readiness probe.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -33,18 +22,37 @@ pub(crate) struct ProbeReport {
     pub(crate) is_starting: bool,
 }
 
+/// Returns whether a replica is unready only because it has not been running for long.
+pub(crate) fn is_starting(node: &Cluster, probe: &Probe) -> bool {
+    if probe.is_drained {
+        return false;
+    }
+    match probe.readiness {
+        Readiness::NotJoined(_) => join_health(node) == JoinHealth::Starting,
+        Readiness::Waiting(_) => is_new(node),
+        _ => false,
+    }
+}
+
+/// Returns why the probe fails, or `None` if it passes.
+pub(crate) fn why_unready(probe: &Probe) -> Option<String> {
+    if probe.is_drained { Some(DRAINED.to_owned()) } else { unready_reason(&probe.readiness) }
+}
+
 /// Returns why the node gets no keyed actors, singletons or jobs, or `None` if it is eligible.
 pub(crate) fn why_no_work(node: &Cluster) -> Option<String> {
     match eligibility(node) {
         Eligibility::Eligible => None,
         Eligibility::Drained => Some(DRAINED.to_owned()),
-        // The last pending check may pass in this very call.
         Eligibility::Stopping | Eligibility::Starting | Eligibility::Joining => {
-            reason(&Probe::of(node, true).readiness)
+            let awaits_startup = true;
+            // The probe runs the pending readiness checks. If the last of them passes now, there is no reason.
+            let probe = Probe::of(node, awaits_startup);
+            unready_reason(&probe.readiness)
         }
     }
 }
 
-fn reason(readiness: &Readiness) -> Option<String> {
-    (!readiness.is_ready()).then(|| readiness.to_string())
+fn unready_reason(readiness: &Readiness) -> Option<String> {
+    if readiness.is_ready() { None } else { Some(readiness.to_string()) }
 }

@@ -1,14 +1,18 @@
 //! The status reports that nodes exchange, so that one node can compare the views, keys and clocks of all
 //! members.
+//!
+//! The `Ask*` types are the requests, and the [`Reporter`] actor answers them. The functions after it send the
+//! requests. In a large cluster, [`all`] divides the peers into groups, and one member of each group, the relay,
+//! collects the reports of that group.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use actix::fut::wrap_future;
-use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message};
+use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture};
 use actix_memberlist::internal::{LibraryHandlers, is_configured_in_code};
-use actix_memberlist::{AskError, Cause, NodeId, NotSent, PeerMessage, Pinged, Select, Stopped, View};
+use actix_memberlist::{AskError, Cause, NodeId, NotSent, Peer, PeerMessage, Pinged, Select, Stopped, View};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -21,10 +25,13 @@ use crate::doctor::recent::TICK_INTERVAL;
 use crate::doctor::{failed, local};
 use crate::probe::{ProbeReport, why_no_work};
 use crate::state::AdminState;
-use crate::{clock, round_trips};
+use crate::{clock, round_trips, version};
 
 /// Timeout for a peer's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for a request that makes the peer contact other nodes before it replies.
+const INDIRECT_TIMEOUT: Duration = REPORT_TIMEOUT.saturating_mul(2);
 
 /// Maximum number of peers queried directly, because each query needs a connection. In larger clusters, some
 /// peers act as relays.
@@ -47,15 +54,16 @@ pub(crate) struct AskReport;
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.reports/1", lane = Urgent)]
 pub(crate) struct AskReports {
+    /// The names of the nodes.
     of: Vec<String>,
 }
 
-/// Asks a node for membership states, such as alive or dead. The node answers from its own view. `of` selects
-/// one member, and `None` selects all members.
+/// Asks a node for membership states, such as alive or dead. The node answers from its own view.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "BTreeMap<String, String>")]
 #[peer_message(kind = "memberlist.states/1", lane = Urgent)]
 pub(crate) struct AskStates {
+    /// The name of one member, or `None` for all members.
     of: Option<String>,
 }
 
@@ -65,7 +73,7 @@ pub(crate) struct AskStates {
 #[peer_message(kind = "memberlist.instances/1", lane = Urgent)]
 pub(crate) struct AskInstances;
 
-/// The instance number and the address of each member, by name.
+/// The instance number and the address of each member, by name. The number distinguishes processes with one name.
 pub(crate) type Instances = BTreeMap<String, (u64, String)>;
 
 /// Asks a node to measure its round-trip time to a member. The reply is JSON.
@@ -73,6 +81,7 @@ pub(crate) type Instances = BTreeMap<String, (u64, String)>;
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.rtt/1", lane = Urgent)]
 pub(crate) struct AskRoundTrip {
+    /// The name of the member.
     to: String,
 }
 
@@ -105,24 +114,29 @@ pub(crate) struct Report {
     pub(crate) no_work: Option<String>,
     /// The result of the readiness probe. Releases up to 0.1.4 do not report it.
     pub(crate) probe: Option<ProbeReport>,
+    /// The problems that `doctor` has found on the node.
     pub(crate) findings: Vec<Finding>,
+    /// The observations of `doctor` that do not count as problems.
     pub(crate) hints: Vec<Finding>,
     /// The findings about dead and flapping peers. They are not in `findings`, because version 0.1.2 would
     /// repeat them for every reporter.
     pub(crate) failed: Vec<Finding>,
     /// The names of some [absent members](crate::absent) that the node expects back.
     pub(crate) expected_back: Vec<String>,
+    /// The packet loss and the blocked paths from the node to its peers.
     pub(crate) reach: Reach,
 }
 
 impl Report {
-    fn of(admin: &AdminState) -> Self {
+    /// Returns the report of this node.
+    fn local(admin: &AdminState) -> Self {
         let metrics = admin.node.metrics();
+
         Self {
             view: admin.node.view().digest(clock::now()),
-            version: Some(crate::version::own()),
+            version: Some(version::local_release()),
             tls: Some(admin.node.tls_mode().to_owned()),
-            keeps_keys: admin.node.keyring().is_some_and(|ring| ring.is_kept()),
+            keeps_keys: admin.node.keyring().is_some_and(|keyring| keyring.is_kept()),
             // A node with a rejoin file writes the file as soon as it has a peer.
             keeps_label: metrics.rejoin_saves > 0,
             is_configured_in_code: is_configured_in_code(&admin.node),
@@ -133,60 +147,94 @@ impl Report {
             expected_back: absent::for_report(&admin.node),
             hints: local::hints(admin),
             reach: local::reach(admin),
-            ..Self::of_settings(admin)
+            ..Self::record_settings(admin)
         }
     }
 
-    /// Returns a report with only the settings that `doctor` compares, and records whether they have changed.
-    fn of_settings(admin: &AdminState) -> Self {
-        let keys = admin.node.keyring().map(|ring| ring.list()).unwrap_or_default();
-        let keys: Vec<_> = keys.iter().map(|key| key.id().to_string()).collect();
-        let label = admin.node.labels().0;
-        let time = admin.node.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let time = u64::try_from(time.as_millis()).unwrap_or_default();
-        let ages = Some(admin.onsets().note_settings(&keys, &label, time, clock::now()));
-        Self { keys, label, time, ages, ..Self::default() }
+    /// Records whether the settings that `doctor` compares have changed. Returns a report with only those settings.
+    fn record_settings(admin: &AdminState) -> Self {
+        let keys = admin.node.keyring().map(|keyring| keyring.list()).unwrap_or_default();
+        let key_ids: Vec<_> = keys.iter().map(|key| key.id().to_string()).collect();
+        let (label, _accepted_labels) = admin.node.labels();
+        let unix_time = admin.node.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let unix_millis = u64::try_from(unix_time.as_millis()).unwrap_or_default();
+
+        let ages = admin.onsets().note_settings(&key_ids, &label, unix_millis, clock::now());
+        Self { keys: key_ids, label, time: unix_millis, ages: Some(ages), ..Self::default() }
     }
 }
 
-/// The actor that answers the admin queries of peers. It stops when the routes are dropped.
-struct Reporter(Weak<AdminState>);
+/// Starts the actor that answers the admin queries of peers.
+pub(crate) fn serve(admin: &Arc<AdminState>) -> Result<(), Stopped> {
+    let reporter = Reporter { admin: Arc::downgrade(admin) }.start();
+
+    let handlers = LibraryHandlers(&admin.node);
+    handlers.serve::<AskReport>(reporter.clone().recipient())?.detach();
+    handlers.serve::<AskReports>(reporter.clone().recipient())?.detach();
+    handlers.serve::<AskStates>(reporter.clone().recipient())?.detach();
+    handlers.serve::<AskInstances>(reporter.clone().recipient())?.detach();
+    handlers.serve::<AskForceLeave>(reporter.clone().recipient())?.detach();
+    admin.node.subscribe_pings(reporter.clone().recipient())?.detach();
+    handlers.serve::<AskRoundTrip>(reporter.recipient())?.detach();
+    Ok(())
+}
+
+/// The actor that answers the admin queries of peers, and runs the node's periodic checks of itself.
+///
+/// When the routes are dropped, the actor sends empty replies until it stops at its next tick.
+struct Reporter {
+    admin: Weak<AdminState>,
+}
+
+impl Reporter {
+    fn tick(&mut self, ctx: &mut Context<Self>) {
+        let Some(admin) = self.admin.upgrade() else {
+            ctx.stop();
+            return;
+        };
+
+        let is_check_due = local::tick(&admin);
+        if is_check_due {
+            // These two calls date the changes that happen between two queries, so their results are not needed.
+            Report::record_settings(&admin);
+            admin.record_probe();
+            ctx.spawn(wrap_future(local::check(admin)));
+        }
+    }
+}
 
 impl Actor for Reporter {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
-        ctx.run_interval(TICK_INTERVAL, |reporter, ctx| match reporter.0.upgrade() {
-            Some(admin) if local::tick(&admin) => {
-                Report::of_settings(&admin);
-                admin.record_probe();
-                ctx.spawn(wrap_future(local::check(admin)));
-            }
-            Some(_) => {}
-            None => ctx.stop(),
-        });
+        ctx.run_interval(TICK_INTERVAL, Self::tick);
     }
 }
 
 impl Handler<Pinged> for Reporter {
     type Result = ();
+
     fn handle(&mut self, _: Pinged, _: &mut Context<Self>) {
-        if let Some(admin) = self.0.upgrade() {
+        if let Some(admin) = self.admin.upgrade() {
             local::answered(&admin);
         }
     }
 }
 
 impl Handler<AskReports> for Reporter {
-    type Result = actix::ResponseFuture<String>;
-    fn handle(&mut self, asked: AskReports, _: &mut Context<Self>) -> Self::Result {
-        let admin = self.0.upgrade();
+    type Result = ResponseFuture<String>;
+
+    fn handle(&mut self, AskReports { of: names }: AskReports, _: &mut Context<Self>) -> Self::Result {
+        let admin = self.admin.upgrade();
         Box::pin(async move {
             let Some(admin) = admin else { return String::new() };
             let view = admin.node.view();
-            let ids = asked.of.iter().filter_map(|name| Some(view.get(name)?.id.clone()));
-            let mut reports = ask_directly(&admin, ids.take(MAX_DIRECT).collect()).await;
-            reports.insert(view.local().name().to_owned(), Ok(Report::of(&admin)));
+            let members = names.iter().filter_map(|name| view.get(name));
+            let ids = members.map(|member| member.id.clone()).take(MAX_DIRECT).collect();
+
+            let mut reports = ask_directly(&admin, ids).await;
+            let local_report = Report::local(&admin);
+            reports.insert(view.local().name().to_owned(), Ok(local_report));
             serde_json::to_string(&reports).unwrap_or_default()
         })
     }
@@ -194,60 +242,59 @@ impl Handler<AskReports> for Reporter {
 
 impl Handler<AskReport> for Reporter {
     type Result = String;
+
     fn handle(&mut self, _: AskReport, _: &mut Context<Self>) -> String {
-        let report = self.0.upgrade().map(|admin| Report::of(&admin)).unwrap_or_default();
+        let report = self.admin.upgrade().map(|admin| Report::local(&admin)).unwrap_or_default();
         // A report contains only strings and numbers, so this cannot fail.
         serde_json::to_string(&report).unwrap_or_default()
     }
 }
 
 impl Handler<AskStates> for Reporter {
-    type Result = actix::MessageResult<AskStates>;
-    fn handle(&mut self, AskStates { of }: AskStates, _: &mut Context<Self>) -> Self::Result {
-        let view = self.0.upgrade().map(|admin| admin.node.view());
-        let mut states = view.as_ref().map(states).unwrap_or_default();
-        states.retain(|name, _| of.as_ref().is_none_or(|of| of == name));
-        actix::MessageResult(states)
+    type Result = MessageResult<AskStates>;
+
+    fn handle(&mut self, AskStates { of: member }: AskStates, _: &mut Context<Self>) -> Self::Result {
+        let Some(admin) = self.admin.upgrade() else { return MessageResult(BTreeMap::new()) };
+        let mut states = states(&admin.node.view());
+        if let Some(member) = member {
+            states.retain(|name, _| *name == member);
+        }
+        MessageResult(states)
     }
 }
 
 impl Handler<AskInstances> for Reporter {
-    type Result = actix::MessageResult<AskInstances>;
+    type Result = MessageResult<AskInstances>;
+
     fn handle(&mut self, _: AskInstances, _: &mut Context<Self>) -> Self::Result {
-        actix::MessageResult(self.0.upgrade().map(|admin| instances(&admin.node.view())).unwrap_or_default())
+        let Some(admin) = self.admin.upgrade() else { return MessageResult(Instances::new()) };
+        MessageResult(instances(&admin.node.view()))
     }
 }
 
 impl Handler<AskForceLeave> for Reporter {
-    type Result = actix::ResponseFuture<bool>;
-    fn handle(&mut self, asked: AskForceLeave, _: &mut Context<Self>) -> Self::Result {
-        let admin = self.0.upgrade();
+    type Result = ResponseFuture<bool>;
+
+    fn handle(&mut self, request: AskForceLeave, _: &mut Context<Self>) -> Self::Result {
+        let admin = self.admin.upgrade();
         Box::pin(async move {
             let Some(admin) = admin else { return false };
-            asked.run(admin.node.clone()).await
+            request.run(admin.node.clone()).await
         })
     }
 }
 
 impl Handler<AskRoundTrip> for Reporter {
-    type Result = actix::ResponseFuture<String>;
-    fn handle(&mut self, asked: AskRoundTrip, _: &mut Context<Self>) -> Self::Result {
-        let admin = self.0.upgrade();
+    type Result = ResponseFuture<String>;
+
+    fn handle(&mut self, request: AskRoundTrip, _: &mut Context<Self>) -> Self::Result {
+        let admin = self.admin.upgrade();
         Box::pin(async move {
             let Some(admin) = admin else { return String::new() };
-            round_trips::measure(&admin.node, &asked.to)
-                .await
-                .map(|times| times.to_string())
-                .unwrap_or_default()
+            let measurement = round_trips::measure(&admin.node, &request.to).await;
+            measurement.map(|json| json.to_string()).unwrap_or_default()
         })
     }
-}
-
-/// Asks member `from` to measure its round-trip time to member `to`.
-pub(crate) async fn round_trip(admin: &AdminState, from: &str, to: &str) -> Option<Value> {
-    let peer = admin.node.peer(&admin.node.view().get(from)?.id)?;
-    let answer = peer.ask(&AskRoundTrip { to: to.to_owned() }, 2 * REPORT_TIMEOUT).await.ok()?;
-    serde_json::from_str(&answer).ok()
 }
 
 /// Returns the state of each member in a view.
@@ -258,22 +305,11 @@ pub(crate) fn states(view: &View) -> BTreeMap<String, String> {
 /// Returns the instance of each live member in a view.
 pub(crate) fn instances(view: &View) -> Instances {
     view.alive()
-        .map(|member| (member.name().to_owned(), (member.id.run(), member.addr.to_string())))
+        .map(|member| {
+            let instance = (member.id.run(), member.addr.to_string());
+            (member.name().to_owned(), instance)
+        })
         .collect()
-}
-
-/// Starts the actor that answers the admin queries of peers.
-pub(crate) fn serve(admin: &Arc<AdminState>) -> Result<(), Stopped> {
-    let reporter = Reporter(Arc::downgrade(admin)).start();
-    let library = LibraryHandlers(&admin.node);
-    library.serve::<AskReport>(reporter.clone().recipient())?.detach();
-    library.serve::<AskReports>(reporter.clone().recipient())?.detach();
-    library.serve::<AskStates>(reporter.clone().recipient())?.detach();
-    library.serve::<AskInstances>(reporter.clone().recipient())?.detach();
-    library.serve::<AskForceLeave>(reporter.clone().recipient())?.detach();
-    admin.node.subscribe_pings(reporter.clone().recipient())?.detach();
-    library.serve::<AskRoundTrip>(reporter.recipient())?.detach();
-    Ok(())
 }
 
 /// The reason why a node's report is missing.
@@ -303,78 +339,115 @@ pub(crate) type Reports = BTreeMap<String, Result<Report, NoReport>>;
 /// Collects the reports of all live members, including this node.
 pub(crate) async fn all(admin: &AdminState) -> Reports {
     let view = admin.node.view();
-    let mut others: Vec<_> = view.alive().map(|member| member.id.clone()).collect();
-    others.retain(|id| *id != view.local().id);
-    let own = Report::of(admin);
-    let mut reports: Reports = if others.len() <= MAX_DIRECT {
-        ask_directly(admin, others).await
+    let mut peers: Vec<_> = view.alive().map(|member| member.id.clone()).collect();
+    peers.retain(|id| *id != view.local().id);
+    let local_report = Report::local(admin);
+
+    let mut reports = if peers.len() <= MAX_DIRECT {
+        ask_directly(admin, peers).await
     } else {
-        // A group size of the square root of the member count minimizes the connections per node.
-        let groups = others.chunks(others.len().isqrt().min(MAX_DIRECT));
-        let answers = groups.map(|group| ask_through_relay(admin, group));
-        stream::iter(answers).buffer_unordered(MAX_DIRECT).flat_map(stream::iter).collect().await
+        ask_in_groups(admin, &peers).await
     };
-    reports.insert(view.local().name().to_owned(), Ok(own));
+    reports.insert(view.local().name().to_owned(), Ok(local_report));
     reports
 }
 
 /// Requests a report directly from each of the given members.
 async fn ask_directly(admin: &AdminState, ids: Vec<NodeId>) -> Reports {
-    let answers = admin.node.ask_all(Select::Only(ids), &AskReport, REPORT_TIMEOUT);
-    let read = |text: String| serde_json::from_str(&text).map_err(|_| NoReport::NotServed);
-    answers
-        .map(|(id, answer)| (id.name().to_owned(), answer.map_err(NoReport::from).and_then(read)))
-        .collect()
-        .await
+    let replies = admin.node.ask_all(Select::Only(ids), &AskReport, REPORT_TIMEOUT);
+    replies.map(|(id, reply)| (id.name().to_owned(), parse_report(reply))).collect().await
+}
+
+fn parse_report(reply: Result<String, AskError>) -> Result<Report, NoReport> {
+    let json = reply?;
+    serde_json::from_str(&json).map_err(|_| NoReport::NotServed)
+}
+
+/// Divides the peers into groups, and collects the reports of the groups concurrently.
+async fn ask_in_groups(admin: &AdminState, peers: &[NodeId]) -> Reports {
+    // A group size of the square root of the member count minimizes the connections per node.
+    let group_size = peers.len().isqrt().min(MAX_DIRECT);
+    let requests = peers.chunks(group_size).map(|group| ask_through_relay(admin, group));
+    let reports_per_group = stream::iter(requests).buffer_unordered(MAX_DIRECT);
+    reports_per_group.flat_map(stream::iter).collect().await
 }
 
 /// Collects the reports of a group of nodes. One node of the group acts as a relay. Relays may not respond,
 /// for example if they run an older version. If no relay responds, this function queries each node directly.
 async fn ask_through_relay(admin: &AdminState, group: &[NodeId]) -> Reports {
-    let names = || group.iter().map(|id| id.name().to_owned());
-    let (asked, view) = (AskReports { of: names().collect() }, admin.node.view());
-    for id in group.iter().filter(|id| !view.is_unreachable(id.name())).take(MAX_RELAY_ATTEMPTS) {
-        let Some(peer) = admin.node.peer(id) else { continue };
-        let Ok(answer) = peer.ask(&asked, 2 * REPORT_TIMEOUT).await else { continue };
-        let Ok(mut known) = serde_json::from_str::<Reports>(&answer) else { continue };
-        return names()
-            .map(|name| (name.clone(), known.remove(&name).unwrap_or(Err(NoReport::Silent))))
-            .collect();
+    let request = AskReports { of: group.iter().map(|id| id.name().to_owned()).collect() };
+    let view = admin.node.view();
+    let relay_ids = group.iter().filter(|id| !view.is_unreachable(id.name())).take(MAX_RELAY_ATTEMPTS);
+
+    for relay_id in relay_ids {
+        let Some(relay) = admin.node.peer(relay_id) else { continue };
+        let Ok(json) = relay.ask(&request, INDIRECT_TIMEOUT).await else { continue };
+        let Ok(relayed) = serde_json::from_str(&json) else { continue };
+        return reports_of_group(group, relayed);
     }
     ask_directly(admin, group.to_vec()).await
+}
+
+/// Returns an entry for each node of the group. A node that the relay has omitted counts as unresponsive.
+fn reports_of_group(group: &[NodeId], mut relayed: Reports) -> Reports {
+    let mut reports = Reports::new();
+    for id in group {
+        let report = relayed.remove(id.name()).unwrap_or(Err(NoReport::Silent));
+        reports.insert(id.name().to_owned(), report);
+    }
+    reports
 }
 
 /// Asks every node for the membership state of `member` in that node's view. Returns a map from each reported
 /// state to the names of the nodes that reported it.
 pub(crate) async fn seen_as(admin: &AdminState, member: &str) -> BTreeMap<String, Vec<String>> {
-    let view = admin.node.view();
-    let mut seen: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let mut note = |states: &BTreeMap<String, String>, by: &str| {
-        let state = states.get(member).cloned().unwrap_or_else(|| "unknown".to_owned());
-        seen.entry(state).or_default().push(by.to_owned());
+    let mut nodes_by_state: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut add_node = |node_name: &str, states: &BTreeMap<String, String>| {
+        let state = states.get(member).map_or("unknown", String::as_str);
+        nodes_by_state.entry(state.to_owned()).or_default().push(node_name.to_owned());
     };
-    note(&states(&view), view.local().name());
-    let mut answers =
-        admin.node.ask_all(Select::Others, &AskStates { of: Some(member.to_owned()) }, REPORT_TIMEOUT);
-    while let Some((id, answer)) = answers.next().await {
-        if let Ok(states) = answer {
-            note(&states, id.name());
+
+    let view = admin.node.view();
+    add_node(view.local().name(), &states(&view));
+
+    let request = AskStates { of: Some(member.to_owned()) };
+    let mut replies = admin.node.ask_all(Select::Others, &request, REPORT_TIMEOUT);
+    while let Some((id, reply)) = replies.next().await {
+        if let Ok(states) = reply {
+            add_node(id.name(), &states);
         }
     }
-    seen.values_mut().for_each(|names| names.sort_unstable());
-    seen
+
+    for node_names in nodes_by_state.values_mut() {
+        node_names.sort_unstable();
+    }
+    nodes_by_state
 }
 
 /// Returns the state of each member in the view of `member`.
 pub(crate) async fn states_of(admin: &AdminState, member: &str) -> Option<BTreeMap<String, String>> {
-    let peer = admin.node.peer(&admin.node.view().get(member)?.id)?;
+    let peer = peer_named(admin, member)?;
     peer.ask(&AskStates { of: None }, REPORT_TIMEOUT).await.ok()
 }
 
 /// Returns the instance of each live member in the view of `member`.
 pub(crate) async fn instances_of(admin: &AdminState, member: &str) -> Option<Instances> {
-    let peer = admin.node.peer(&admin.node.view().get(member)?.id)?;
+    let peer = peer_named(admin, member)?;
     peer.ask(&AskInstances, REPORT_TIMEOUT).await.ok()
+}
+
+/// Asks member `from` to measure its round-trip time to member `to`.
+pub(crate) async fn round_trip(admin: &AdminState, from: &str, to: &str) -> Option<Value> {
+    let peer = peer_named(admin, from)?;
+    let request = AskRoundTrip { to: to.to_owned() };
+    let json = peer.ask(&request, INDIRECT_TIMEOUT).await.ok()?;
+    serde_json::from_str(&json).ok()
+}
+
+fn peer_named(admin: &AdminState, name: &str) -> Option<Peer> {
+    let view = admin.node.view();
+    let member = view.get(name)?;
+    admin.node.peer(&member.id)
 }
 
 #[cfg(test)]

@@ -13,21 +13,30 @@ const PINGS: usize = 5;
 pub(crate) async fn measure(node: &Cluster, name: &str) -> Option<Value> {
     let view = node.view();
     let member = view.get(name)?;
-    let (mut times, mut lost) = (Vec::new(), None);
+
+    let mut times = Vec::new();
+    let mut last_error = None;
     for _ in 0..PINGS {
         match node.ping(member.name(), member.addr).await {
             Ok(time) => times.push(time),
-            Err(error) => lost = Some(error.to_string()),
+            Err(error) => last_error = Some(error.to_string()),
         }
     }
+
     times.sort_unstable();
-    let median = times.get(times.len() / 2).copied().map(millis);
+    let median = times.get(times.len() / 2).copied();
     Some(json!({
-        "member": member.name(), "addr": member.addr, "sent": PINGS, "answered": times.len(),
-        "rtt_ms": median, "error": lost,
+        "member": member.name(),
+        "addr": member.addr,
+        "sent": PINGS,
+        "answered": times.len(),
+        "rtt_ms": median.map(millis),
+        "error": last_error,
     }))
 }
 
+/// Converts a duration to milliseconds, rounded to three decimal places.
 pub(crate) fn millis(time: Duration) -> f64 {
-    (time.as_secs_f64() * 1e6).round() / 1e3
+    let micros = (time.as_secs_f64() * 1e6).round();
+    micros / 1e3
 }

@@ -1,11 +1,12 @@
-//! The admin routes. JSON responses include the time and the node's name. Error responses have an `error`
-//! field.
+//! The table of the admin routes, and the helpers that their handlers share.
+//!
+//! JSON responses include the time and the node's name. Error responses have an `error` field.
 
 use std::time::SystemTime;
 
+use actix_web::http::Method;
 use actix_web::http::header::ALLOW;
-use actix_web::http::{Method, StatusCode};
-use actix_web::web::{self, Data, JsonConfig, ServiceConfig, to};
+use actix_web::web::{self, JsonConfig, ServiceConfig, to};
 use actix_web::{HttpResponse, Resource, Route, guard};
 use serde_json::{Value, json};
 
@@ -24,15 +25,18 @@ mod members;
 mod raft;
 
 /// Maximum size of a request body, in bytes.
-const MAX_BODY: usize = 64 << 10;
+const MAX_BODY_SIZE: usize = 64 << 10;
+
+/// The result of a route's handler.
+type RouteResult = Result<HttpResponse, Refused>;
 
 /// Returns the size limit for the body of a request to `path`.
-pub(crate) fn max_body(path: &str) -> usize {
-    if path.ends_with("/import") { MAX_FILE } else { MAX_BODY }
+pub(crate) fn max_body_size(path: &str) -> usize {
+    if path.ends_with("/import") { MAX_FILE } else { MAX_BODY_SIZE }
 }
 
 /// Registers the unauthenticated routes, which reveal nothing about the cluster.
-pub(crate) fn open(routes: &mut ServiceConfig) {
+pub(crate) fn register_unauthenticated(routes: &mut ServiceConfig) {
     routes
         .service(path("", "GET, HEAD", to(page::serve)))
         .service(path("/", "GET, HEAD", to(page::serve)))
@@ -50,15 +54,17 @@ pub(crate) fn monitoring() -> [Resource; 3] {
 }
 
 /// Registers the routes that require authorization.
-pub(crate) fn guarded(routes: &mut ServiceConfig) {
-    let json = JsonConfig::default().limit(MAX_BODY);
-    let json = json.error_handler(|error, _| Refused(StatusCode::BAD_REQUEST, error.to_string()).into());
+pub(crate) fn register_guarded(routes: &mut ServiceConfig) {
+    let json_config = JsonConfig::default()
+        .limit(MAX_BODY_SIZE)
+        .error_handler(|error, _| Refused::bad_request(error).into());
+
     routes
-        .app_data(json)
+        .app_data(json_config)
         .service(path("/metrics", "GET, HEAD", to(health::metrics)))
         .service(path("/v1/info", "GET", to(health::info)))
-        .service(path("/v1/members", "GET", to(members::all)))
-        .service(path("/v1/members/{name}", "GET", to(members::one)))
+        .service(path("/v1/members", "GET", to(members::list)))
+        .service(path("/v1/members/{name}", "GET", to(members::show)))
         .service(path("/v1/members/{name}/why", "GET", to(members::why)))
         .service(path("/v1/members/{name}/rtt", "GET", to(members::rtt)))
         .service(path("/v1/events", "GET", to(events::events)))
@@ -101,24 +107,25 @@ pub(crate) fn guarded(routes: &mut ServiceConfig) {
 }
 
 /// Returns a resource that serves `route` for the given comma-separated methods.
-fn path(path: &str, methods: &'static str, route: Route) -> Resource {
-    let is_for = move |method: &Method| methods.split(", ").any(|one| method == one);
-    let route = route.guard(guard::fn_guard(move |request| is_for(&request.head().method)));
-    let others = to(move |method| async move { other_method(&method, methods) });
-    web::resource(path).route(route).default_service(others)
+fn path(pattern: &str, methods: &'static str, route: Route) -> Resource {
+    let has_allowed_method = guard::fn_guard(move |request| {
+        let method = &request.head().method;
+        methods.split(", ").any(|allowed| method == allowed)
+    });
+    let fallback = to(move |method| async move { list_allowed_methods(&method, methods) });
+    web::resource(pattern).route(route.guard(has_allowed_method)).default_service(fallback)
 }
 
 /// Responds to an unsupported method, or to `OPTIONS`, with the list of allowed methods.
-fn other_method(method: &Method, methods: &str) -> HttpResponse {
-    let allow = (ALLOW, format!("{methods}, OPTIONS"));
+fn list_allowed_methods(method: &Method, methods: &str) -> HttpResponse {
+    let allow_header = (ALLOW, format!("{methods}, OPTIONS"));
     if method == Method::OPTIONS {
-        return HttpResponse::NoContent().insert_header(allow).finish();
+        return HttpResponse::NoContent().insert_header(allow_header).finish();
     }
-    let why = format!("method {method} is not allowed (allowed: {methods})");
-    HttpResponse::MethodNotAllowed().insert_header(allow).json(json!({ "error": why }))
-}
 
-type Answer = Result<HttpResponse, Refused>;
+    let message = format!("method {method} is not allowed (allowed: {methods})");
+    HttpResponse::MethodNotAllowed().insert_header(allow_header).json(json!({ "error": message }))
+}
 
 /// Adds the current time and the node's name to a JSON response object.
 fn with_time_and_node(admin: &AdminState, mut object: Value) -> Value {
@@ -127,6 +134,8 @@ fn with_time_and_node(admin: &AdminState, mut object: Value) -> Value {
     object
 }
 
-fn answer(admin: &Data<AdminState>, object: Value) -> Answer {
-    Ok(HttpResponse::Ok().json(with_time_and_node(admin, object)))
+/// Responds with status 200 and a JSON object, to which it adds the time and the node's name.
+fn respond(admin: &AdminState, object: Value) -> RouteResult {
+    let body = with_time_and_node(admin, object);
+    Ok(HttpResponse::Ok().json(body))
 }

@@ -7,7 +7,6 @@ use std::{io, thread};
 
 use actix_memberlist::{Cluster, Stopped};
 use actix_web::rt::System;
-use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -56,6 +55,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 pub struct AdminServer {
     admin: Admin,
     http_addr: Option<SocketAddr>,
+    /// Dropping this sender stops the server.
     _stop: watch::Sender<bool>,
 }
 
@@ -90,25 +90,31 @@ impl AdminServer {
     /// has stopped.
     pub fn start(node: &Cluster) -> Result<Self, AdminServerError> {
         let settings = Settings::from_env()?;
-        let listen = |addr| {
-            serving::listen_http(addr).map_err(|error| {
-                settings::invalid(settings::HTTP, format!("cannot listen on {addr}: {error}"))
-            })
+        let http_listener = settings.http.map(bind_http).transpose()?;
+        let http_addr = http_listener.as_ref().and_then(|listener| listener.local_addr().ok());
+
+        // The routes are created on the new thread, so that their actors run there.
+        let node = node.clone();
+        let (admin_sender, admin_receiver) = mpsc::channel();
+        let (stop_sender, stop) = watch::channel(false);
+        let run = async move || {
+            let awaits_startup = true;
+            let admin = Admin::create(&node, awaits_startup);
+            let _ = admin_sender.send(admin.clone());
+            let Ok(admin) = admin else { return };
+            let serving = Serving { admin, access: settings.access.clone(), stop };
+            serve(&node, &serving, settings, http_listener).await;
         };
-        let http = settings.http.map(listen).transpose()?;
-        let http_addr = http.as_ref().and_then(|listener| listener.local_addr().ok());
-        let (node, (report, started), (_stop, stop)) = (node.clone(), mpsc::channel(), watch::channel(false));
-        let run = move || async move {
-            let admin = Admin::create(&node, true);
-            drop(report.send(admin.clone()));
-            if let Ok(admin) = admin {
-                serve(&node, &Serving { admin, access: settings.access.clone(), stop }, settings, http).await;
-            }
-        };
-        let thread = thread::Builder::new().name("admin".into());
-        thread.spawn(move || System::new().block_on(run())).map_err(AdminServerError::Thread)?;
-        let admin = started.recv().map_err(|error| AdminServerError::Thread(io::Error::other(error)))??;
-        Ok(Self { admin, http_addr, _stop })
+        thread::Builder::new()
+            .name("admin".into())
+            .spawn(move || System::new().block_on(run()))
+            .map_err(AdminServerError::Thread)?;
+
+        match admin_receiver.recv() {
+            Ok(Ok(admin)) => Ok(Self { admin, http_addr, _stop: stop_sender }),
+            Ok(Err(stopped)) => Err(AdminServerError::Stopped(stopped)),
+            Err(disconnected) => Err(AdminServerError::Thread(io::Error::other(disconnected))),
+        }
     }
 
     /// Returns the routes, for example to mount [the probes](Admin::probes_and_metrics) on your own server too.
@@ -122,32 +128,53 @@ impl AdminServer {
     }
 }
 
+fn bind_http(addr: SocketAddr) -> Result<TcpListener, AdminServerError> {
+    serving::listen_http(addr).map_err(|error| {
+        let reason = format!("cannot listen on {addr}: {error}");
+        settings::invalid(settings::HTTP, reason)
+    })
+}
+
+/// Serves the Unix socket and the HTTP listener until the `AdminServer` is dropped.
 #[cfg_attr(not(unix), expect(unused_variables, reason = "only Unix has the socket"))]
-async fn serve(node: &Cluster, serving: &Serving, settings: Settings, http: Option<TcpListener>) {
-    let http = OptionFuture::from(http.map(async |listener| {
-        supervise(serving, async || serving.serve_http(listener.try_clone()?).await).await;
-    }));
+async fn serve(node: &Cluster, serving: &Serving, settings: Settings, http_listener: Option<TcpListener>) {
+    let http_server = async {
+        let Some(listener) = http_listener else { return };
+        let run_server = async || {
+            let listener = listener.try_clone()?;
+            serving.serve_http(listener).await
+        };
+        supervise(serving, run_server).await;
+    };
+
     #[cfg(unix)]
     {
         let path = settings.socket.unwrap_or_else(|| sockets::of(node.view().local().name()));
-        let socket = supervise(serving, async || serving.serve_socket(&path, sockets::listen(&path)?).await);
-        tokio::join!(socket, http);
+        let run_server = async || {
+            let listener = sockets::listen(&path)?;
+            serving.serve_socket(&path, listener).await
+        };
+        tokio::join!(supervise(serving, run_server), http_server);
     }
-    // The thread must keep answering the admin queries of peers.
+
+    // Even without a server, the thread must keep answering the admin queries of peers.
     #[cfg(not(unix))]
-    tokio::join!(serving.stopped(), http);
+    tokio::join!(serving.stopped(), http_server);
 }
 
-/// Runs a server until the stop, and restarts it whenever it ends. Each new error is logged once.
-async fn supervise(serving: &Serving, server: impl AsyncFn() -> io::Result<()>) {
-    let mut logged = None;
+/// Runs a server until the stop signal, and restarts it whenever it ends. Each new error is logged once.
+async fn supervise(serving: &Serving, run_server: impl AsyncFn() -> io::Result<()>) {
+    let mut previous_error = None;
     loop {
-        let error = server().await.err().map(|error| error.to_string());
-        if let Some(error) = error.as_ref().filter(|_| error != logged) {
+        let error = run_server().await.err().map(|error| error.to_string());
+        let is_repeated = error == previous_error;
+        if !is_repeated && let Some(error) = &error {
             tracing::warn!(error, "cannot serve the admin routes; retrying");
         }
-        logged = error;
-        if timeout(RESTART_DELAY, serving.stopped()).await.is_ok() {
+        previous_error = error;
+
+        let is_stopped = timeout(RESTART_DELAY, serving.stopped()).await.is_ok();
+        if is_stopped {
             return;
         }
     }

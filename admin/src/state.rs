@@ -21,13 +21,31 @@ use crate::probe::{ProbeReport, is_starting, why_unready};
 pub(crate) type SaveTags = Arc<dyn Fn(&Cluster) -> io::Result<()> + Send + Sync>;
 
 /// Marks the requests of a server that serves only the admin routes.
-pub(crate) struct OwnServer;
+pub(crate) struct DedicatedServer;
 
 /// Delays the application's exit until a connection has closed, so that its last response is written. Only the
-/// connections of an [`OwnServer`] have this value.
+/// connections of a [`DedicatedServer`] have this value.
 #[derive(Default)]
 pub(crate) struct ExitGuard(pub(crate) Cell<Option<RequestedShutdown>>);
 
+/// Limits the number of concurrent event streams. The two kinds of clients are counted separately.
+pub(crate) struct StreamPermits {
+    /// The permits of trusted Unix socket connections.
+    pub(crate) trusted: Arc<Semaphore>,
+    /// The permits of all other clients.
+    pub(crate) untrusted: Arc<Semaphore>,
+}
+
+impl StreamPermits {
+    pub(crate) fn new(max_streams: usize) -> Self {
+        Self {
+            trusted: Arc::new(Semaphore::new(max_streams)),
+            untrusted: Arc::new(Semaphore::new(max_streams)),
+        }
+    }
+}
+
+/// The state that the route handlers and the actor that answers peers have in common.
 pub(crate) struct AdminState {
     pub(crate) node: Cluster,
     pub(crate) data: ClusterData,
@@ -36,29 +54,33 @@ pub(crate) struct AdminState {
     pub(crate) awaits_startup: bool,
     pub(crate) exporter: Exporter,
     pub(crate) history: watch::Receiver<History>,
-    /// Two semaphores that limit the number of concurrent event streams. Trusted Unix socket connections use
-    /// the semaphore at index 1. All other clients use the semaphore at index 0.
-    pub(crate) streams: [Arc<Semaphore>; 2],
-    pub(crate) requests: Semaphore,
+    pub(crate) stream_permits: StreamPermits,
+    /// Limits the number of requests in flight.
+    pub(crate) request_permits: Semaphore,
     /// Allows one import at a time, because its file is held in memory.
-    pub(crate) imports: Semaphore,
+    pub(crate) import_permit: Semaphore,
+    /// Notified when the leave command has made the node leave, in an application without a graceful shutdown.
     pub(crate) left: Notify,
+    /// Notified when the leave command has begun the application's graceful shutdown.
     pub(crate) shutdown_requested: Notify,
     pub(crate) save_tags: OnceLock<SaveTags>,
     pub(crate) logs: OnceLock<LogLines>,
     pub(crate) recent: Mutex<Recent>,
     pub(crate) onsets: Mutex<Onsets>,
     /// The host names that browsers may use, in addition to the node's own name.
-    pub(crate) hosts: Mutex<Vec<String>>,
+    pub(crate) allowed_hosts: Mutex<Vec<String>>,
 }
 
 impl AdminState {
     /// Returns whether the host name is known to belong to this node.
     pub(crate) fn is_own_host(&self, host: &str) -> bool {
-        let is_host = |name: &str| name.eq_ignore_ascii_case(host);
-        is_host(self.node.view().local().name()) || lock(&self.hosts).iter().any(|name| is_host(name))
+        if self.node.view().local().name().eq_ignore_ascii_case(host) {
+            return true;
+        }
+        lock(&self.allowed_hosts).iter().any(|allowed| allowed.eq_ignore_ascii_case(host))
     }
 
+    /// Runs the readiness probe.
     pub(crate) fn probe(&self) -> Probe {
         Probe::of(&self.node, self.awaits_startup)
     }

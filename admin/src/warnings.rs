@@ -1,5 +1,8 @@
 //! Keeps the application's recent warnings with their fields, so that `doctor` does not have to parse log
 //! lines.
+//!
+//! A warning also lists the peers that it mentions. Log events identify a peer by its name, its address or its
+//! node ID. A node ID such as `n1#00af` consists of the name and an instance suffix.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write};
@@ -20,6 +23,9 @@ const MAX_WARNINGS: usize = 256;
 /// Maximum length of a warning's text, in bytes. Longer texts are truncated.
 const MAX_TEXT_LEN: usize = 4096;
 
+/// The number of hexadecimal digits after the `#` of a logged node ID.
+const INSTANCE_DIGITS: usize = 4;
+
 /// The fields in which this library's log events name a peer or its address.
 pub(crate) const PEER_FIELDS: [&str; 7] = ["member", "peer", "holder", "voter", "to", "from", "addr"];
 
@@ -36,40 +42,54 @@ pub(crate) struct Warning {
 
 /// A `tracing` layer that keeps the newest events. The caller filters them by level.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Warnings(Arc<Mutex<VecDeque<Warning>>>);
+pub(crate) struct Warnings {
+    /// The warnings, oldest first.
+    buffer: Arc<Mutex<VecDeque<Warning>>>,
+}
 
 impl Warnings {
-    /// Returns the warnings that were logged after `start`, oldest first.
+    /// Returns the warnings that were logged after `start`, oldest first. `None` selects all warnings.
     pub(crate) fn after(&self, start: Option<Instant>) -> Vec<Warning> {
-        let kept = lock(&self.0);
-        kept.iter().filter(|warning| Some(warning.at) > start).cloned().collect()
+        let buffer = lock(&self.buffer);
+        buffer.iter().filter(|warning| start.is_none_or(|start| warning.at > start)).cloned().collect()
     }
 }
 
 impl<S: Subscriber> Layer<S> for Warnings {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut fields = Fields::default();
-        event.record(&mut fields);
-        let text = truncated(fields.message + &fields.others);
-        for name in names_of_ids(&text) {
-            if !fields.peers.iter().any(|peer| peer == name) {
-                fields.peers.push(name.to_owned());
-            }
-        }
+        let warning = Warning::from_event(event);
 
-        let warning = Warning { at: now(), cause: LogCause::of(event.metadata()), text, peers: fields.peers };
-        let mut kept = lock(&self.0);
-        if kept.len() == MAX_WARNINGS {
-            kept.pop_front();
+        let mut buffer = lock(&self.buffer);
+        if buffer.len() == MAX_WARNINGS {
+            buffer.pop_front();
         }
-        kept.push_back(warning);
+        buffer.push_back(warning);
     }
 }
 
+impl Warning {
+    fn from_event(event: &Event<'_>) -> Self {
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        let text = truncated(fields.message + &fields.key_value_pairs);
+
+        let mut peers = fields.peers;
+        for name in names_of_ids(&text) {
+            if !peers.iter().any(|peer| peer == name) {
+                peers.push(name.to_owned());
+            }
+        }
+        Self { at: now(), cause: LogCause::of(event.metadata()), text, peers }
+    }
+}
+
+/// Collects the fields of a log event.
 #[derive(Default)]
 struct Fields {
     message: String,
-    others: String,
+    /// The other fields, each formatted as ` name=value`.
+    key_value_pairs: String,
+    /// The values of the [`PEER_FIELDS`].
     peers: Vec<String>,
 }
 
@@ -77,13 +97,15 @@ impl Visit for Fields {
     fn record_str(&mut self, field: &Field, value: &str) {
         match field.name() {
             "message" => value.clone_into(&mut self.message),
-            // The finding names the reporting node. Without the field, equal warnings of all nodes merge.
+            // This field is omitted, so that `doctor` can merge equal warnings of all nodes. Its finding names the
+            // reporting nodes anyway.
             "node" => {}
             name => {
                 // Writing to a string cannot fail.
-                let _ = write!(self.others, " {name}={value}");
+                let _ = write!(self.key_value_pairs, " {name}={value}");
                 if PEER_FIELDS.contains(&name) {
-                    self.peers.push(truncated(without_instance(value).to_owned()));
+                    let peer = without_instance(value).to_owned();
+                    self.peers.push(truncated(peer));
                 }
             }
         }
@@ -94,18 +116,25 @@ impl Visit for Fields {
     }
 }
 
-/// Returns the name in a logged node ID such as `n1#00af`.
+/// Returns the name in a logged node ID such as `n1#00af`. Any other text is returned unchanged.
 pub(crate) fn without_instance(peer: &str) -> &str {
-    let is_instance = |suffix: &str| suffix.len() == 4 && suffix.bytes().all(|byte| byte.is_ascii_hexdigit());
-    peer.rsplit_once('#').filter(|(_, suffix)| is_instance(suffix)).map_or(peer, |(name, _)| name)
+    name_of_id(peer).unwrap_or(peer)
+}
+
+/// Returns the name in a node ID, or `None` if `word` is not a node ID.
+fn name_of_id(word: &str) -> Option<&str> {
+    let (name, suffix) = word.rsplit_once('#')?;
+    let is_instance = suffix.len() == INSTANCE_DIGITS && suffix.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_instance.then_some(name)
 }
 
 /// Returns the names of the node IDs in a text, such as an error. Unlike a name, an ID cannot be an ordinary word.
 fn names_of_ids(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split([' ', '=']).map(|word| word.trim_end_matches([':', ',', ';']));
-    words.filter(|word| without_instance(word) != *word).map(without_instance)
+    words.filter_map(name_of_id)
 }
 
+/// Shortens a text to at most [`MAX_TEXT_LEN`] bytes, without splitting a character.
 fn truncated(mut text: String) -> String {
     let end = (0..=MAX_TEXT_LEN).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     text.truncate(end);
@@ -121,7 +150,8 @@ mod tests {
 
     fn record(log: impl FnOnce()) -> Vec<Warning> {
         let warnings = Warnings::default();
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(warnings.clone()), log);
+        let subscriber = tracing_subscriber::registry().with(warnings.clone());
+        tracing::subscriber::with_default(subscriber, log);
         warnings.after(None)
     }
 
@@ -136,7 +166,11 @@ mod tests {
     #[test]
     fn number_and_length_of_warnings_are_limited() {
         let long = format!("x{}", "ä".repeat(MAX_TEXT_LEN));
-        let kept = record(|| (0..2 * MAX_WARNINGS).for_each(|_| tracing::warn!("{long}")));
+        let kept = record(|| {
+            for _ in 0..2 * MAX_WARNINGS {
+                tracing::warn!("{long}");
+            }
+        });
         assert_eq!((kept.len(), kept[0].text.len()), (MAX_WARNINGS, MAX_TEXT_LEN - 1));
     }
 }

@@ -1,4 +1,7 @@
-//! The routes that change the node's membership and tags.
+//! The routes that change the node's membership and tags, and the logging of all operator commands.
+//!
+//! A drain takes the node out of service. It is announced to peers as a tag, so the routes for drains and tags
+//! affect each other.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -11,7 +14,7 @@ use actix_web::web::{Data, Json, block};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Answer, answer};
+use super::{RouteResult, respond};
 use crate::absent;
 use crate::refused::Refused;
 use crate::state::AdminState;
@@ -19,23 +22,24 @@ use crate::state::AdminState;
 /// Maximum length of a logged command, in characters.
 const MAX_LOGGED_LEN: usize = 300;
 
-/// Logs an operator's command on one line, including the reason if it failed.
-pub(super) fn logged<T>(command: impl Display, outcome: Result<T, Refused>) -> Result<T, Refused> {
-    let line = |text: &str| {
-        text.chars().take(MAX_LOGGED_LEN).map(|c| if c.is_control() { ' ' } else { c }).collect::<String>()
-    };
-    let command = line(&command.to_string());
+/// Logs an operator's command on one line, including the reason if it failed. Returns `outcome` unchanged.
+pub(super) fn log_command<T>(command: impl Display, outcome: Result<T, Refused>) -> Result<T, Refused> {
+    let command = single_line(&command.to_string());
     match &outcome {
         Ok(_) => tracing::info!("operator command: {command}"),
-        // A warning would become a finding. If the command failed halfway, `doctor` finds that state itself.
-        Err(Refused(_, why)) => tracing::info!("operator command: {command}; failed: {}", line(why)),
+        // This is not a warning, because `doctor` reports warnings as problems. If the command failed halfway,
+        // `doctor` finds that state itself.
+        Err(refused) => {
+            tracing::info!("operator command: {command}; failed: {}", single_line(&refused.message));
+        }
     }
     outcome
 }
 
-/// Formats tags as `name=value` pairs.
-fn format_tags(tags: &BTreeMap<String, String>) -> String {
-    tags.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+/// Shortens a text to [`MAX_LOGGED_LEN`], and replaces its control characters with spaces.
+fn single_line(text: &str) -> String {
+    let characters = text.chars().take(MAX_LOGGED_LEN);
+    characters.map(|character| if character.is_control() { ' ' } else { character }).collect()
 }
 
 #[derive(Deserialize)]
@@ -44,67 +48,81 @@ pub(super) struct Seeds {
     seeds: Vec<String>,
 }
 
-pub(super) async fn join(admin: Data<AdminState>, asked: Json<Seeds>) -> Answer {
-    let command = format!("join {}", asked.seeds.join(" "));
-    let joined = admin.node.join_seeds(asked.into_inner().seeds).await.map_err(Refused::conflict);
-    let joined = logged(command, joined)?;
-    let reached: Vec<_> = joined.reached.iter().map(|id| id.name()).collect();
+/// Joins the cluster through the given seeds.
+pub(super) async fn join(admin: Data<AdminState>, request: Json<Seeds>) -> RouteResult {
+    let Seeds { seeds } = request.into_inner();
+    let command = format!("join {}", seeds.join(" "));
+    let outcome = admin.node.join_seeds(seeds).await.map_err(Refused::conflict);
+    let report = log_command(command, outcome)?;
+
+    let reached: Vec<_> = report.reached.iter().map(|id| id.name()).collect();
     let failed: BTreeMap<_, _> =
-        joined.failed.iter().map(|(seed, error)| (seed.clone(), error.to_string())).collect();
-    answer(&admin, json!({ "reached": reached, "failed": failed }))
+        report.failed.iter().map(|(seed, error)| (seed.clone(), error.to_string())).collect();
+    respond(&admin, json!({ "reached": reached, "failed": failed }))
 }
 
 /// Lets the node become ready without its seeds.
-pub(super) async fn bootstrap(admin: Data<AdminState>) -> Answer {
+pub(super) async fn bootstrap(admin: Data<AdminState>) -> RouteResult {
     admin.node.bootstrap();
-    let outcome = match admin.node.join_state() {
-        // The bootstrap takes effect when the first attempt to reach the seeds has ended.
-        state if state.is_ready() || state == JoinState::Joining => Ok(state),
-        state => {
-            Err(Refused::conflict(format!("a bootstrap cannot help, because the node's state is: {state}")))
-        }
+
+    let state = admin.node.join_state();
+    // While the node is joining, the bootstrap takes effect when the first attempt to reach the seeds has ended.
+    let outcome = if state.is_ready() || state == JoinState::Joining {
+        Ok(())
+    } else {
+        Err(Refused::conflict(format!("a bootstrap cannot help, because the node's state is: {state}")))
     };
-    let (state, view) = (logged("bootstrap", outcome)?, admin.node.view());
-    answer(&admin, json!({ "members": view.alive_count(), "joined": state.is_ready() }))
+    log_command("bootstrap", outcome)?;
+
+    let view = admin.node.view();
+    respond(&admin, json!({ "members": view.alive_count(), "joined": state.is_ready() }))
 }
 
+/// A request that names a member.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Named {
     name: String,
 }
 
-pub(super) async fn force_leave(admin: Data<AdminState>, asked: Json<Named>) -> Answer {
-    let left = absent::force_leave(&admin, &asked.name).await.map_err(Refused::from);
-    logged(format_args!("force-leave {}", asked.name), left)?;
-    answer(&admin, json!({ "left": asked.name }))
+/// Declares that a member will not return.
+pub(super) async fn force_leave(admin: Data<AdminState>, request: Json<Named>) -> RouteResult {
+    let outcome = absent::force_leave(&admin, &request.name).await.map_err(Refused::from);
+    log_command(format_args!("force-leave {}", request.name), outcome)?;
+    respond(&admin, json!({ "left": request.name }))
 }
 
-fn own_tags(admin: &AdminState) -> BTreeMap<String, String> {
-    admin.node.view().local().tags().iter().map(|(name, value)| (name.clone(), value.clone())).collect()
-}
-
+/// The request to begin or end a drain.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Drained {
+    /// `true` begins the drain, and `false` ends it.
     on: bool,
 }
 
 /// Begins or ends the node's drain.
-pub(super) async fn drain(admin: Data<AdminState>, asked: Json<Drained>) -> Answer {
-    let (command, effect) = match asked.on {
-        true => ("drain", "the node is drained"),
-        false => ("drain --off", "the node is no longer drained"),
-    };
-    let change = async {
-        change_tags(&admin.node, Vec::new(), Some(asked.on)).await?;
-        let in_file = save_drain(&admin.node).await;
-        let with_tags = save_tags(&admin).await.map_err(unsaved(effect))?;
-        Ok(in_file.map_err(unsaved(effect))? || with_tags)
-    };
+pub(super) async fn drain(admin: Data<AdminState>, request: Json<Drained>) -> RouteResult {
+    let is_drained = request.on;
+    let outcome = set_drain_and_save(&admin, is_drained).await;
 
-    let saved = logged(command, change.await)?;
-    answer(&admin, json!({ "drained": asked.on, "tags": own_tags(&admin), "saved": saved }))
+    let command = if is_drained { "drain" } else { "drain --off" };
+    let is_saved = log_command(command, outcome)?;
+    respond(&admin, json!({ "drained": is_drained, "tags": local_tags(&admin), "saved": is_saved }))
+}
+
+/// Begins or ends the drain, and then saves it in the rejoin file and with the application's tags. Returns `false` if
+/// the node has neither of these.
+async fn set_drain_and_save(admin: &AdminState, is_drained: bool) -> Result<bool, Refused> {
+    change_tags(&admin.node, Vec::new(), Some(is_drained)).await?;
+
+    // Both are attempted, even if the first fails.
+    let rejoin_file_outcome = save_drain(&admin.node).await;
+    let tags_outcome = save_tags(admin).await;
+
+    let effect = if is_drained { "the node is drained" } else { "the node is no longer drained" };
+    let is_saved_with_tags = tags_outcome.map_err(|error| not_saved(effect, &error))?;
+    let is_saved_in_rejoin_file = rejoin_file_outcome.map_err(|error| not_saved(effect, &error))?;
+    Ok(is_saved_in_rejoin_file || is_saved_with_tags)
 }
 
 #[derive(Deserialize)]
@@ -116,56 +134,92 @@ pub(super) struct TagChanges {
     delete: Vec<String>,
 }
 
-/// Sets and deletes tags, leaving other tags unchanged.
-pub(super) async fn tags(admin: Data<AdminState>, asked: Json<TagChanges>) -> Answer {
-    let TagChanges { set, delete } = asked.into_inner();
-    let commands = [("tags set ", format_tags(&set)), ("tags delete ", delete.join(" "))];
-    let commands = commands.iter().filter(|(_, tags)| !tags.is_empty());
-    let command = commands.map(|(what, tags)| format!("{what}{tags}")).collect::<Vec<_>>().join(", ");
-    let tags = own_tags(&admin);
-    if let Some(name) = delete.iter().find(|name| !tags.contains_key(*name)) {
-        return logged(
-            command,
-            Err(Refused(StatusCode::NOT_FOUND, format!("this node has no tag {name:?}"))),
-        );
+impl TagChanges {
+    /// Returns the changes as CLI commands, for the log.
+    fn to_command(&self) -> String {
+        let pairs: Vec<_> = self.set.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let set_arguments = pairs.join(" ");
+        let delete_arguments = self.delete.join(" ");
+
+        let mut commands = Vec::new();
+        if !set_arguments.is_empty() {
+            commands.push(format!("tags set {set_arguments}"));
+        }
+        if !delete_arguments.is_empty() {
+            commands.push(format!("tags delete {delete_arguments}"));
+        }
+        commands.join(", ")
     }
 
-    let names_drain = set.keys().chain(&delete).any(|name| name == DRAIN_TAG);
-    let drain = names_drain.then(|| set.contains_key(DRAIN_TAG));
-    let deleted = delete.into_iter().map(|name| (name, None));
-    let changes = deleted.chain(set.into_iter().map(|(name, value)| (name, Some(value))));
+    /// Returns whether the node is drained after the changes, or `None` if they do not name the tag of a drain.
+    fn drain(&self) -> Option<bool> {
+        if self.set.contains_key(DRAIN_TAG) {
+            Some(true)
+        } else if self.delete.iter().any(|name| name == DRAIN_TAG) {
+            Some(false)
+        } else {
+            None
+        }
+    }
 
-    let saved = logged(command, change_and_save(&admin, changes.collect(), drain).await)?;
-    answer(&admin, json!({ "tags": own_tags(&admin), "saved": saved }))
+    /// Returns the new value of each changed tag. `None` deletes the tag.
+    fn into_new_values(self) -> Vec<(String, Option<String>)> {
+        let deletions = self.delete.into_iter().map(|name| (name, None));
+        let assignments = self.set.into_iter().map(|(name, value)| (name, Some(value)));
+        deletions.chain(assignments).collect()
+    }
+}
+
+/// Sets and deletes tags, leaving other tags unchanged.
+pub(super) async fn tags(admin: Data<AdminState>, request: Json<TagChanges>) -> RouteResult {
+    let changes = request.into_inner();
+    let command = changes.to_command();
+    let outcome = change_tags_and_save(&admin, changes).await;
+
+    let is_saved = log_command(command, outcome)?;
+    respond(&admin, json!({ "tags": local_tags(&admin), "saved": is_saved }))
 }
 
 /// Changes the node's tags, and then saves them. Returns `false` if the application does not save tags.
 ///
 /// A command that names the tag of a drain also acts like `drain` or `drain --off`.
-async fn change_and_save(
-    admin: &AdminState,
-    changes: Vec<(String, Option<String>)>,
-    drain: Option<bool>,
-) -> Result<bool, Refused> {
-    change_tags(&admin.node, changes, drain).await?;
-    let in_file = if drain.is_some() { save_drain(&admin.node).await } else { Ok(false) };
-    in_file.and(save_tags(admin).await).map_err(unsaved("the tags are changed"))
+async fn change_tags_and_save(admin: &AdminState, changes: TagChanges) -> Result<bool, Refused> {
+    let current_tags = local_tags(admin);
+    if let Some(name) = changes.delete.iter().find(|name| !current_tags.contains_key(*name)) {
+        return Err(Refused::not_found(format!("this node has no tag {name:?}")));
+    }
+
+    let drain = changes.drain();
+    change_tags(&admin.node, changes.into_new_values(), drain).await?;
+
+    // Both are attempted, even if the first fails.
+    let rejoin_file_outcome = if drain.is_some() { save_drain(&admin.node).await } else { Ok(false) };
+    let tags_outcome = save_tags(admin).await;
+
+    let effect = "the tags are changed";
+    rejoin_file_outcome.map_err(|error| not_saved(effect, &error))?;
+    tags_outcome.map_err(|error| not_saved(effect, &error))
 }
 
+fn local_tags(admin: &AdminState) -> BTreeMap<String, String> {
+    let view = admin.node.view();
+    view.local().tags().iter().map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+/// Calls the application's function that saves the tags. Returns `false` if there is no such function.
 async fn save_tags(admin: &AdminState) -> io::Result<bool> {
     let Some(save) = admin.save_tags.get().cloned() else { return Ok(false) };
     let node = admin.node.clone();
-    block(move || save(&node)).await.map_err(io::Error::other)??;
-    Ok(true)
+    let outcome = block(move || save(&node)).await.map_err(io::Error::other)?;
+    outcome.map(|()| true)
 }
 
-/// Describes a change that cannot be saved. Its `effect` stays, because a full disk is a good reason to drain a node.
-fn unsaved(effect: &str) -> impl FnOnce(io::Error) -> Refused {
-    move |error| {
-        let why = format!(
-            "{effect}, but a restart would revert the change, because it cannot be saved: {error}. Fix the \
-                cause, for example by freeing disk space, and repeat the command"
-        );
-        Refused(StatusCode::INSUFFICIENT_STORAGE, why)
-    }
+/// Returns the error for a change that cannot be saved. The change is not undone, because a full disk is a good
+/// reason to drain a node. `effect` describes the change.
+fn not_saved(effect: &str, error: &io::Error) -> Refused {
+    let message = format!(
+        "{effect}, but a restart would revert the change, because it cannot be saved: {error}. Fix the \
+            cause, for example by freeing disk space, and repeat the command"
+    );
+    Refused::new(StatusCode::INSUFFICIENT_STORAGE, message)
 }

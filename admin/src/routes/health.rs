@@ -1,4 +1,4 @@
-//! Health probes, metrics, node information and diagnosis.
+//! The routes for health probes, metrics, node information and diagnosis.
 
 use std::time::Instant;
 
@@ -7,10 +7,10 @@ use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use serde_json::json;
 
-use super::{Answer, answer};
+use super::{RouteResult, respond};
 use crate::access::Access;
-use crate::doctor::local;
 use crate::state::AdminState;
+use crate::{doctor, version};
 
 /// The liveness probe, which succeeds while the node's actors are running.
 pub(super) async fn livez(admin: Data<AdminState>) -> HttpResponse {
@@ -25,8 +25,10 @@ pub(super) async fn readyz(
     request: HttpRequest,
 ) -> HttpResponse {
     let probe = Probe::requested(&admin.node, admin.awaits_startup);
+    let is_authorized = access.check(&request, &admin).is_ok();
+
     // The details name seeds and keys, so only authorized clients receive them.
-    let body = if access.check(&request, &admin).is_err() {
+    let body = if !is_authorized {
         probe.public_response().body.to_owned()
     } else if probe.is_drained {
         "drained\n".to_owned()
@@ -43,37 +45,46 @@ fn probe_response(passes: bool, body: String) -> HttpResponse {
     response.body(body)
 }
 
+/// Returns the node's metrics in the Prometheus text format.
 pub(super) async fn metrics(admin: Data<AdminState>) -> HttpResponse {
-    HttpResponse::Ok().content_type("text/plain; version=0.0.4").body(admin.exporter.render(
-        &admin.node,
-        &local::reach(&admin),
-        &admin.probe(),
-    ))
+    let reach = doctor::local::reach(&admin);
+    let probe = admin.probe();
+    let text = admin.exporter.render(&admin.node, &reach, &probe);
+    HttpResponse::Ok().content_type("text/plain; version=0.0.4").body(text)
 }
 
 /// Returns the findings and hints for the whole cluster.
-pub(super) async fn doctor(admin: Data<AdminState>) -> Answer {
-    answer(&admin, json!(crate::doctor::all(&admin).await))
+pub(super) async fn doctor(admin: Data<AdminState>) -> RouteResult {
+    let diagnosis = doctor::all(&admin).await;
+    respond(&admin, json!(diagnosis))
 }
 
-pub(super) async fn info(admin: Data<AdminState>) -> Answer {
-    let (node, view) = (&admin.node, admin.node.view());
+/// Returns the state, the settings and the traffic counters of this node.
+pub(super) async fn info(admin: Data<AdminState>) -> RouteResult {
+    let node = &admin.node;
+    let view = node.view();
     let local = view.local();
     let (label, accepted_labels) = node.labels();
-    let keys = node.keyring().map(|ring| ring.list()).unwrap_or_default();
+    let keys = node.keyring().map(|keyring| keyring.list()).unwrap_or_default();
+    let key_ids: Vec<_> = keys.iter().map(|key| key.id().to_string()).collect();
+
     let metrics = node.metrics();
     let traffic = json!({
-        "packets_sent": metrics.packets_sent, "packets_received": metrics.packets_received,
-        "bytes_sent": metrics.bytes_sent, "bytes_received": metrics.bytes_received,
-        "broadcasts_queued": metrics.broadcasts_queued, "messages_waiting": metrics.user_messages_waiting,
+        "packets_sent": metrics.packets_sent,
+        "packets_received": metrics.packets_received,
+        "bytes_sent": metrics.bytes_sent,
+        "bytes_received": metrics.bytes_received,
+        "broadcasts_queued": metrics.broadcasts_queued,
+        "messages_waiting": metrics.user_messages_waiting,
         "suspicions": metrics.suspect_messages,
     });
+
     let object = json!({
         "addr": local.addr,
         "state": local.state,
         "ready": admin.probe().readiness.is_ready(),
         "join": node.join_state().to_string(),
-        "probation": crate::doctor::own_probation(node),
+        "probation": doctor::own_probation(node),
         "members": view.alive_count(),
         "health": node.health(),
         "tcp_only": node.is_tcp_only(),
@@ -81,12 +92,12 @@ pub(super) async fn info(admin: Data<AdminState>) -> Answer {
         "label": label,
         "accepted_labels": accepted_labels,
         "encryption": format!("{:?}", node.sealing()).to_lowercase(),
-        "keys": keys.iter().map(|key| key.id().to_string()).collect::<Vec<_>>(),
+        "keys": key_ids,
         "tls": node.tls_mode(),
         "tags": local.tags(),
         "seconds": Instant::now().saturating_duration_since(local.since).as_secs(),
         "traffic": traffic,
-        "version": crate::version::own(),
+        "version": version::local_release(),
     });
-    answer(&admin, object)
+    respond(&admin, object)
 }

@@ -1,24 +1,36 @@
 //! The routes that manage encryption keys and the cluster label.
+//!
+//! [`install`], [`use_key`] and [`remove`] change only this node's keyring. [`rotate`] and [`label`] start a rollout,
+//! which changes all nodes in several steps. The response to a rollout is a JSON object with these fields:
+//!
+//! - `done`: whether all nodes have completed all steps;
+//! - `step`: the last step that was attempted, or `null` if members prevented the start;
+//! - `nodes` and `acknowledged`: how many nodes must apply that step, and how many did;
+//! - `failed`: the reason for each node that failed or prevented the start;
+//! - `changed`: after a success, whether the key or label was new.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use actix_memberlist::{Key, KeyError, Keyring, Rollout};
-use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json, Query};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::control::logged;
-use super::{Answer, answer};
+use super::control::log_command;
+use super::{RouteResult, respond};
 use crate::absent;
 use crate::refused::Refused;
-use crate::reports;
+use crate::reports::{self, Report};
 use crate::state::AdminState;
 
 /// Default timeout for a cluster-wide change, in seconds.
 const DEFAULT_ROLLOUT_SECS: u64 = 30;
 
+/// The value of [`Rollout::step`] for a rollout that could not start.
+const NOT_STARTED: &str = "nothing";
+
+// The reasons why a member would revert a rollout.
 const KEY_REVERTS: &str = "has no keyring file, so it would restart with the old key";
 const LABEL_REVERTS: &str = "has no rejoin file, so it would restart with the old label";
 
@@ -37,26 +49,39 @@ fn keyring(admin: &AdminState) -> Result<Keyring, Refused> {
 /// - the number of nodes that have the key;
 /// - the nodes that encrypt with the key;
 /// - the nodes that lack the key.
-pub(super) async fn list(admin: Data<AdminState>) -> Answer {
+pub(super) async fn list(admin: Data<AdminState>) -> RouteResult {
+    // A node without a keyring refuses the request.
     keyring(&admin)?;
-    let reports = reports::all(&admin).await;
-    let silent: Vec<_> =
-        reports.iter().filter(|(_, report)| report.is_err()).map(|(name, _)| name.clone()).collect();
-    let known: BTreeMap<_, _> =
-        reports.into_iter().filter_map(|(name, report)| Some((name, report.ok()?.keys))).collect();
-    let ids: BTreeSet<_> = known.values().flatten().cloned().collect();
-    let keys: Vec<_> = ids
-        .into_iter()
-        .map(|id| {
-            let names = |wanted: &dyn Fn(&[String]) -> bool| -> Vec<_> {
-                known.iter().filter(|(_, keys)| wanted(keys)).map(|(name, _)| name.clone()).collect()
-            };
-            let used = names(&|keys| keys.first() == Some(&id));
-            let missing = names(&|keys| !keys.contains(&id));
-            json!({ "id": id, "nodes": known.len() - missing.len(), "used_by": used, "missing_at": missing })
-        })
-        .collect();
-    answer(&admin, json!({ "keys": keys, "nodes": known.len(), "unknown": silent }))
+
+    let mut key_ids_by_node = BTreeMap::new();
+    let mut nodes_without_report = Vec::new();
+    for (name, report) in reports::all(&admin).await {
+        if let Ok(report) = report {
+            key_ids_by_node.insert(name, report.keys);
+        } else {
+            nodes_without_report.push(name);
+        }
+    }
+
+    let all_ids: BTreeSet<_> = key_ids_by_node.values().flatten().collect();
+    let keys: Vec<_> = all_ids.into_iter().map(|id| key_json(id, &key_ids_by_node)).collect();
+    respond(&admin, json!({ "keys": keys, "nodes": key_ids_by_node.len(), "unknown": nodes_without_report }))
+}
+
+/// Describes which nodes have a key. Each node encrypts with the first of its keys.
+fn key_json(id: &String, key_ids_by_node: &BTreeMap<String, Vec<String>>) -> Value {
+    let mut used_by = Vec::new();
+    let mut missing_at = Vec::new();
+    for (name, key_ids) in key_ids_by_node {
+        if key_ids.first() == Some(id) {
+            used_by.push(name);
+        } else if !key_ids.contains(id) {
+            missing_at.push(name);
+        }
+    }
+
+    let nodes_with_key = key_ids_by_node.len() - missing_at.len();
+    json!({ "id": id, "nodes": nodes_with_key, "used_by": used_by, "missing_at": missing_at })
 }
 
 #[derive(Deserialize)]
@@ -66,209 +91,269 @@ pub(super) struct NewKey {
 }
 
 /// Parses a key. The error never includes the input.
-fn read(text: &str) -> Result<Key, Refused> {
-    text.parse().map_err(|error: KeyError| Refused(StatusCode::BAD_REQUEST, error.to_string()))
+fn parse_key(text: &str) -> Result<Key, Refused> {
+    text.parse::<Key>().map_err(Refused::bad_request)
 }
 
-pub(super) async fn install(admin: Data<AdminState>, asked: Json<NewKey>) -> Answer {
-    let key = read(&asked.key).or_else(|refused| logged("keys install", Err(refused)))?;
+/// Adds a key to this node's keyring.
+pub(super) async fn install(admin: Data<AdminState>, request: Json<NewKey>) -> RouteResult {
+    let key = match parse_key(&request.key) {
+        Ok(key) => key,
+        Err(refused) => return log_command("keys install", Err(refused)),
+    };
     let id = key.id().to_string();
-    let installed = keyring(&admin).and_then(|ring| Ok(ring.install(key)?));
-    logged(format_args!("keys install {id}"), installed)?;
-    answer(&admin, json!({ "installed": id }))
+
+    let outcome = keyring(&admin).and_then(|keyring| keyring.install(key).map_err(Refused::from));
+    log_command(format_args!("keys install {id}"), outcome)?;
+    respond(&admin, json!({ "installed": id }))
 }
 
+/// A request that names a key in this node's keyring.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct KnownKey {
+    /// The key's ID, or the key itself.
     id: String,
 }
 
-/// Looks up an encryption key in this node's keyring, and applies `change` to that key. `asked` holds either
-/// the key's ID or the key itself. Returns the key's ID.
-fn change(
+impl KnownKey {
+    /// Returns the key's ID. Unlike the key itself, the ID may appear in errors and in the log.
+    fn key_id(&self) -> String {
+        match self.id.parse::<Key>() {
+            Ok(key) => key.id().to_string(),
+            Err(_) => self.id.trim().to_lowercase(),
+        }
+    }
+}
+
+/// Makes this node encrypt with an installed key.
+pub(super) async fn use_key(admin: Data<AdminState>, request: Json<KnownKey>) -> RouteResult {
+    let id = request.key_id();
+    let outcome = apply_to_key(&admin, &id, Keyring::use_key);
+    log_command(format_args!("keys use {id}"), outcome)?;
+    respond(&admin, json!({ "in_use": id }))
+}
+
+/// Removes a key from this node's keyring.
+pub(super) async fn remove(admin: Data<AdminState>, request: Json<KnownKey>) -> RouteResult {
+    let id = request.key_id();
+    let outcome = apply_to_key(&admin, &id, Keyring::remove);
+    log_command(format_args!("keys remove {id}"), outcome)?;
+    respond(&admin, json!({ "removed": id }))
+}
+
+/// Looks up a key in this node's keyring, and applies `operation` to that key.
+fn apply_to_key(
     admin: &AdminState,
-    command: &str,
-    asked: &str,
-    change: impl FnOnce(&Keyring, &Key) -> Result<(), KeyError>,
-) -> Result<String, Refused> {
-    // The request may contain the key itself instead of its ID. The key must not appear in errors or in the
-    // log.
-    let id = asked.parse::<Key>().map_or_else(|_| asked.trim().to_lowercase(), |key| key.id().to_string());
-    let changed = keyring(admin).and_then(|ring| {
-        let key = ring.list().into_iter().find(|key| key.id().to_string() == id);
-        let unknown = || Refused(StatusCode::NOT_FOUND, format!("this node has no key {id:?}"));
-        Ok(change(&ring, &key.ok_or_else(unknown)?)?)
-    });
-    logged(format_args!("keys {command} {id}"), changed)?;
-    Ok(id)
-}
-
-pub(super) async fn use_key(admin: Data<AdminState>, asked: Json<KnownKey>) -> Answer {
-    let id = change(&admin, "use", &asked.id, Keyring::use_key)?;
-    answer(&admin, json!({ "in_use": id }))
-}
-
-pub(super) async fn remove(admin: Data<AdminState>, asked: Json<KnownKey>) -> Answer {
-    let id = change(&admin, "remove", &asked.id, Keyring::remove)?;
-    answer(&admin, json!({ "removed": id }))
-}
-
-/// Logs a cluster-wide change and its outcome.
-fn log_rollout(command: &str, object: &Value) {
-    let failed: Vec<_> =
-        object["failed"].as_object().into_iter().flat_map(|nodes| nodes.keys().cloned()).collect();
-    let (nodes, acknowledged, failed) = (&object["nodes"], &object["acknowledged"], failed.join(", "));
-    let why =
-        || Refused::conflict(format!("{acknowledged} of {nodes} nodes acknowledged; missing: {failed}"));
-    let remark = if object["changed"] == false { " (nothing changed)" } else { "" };
-    let _ =
-        logged(format_args!("{command}{remark}"), if object["done"] == true { Ok(()) } else { Err(why()) });
+    id: &str,
+    operation: impl FnOnce(&Keyring, &Key) -> Result<(), KeyError>,
+) -> Result<(), Refused> {
+    let keyring = keyring(admin)?;
+    let Some(key) = keyring.list().into_iter().find(|key| key.id().to_string() == id) else {
+        return Err(Refused::not_found(format!("this node has no key {id:?}")));
+    };
+    operation(&keyring, &key).map_err(Refused::from)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Rotation {
     key: String,
-    #[serde(default = "rollout")]
+    /// The timeout of the rollout.
+    #[serde(default = "default_rollout_secs")]
     within_seconds: u64,
 }
 
-fn rollout() -> u64 {
+fn default_rollout_secs() -> u64 {
     DEFAULT_ROLLOUT_SECS
 }
 
-/// The query of a cluster-wide change. Older nodes ignore the query, but would reject an unknown field in the body.
+/// The query of a rollout. Older nodes ignore the query, but would reject an unknown field in the body.
 #[derive(Deserialize)]
 pub(super) struct RolloutOptions {
+    /// Whether to start even if a member would revert the change when it restarts.
     #[serde(default)]
     force: bool,
-}
-
-/// Returns a failure response if a cluster-wide change would lock members out. The change must then not start.
-///
-/// That applies to an absent member that is expected back. Unless the change is forced, it also applies to a member
-/// that `reverts` to its settings when it restarts.
-async fn locked_out(
-    admin: &AdminState,
-    options: &RolloutOptions,
-    reverts: impl Fn(&reports::Report) -> bool,
-    why: &str,
-) -> Option<Value> {
-    let alive = admin.node.view().alive_count();
-    let absent = absent::all(admin).await;
-    if !absent.is_empty() {
-        let nodes = alive + absent.len();
-        return Some(
-            json!({ "done": false, "step": null, "nodes": nodes, "acknowledged": 0, "failed": absent }),
-        );
-    }
-    if options.force {
-        return None;
-    }
-
-    // An application that passes the values in its code may save a change itself, so it gets only a warning.
-    let mut reports = reports::all(admin).await;
-    reports.retain(|_, report| {
-        report.as_ref().is_ok_and(|report| !report.is_configured_in_code && reverts(report))
-    });
-    let failed: BTreeMap<_, _> = reports.keys().map(|name| (name, why)).collect();
-    let refused = json!({
-        "done": false, "step": null, "nodes": alive, "acknowledged": 0, "failed": failed, "needs_force": true,
-    });
-    (!failed.is_empty()).then_some(refused)
 }
 
 /// Rotates the key on all nodes in several steps. Repeating the request with the same key resumes an
 /// interrupted rotation.
 pub(super) async fn rotate(
     admin: Data<AdminState>,
-    asked: Json<Rotation>,
+    request: Json<Rotation>,
     options: Query<RolloutOptions>,
-) -> Answer {
-    let given = read(&asked.key).and_then(|key| Ok((key, keyring(&admin)?)));
-    let (key, ring) = given.or_else(|refused| logged("keys rotate", Err(refused)))?;
-    let (id, within) = (key.id().to_string(), Duration::from_secs(asked.within_seconds));
-    let reverts = |report: &reports::Report| !report.keeps_keys && report.keys != std::slice::from_ref(&id);
-
-    let mut object = match locked_out(&admin, &options, reverts, KEY_REVERTS).await {
-        Some(refused) => refused,
-        None => {
-            let is_current = ring.list() == std::slice::from_ref(&key)
-                && all_report(&admin, |report| report.keys == std::slice::from_ref(&id)).await;
-            rollout_json(ring.rotate_cluster(&admin.node, key, within).await, is_current)
-        }
+) -> RouteResult {
+    let key = match parse_key(&request.key) {
+        Ok(key) => key,
+        Err(refused) => return log_command("keys rotate", Err(refused)),
     };
-    log_rollout(&format!("keys rotate {id}"), &object);
-    add_unpersisted(&admin, &mut object, |report| report.keeps_keys).await;
-    object["key"] = id.into();
-    answer(&admin, object)
+    let keyring = match keyring(&admin) {
+        Ok(keyring) => keyring,
+        Err(refused) => return log_command("keys rotate", Err(refused)),
+    };
+    let id = key.id().to_string();
+
+    let has_only_new_key = |report: &Report| report.keys == [id.as_str()];
+    let would_revert = |report: &Report| !report.keeps_keys && !has_only_new_key(report);
+    let mut response = match check_lockout(&admin, &options, would_revert, KEY_REVERTS).await {
+        Ok(()) => {
+            let is_current_locally = keyring.list() == std::slice::from_ref(&key);
+            let was_current = is_current_locally && all_reports_match(&admin, has_only_new_key).await;
+            let timeout = Duration::from_secs(request.within_seconds);
+            let outcome = keyring.rotate_cluster(&admin.node, key, timeout).await;
+            rollout_json(outcome, was_current)
+        }
+        Err(refusal) => refusal,
+    };
+
+    log_rollout(&format!("keys rotate {id}"), &response);
+    add_unpersisted(&admin, &mut response, |report| report.keeps_keys).await;
+    response["key"] = id.into();
+    respond(&admin, response)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewLabel {
     label: String,
-    #[serde(default = "rollout")]
+    /// The timeout of the rollout.
+    #[serde(default = "default_rollout_secs")]
     within_seconds: u64,
 }
 
 /// Changes the label on all nodes in several steps, like a key rotation.
 pub(super) async fn label(
     admin: Data<AdminState>,
-    asked: Json<NewLabel>,
+    request: Json<NewLabel>,
     options: Query<RolloutOptions>,
-) -> Answer {
+) -> RouteResult {
+    let new_label = request.label.as_str();
+    let command = format!("label {new_label}");
     if admin.node.keyring().is_none() {
-        let why = "a cluster-wide label change requires encryption; change the label in the settings of \
+        let message = "a cluster-wide label change requires encryption; change the label in the settings of \
                 each node instead";
-        return logged(format_args!("label {}", asked.label), Err(Refused::conflict(why)));
+        return log_command(command, Err(Refused::conflict(message)));
     }
-    let within = Duration::from_secs(asked.within_seconds);
-    let reverts = |report: &reports::Report| !report.keeps_label && report.label != asked.label;
 
-    let mut object = match locked_out(&admin, &options, reverts, LABEL_REVERTS).await {
-        Some(refused) => refused,
-        None => {
-            let (own, accepted) = admin.node.labels();
-            let is_current = own == asked.label
-                && accepted.is_empty()
-                && all_report(&admin, |report| report.label == asked.label).await;
-            rollout_json(admin.node.relabel_cluster(&asked.label, within).await, is_current)
+    let has_new_label = |report: &Report| report.label == new_label;
+    let would_revert = |report: &Report| !report.keeps_label && !has_new_label(report);
+    let mut response = match check_lockout(&admin, &options, would_revert, LABEL_REVERTS).await {
+        Ok(()) => {
+            let (local_label, accepted_labels) = admin.node.labels();
+            let is_current_locally = local_label == new_label && accepted_labels.is_empty();
+            let was_current = is_current_locally && all_reports_match(&admin, has_new_label).await;
+            let timeout = Duration::from_secs(request.within_seconds);
+            let outcome = admin.node.relabel_cluster(new_label, timeout).await;
+            rollout_json(outcome, was_current)
         }
+        Err(refusal) => refusal,
     };
-    log_rollout(&format!("label {}", asked.label), &object);
-    add_unpersisted(&admin, &mut object, |report| report.keeps_label).await;
-    object["label"] = asked.label.as_str().into();
-    answer(&admin, object)
+
+    log_rollout(&command, &response);
+    add_unpersisted(&admin, &mut response, |report| report.keeps_label).await;
+    response["label"] = new_label.into();
+    respond(&admin, response)
 }
 
-/// Adds a list of nodes to the response after a successful key or label change. The listed nodes do not
-/// persist the change, so they will lose it when they restart.
-async fn add_unpersisted(admin: &AdminState, object: &mut Value, keeps: impl Fn(&reports::Report) -> bool) {
-    if object["done"] == true {
-        let reports = reports::all(admin).await;
-        let forgetful =
-            reports.iter().filter(|(_, report)| report.as_ref().is_ok_and(|report| !keeps(report)));
-        object["forgotten_at"] = forgetful.map(|(name, _)| name.as_str()).collect();
+/// Fails if a rollout would lock members out. The rollout must then not start, and the error is its response.
+///
+/// That applies to an absent member that is expected back. Unless the rollout is forced, it also applies to a member
+/// that `would_revert` to its old settings when it restarts. The response gives `revert_reason` for such a member.
+async fn check_lockout(
+    admin: &AdminState,
+    options: &RolloutOptions,
+    would_revert: impl Fn(&Report) -> bool,
+    revert_reason: &str,
+) -> Result<(), Value> {
+    let alive_count = admin.node.view().alive_count();
+    let absent = absent::all(admin).await;
+    if !absent.is_empty() {
+        return Err(refusal_json(alive_count + absent.len(), &absent));
+    }
+    if options.force {
+        return Ok(());
+    }
+
+    // An application that passes the values in its code may save a change itself, so it gets only a warning.
+    let reverting = nodes_where(admin, |report| !report.is_configured_in_code && would_revert(report)).await;
+    if reverting.is_empty() {
+        return Ok(());
+    }
+    let reasons = reverting.into_iter().map(|name| (name, revert_reason.to_owned())).collect();
+    let mut refusal = refusal_json(alive_count, &reasons);
+    refusal["needs_force"] = true.into();
+    Err(refusal)
+}
+
+/// Returns the response to a rollout that did not start. `reasons` names the members that prevented it.
+fn refusal_json(node_count: usize, reasons: &BTreeMap<String, String>) -> Value {
+    json!({ "done": false, "step": null, "nodes": node_count, "acknowledged": 0, "failed": reasons })
+}
+
+/// Returns the response to a rollout. `was_current` is true if the cluster already had the key or label. The rollout
+/// runs even then, because a member that sends no report may be a step behind.
+fn rollout_json(outcome: Result<Rollout, Rollout>, was_current: bool) -> Value {
+    let is_done = outcome.is_ok();
+    let (Ok(rollout) | Err(rollout)) = outcome;
+    let failed: BTreeMap<_, _> = rollout.failed.iter().map(|(id, reason)| (id.name(), reason)).collect();
+    let has_changed = if is_done { Some(!was_current) } else { None };
+
+    // If only peers know of a dead member, the rollout itself refuses to start. The response then has no step, like
+    // that of `check_lockout`.
+    let is_prevented_by_member = rollout.step == NOT_STARTED && rollout.members != 1;
+    let step = if is_prevented_by_member { None } else { Some(rollout.step) };
+    json!({
+        "done": is_done,
+        "step": step,
+        "nodes": rollout.members,
+        "acknowledged": rollout.acknowledged,
+        "failed": failed,
+        "changed": has_changed,
+    })
+}
+
+/// Logs a rollout with the outcome that its response describes.
+fn log_rollout(command: &str, response: &Value) {
+    let outcome = if is_done(response) { Ok(()) } else { Err(rollout_error(response)) };
+    let is_unchanged = response["changed"].as_bool() == Some(false);
+    let remark = if is_unchanged { " (nothing changed)" } else { "" };
+    let _ = log_command(format_args!("{command}{remark}"), outcome);
+}
+
+fn is_done(response: &Value) -> bool {
+    response["done"].as_bool() == Some(true)
+}
+
+/// Summarizes the response to a failed rollout.
+fn rollout_error(response: &Value) -> Refused {
+    let failed_names: Vec<_> = match response["failed"].as_object() {
+        Some(reasons) => reasons.keys().map(String::as_str).collect(),
+        None => Vec::new(),
+    };
+    let failed = failed_names.join(", ");
+    let nodes = &response["nodes"];
+    let acknowledged = &response["acknowledged"];
+    Refused::conflict(format!("{acknowledged} of {nodes} nodes acknowledged; missing: {failed}"))
+}
+
+/// Adds a list of nodes to the response after a successful rollout. The listed nodes do not persist the change, so
+/// they will lose it when they restart.
+async fn add_unpersisted(admin: &AdminState, response: &mut Value, persists: impl Fn(&Report) -> bool) {
+    if is_done(response) {
+        let names = nodes_where(admin, |report| !persists(report)).await;
+        response["forgotten_at"] = names.into();
     }
 }
 
-/// Returns whether `condition` holds for every report that the members send.
-async fn all_report(admin: &AdminState, condition: impl Fn(&reports::Report) -> bool) -> bool {
-    reports::all(admin).await.values().flatten().all(condition)
+/// Collects the members' reports, and returns the names of the members whose report meets `condition`.
+async fn nodes_where(admin: &AdminState, condition: impl Fn(&Report) -> bool) -> Vec<String> {
+    let mut reports = reports::all(admin).await;
+    reports.retain(|_, report| report.as_ref().is_ok_and(&condition));
+    reports.into_keys().collect()
 }
 
-/// Describes a rollout. `was_current` is true if the cluster already had the key or label. The rollout runs
-/// even then, because a member that sends no report may be a step behind.
-fn rollout_json(result: Result<Rollout, Rollout>, was_current: bool) -> Value {
-    let is_done = result.is_ok();
-    let (Ok(rollout) | Err(rollout)) = result;
-    let failed: BTreeMap<_, _> = rollout.failed.iter().map(|(id, why)| (id.name().to_owned(), why)).collect();
-    // If only peers know of a dead member, the response is the same as that of `locked_out`.
-    let step = Some(rollout.step).filter(|step| *step != "nothing" || rollout.members == 1);
-    json!({
-        "done": is_done, "step": step, "nodes": rollout.members, "acknowledged": rollout.acknowledged,
-        "failed": failed, "changed": is_done.then_some(!was_current),
-    })
+/// Collects the members' reports, and returns whether `condition` holds for every report that arrives.
+async fn all_reports_match(admin: &AdminState, condition: impl Fn(&Report) -> bool) -> bool {
+    let reports = reports::all(admin).await;
+    reports.values().flatten().all(condition)
 }

@@ -8,11 +8,11 @@ use actix_memberlist::internal::request_shutdown;
 use actix_web::http::ConnectionType;
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse, ResponseError};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::control::logged;
-use super::{Answer, answer, with_time_and_node};
+use super::control::log_command;
+use super::{RouteResult, respond, with_time_and_node};
 use crate::refused::Refused;
 use crate::state::{AdminState, ExitGuard};
 
@@ -22,51 +22,62 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for an application's shutdown. After 60 s, the CLI would report an unreachable node.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(55);
 
-/// Responds with status 200 only if the node has left.
-pub(super) async fn leave(admin: Data<AdminState>, request: HttpRequest) -> Answer {
+/// Makes the node leave. Responds with status 200 only if the node has left.
+pub(super) async fn leave(admin: Data<AdminState>, request: HttpRequest) -> RouteResult {
     let Some(mut shutdown) = request_shutdown(&admin.node) else {
-        let report = logged("leave", admin.node.leave(LEAVE_TIMEOUT).await.map_err(Refused::conflict))?;
-        admin.left.notify_one();
-        return answer(&admin, json!({ "announced": report.announced }));
+        return leave_without_shutdown(&admin).await;
     };
-    logged("leave", Ok(()))?;
+    log_command("leave", Ok(()))?;
     admin.shutdown_requested.notify_one();
 
-    // The node leaves after the application's server has stopped, and that server waits for its requests.
-    let Some(ExitGuard(guard)) = request.conn_data() else {
-        let object = json!({ "announced": false, "pending": true });
-        return Ok(HttpResponse::Accepted().json(with_time_and_node(&admin, object)));
+    // Only a dedicated admin server has exit guards. A request on the application's own server cannot wait for the
+    // leave, because the node leaves after that server has stopped, and the server waits for its requests.
+    let Some(ExitGuard(exit_guard)) = request.conn_data() else {
+        let body = with_time_and_node(&admin, json!({ "announced": false, "pending": true }));
+        return Ok(HttpResponse::Accepted().json(body));
     };
-    let report = wait_for(shutdown.report()).await;
-    guard.set(Some(shutdown));
+    let report = wait_for_leave(shutdown.report()).await;
 
-    let outcome = report.and_then(|report| completed(&admin, &report));
-    let mut response = outcome.unwrap_or_else(|refused| refused.error_response());
+    // The application does not exit while the connection holds `shutdown`, so the response closes the connection.
+    exit_guard.set(Some(shutdown));
+    let mut response = match report {
+        Ok(report) => respond(&admin, report_json(&report))?,
+        Err(refused) => refused.error_response(),
+    };
     response.head_mut().set_connection_type(ConnectionType::Close);
     Ok(response)
 }
 
+/// Makes the node leave in an application that runs no `GracefulShutdown`.
+async fn leave_without_shutdown(admin: &AdminState) -> RouteResult {
+    let outcome = admin.node.leave(LEAVE_TIMEOUT).await.map_err(Refused::conflict);
+    let report = log_command("leave", outcome)?;
+    admin.left.notify_one();
+    respond(admin, json!({ "announced": report.announced }))
+}
+
+/// Waits for the report of a graceful shutdown.
+///
 /// The errors have status 409, because after a 5xx status a proxy may repeat the request on another replica.
-async fn wait_for(report: impl Future<Output = Option<LeaveReport>>) -> Result<LeaveReport, Refused> {
+async fn wait_for_leave(report: impl Future<Output = Option<LeaveReport>>) -> Result<LeaveReport, Refused> {
     match timeout(SHUTDOWN_TIMEOUT, report).await {
         Ok(Some(report)) => Ok(report),
         Ok(None) => {
             Err(Refused::conflict("the shutdown ended before the node had left; see the application's log"))
         }
-        Err(_) => Err(Refused::conflict(format!(
+        Err(_elapsed) => Err(Refused::conflict(format!(
             "the application is still shutting down after {SHUTDOWN_TIMEOUT:?}; repeat the command to keep waiting"
         ))),
     }
 }
 
-fn completed(admin: &Data<AdminState>, report: &LeaveReport) -> Answer {
-    let object = json!({
+fn report_json(report: &LeaveReport) -> Value {
+    json!({
         "announced": report.announced,
         "lost_states": report.lost_states,
         "lost_maps": report.lost_maps,
         "requests_abandoned": report.requests_abandoned,
-    });
-    answer(admin, object)
+    })
 }
 
 #[cfg(test)]
@@ -82,8 +93,8 @@ mod tests {
                 sleep(Duration::from_secs(seconds)).await;
                 None
             };
-            let Refused(status, why) = wait_for(report).await.unwrap_err();
-            assert!(status == 409 && why.contains(expected), "{status}: {why}");
+            let Refused { status, message } = wait_for_leave(report).await.unwrap_err();
+            assert!(status == 409 && message.contains(expected), "{status}: {message}");
         }
     }
 }

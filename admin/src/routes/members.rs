@@ -1,19 +1,21 @@
 //! The routes that list members and compare views between nodes.
+//!
+//! A view is the member list of one node. An accusation is a suspicion or a death report about a member. A member
+//! that fails and returns repeatedly is flapping, and flap damping puts it on probation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix_memberlist::{Member, MemberState, NodeId, ProbeStats, View};
+use actix_memberlist::{Member, MemberAccusations, MemberState, NodeId, ProbeStats, View};
 use actix_web::web::{Data, Path, Query};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Answer, answer};
+use super::{RouteResult, respond};
 use crate::doctor;
 use crate::refused::Refused;
 use crate::reports::{self, Reports};
-use crate::round_trips;
-use crate::round_trips::millis;
+use crate::round_trips::{self, millis};
 use crate::state::AdminState;
 use crate::version;
 
@@ -45,28 +47,36 @@ impl Compare {
     }
 }
 
+/// The query that asks for a comparison of views.
 #[derive(Deserialize)]
 pub(super) struct Compared {
     #[serde(default)]
     compare: Compare,
 }
 
-pub(super) async fn all(admin: Data<AdminState>, query: Query<Compared>) -> Answer {
+/// Lists all members. If the `compare` parameter applies, the response includes what the peers report.
+pub(super) async fn list(admin: Data<AdminState>, query: Query<Compared>) -> RouteResult {
     let view = admin.node.view();
-    let mut members = list(&admin, &view).await;
+    let mut members = members_json(&admin, &view).await;
     let mut object = json!({ "health": admin.node.health() });
+
     if query.compare.applies(&view) {
         let reports = reports::all(&admin).await;
-        members.iter_mut().for_each(|member| add_reported(member, &reports));
-        object["views"] = compared(&view, &reports);
+        for member in &mut members {
+            add_reported_fields(member, &reports);
+        }
+        object["views"] = compare_views(&view, &reports);
     }
+
     object["members"] = members.into();
-    answer(&admin, object)
+    respond(&admin, object)
 }
 
 /// Adds what the member has reported about itself.
-fn add_reported(member: &mut Value, reports: &Reports) {
-    let Some(Ok(report)) = member["name"].as_str().and_then(|name| reports.get(name)) else { return };
+fn add_reported_fields(member: &mut Value, reports: &Reports) {
+    let Some(name) = member["name"].as_str() else { return };
+    let Some(Ok(report)) = reports.get(name) else { return };
+
     if let Some(version) = &report.version {
         member["version"] = version.as_str().into();
     }
@@ -76,38 +86,65 @@ fn add_reported(member: &mut Value, reports: &Reports) {
     }
 }
 
-/// Returns the members of a view, sorted by name.
-pub(super) async fn list(admin: &AdminState, view: &View) -> Vec<Value> {
-    let mut members: Vec<_> = view.all().collect();
-    members.sort_unstable_by_key(|member| member.name());
-    let probes = probes(admin).await;
-    members.into_iter().map(|member| member_json(admin, view, member, &probes)).collect()
+/// Compares every node's membership view with this node's view, by their digests. Groups the nodes by the result:
+/// same, different or unknown. The field `comparing` is true while some view is still changing.
+fn compare_views(view: &View, reports: &Reports) -> Value {
+    let local_digest = match reports.get(view.local().name()) {
+        Some(Ok(report)) => report.view,
+        _ => None,
+    };
+
+    let mut agree = Vec::new();
+    let mut differ = Vec::new();
+    let mut unknown = Vec::new();
+    for (name, report) in reports {
+        let digest = report.as_ref().ok().and_then(|report| report.view);
+        if digest.is_none() || local_digest.is_none() {
+            unknown.push(name);
+        } else if digest == local_digest {
+            agree.push(name);
+        } else {
+            differ.push(name);
+        }
+    }
+
+    // A view has a digest only after its latest update has had time to reach all members.
+    let is_comparing = reports.values().flatten().any(|report| report.view.is_none());
+    json!({ "agree": agree, "differ": differ, "unknown": unknown, "comparing": is_comparing })
 }
 
-pub(super) async fn one(admin: Data<AdminState>, name: Path<String>) -> Answer {
+/// Returns one member.
+pub(super) async fn show(admin: Data<AdminState>, name: Path<String>) -> RouteResult {
     let view = admin.node.view();
-    let member = view.get(&name).ok_or_else(|| Refused::unknown(&name))?;
-    answer(&admin, member_json(&admin, &view, member, &probes(&admin).await))
+    let member = view.get(&name).ok_or_else(|| Refused::unknown_member(&name))?;
+    let probe_stats = probe_stats(&admin).await;
+    respond(&admin, member_json(&admin, &view, member, &probe_stats))
 }
 
 /// Returns the suspicions raised against a member, each with its evidence and outcome. If the `compare`
 /// parameter is set, the response can also include the member's state in each node's view.
-pub(super) async fn why(admin: Data<AdminState>, name: Path<String>, query: Query<Compared>) -> Answer {
+pub(super) async fn why(admin: Data<AdminState>, name: Path<String>, query: Query<Compared>) -> RouteResult {
     let view = admin.node.view();
-    let why = admin.node.why(&name);
-    let probes = probes(&admin).await;
-    let member = view.get(&name).map(|member| member_json(&admin, &view, member, &probes));
-    if why.is_none() && member.is_none() {
-        return Err(Refused::unknown(&name));
+    let history = admin.node.why(&name);
+    let probe_stats = probe_stats(&admin).await;
+    let member = view.get(&name).map(|member| member_json(&admin, &view, member, &probe_stats));
+    if history.is_none() && member.is_none() {
+        return Err(Refused::unknown_member(&name));
     }
-    let accusations = why.map(|why| json!(why)["accusations"].take()).unwrap_or_else(|| json!([]));
+
+    let accusations = match history {
+        Some(history) => json!(history)["accusations"].take(),
+        None => json!([]),
+    };
     let mut object = json!({ "member": member, "accusations": accusations });
     if query.compare.applies(&view) {
-        object["seen_as"] = json!(reports::seen_as(&admin, &name).await);
+        let nodes_by_state = reports::seen_as(&admin, &name).await;
+        object["seen_as"] = json!(nodes_by_state);
     }
-    answer(&admin, object)
+    respond(&admin, object)
 }
 
+/// The query of a round-trip measurement.
 #[derive(Deserialize)]
 pub(super) struct Measured {
     /// The member to measure from. Defaults to this node.
@@ -115,75 +152,88 @@ pub(super) struct Measured {
 }
 
 /// Measures the round-trip time to a member.
-pub(super) async fn rtt(admin: Data<AdminState>, name: Path<String>, query: Query<Measured>) -> Answer {
-    let (own, name) = (admin.node.view().local().name().to_owned(), name.into_inner());
-    let from = query.into_inner().from.unwrap_or(own.clone());
+pub(super) async fn rtt(admin: Data<AdminState>, name: Path<String>, query: Query<Measured>) -> RouteResult {
+    let name = name.into_inner();
+    let local_name = admin.node.view().local().name().to_owned();
+    let from = query.from.as_deref().unwrap_or(&local_name);
     if from == name {
         return Err(Refused::conflict(format!("{name:?} cannot ping itself")));
     }
-    let measured = match Some(from).filter(|from| *from != own) {
-        None => round_trips::measure(&admin.node, &name).await.ok_or_else(|| Refused::unknown(&name))?,
-        Some(from) => {
-            let silent =
-                || Refused::conflict(format!("{from:?} did not report a round-trip time to {name:?}"));
-            reports::round_trip(&admin, &from, &name).await.ok_or_else(silent)?
-        }
+
+    let measurement = if from == local_name {
+        let measurement = round_trips::measure(&admin.node, &name).await;
+        measurement.ok_or_else(|| Refused::unknown_member(&name))?
+    } else {
+        let reply = reports::round_trip(&admin, from, &name).await;
+        reply.ok_or_else(|| {
+            Refused::conflict(format!("{from:?} did not report a round-trip time to {name:?}"))
+        })?
     };
-    answer(&admin, measured)
+    respond(&admin, measurement)
+}
+
+/// Returns the members of a view, sorted by name.
+pub(super) async fn members_json(admin: &AdminState, view: &View) -> Vec<Value> {
+    let mut members: Vec<_> = view.all().collect();
+    members.sort_unstable_by_key(|member| member.name());
+    let probe_stats = probe_stats(admin).await;
+    members.into_iter().map(|member| member_json(admin, view, member, &probe_stats)).collect()
 }
 
 /// Returns the probe statistics for each peer, or an empty map if the node has stopped.
-async fn probes(admin: &AdminState) -> BTreeMap<NodeId, ProbeStats> {
+async fn probe_stats(admin: &AdminState) -> BTreeMap<NodeId, ProbeStats> {
     admin.node.probe_stats().await.unwrap_or_default()
 }
 
+/// Returns a member's own fields, extended with what this node has observed about the member.
 fn member_json(
     admin: &AdminState,
     view: &View,
     member: &Member,
-    probes: &BTreeMap<NodeId, ProbeStats>,
+    probe_stats: &BTreeMap<NodeId, ProbeStats>,
 ) -> Value {
+    let name = member.name();
     let mut object = json!(member);
-    let probes = probes.get(&member.id);
-    object["rtt_ms"] = json!(probes.and_then(|probes| probes.rtt).map(millis));
-    object["loss"] = json!(probes.map(|probes| (probes.loss * 100.0).round() / 100.0));
-    let why = admin.node.why(member.name());
-    let recent =
-        why.iter().flat_map(|why| &why.accusations).filter(|(why, _)| why.at.elapsed() < RECENT_WINDOW);
+
+    let stats = probe_stats.get(&member.id);
+    object["rtt_ms"] = json!(stats.and_then(|stats| stats.rtt).map(millis));
+    object["loss"] = json!(stats.map(|stats| (stats.loss * 100.0).round() / 100.0));
+
+    let history = admin.node.why(name);
     // The versions of a member that died before this node restarted are not stored.
-    let has_versions = member.state != MemberState::Dead || why.is_some();
-    object["version"] = json!(has_versions.then(|| version::of(view, member)));
-    object["wire_version"] = json!(has_versions.then(|| version::wire(view, member)));
-    object["tls"] = json!((member.id == view.local().id).then(|| admin.node.tls_mode()));
-    object["accusations_lately"] = recent.count().into();
-    let flapping = doctor::flapping(&admin.node, view, member.name());
-    object["probation"] = json!(flapping.as_ref().filter(|_| view.is_on_probation(member.name())));
+    let has_versions = member.state != MemberState::Dead || history.is_some();
+    object["version"] = if has_versions { json!(version::release_of(view, member)) } else { Value::Null };
+    object["wire_version"] =
+        if has_versions { json!(version::max_wire_version(view, member)) } else { Value::Null };
+    let is_local = member.id == view.local().id;
+    object["tls"] = if is_local { json!(admin.node.tls_mode()) } else { Value::Null };
+
+    object["accusations_lately"] = history.as_ref().map_or(0, count_recent_accusations).into();
+    let flapping = doctor::flapping(&admin.node, view, name);
+    object["probation"] = if view.is_on_probation(name) { json!(flapping) } else { Value::Null };
     object["flapping"] = json!(flapping);
-    if view.is_unreachable(member.name()) {
+
+    if view.is_unreachable(name) {
         object["unreachable"] = true.into();
     }
     if member.state != MemberState::Alive {
-        let last = why.and_then(|mut why| why.accusations.pop());
-        object["why"] = json!(last.map(|(accusation, _)| accusation));
+        object["why"] = latest_accusation_json(history.as_ref());
     }
     object
 }
 
-/// Compares every node's membership view with this node's view. Groups the nodes by the result: same,
-/// different, unknown or still changing.
-fn compared(view: &View, reports: &Reports) -> Value {
-    let own = reports.get(view.local().name()).and_then(|report| report.as_ref().ok()?.view);
-    let (mut agree, mut differ, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
-    // A view has a digest only after its latest update has had time to reach all members.
-    let is_comparing =
-        reports.values().any(|report| report.as_ref().is_ok_and(|report| report.view.is_none()));
-    for (name, report) in reports {
-        let nodes = match report.as_ref().ok().and_then(|report| report.view).zip(own) {
-            Some((theirs, own)) if theirs == own => &mut agree,
-            Some(_) => &mut differ,
-            None => &mut unknown,
-        };
-        nodes.push(name);
+fn count_recent_accusations(history: &MemberAccusations) -> usize {
+    history
+        .accusations
+        .iter()
+        .filter(|(accusation, _outcome)| accusation.at.elapsed() < RECENT_WINDOW)
+        .count()
+}
+
+/// Returns the latest accusation against a member, or `null` if there is none.
+pub(super) fn latest_accusation_json(history: Option<&MemberAccusations>) -> Value {
+    match history.and_then(|history| history.accusations.last()) {
+        Some((accusation, _outcome)) => json!(accusation),
+        None => Value::Null,
     }
-    json!({ "agree": agree, "differ": differ, "unknown": unknown, "comparing": is_comparing })
 }

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use actix_memberlist_raft::{REGISTER, Voters};
-use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json, Query};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::control::logged;
-use super::{Answer, answer};
+use super::control::log_command;
+use super::{RouteResult, respond};
 use crate::refused::Refused;
 use crate::state::AdminState;
 
@@ -20,22 +19,27 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// shorter than the CLI's request timeout of 60 seconds.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(50);
 
-async fn find(admin: &AdminState, group: Option<&str>) -> Result<Voters, Refused> {
+/// Finds the voters of a group. The default is the group of the lease store, which is named [`REGISTER`].
+async fn find_voters(admin: &AdminState, group: Option<&str>) -> Result<Voters, Refused> {
     let group = group.unwrap_or(REGISTER);
-    let none = || Refused(StatusCode::NOT_FOUND, format!("no voter of group {group:?} responded"));
-    Voters::find(&admin.node, group, STATUS_TIMEOUT).await.ok_or_else(none)
+    let voters = Voters::find(&admin.node, group, STATUS_TIMEOUT).await;
+    voters.ok_or_else(|| Refused::not_found(format!("no voter of group {group:?} responded")))
 }
 
+/// The query that selects a group.
 #[derive(Deserialize)]
 pub(super) struct Which {
     group: Option<String>,
 }
 
-pub(super) async fn status(admin: Data<AdminState>, which: Query<Which>) -> Answer {
-    let voters = find(&admin, which.group.as_deref()).await?;
-    answer(&admin, json!(voters.status(STATUS_TIMEOUT).await))
+/// Returns the status of a group's voters.
+pub(super) async fn status(admin: Data<AdminState>, query: Query<Which>) -> RouteResult {
+    let voters = find_voters(&admin, query.group.as_deref()).await?;
+    let status = voters.status(STATUS_TIMEOUT).await;
+    respond(&admin, json!(status))
 }
 
+/// The request to change the voters of a group.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Change {
@@ -44,18 +48,24 @@ pub(super) struct Change {
     add: Option<String>,
 }
 
-pub(super) async fn change(admin: Data<AdminState>, asked: Json<Change>) -> Answer {
-    let voters = find(&admin, asked.group.as_deref()).await?;
-    let (command, changed) = match (&asked.remove, &asked.add) {
+/// Adds, removes or replaces a voter.
+pub(super) async fn change(admin: Data<AdminState>, request: Json<Change>) -> RouteResult {
+    let voters = find_voters(&admin, request.group.as_deref()).await?;
+
+    match (&request.remove, &request.add) {
         (Some(old), Some(new)) => {
-            (format!("raft replace {old} {new}"), voters.replace(old, new, CHANGE_TIMEOUT).await)
+            let outcome = voters.replace(old, new, CHANGE_TIMEOUT).await.map_err(Refused::conflict);
+            log_command(format_args!("raft replace {old} {new}"), outcome)?;
         }
-        (Some(old), None) => (format!("raft remove {old}"), voters.remove(old, CHANGE_TIMEOUT).await),
-        (None, Some(new)) => (format!("raft add {new}"), voters.add(new, CHANGE_TIMEOUT).await),
-        (None, None) => {
-            return Err(Refused(StatusCode::BAD_REQUEST, "specify a voter to add or remove".to_owned()));
+        (Some(old), None) => {
+            let outcome = voters.remove(old, CHANGE_TIMEOUT).await.map_err(Refused::conflict);
+            log_command(format_args!("raft remove {old}"), outcome)?;
         }
-    };
-    logged(command, changed.map_err(Refused::conflict))?;
-    answer(&admin, json!({ "removed": asked.remove, "added": asked.add }))
+        (None, Some(new)) => {
+            let outcome = voters.add(new, CHANGE_TIMEOUT).await.map_err(Refused::conflict);
+            log_command(format_args!("raft add {new}"), outcome)?;
+        }
+        (None, None) => return Err(Refused::bad_request("specify a voter to add or remove")),
+    }
+    respond(&admin, json!({ "removed": request.remove, "added": request.add }))
 }

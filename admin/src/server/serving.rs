@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use super::sockets::{self, SocketFile};
 use crate::access::{Access, trust_socket};
 use crate::admin::Admin;
-use crate::state::{ExitGuard, OwnServer};
+use crate::state::{DedicatedServer, ExitGuard};
 
 /// Maximum number of open connections per server.
 const MAX_CONNECTIONS: usize = 256;
@@ -45,22 +45,31 @@ pub struct Serving {
 /// # Errors
 /// Fails if the address cannot be bound.
 pub fn listen_http(mut addr: SocketAddr) -> io::Result<TcpListener> {
-    if addr.ip() == Ipv6Addr::UNSPECIFIED && Socket::new(Domain::IPV6, Type::STREAM, None).is_err() {
+    if addr.ip() == Ipv6Addr::UNSPECIFIED && !has_ipv6() {
         addr.set_ip(Ipv4Addr::UNSPECIFIED.into());
     }
     TcpListener::bind(addr)
 }
 
+fn has_ipv6() -> bool {
+    Socket::new(Domain::IPV6, Type::STREAM, None).is_ok()
+}
+
 impl Serving {
     fn start(&self, listener: Listener) -> io::Result<Server> {
-        let (admin, access) = (self.admin.clone(), self.access.clone());
-        let server =
-            HttpServer::new(move || App::new().app_data(OwnServer).service(admin.scope("", access.clone())));
-        let server = server.workers(1).max_connections(MAX_CONNECTIONS).disable_signals();
-        let server = server.shutdown_timeout(SHUTDOWN_TIMEOUT_SECS).on_connect(|connection, data| {
-            trust_socket(connection, data);
-            data.insert(ExitGuard::default());
-        });
+        let admin = self.admin.clone();
+        let access = self.access.clone();
+        let app = move || App::new().app_data(DedicatedServer).service(admin.scope("", access.clone()));
+
+        let server = HttpServer::new(app)
+            .workers(1)
+            .max_connections(MAX_CONNECTIONS)
+            .disable_signals()
+            .shutdown_timeout(SHUTDOWN_TIMEOUT_SECS)
+            .on_connect(|connection, extensions| {
+                trust_socket(connection, extensions);
+                extensions.insert(ExitGuard::default());
+            });
         match listener {
             Listener::Http(listener) => server.listen(listener).map(HttpServer::run),
             #[cfg(unix)]
@@ -68,58 +77,71 @@ impl Serving {
         }
     }
 
+    /// Waits for the stop signal.
     pub(super) async fn stopped(&self) {
-        let _ = self.stop.clone().wait_for(|stop| *stop).await;
+        let mut stop = self.stop.clone();
+        // An error means that the sender was dropped, which also stops the servers.
+        let _ = stop.wait_for(|is_stopped| *is_stopped).await;
     }
 
-    /// Serves HTTP until the stop.
+    /// Serves HTTP until the stop signal.
     ///
     /// # Errors
     /// Fails if the server cannot start, or ends with an error.
     pub async fn serve_http(&self, listener: TcpListener) -> io::Result<()> {
         let mut server = self.start(Listener::Http(listener))?;
         tokio::select! {
-            ended = &mut server => ended,
+            outcome = &mut server => outcome,
             () = self.stopped() => stop_gracefully(server).await,
         }
     }
 
-    /// Serves commands on the Unix socket at `path` until the stop. Recreates the socket file if it disappears,
-    /// because many systems clean their temporary directories.
+    /// Serves commands on the Unix socket at `path` until the stop signal. Recreates the socket file if it
+    /// disappears, because many systems clean their temporary directories.
     ///
     /// # Errors
     /// Fails if the server cannot start, or ends with an error.
     #[cfg(unix)]
     pub async fn serve_socket(&self, path: &Path, listener: UnixListener) -> io::Result<()> {
         let mut server = self.start(Listener::Socket(listener))?;
-        let (mut file, mut is_logged) = (SocketFile::new(path.to_owned()), false);
+        let mut file = SocketFile::new(path.to_owned());
+        let mut is_failure_logged = false;
+
         loop {
             tokio::select! {
-                ended = &mut server => return ended,
+                outcome = &mut server => return outcome,
                 () = self.stopped() => break,
                 () = file.deleted() => {}
             }
+
+            // The file has been deleted. After a failure, the next iteration tries again.
             match sockets::listen(path) {
                 Ok(listener) => {
-                    let old = std::mem::replace(&mut server, self.start(Listener::Socket(listener))?);
-                    (file, is_logged) = (SocketFile::new(path.to_owned()), false);
+                    let new_server = self.start(Listener::Socket(listener))?;
+                    let old_server = std::mem::replace(&mut server, new_server);
+                    file = SocketFile::new(path.to_owned());
+                    is_failure_logged = false;
                     tracing::info!(socket = %path.display(), "recreated the deleted command socket");
-                    let _ = stop_gracefully(old).await;
+                    let _ = stop_gracefully(old_server).await;
                 }
-                Err(error) if !is_logged => {
+                Err(error) if !is_failure_logged => {
                     tracing::warn!("cannot recreate the deleted command socket: {error}");
-                    is_logged = true;
+                    is_failure_logged = true;
                 }
                 Err(_) => {}
             }
         }
-        let ended = stop_gracefully(server).await;
+
+        let outcome = stop_gracefully(server).await;
         file.remove();
-        ended
+        outcome
     }
 }
 
 async fn stop_gracefully(server: Server) -> io::Result<()> {
     let handle = server.handle();
-    tokio::join!(server, handle.stop(true)).0
+    let is_graceful = true;
+    // The server handles the stop command only while it is polled.
+    let (outcome, ()) = tokio::join!(server, handle.stop(is_graceful));
+    outcome
 }

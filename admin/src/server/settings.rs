@@ -1,6 +1,6 @@
 //! Reads the settings of an `AdminServer` from the variables that the agent and the CLI also read.
 
-use std::env::{VarError, var};
+use std::env::{self, VarError};
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,48 +24,68 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn from_env() -> Result<Self, AdminServerError> {
-        Self::read(var)
+        Self::read(env::var)
     }
 
-    fn read(var: impl Fn(&'static str) -> Result<String, VarError>) -> Result<Self, AdminServerError> {
-        // Compose and Helm pass a variable without a value as an empty string.
-        let text = |variable| match var(variable) {
-            Ok(text) => Ok(Some(text.trim().to_owned()).filter(|text| !text.is_empty())),
-            Err(VarError::NotPresent) => Ok(None),
-            Err(VarError::NotUnicode(_)) => Err(invalid(variable, "not valid UTF-8")),
+    /// Reads the settings from the variables that `lookup` provides.
+    fn read(lookup: impl Fn(&'static str) -> Result<String, VarError>) -> Result<Self, AdminServerError> {
+        let token_file = read_variable(&lookup, TOKEN_FILE)?;
+        let token_text = read_variable(&lookup, TOKEN)?;
+        let token = match (token_file, token_text) {
+            (Some(path), _) => Some(read_token_file(&path)?),
+            (None, Some(text)) => Some(parse_token(TOKEN, &text)?),
+            (None, None) => None,
         };
-        let token = match (text(TOKEN_FILE)?, text(TOKEN)?) {
-            (Some(path), _) => Some(read_token(&path).map_err(|error| invalid(TOKEN_FILE, error))?),
-            (None, token) => {
-                token.map(|token| token.parse()).transpose().map_err(|error| invalid(TOKEN, error))?
-            }
+
+        let http = match read_variable(&lookup, HTTP)? {
+            Some(text) => Some(parse_http_addr(&text)?),
+            None => None,
         };
-        let http: Option<SocketAddr> = text(HTTP)?
-            .map(|addr| addr.parse())
-            .transpose()
-            .map_err(|_| invalid(HTTP, "expected an IP address with a port, such as 0.0.0.0:7947"))?;
-        if token.is_none() && http.is_some_and(|addr| !addr.ip().is_loopback()) {
-            return Err(invalid(
-                HTTP,
-                format!("a non-loopback address requires a token; set {TOKEN} or {TOKEN_FILE}"),
-            ));
+        let is_remotely_reachable = http.is_some_and(|addr| !addr.ip().is_loopback());
+        if is_remotely_reachable && token.is_none() {
+            let reason = format!("a non-loopback address requires a token; set {TOKEN} or {TOKEN_FILE}");
+            return Err(invalid(HTTP, reason));
         }
-        Ok(Self {
-            socket: text(SOCKET)?.map(PathBuf::from),
-            http,
-            access: token.map_or(Access::Nobody, Access::Token),
-        })
+
+        let socket = read_variable(&lookup, SOCKET)?.map(PathBuf::from);
+        let access = token.map_or(Access::Nobody, Access::Token);
+        Ok(Self { socket, http, access })
     }
 }
 
-/// The error omits the path, because the variable may hold the token itself by mistake.
-fn read_token(path: &str) -> Result<Token, String> {
-    let text = read_text_file(path.as_ref()).map_err(|error| format!("cannot read the file: {error}"))?;
-    text.parse::<Token>().map_err(|error| error.to_string())
+/// Returns the value of a variable without surrounding whitespace, or `None` if it is unset or empty.
+fn read_variable(
+    lookup: impl Fn(&'static str) -> Result<String, VarError>,
+    variable: &'static str,
+) -> Result<Option<String>, AdminServerError> {
+    match lookup(variable) {
+        // Compose and Helm pass a variable without a value as an empty string.
+        Ok(text) if text.trim().is_empty() => Ok(None),
+        Ok(text) => Ok(Some(text.trim().to_owned())),
+        Err(VarError::NotPresent) => Ok(None),
+        Err(VarError::NotUnicode(_)) => Err(invalid(variable, "not valid UTF-8")),
+    }
 }
 
-pub(super) fn invalid(variable: &'static str, why: impl Display) -> AdminServerError {
-    AdminServerError::Variable { variable, why: why.to_string() }
+fn read_token_file(path: &str) -> Result<Token, AdminServerError> {
+    match read_text_file(path.as_ref()) {
+        Ok(text) => parse_token(TOKEN_FILE, &text),
+        // The error omits the path, because the variable may hold the token itself by mistake.
+        Err(error) => Err(invalid(TOKEN_FILE, format!("cannot read the file: {error}"))),
+    }
+}
+
+fn parse_token(variable: &'static str, text: &str) -> Result<Token, AdminServerError> {
+    text.parse().map_err(|error| invalid(variable, error))
+}
+
+fn parse_http_addr(text: &str) -> Result<SocketAddr, AdminServerError> {
+    text.parse().map_err(|_| invalid(HTTP, "expected an IP address with a port, such as 0.0.0.0:7947"))
+}
+
+/// Returns the error for a variable whose value cannot be used.
+pub(super) fn invalid(variable: &'static str, reason: impl Display) -> AdminServerError {
+    AdminServerError::Variable { variable, why: reason.to_string() }
 }
 
 #[cfg(test)]
@@ -75,8 +95,10 @@ mod tests {
     const SECRET: &str = "0123456789abcdef0123";
 
     fn read(variables: &[(&str, &str)]) -> Result<Settings, AdminServerError> {
-        let find = |name| variables.iter().find(|(variable, _)| *variable == name);
-        Settings::read(|name| find(name).map(|(_, value)| (*value).to_owned()).ok_or(VarError::NotPresent))
+        Settings::read(|name| match variables.iter().find(|(variable, _)| *variable == name) {
+            Some((_, value)) => Ok((*value).to_owned()),
+            None => Err(VarError::NotPresent),
+        })
     }
 
     #[test]

@@ -2,14 +2,14 @@
 //! that is private to its user.
 
 use std::ffi::OsString;
-use std::fs::DirBuilder;
+use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nix::unistd::Uid;
+use nix::unistd::{Uid, geteuid};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::time::sleep;
 
@@ -23,6 +23,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const SYSTEM_DIRECTORY: &str =
     if cfg!(target_os = "linux") { "/run/memberlist" } else { "/var/run/memberlist" };
 
+/// The permission bits that give the group or other users any access.
+const GROUP_OR_OTHER_ACCESS: u32 = 0o077;
+
+/// The permission bit that lets every user write.
+const WORLD_WRITABLE: u32 = 0o002;
+
 /// Returns the socket directory of the current user.
 pub fn directory() -> PathBuf {
     directories().remove(0)
@@ -31,8 +37,9 @@ pub fn directory() -> PathBuf {
 /// Returns the directories to search for agent sockets: the current user's socket directory and, under sudo,
 /// the socket directory of the user who ran sudo.
 fn directories() -> Vec<PathBuf> {
-    let caller = std::env::var("SUDO_UID").ok().and_then(|id| id.parse().ok());
-    directories_of(nix::unistd::geteuid(), caller.map(Uid::from_raw), std::env::var_os("XDG_RUNTIME_DIR"))
+    let sudo_user = std::env::var("SUDO_UID").ok().and_then(|id| id.parse().ok()).map(Uid::from_raw);
+    let runtime_dir = std::env::var_os("XDG_RUNTIME_DIR");
+    directories_of(geteuid(), sudo_user, runtime_dir)
 }
 
 /// Returns the socket directories for a user.
@@ -40,59 +47,93 @@ fn directories() -> Vec<PathBuf> {
 /// The directories must be the same in all of the user's shells and background processes. That rules out
 /// `/run/user`, which systemd removes when the last session ends. The paths must also be short, because
 /// socket paths have a length limit and `$TMPDIR` would use half of it on macOS.
-fn directories_of(user: Uid, caller: Option<Uid>, runtime_dir: Option<OsString>) -> Vec<PathBuf> {
-    let given = runtime_dir.map(PathBuf::from);
-    if let Some(dir) = given.filter(|dir| !dir.as_os_str().is_empty() && !dir.starts_with("/run/user")) {
-        return vec![dir.join("memberlist")];
+fn directories_of(user: Uid, sudo_user: Option<Uid>, runtime_dir: Option<OsString>) -> Vec<PathBuf> {
+    if let Some(runtime_dir) = runtime_dir.map(PathBuf::from)
+        && !runtime_dir.as_os_str().is_empty()
+        && !runtime_dir.starts_with("/run/user")
+    {
+        return vec![runtime_dir.join("memberlist")];
     }
-    let of = |user: Uid| {
-        if user.is_root() { SYSTEM_DIRECTORY.into() } else { format!("/tmp/memberlist-{user}").into() }
-    };
-    let caller = caller.filter(|caller| user.is_root() && !caller.is_root());
-    [Some(user), caller].into_iter().flatten().map(of).collect()
+
+    let mut directories = vec![default_directory(user)];
+    if let Some(sudo_user) = sudo_user
+        && user.is_root()
+        && !sudo_user.is_root()
+    {
+        directories.push(default_directory(sudo_user));
+    }
+    directories
+}
+
+fn default_directory(user: Uid) -> PathBuf {
+    if user.is_root() { SYSTEM_DIRECTORY.into() } else { format!("/tmp/memberlist-{user}").into() }
+}
+
+/// Returns those of the [`directories`] in which no other user can have placed a socket.
+fn private_directories() -> impl Iterator<Item = PathBuf> {
+    directories().into_iter().filter(|directory| is_private(directory))
 }
 
 /// Returns the socket path for the current user's agent with this name.
 pub fn of(name: &str) -> PathBuf {
-    directory().join(file(name))
+    directory().join(file_name(name))
 }
 
-fn file(name: &str) -> String {
-    let escape = |byte: u8| match byte {
+/// Returns the name of an agent's socket file. Special characters are percent-encoded.
+fn file_name(agent_name: &str) -> String {
+    let encode = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).to_string(),
         _ => format!("%{byte:02x}"),
     };
-    name.bytes().map(escape).collect::<String>() + ".sock"
+    let encoded_name: String = agent_name.bytes().map(encode).collect();
+    encoded_name + ".sock"
 }
 
 /// Returns the agent name encoded in a socket path.
 pub fn name(socket: &Path) -> Option<String> {
-    let (mut name, text) = (Vec::new(), socket.file_stem()?.to_str()?);
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        let mut escaped =
-            || u8::from_str_radix(std::str::from_utf8(&[bytes.next()?, bytes.next()?]).ok()?, 16).ok();
-        name.push(if byte == b'%' { escaped()? } else { byte });
+    let mut encoded = socket.file_stem()?.to_str()?.bytes();
+    let mut decoded = Vec::new();
+    while let Some(byte) = encoded.next() {
+        if byte == b'%' {
+            let digits = [encoded.next()?, encoded.next()?];
+            decoded.push(parse_hex_byte(digits)?);
+        } else {
+            decoded.push(byte);
+        }
     }
-    String::from_utf8(name).ok()
+    String::from_utf8(decoded).ok()
+}
+
+fn parse_hex_byte(digits: [u8; 2]) -> Option<u8> {
+    let digits = std::str::from_utf8(&digits).ok()?;
+    u8::from_str_radix(digits, 16).ok()
 }
 
 /// Finds the socket of the agent with this name.
 pub fn find(name: &str) -> Option<PathBuf> {
-    let directories = directories().into_iter().filter(|directory| is_private(directory));
-    directories.map(|directory| directory.join(file(name))).find(|socket| socket.exists())
+    private_directories().map(|directory| directory.join(file_name(name))).find(|socket| socket.exists())
 }
 
 /// Returns the sockets on which an agent is listening.
 pub fn alive() -> Vec<PathBuf> {
-    let directories = directories().into_iter().filter(|directory| is_private(directory));
-    let files =
-        directories.flat_map(|directory| std::fs::read_dir(directory).into_iter().flatten().flatten());
-    let sockets = files.map(|entry| entry.path());
-    let sockets = sockets.filter(|path| path.extension().is_some_and(|extension| extension == "sock"));
-    let mut alive: Vec<_> = sockets.filter(|path| UnixStream::connect(path).is_ok()).collect();
-    alive.sort_unstable();
-    alive
+    let mut sockets = Vec::new();
+    for directory in private_directories() {
+        let Ok(entries) = fs::read_dir(directory) else { continue };
+        for entry in entries.flatten() {
+            let path = entry.path();
+            let is_named_like_socket = path.extension().is_some_and(|extension| extension == "sock");
+            if is_named_like_socket && has_listener(&path) {
+                sockets.push(path);
+            }
+        }
+    }
+
+    sockets.sort_unstable();
+    sockets
+}
+
+fn has_listener(path: &Path) -> bool {
+    UnixStream::connect(path).is_ok()
 }
 
 /// Listens on a socket that only the current user can connect to. Replaces a stale socket file left by a
@@ -107,48 +148,51 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
     if path.starts_with(directory()) {
         create_directory().map_err(with_path)?;
     }
-    if UnixStream::connect(path).is_ok() {
-        let why = "another agent is listening on this socket; give each agent its own --name or --socket, \
+
+    if has_listener(path) {
+        let reason = "another agent is listening on this socket; give each agent its own --name or --socket, \
             and each application its own MEMBERLIST_NAME or MEMBERLIST_SOCKET";
         // The other agent may be this node's previous process, which is still leaving.
-        return Err(io::Error::new(io::ErrorKind::AddrInUse, format!("{}: {why}", path.display())));
+        return Err(io::Error::new(io::ErrorKind::AddrInUse, format!("{}: {reason}", path.display())));
     }
-    match std::fs::symlink_metadata(path) {
-        Ok(found) if std::os::unix::fs::FileTypeExt::is_socket(&found.file_type()) => {
-            std::fs::remove_file(path).map_err(with_path)?;
+    if let Ok(existing) = fs::symlink_metadata(path) {
+        if !existing.file_type().is_socket() {
+            let message = format!("{} exists and is not a socket", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
-        Ok(_) => {
-            let why = format!("{} exists and is not a socket", path.display());
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
-        }
-        Err(_) => {}
+        fs::remove_file(path).map_err(with_path)?;
     }
-    let bound = || {
-        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        socket.bind(&SockAddr::unix(path)?)?;
-        // Clients cannot connect before `listen`, so setting the permissions here is not a race.
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
-        socket.listen(BACKLOG)?;
-        Ok(UnixListener::from(socket))
-    };
-    bound().map_err(with_path)
+
+    bind_private(path).map_err(with_path)
 }
 
-/// The path of a socket file, with the file's device and inode numbers. The device and inode are compared
-/// before the file is removed, so that another agent's socket is never deleted.
-pub(super) struct SocketFile(PathBuf, Option<(u64, u64)>);
+fn bind_private(path: &Path) -> io::Result<UnixListener> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.bind(&SockAddr::unix(path)?)?;
+    // Clients cannot connect before `listen`, so setting the permissions here is not a race.
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    socket.listen(BACKLOG)?;
+    Ok(UnixListener::from(socket))
+}
+
+/// A socket file that this process has created.
+pub(super) struct SocketFile {
+    path: PathBuf,
+    /// The ID is compared before the file is removed, so that another agent's socket is never deleted.
+    id: Option<FileId>,
+}
 
 impl SocketFile {
     pub(super) fn new(path: PathBuf) -> Self {
-        let is = identity(&path);
-        Self(path, is)
+        let id = FileId::of(&path);
+        Self { path, id }
     }
 
     /// Waits until the file is deleted.
     pub(super) async fn deleted(&self) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            if identity(&self.0).is_none() {
+            if FileId::of(&self.path).is_none() {
                 return;
             }
         }
@@ -156,14 +200,24 @@ impl SocketFile {
 
     /// Removes the file, unless another agent has replaced it.
     pub(super) fn remove(self) {
-        if self.1.is_some() && identity(&self.0) == self.1 {
-            let _ = std::fs::remove_file(self.0);
+        if self.id.is_some() && FileId::of(&self.path) == self.id {
+            let _ = fs::remove_file(self.path);
         }
     }
 }
 
-fn identity(path: &Path) -> Option<(u64, u64)> {
-    std::fs::symlink_metadata(path).ok().map(|file| (file.dev(), file.ino()))
+/// Distinguishes a file from a later file at the same path.
+#[derive(PartialEq)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+impl FileId {
+    fn of(path: &Path) -> Option<Self> {
+        let metadata = fs::symlink_metadata(path).ok()?;
+        Some(Self { device: metadata.dev(), inode: metadata.ino() })
+    }
 }
 
 /// Creates the socket directory and checks that it is private.
@@ -185,19 +239,30 @@ fn create_directory() -> io::Result<()> {
 /// or by the user whose UID appears in the directory's name. Under any other parent, every owner is accepted,
 /// because the directory may belong to a service account.
 fn is_private(directory: &Path) -> bool {
-    let Ok(found) = std::fs::symlink_metadata(directory) else { return false };
-    let owner = found.uid();
-    let known =
-        owner == nix::unistd::geteuid().as_raw() || directory.ends_with(format!("memberlist-{owner}"));
-    let parent = directory.parent().and_then(|parent| std::fs::metadata(parent).ok());
-    found.is_dir()
-        && found.mode() & 0o077 == 0
-        && (known || parent.is_some_and(|parent| parent.mode() & 0o002 == 0))
+    let Ok(metadata) = fs::symlink_metadata(directory) else { return false };
+    if !metadata.is_dir() || metadata.mode() & GROUP_OR_OTHER_ACCESS != 0 {
+        return false;
+    }
+
+    let owner = metadata.uid();
+    let has_expected_owner =
+        owner == geteuid().as_raw() || directory.ends_with(format!("memberlist-{owner}"));
+    let parent = directory.parent().and_then(|parent| fs::metadata(parent).ok());
+    let is_parent_protected = parent.is_some_and(|parent| parent.mode() & WORLD_WRITABLE == 0);
+    has_expected_owner || is_parent_protected
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the socket directories, separated by spaces. An empty `runtime_dir` stands for an unset variable.
+    fn list_directories(user: Uid, sudo_user: Option<Uid>, runtime_dir: &str) -> String {
+        let runtime_dir = if runtime_dir.is_empty() { None } else { Some(runtime_dir.into()) };
+        let directories = directories_of(user, sudo_user, runtime_dir);
+        let paths: Vec<_> = directories.iter().map(|directory| directory.display().to_string()).collect();
+        paths.join(" ")
+    }
 
     #[test]
     fn any_agent_name_round_trips_through_its_socket_path() {
@@ -210,20 +275,26 @@ mod tests {
 
     #[test]
     fn socket_directory_is_independent_of_logins_and_found_under_sudo() {
-        let (root, anna) = (Uid::from_raw(0), Uid::from_raw(501));
-        let of = |user, caller, dir: &str| {
-            let directories = directories_of(user, caller, (!dir.is_empty()).then(|| dir.into()));
-            directories.iter().map(|directory| directory.display().to_string()).collect::<Vec<_>>().join(" ")
-        };
+        let root = Uid::from_raw(0);
+        let anna = Uid::from_raw(501);
         for dir in ["", "/run/user/501"] {
-            assert_eq!(of(anna, None, dir), "/tmp/memberlist-501");
-            assert_eq!(of(anna, Some(root), dir), "/tmp/memberlist-501");
-            assert_eq!(of(root, Some(root), dir), SYSTEM_DIRECTORY);
-            assert_eq!(of(root, Some(anna), dir), format!("{SYSTEM_DIRECTORY} /tmp/memberlist-501"));
+            assert_eq!(list_directories(anna, None, dir), "/tmp/memberlist-501");
+            assert_eq!(list_directories(anna, Some(root), dir), "/tmp/memberlist-501");
+            assert_eq!(list_directories(root, Some(root), dir), SYSTEM_DIRECTORY);
+            assert_eq!(
+                list_directories(root, Some(anna), dir),
+                format!("{SYSTEM_DIRECTORY} /tmp/memberlist-501")
+            );
         }
-        assert_eq!(of(root, Some(anna), "/srv/run"), "/srv/run/memberlist");
+        assert_eq!(list_directories(root, Some(anna), "/srv/run"), "/srv/run/memberlist");
+    }
+
+    #[test]
+    fn socket_path_of_the_longest_host_name_fits_on_macos() {
         // Host names have at most 64 bytes, and macOS limits socket paths to 103 bytes.
-        assert!(Path::new(&of(anna, None, "")).join(file(&"x".repeat(64))).as_os_str().len() < 104);
+        let directory = list_directories(Uid::from_raw(501), None, "");
+        let socket = Path::new(&directory).join(file_name(&"x".repeat(64)));
+        assert!(socket.as_os_str().len() < 104);
     }
 
     #[test]
@@ -234,13 +305,13 @@ mod tests {
             DirBuilder::new().mode(mode).create(&directory).unwrap();
             std::os::unix::fs::chown(&directory, owner, None).unwrap();
             let trusted = is_private(&directory);
-            std::fs::remove_dir(&directory).unwrap();
+            fs::remove_dir(&directory).unwrap();
             trusted
         };
         assert!(is_trusted(format!("memberlist-closed-{process}"), 0o700, None));
         assert!(!is_trusted(format!("memberlist-open-{process}"), 0o750, None));
         // Only root can change the owner of a directory.
-        if nix::unistd::geteuid().is_root() {
+        if geteuid().is_root() {
             assert!(is_trusted(format!("memberlist-{process}"), 0o700, Some(process)));
             assert!(!is_trusted(format!("memberlist-{process}"), 0o700, Some(process + 1)));
         }
@@ -249,12 +320,15 @@ mod tests {
     #[test]
     fn socket_file_of_a_successor_is_not_removed() {
         let path = std::env::temp_dir().join(format!("memberlist-successor-{}", std::process::id()));
-        std::fs::write(&path, "").unwrap();
-        let (own, other) = (SocketFile::new(path.clone()), path.with_extension("new"));
-        std::fs::write(&other, "").unwrap();
-        std::fs::rename(&other, &path).unwrap();
-        own.remove();
+        fs::write(&path, "").unwrap();
+        let original = SocketFile::new(path.clone());
+
+        let successor = path.with_extension("new");
+        fs::write(&successor, "").unwrap();
+        fs::rename(&successor, &path).unwrap();
+        original.remove();
         assert!(path.exists());
+
         SocketFile::new(path.clone()).remove();
         assert!(!path.exists());
     }
