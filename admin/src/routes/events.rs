@@ -35,14 +35,18 @@ const KEEP_ALIVE_COMMENT: &[u8] = b": still there\n\n";
 
 /// The query of a stream of membership events.
 #[derive(Deserialize)]
-pub(super) struct Past {
+pub(super) struct EventsQuery {
     /// How much history to include, as a duration such as `1h`. If set, the initial snapshot also lists the
     /// joins, leaves and deaths in that period.
     since: Option<String>,
 }
 
 /// Streams a snapshot of the membership, followed by an event for each membership change.
-pub(super) async fn events(admin: Data<AdminState>, query: Query<Past>, request: HttpRequest) -> RouteResult {
+pub(super) async fn events(
+    admin: Data<AdminState>,
+    query: Query<EventsQuery>,
+    request: HttpRequest,
+) -> RouteResult {
     let history_period = query.since.as_deref().map(parse_period).transpose()?;
     let permit = acquire_permit(&admin, &request)?;
     let close_signal = close_signal(&admin, &request);
@@ -137,7 +141,7 @@ async fn format_event(admin: &AdminState, event: &MemberEvent, history_period: O
 
 /// The query of a stream of log lines.
 #[derive(Deserialize)]
-pub(super) struct Wanted {
+pub(super) struct LogQuery {
     /// The most verbose level to include. Defaults to `info`.
     #[serde(default)]
     level: Option<String>,
@@ -151,7 +155,11 @@ fn default_follow() -> bool {
 }
 
 /// Streams the buffered log lines followed by each new line.
-pub(super) async fn logs(admin: Data<AdminState>, query: Query<Wanted>, request: HttpRequest) -> RouteResult {
+pub(super) async fn logs(
+    admin: Data<AdminState>,
+    query: Query<LogQuery>,
+    request: HttpRequest,
+) -> RouteResult {
     let level = parse_level(query.level.as_deref().unwrap_or("info"))?;
     let Some(log) = admin.logs.get() else {
         return Err(Refused::conflict("the application does not expose its log; see Admin::with_logs"));

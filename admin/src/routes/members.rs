@@ -49,13 +49,13 @@ impl Compare {
 
 /// The query that asks for a comparison of views.
 #[derive(Deserialize)]
-pub(super) struct Compared {
+pub(super) struct ComparisonQuery {
     #[serde(default)]
     compare: Compare,
 }
 
 /// Lists all members. If the `compare` parameter applies, the response includes what the peers report.
-pub(super) async fn list(admin: Data<AdminState>, query: Query<Compared>) -> RouteResult {
+pub(super) async fn list(admin: Data<AdminState>, query: Query<ComparisonQuery>) -> RouteResult {
     let view = admin.node.view();
     let mut members = members_json(&admin, &view).await;
     let mut object = json!({ "health": admin.node.health() });
@@ -123,7 +123,11 @@ pub(super) async fn show(admin: Data<AdminState>, name: Path<String>) -> RouteRe
 
 /// Returns the suspicions raised against a member, each with its evidence and outcome. If the `compare`
 /// parameter is set, the response can also include the member's state in each node's view.
-pub(super) async fn why(admin: Data<AdminState>, name: Path<String>, query: Query<Compared>) -> RouteResult {
+pub(super) async fn why(
+    admin: Data<AdminState>,
+    name: Path<String>,
+    query: Query<ComparisonQuery>,
+) -> RouteResult {
     let view = admin.node.view();
     let history = admin.node.why(&name);
     let probe_stats = probe_stats(&admin).await;
@@ -146,13 +150,17 @@ pub(super) async fn why(admin: Data<AdminState>, name: Path<String>, query: Quer
 
 /// The query of a round-trip measurement.
 #[derive(Deserialize)]
-pub(super) struct Measured {
+pub(super) struct RoundTripQuery {
     /// The member to measure from. Defaults to this node.
     from: Option<String>,
 }
 
 /// Measures the round-trip time to a member.
-pub(super) async fn rtt(admin: Data<AdminState>, name: Path<String>, query: Query<Measured>) -> RouteResult {
+pub(super) async fn rtt(
+    admin: Data<AdminState>,
+    name: Path<String>,
+    query: Query<RoundTripQuery>,
+) -> RouteResult {
     let name = name.into_inner();
     let local_name = admin.node.view().local().name().to_owned();
     let from = query.from.as_deref().unwrap_or(&local_name);

@@ -28,12 +28,12 @@ async fn find_voters(admin: &AdminState, group: Option<&str>) -> Result<Voters, 
 
 /// The query that selects a group.
 #[derive(Deserialize)]
-pub(super) struct Which {
+pub(super) struct GroupQuery {
     group: Option<String>,
 }
 
 /// Returns the status of a group's voters.
-pub(super) async fn status(admin: Data<AdminState>, query: Query<Which>) -> RouteResult {
+pub(super) async fn status(admin: Data<AdminState>, query: Query<GroupQuery>) -> RouteResult {
     let voters = find_voters(&admin, query.group.as_deref()).await?;
     let status = voters.status(STATUS_TIMEOUT).await;
     respond(&admin, json!(status))
