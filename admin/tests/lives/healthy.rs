@@ -1,4 +1,5 @@
-//! A healthy life has no warning and no finding.
+//! A healthy service has no warning and no finding throughout its life: its first start, a rolling deploy,
+//! and scaling down and up.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -47,6 +48,7 @@ fn life_on_fixed_hosts_is_quiet() {
     });
 }
 
+/// Starts the replicas, replaces each with a replica on a new host, and then scales the service.
 async fn live(platform: &Platform, replicas: usize) {
     let mut pods = platform.start_all(0..replicas, &[]).await;
     fill_carts(&pods[0], 1).await;
@@ -90,6 +92,7 @@ fn is_about_last_state(text: &str) -> bool {
         || text.contains("no member confirmed the handoff of a shared value")
 }
 
+/// Asserts that `life` causes no finding, and no warning except that the last replica's state is lost.
 fn assert_quiet(ttl: u64, life: impl AsyncFnOnce(&Platform)) {
     Platform::run(ttl, async |platform| {
         let noise = RefCell::new(BTreeSet::new());
@@ -119,12 +122,12 @@ async fn collect_findings(platform: &Platform, noise: &RefCell<BTreeSet<String>>
         // A process that has exited does not deliver its response.
         if pod.node.is_running() {
             let mut noise = noise.borrow_mut();
-            noise.extend(
-                findings
-                    .iter()
-                    .map(|found| format!("{} on web-{}: {}", found.about, pod.host, found.summary)),
-            );
-            noise.extend(pod.is_cut_off().then(|| format!("web-{} is cut off", pod.host)));
+            for finding in findings {
+                noise.insert(format!("{} on web-{}: {}", finding.about, pod.host, finding.summary));
+            }
+            if pod.is_cut_off() {
+                noise.insert(format!("web-{} is cut off", pod.host));
+            }
         }
     }
 }

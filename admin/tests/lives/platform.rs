@@ -74,11 +74,12 @@ impl Platform {
     pub(super) fn builder(&self, host: usize, variables: Variables<'_>) -> ClusterBuilder {
         let name = format!("web-{host}");
         let key = "11".repeat(32);
-        let all: BTreeMap<_, _> =
-            [("NAME", &*name), ("JOIN", "peers"), ("KEY", &key)].iter().chain(variables).copied().collect();
-        let all = all.into_iter().map(|(name, value)| (format!("MEMBERLIST_{name}").into(), value.into()));
+        let defaults = [("NAME", &*name), ("JOIN", "peers"), ("KEY", &key)];
+        let merged: BTreeMap<_, _> = defaults.iter().chain(variables).copied().collect();
+        let environment =
+            merged.into_iter().map(|(name, value)| (format!("MEMBERLIST_{name}").into(), value.into()));
 
-        builder_from_variables(all)
+        builder_from_variables(environment)
             .unwrap()
             .bind(addr(host))
             .network(self.network.clone())
@@ -88,14 +89,16 @@ impl Platform {
             .rng_seed(self.pods().len() as u64)
     }
 
+    /// Starts a pod whose readiness nobody probes.
     pub(super) async fn start_unprobed(&self, host: usize, variables: Variables<'_>) -> Pod {
         self.network.plug_in(addr(host));
         self.list(host);
+
         let name = format!("web-{host}");
         let log = Log::default();
         let lines = LogLines::default();
-        self.logs
-            .add(&name, vec![tracing_subscriber::registry().with(lines.layer()).into(), log.clone().into()]);
+        let admin_log = tracing_subscriber::registry().with(lines.layer());
+        self.logs.add(&name, vec![admin_log.into(), log.clone().into()]);
 
         let mut builder = self.builder(host, variables);
         if let Some(file) = self.rejoin_files.borrow().get(&host) {
@@ -148,6 +151,7 @@ impl Platform {
         pod.kill().await;
     }
 
+    /// Adds the host to the DNS name of the seeds.
     pub(super) fn list(&self, host: usize) {
         self.dns.0.lock().unwrap().publish(host);
     }

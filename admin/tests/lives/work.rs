@@ -63,8 +63,12 @@ fn replica_that_restarts_behind_a_firewall_with_a_rejoin_file_is_idle_until_it_i
 #[test]
 fn firewalled_group_can_be_probed_before_it_would_give_up() {
     Platform::run(0, async |platform| {
-        (0..5).for_each(|host| platform.list(host));
-        (2..5).for_each(|host| platform.network.unplug(addr(host)));
+        for host in 0..5 {
+            platform.list(host);
+        }
+        for host in 2..5 {
+            platform.network.unplug(addr(host));
+        }
         sleep(secs(2)).await;
 
         let pods = [platform.start_unprobed(0, &[]).await, platform.start_unprobed(1, &[]).await];

@@ -261,7 +261,8 @@ const FITS_THE_SCREEN: &str = "document.documentElement.scrollWidth <= innerWidt
 
 #[test]
 fn page_shows_findings_history_and_lost_contact_in_a_browser() {
-    let (system, mocks) = (actix::System::new(), Arc::default());
+    let system = actix::System::new();
+    let mocks = Arc::default();
     let a = system.block_on(node("a", None));
     let (addr, server) = serve(&a, "127.0.0.1:0", &mocks);
     let b = system.block_on(node(FORGED, Some(&a)));
@@ -295,31 +296,9 @@ fn page_shows_findings_history_and_lost_contact_in_a_browser() {
     browser.shows("#facts", &c.view().local().addr.to_string());
     browser.evaluate("document.getElementById('one').close()");
 
-    // The node remembers events from before the page was opened.
-    browser.reload();
-    browser.shows("#changes", "c joined");
-    browser.shows("#changes", "b<img src=x");
-    browser.filter("ROLE=<b>web dead");
-    browser.lists("#boxes .name", &["c"]);
-    browser.until(HAS_NO_MARKUP);
-    browser.until(FITS_THE_SCREEN);
-
-    // Measured against the chart's scale, the bars show two joins, one leave and one death.
-    browser.lists("#key li", &["joined", "left", "died", "not recorded"]);
-    for (event, number) in [("joined", 2), ("left", 1), ("dead", 1)] {
-        let bars = format!("[...document.querySelectorAll('#hour .{event}')]");
-        let share = format!("{bars}.reduce((sum, bar) => sum + bar.offsetHeight, 0) / hour.clientHeight");
-        browser.until(&format!("Math.round({share} * scale.firstChild.innerText) === {number}"));
-    }
-
-    // On a wide screen, the history is beside the members, and together they span the screen.
-    browser.filter("");
-    browser.resize(1920, 1080);
-    let edge =
-        |selector, side| format!("document.querySelector('{selector}').getBoundingClientRect().{side}");
-    browser.until(&format!("{} > 1000", edge("#boxes button:last-child", "right")));
-    browser.until(&format!("{} < {}", edge("#boxes", "right"), edge("#chart", "left")));
-    browser.until(&format!("{} < 100 && {} > 1820", edge("#boxes", "left"), edge("#chart", "right")));
+    check_history_and_filter(&mut browser);
+    check_chart(&mut browser);
+    check_wide_layout(&mut browser);
 
     // The page reports lost contact, and recovers when the node responds again.
     system.block_on(server.stop(false));
@@ -331,22 +310,60 @@ fn page_shows_findings_history_and_lost_contact_in_a_browser() {
     system.block_on(async { tokio::join!(a.shutdown(), b.shutdown()) });
 }
 
+/// The node remembers events from before the page was opened.
+fn check_history_and_filter(browser: &mut Browser) {
+    browser.reload();
+    browser.shows("#changes", "c joined");
+    browser.shows("#changes", "b<img src=x");
+    browser.filter("ROLE=<b>web dead");
+    browser.lists("#boxes .name", &["c"]);
+    browser.until(HAS_NO_MARKUP);
+    browser.until(FITS_THE_SCREEN);
+}
+
+/// Measured against the chart's scale, the bars show two joins, one leave and one death.
+fn check_chart(browser: &mut Browser) {
+    browser.lists("#key li", &["joined", "left", "died", "not recorded"]);
+    for (event, number) in [("joined", 2), ("left", 1), ("dead", 1)] {
+        let bars = format!("[...document.querySelectorAll('#hour .{event}')]");
+        let share = format!("{bars}.reduce((sum, bar) => sum + bar.offsetHeight, 0) / hour.clientHeight");
+        browser.until(&format!("Math.round({share} * scale.firstChild.innerText) === {number}"));
+    }
+}
+
+/// On a wide screen, the history is beside the members, and together they span the screen.
+fn check_wide_layout(browser: &mut Browser) {
+    browser.filter("");
+    browser.resize(1920, 1080);
+    let edge =
+        |selector, side| format!("document.querySelector('{selector}').getBoundingClientRect().{side}");
+    browser.until(&format!("{} > 1000", edge("#boxes button:last-child", "right")));
+    browser.until(&format!("{} < {}", edge("#boxes", "right"), edge("#chart", "left")));
+    browser.until(&format!("{} < 100 && {} > 1820", edge("#boxes", "left"), edge("#chart", "right")));
+}
+
+/// Returns a finding that both members have reported for two hours and five minutes.
+fn finding(about: &str, severity: &str, summary: &str, culprits: &[&str]) -> Value {
+    let since = humantime::format_rfc3339(SystemTime::now() - Duration::from_secs(2 * 3600 + 300));
+    json!({
+        "at": "a", "about": about, "text": "fragment", "summary": summary, "culprits": culprits,
+        "reporters": ["a", FORGED], "reporter_count": 2, "since": since.to_string(),
+        "advice": "Run `<b>this</b>`.", "severity": severity,
+    })
+}
+
+fn set_findings(mocks: &Mutex<Mocks>, findings: &[Value]) {
+    mocks.lock().unwrap().findings = Some(json!(findings));
+}
+
 #[test]
 fn page_presents_each_finding_by_its_fields_and_recovers_after_an_outage() {
-    let (system, mocks) = (actix::System::new(), Arc::new(Mutex::new(Mocks::default())));
+    let system = actix::System::new();
+    let mocks = Arc::new(Mutex::new(Mocks::default()));
     let a = system.block_on(node("a", None));
     let b = system.block_on(node(FORGED, Some(&a)));
-    let finding = |about: &str, severity: &str, summary: &str, culprits: &[&str]| {
-        let since = humantime::format_rfc3339(SystemTime::now() - Duration::from_secs(2 * 3600 + 300));
-        json!({
-            "at": "a", "about": about, "text": "fragment", "summary": summary, "culprits": culprits,
-            "reporters": ["a", FORGED], "reporter_count": 2, "since": since.to_string(),
-            "advice": "Run `<b>this</b>`.", "severity": severity,
-        })
-    };
-    let report = |findings: &[Value]| mocks.lock().unwrap().findings = Some(json!(findings));
     let summary = format!("{FORGED} answers no UDP pings");
-    report(&[finding("reach", "warning", &summary, &[FORGED])]);
+    set_findings(&mocks, &[finding("reach", "warning", &summary, &[FORGED])]);
     let (addr, _server) = serve(&a, "127.0.0.1:0", &mocks);
     let Some(mut browser) = Browser::open(addr) else { return };
 
@@ -360,32 +377,46 @@ fn page_presents_each_finding_by_its_fields_and_recovers_after_an_outage() {
     browser.until(HAS_NO_MARKUP);
     browser.until(FITS_THE_SCREEN);
 
+    check_other_culprits(&mut browser, &mocks);
+    check_recovery_after_an_outage(&mut browser, &mocks);
+    check_large_cluster(&mut browser, &mocks);
+
+    drop(browser);
+    system.block_on(async { tokio::join!(a.shutdown(), b.shutdown()) });
+}
+
+/// Checks findings that blame no member, an address outside the cluster, and the node itself.
+fn check_other_culprits(browser: &mut Browser, mocks: &Mutex<Mocks>) {
     // A fault of the whole network marks its reporters. The page need not know the kind of a finding.
-    report(&[finding("new_kind", "critical", "The network fails", &[])]);
+    set_findings(mocks, &[finding("new_kind", "critical", "The network fails", &[])]);
     browser.lists("#head.critical h1", &["The network fails"]);
     browser.lists("#boxes .critical .name", &["a", FORGED]);
 
-    report(&[finding("refused", "warning", "192.0.2.7 is refused", &["192.0.2.7"])]);
+    set_findings(mocks, &[finding("refused", "warning", "192.0.2.7 is refused", &["192.0.2.7"])]);
     browser.lists("#boxes .warning :is(.name, .status)", &["192.0.2.7", "not a member"]);
     browser.evaluate("boxes.firstChild.click()");
     browser.shows("#facts", "192.0.2.7 is refused.");
     browser.evaluate("one.close()");
 
-    report(&[finding("alone", "critical", "a is isolated", &["a"])]);
+    set_findings(mocks, &[finding("alone", "critical", "a is isolated", &["a"])]);
     browser.lists("#boxes .status", &["isolated · this node", "unknown"]);
+}
 
-    // During a simulated outage of a minute, a poll hangs. The page must not wait for that poll afterwards.
+/// During a simulated outage of a minute, a poll hangs. The page must not wait for that poll afterwards.
+fn check_recovery_after_an_outage(browser: &mut Browser, mocks: &Mutex<Mocks>) {
     mocks.lock().unwrap().hangs_once = true;
     let start = Instant::now();
     while mocks.lock().unwrap().hangs_once {
         assert!(start.elapsed() < TIMEOUT, "the page stopped polling");
         std::thread::sleep(Duration::from_millis(50));
     }
-    report(&[]);
+    set_findings(mocks, &[]);
     browser.evaluate("realNow = Date.now, Date.now = () => realNow() + 60000");
     browser.lists("#head.well h1", &["All is well: 2 members alive"]);
+}
 
-    // In a large cluster, the boxes shrink to symbols, and the filter brings the details back.
+/// In a large cluster, the boxes shrink to symbols, and the filter brings the details back.
+fn check_large_cluster(browser: &mut Browser, mocks: &Mutex<Mocks>) {
     let member = |number: usize| {
         let state = if number < 400 { "alive" } else { "dead" };
         json!({ "name": format!("n{number}"), "state": state, "seconds_in_state": 5, "tags": {} })
@@ -404,11 +435,9 @@ fn page_presents_each_finding_by_its_fields_and_recovers_after_an_outage() {
 
     // A member that looks dead because it is refused is one problem.
     mocks.lock().unwrap().members = Some([0, 400].map(member).into_iter().collect());
-    report(&[finding("refused", "warning", "n400 is refused", &["n400"])]);
+    set_findings(mocks, &[finding("refused", "warning", "n400 is refused", &["n400"])]);
     browser.reload();
     browser.lists("#wrong strong", &["n400 is refused."]);
-    drop(browser);
-    system.block_on(async { tokio::join!(a.shutdown(), b.shutdown()) });
 }
 
 /// Starts a node with a nearly full map and a job that has failed and is paused.
@@ -426,7 +455,8 @@ async fn node_with_data(name: &str) -> Cluster {
 
 #[test]
 fn page_lists_the_data_as_text_and_fits_a_phone() {
-    let (system, name) = (actix::System::new(), "<script>alert(1)</script>");
+    let system = actix::System::new();
+    let name = "<script>alert(1)</script>";
     let node = system.block_on(node_with_data(name));
     let (addr, _server) = serve(&node, "127.0.0.1:0", &Arc::default());
     let Some(mut browser) = Browser::open(addr) else { return };

@@ -127,10 +127,12 @@ fn routes_refuse_requests_without_the_token() {
 #[test]
 fn routes_query_and_change_a_node_and_explain_refusals() {
     run(async {
-        let (a, b) = (node("a").await, node("b ü/../?").await);
+        let a = node("a").await;
+        let b = node("b ü/../?").await;
         b.join(&[&a.view().local().addr.to_string()]).await.unwrap();
         assert!(a.ready(Until::Members(2), WAIT_LIMIT).await.unwrap());
-        let (admin, other) = (Admin::new(&a).unwrap(), Admin::new(&b).unwrap());
+        let admin = Admin::new(&a).unwrap();
+        let peer_admin = Admin::new(&b).unwrap();
         let app = served(&admin, token()).await;
         let get = async |path: &str| ask(&app, with_token("GET", path)).await;
         let post = async |path: &str, body: Value| ask(&app, with_token("POST", path).set_json(body)).await;
@@ -142,8 +144,9 @@ fn routes_query_and_change_a_node_and_explain_refusals() {
             (status, names, &members["node"]),
             (200, vec![&json!("a"), &json!("b ü/../?")], &json!("a"))
         );
-        let asked = ["agree", "differ", "unknown"].map(|key| members["views"][key].as_array().unwrap().len());
-        assert_eq!(asked.iter().sum::<usize>(), 2, "{members}");
+        let view_counts =
+            ["agree", "differ", "unknown"].map(|key| members["views"][key].as_array().unwrap().len());
+        assert_eq!(view_counts.iter().sum::<usize>(), 2, "{members}");
         // A name is a single path segment, regardless of its characters.
         let (status, member) = get("/v1/members/b%20%C3%BC%2F%2E%2E%2F%3F").await;
         assert_eq!((status, &member["tags"]["role"]), (200, &json!("web")));
@@ -152,6 +155,28 @@ fn routes_query_and_change_a_node_and_explain_refusals() {
             get("/v1/members/nobody/why").await,
             (404, json!({ "error": "no member named \"nobody\"" }))
         );
+
+        let (status, refused) = post("/v1/keys/install", json!({ "key": "no-key-but-a-secret" })).await;
+        assert!(status == 400 && !refused.to_string().contains("secret"), "{refused}");
+        let keys = get("/v1/keys").await.1;
+        assert_eq!((&keys["nodes"], &keys["keys"][0]["used_by"]), (&json!(2), &json!(["a", "b ü/../?"])));
+        let in_use = keys["keys"][0]["id"].clone();
+        assert_eq!(post("/v1/keys/remove", json!({ "id": in_use })).await.0, 409);
+        assert_eq!(post("/v1/force-leave", json!({ "name": "b ü/../?" })).await.0, 409);
+
+        drop(peer_admin);
+        b.shutdown().await;
+        a.shutdown().await;
+    });
+}
+
+#[test]
+fn tags_route_changes_tags_and_refuses_invalid_requests() {
+    run(async {
+        let node = node("a").await;
+        let admin = Admin::new(&node).unwrap();
+        let app = served(&admin, token()).await;
+        let post = async |path: &str, body: Value| ask(&app, with_token("POST", path).set_json(body)).await;
 
         assert_eq!(
             post("/v1/tags", json!({ "set": { "zone": "b" }, "delete": ["role"] })).await.1["tags"],
@@ -164,18 +189,34 @@ fn routes_query_and_change_a_node_and_explain_refusals() {
             413,
             "the body is too large"
         );
+        node.shutdown().await;
+    });
+}
+
+#[test]
+fn drain_route_switches_the_readiness() {
+    run(async {
+        let node = node("a").await;
+        let admin = Admin::new(&node).unwrap();
+        let app = served(&admin, token()).await;
+        let get = async |path: &str| ask(&app, with_token("GET", path)).await;
+        let post = async |path: &str, body: Value| ask(&app, with_token("POST", path).set_json(body)).await;
+
         assert_eq!(post("/v1/drain", json!({ "on": true })).await.0, 200);
         assert_eq!(get("/readyz").await, (503, "drained\n".into()));
         assert_eq!(post("/v1/drain", json!({ "on": false })).await.0, 200);
         assert_eq!(get("/readyz").await.0, 200);
+        assert!(!node.view().local().tags().contains_key("drain"));
+        node.shutdown().await;
+    });
+}
 
-        let (status, refused) = post("/v1/keys/install", json!({ "key": "no-key-but-a-secret" })).await;
-        assert!(status == 400 && !refused.to_string().contains("secret"), "{refused}");
-        let keys = get("/v1/keys").await.1;
-        assert_eq!((&keys["nodes"], &keys["keys"][0]["used_by"]), (&json!(2), &json!(["a", "b ü/../?"])));
-        let in_use = keys["keys"][0]["id"].clone();
-        assert_eq!(post("/v1/keys/remove", json!({ "id": in_use })).await.0, 409);
-        assert_eq!(post("/v1/force-leave", json!({ "name": "b ü/../?" })).await.0, 409);
+#[test]
+fn routes_refuse_cross_site_requests() {
+    run(async {
+        let node = node("a").await;
+        let admin = Admin::new(&node).unwrap();
+        let app = served(&admin, token()).await;
 
         // A cross-site form can send plain text, but not JSON.
         let form = with_token("POST", "/v1/drain")
@@ -187,10 +228,8 @@ fn routes_query_and_change_a_node_and_explain_refusals() {
             ask(&app, foreign.insert_header((HOST, "node:1")).set_json(json!({ "on": true }))).await.0,
             403
         );
-        assert!(!a.view().local().tags().contains_key("drain"));
-        drop(other);
-        b.shutdown().await;
-        a.shutdown().await;
+        assert!(!node.view().local().tags().contains_key("drain"));
+        node.shutdown().await;
     });
 }
 
