@@ -15,6 +15,7 @@ async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
         let node = Cluster::builder(format!("n{i}")).config(config.clone()).bind(([127, 0, 0, 1], 0).into());
         nodes.push(node.start().await.expect("a node starts"));
     }
+
     let seed = nodes[0].view().local().addr.to_string();
     let start = Instant::now();
     let seeds = [&*seed];
@@ -31,11 +32,14 @@ async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
 /// Makes the last node leave, and returns the time until all peers see it as left.
 async fn leave(nodes: &[Cluster]) -> Duration {
     let Some((last, others)) = nodes.split_last() else { return Duration::ZERO };
-    let (name, start) = (last.view().local().name().to_owned(), Instant::now());
+    let name = last.view().local().name().to_owned();
+    let start = Instant::now();
     let report = last.leave(WAIT_LIMIT).await.expect("the node is running");
     assert!(report.announced);
-    let seen = |node: &Cluster| node.view().get(&name).is_some_and(|m| m.state == MemberState::Left);
-    while !others.iter().all(seen) {
+
+    let sees_leave =
+        |node: &Cluster| node.view().get(&name).is_some_and(|member| member.state == MemberState::Left);
+    while !others.iter().all(sees_leave) {
         assert!(start.elapsed() < WAIT_LIMIT, "the leave message never arrives");
         tokio::time::sleep(ms(2)).await;
     }

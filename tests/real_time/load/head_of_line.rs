@@ -26,8 +26,8 @@ use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Cluster, Config, MemberEvent, NodeId, Peer, PeerMessage, Replay, Until, Upload};
 use allocation_counter::measure;
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::{Stream, StreamExt};
 use memberlist_protocol::membership::{Member, Versions};
 use memberlist_protocol::wire::message::{Alive, Remembered};
 use memberlist_protocol::wire::packet::header::Envelope;
@@ -38,6 +38,7 @@ use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, addr, drain, events, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A short message whose acknowledgement is timed, or a longer one that fills a queue.
@@ -83,10 +84,10 @@ impl Handler<Slow> for Receiver {
 
 impl Handler<Upload<Store>> for Receiver {
     type Result = ResponseFuture<u64>;
-    fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, mut upload: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
         Box::pin(async move {
             let mut read = 0;
-            while let Some(Ok(piece)) = m.body.next().await {
+            while let Some(Ok(piece)) = upload.body.next().await {
                 read += piece.len() as u64;
             }
             read
@@ -123,11 +124,11 @@ async fn acknowledged(peer: &Peer) -> Duration {
     start.elapsed()
 }
 
-/// Sends up to `most` messages, stopping when the queue is full. Returns the number of accepted messages, and
-/// ignores their outcomes.
-fn fill_queue(peer: &Peer, len: usize, most: usize) -> usize {
+/// Sends up to `max_count` messages, stopping when the queue is full. Returns the number of accepted
+/// messages, and ignores their outcomes.
+fn fill_queue(peer: &Peer, len: usize, max_count: usize) -> usize {
     let large = Small(Bytes::from(vec![2; len]));
-    (0..most).take_while(|_| peer.send(&large).is_ok()).count()
+    (0..max_count).take_while(|_| peer.send(&large).is_ok()).count()
 }
 
 /// Returns a configuration without probes, so that an unresponsive node stays a member.
@@ -139,7 +140,9 @@ fn without_probes() -> Config {
 fn dead_and_stalled_peers_do_not_delay_healthy_peers() {
     let mut all: BTreeMap<bool, Vec<Duration>> = BTreeMap::new();
     with_cluster(1, without_probes(), 51, async |world| {
-        world.nodes.iter().for_each(serve);
+        for node in &world.nodes {
+            serve(node);
+        }
         let peers: Vec<_> = world.nodes[1..].iter().map(|node| peer(&world.nodes[0], node)).collect();
         let (others, bad) = peers.split_at(48);
         for round in 0..10 {
@@ -179,7 +182,9 @@ fn dead_and_stalled_peers_do_not_delay_healthy_peers() {
 #[test]
 fn dead_peers_beyond_the_limit_of_dials_do_not_block_the_others() {
     with_cluster(2, Config { tcp_timeout: secs(10), ..without_probes() }, 60, async |world| {
-        world.nodes.iter().for_each(serve);
+        for node in &world.nodes {
+            serve(node);
+        }
         // Forty nodes do not answer a dial, and are dialled first.
         let dead: Vec<_> = (20..60).map(addr).collect();
         world.network.partition(&[addr(0)], &dead);
@@ -272,8 +277,8 @@ fn upload_is_paced_to_64_kib_per_ms_alongside_small_messages() {
 
 // The remaining tests use real sockets on loopback.
 
-/// Adds a fake member at address `at` to the node's view.
-async fn introduce(node: &Cluster, name: &str, at: std::net::SocketAddr) -> Peer {
+/// Adds a fake member at `addr` to the node's view.
+async fn introduce(node: &Cluster, name: &str, addr: std::net::SocketAddr) -> Peer {
     let id = NodeId::new(name, 7);
     let header = StateHeader {
         from: id.clone(),
@@ -283,13 +288,15 @@ async fn introduce(node: &Cluster, name: &str, at: std::net::SocketAddr) -> Peer
         members: 0,
         user_len: 0,
     };
-    let alive = Alive::of(&Member::new(id.clone(), at, 1, std::time::Instant::now()));
-    let me = Remembered { alive, state: actix_memberlist::MemberState::Alive };
-    let body = State::encode(header, [me].into_iter(), &[]);
+    let alive = Alive::of(&Member::new(id.clone(), addr, 1, std::time::Instant::now()));
+    let member = Remembered { alive, state: actix_memberlist::MemberState::Alive };
+    let body = State::encode(header, [member].into_iter(), &[]);
+
     let head = Envelope::new("").unwrap().open_stream(StreamKind::PushPull);
     let mut stream = tokio::net::TcpStream::connect(node.view().local().addr).await.unwrap();
     stream.write_all(&[&head[..], &(body.len() as u32).to_le_bytes(), &body].concat()).await.unwrap();
     stream.read_u32_le().await.unwrap();
+
     wait_until("the member is added", || node.peer(&id).is_some()).await;
     node.peer(&id).expect("the peer is known")
 }
@@ -314,25 +321,26 @@ async fn loopback(n: usize) -> Vec<Cluster> {
 
 /// Runs `round` with each disturbance alternately. Returns the 99th percentile of each round, per
 /// disturbance.
-async fn in_turns<const N: usize>(
+async fn alternate_rounds<const N: usize>(
     rounds: usize,
-    under: [Disturbance; N],
+    disturbances: [Disturbance; N],
     round: impl AsyncFn(Disturbance) -> Vec<Duration>,
 ) -> [Vec<Duration>; N] {
-    let mut all = [const { Vec::new() }; N];
+    let mut percentiles = [const { Vec::new() }; N];
     // The first round is for warming up.
-    for n in 0..=rounds {
-        for (disturbance, all) in under.iter().zip(&mut all) {
+    for number in 0..=rounds {
+        for (disturbance, percentiles) in disturbances.iter().zip(&mut percentiles) {
             let mut times = round(*disturbance).await;
-            if n > 0 {
-                all.push(p99(&mut times));
+            if number > 0 {
+                percentiles.push(p99(&mut times));
             }
         }
     }
-    for (disturbance, all) in under.iter().zip(&all) {
-        println!("{disturbance:?}: {all:?}");
+
+    for (disturbance, percentiles) in disturbances.iter().zip(&percentiles) {
+        println!("{disturbance:?}: {percentiles:?}");
     }
-    all
+    percentiles
 }
 
 /// A disturbance that might delay messages.
@@ -347,7 +355,9 @@ enum Disturbance {
 #[actix::test]
 async fn dead_and_stalled_peers_do_not_delay_healthy_peers_over_sockets() {
     let nodes = loopback(51).await;
-    nodes.iter().for_each(serve);
+    for node in &nodes {
+        serve(node);
+    }
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let bad = [
@@ -357,7 +367,7 @@ async fn dead_and_stalled_peers_do_not_delay_healthy_peers_over_sockets() {
     let good = [peer(&nodes[0], &nodes[49]), peer(&nodes[0], &nodes[50])];
     let others: Vec<_> = nodes[1..49].iter().map(|node| peer(&nodes[0], node)).collect();
     let rounds = if cfg!(debug_assertions) { 2 } else { 15 };
-    let times = in_turns(rounds, [Disturbance::None, Disturbance::Peers], async |disturbance| {
+    let times = alternate_rounds(rounds, [Disturbance::None, Disturbance::Peers], async |disturbance| {
         let mut times = Vec::new();
         for _ in 0..if cfg!(debug_assertions) { 3 } else { 30 } {
             for peer in if disturbance == Disturbance::Peers { &bad } else { &good } {
@@ -382,74 +392,93 @@ async fn dead_and_stalled_peers_do_not_delay_healthy_peers_over_sockets() {
 /// number of idle cores. Upload pacing, which keeps the latency low, is tested in virtual time.
 #[actix::test]
 async fn upload_of_half_a_gib_arrives_whole_beside_small_messages() {
-    const PIECE: u64 = 64 << 10;
     let rounds: u64 = if cfg!(debug_assertions) { 1 } else { 31 };
-    let all: u64 = if cfg!(debug_assertions) { 32 << 20 } else { 512 << 20 };
+    let total: u64 = if cfg!(debug_assertions) { 32 << 20 } else { 512 << 20 };
     // Each round, including the warm-up, sends an equal part. The body stream waits between rounds.
-    let part = all.div_ceil(rounds + 1).next_multiple_of(PIECE);
+    let part = total.div_ceil(rounds + 1).next_multiple_of(PIECE);
     let nodes = loopback(2).await;
     serve(&nodes[1]);
     let to = peer(&nodes[0], &nodes[1]);
-    let (allowed, sent) = (tokio::sync::watch::Sender::new(0_u64), Arc::new(AtomicU64::new(0)));
-    let over = Arc::new(AtomicBool::new(false));
-    let body = {
-        let (sent, piece) = (sent.clone(), Bytes::from(vec![5; PIECE as usize]));
-        futures_util::stream::unfold(allowed.subscribe(), move |mut allowed| {
-            let (sent, piece) = (sent.clone(), piece.clone());
-            async move {
-                let now = sent.load(Relaxed);
-                if now >= all {
-                    return None;
-                }
-                allowed.wait_for(|allowed| *allowed > now).await.ok()?;
-                sent.store(now + PIECE, Relaxed);
-                Some((io::Result::Ok(piece), allowed))
-            }
-        })
-    };
+
+    let allowed = watch::Sender::new(0_u64);
+    let sent = Arc::new(AtomicU64::new(0));
+    let body = gated_body(total, allowed.subscribe(), sent.clone());
+    let has_ended = AtomicBool::new(false);
     let uploading = async {
         let read = timeout(secs(600), to.upload(&Store, Box::pin(body))).await;
-        over.store(true, Relaxed);
+        has_ended.store(true, Relaxed);
         read.expect("no timeout").unwrap()
     };
+
+    let round = async |disturbance| {
+        let limit = *allowed.borrow() + part;
+        let start = Instant::now();
+        if disturbance == Disturbance::Upload {
+            allowed.send_replace(limit);
+        }
+        let continues = |messages: usize| match disturbance {
+            Disturbance::Upload => sent.load(Relaxed) < limit.min(total) && !has_ended.load(Relaxed),
+            // Run about as long as an upload round, so that background load affects both equally.
+            _ => messages < 300 || !cfg!(debug_assertions) && start.elapsed() < ms(250),
+        };
+        let mut times = Vec::new();
+        while continues(times.len()) {
+            times.push(acknowledged(&to).await);
+        }
+        times
+    };
     let measuring = async {
-        let medians =
-            in_turns(rounds as usize, [Disturbance::None, Disturbance::Upload], async |disturbance| {
-                let mut times = Vec::new();
-                let (until, begun) = (*allowed.borrow() + part, Instant::now());
-                if disturbance == Disturbance::Upload {
-                    allowed.send_replace(until);
-                }
-                let going = |asked: usize| match disturbance {
-                    Disturbance::Upload => sent.load(Relaxed) < until.min(all) && !over.load(Relaxed),
-                    // Run about as long as an upload round, so that background load affects both equally.
-                    _ => asked < 300 || !cfg!(debug_assertions) && begun.elapsed() < ms(250),
-                };
-                while going(times.len()) {
-                    times.push(acknowledged(&to).await);
-                }
-                times
-            })
-            .await;
+        let percentiles =
+            alternate_rounds(rounds as usize, [Disturbance::None, Disturbance::Upload], round).await;
         allowed.send_replace(u64::MAX);
-        medians
+        percentiles
     };
     let (read, [mut baseline, mut disturbance]) = tokio::join!(uploading, measuring);
-    // Compare each round with the preceding round, which ran under similar background load.
-    let ratios = baseline
-        .iter()
-        .zip(&disturbance)
-        .map(|(baseline, disturbance)| disturbance.as_secs_f64() / baseline.as_secs_f64());
-    let mut ratios: Vec<_> = ratios.collect();
-    ratios.sort_by(f64::total_cmp);
-    let ratio = ratios[ratios.len() / 2];
+
+    let ratio = median_ratio(&baseline, &disturbance);
     println!(
         "{:?}, beside an upload {:?}, {ratio:.2} times",
         median(&mut baseline),
         median(&mut disturbance)
     );
-    assert!(read >= all, "{read} bytes have arrived");
+    assert!(read >= total, "{read} bytes have arrived");
     for node in nodes {
         node.shutdown().await;
     }
+}
+
+/// The size of each piece of a [`gated_body`], in bytes.
+const PIECE: u64 = 64 << 10;
+
+/// Returns a body of `total` bytes that counts its bytes in `sent`, and waits whenever it reaches `allowed`.
+fn gated_body(
+    total: u64,
+    allowed: watch::Receiver<u64>,
+    sent: Arc<AtomicU64>,
+) -> impl Stream<Item = io::Result<Bytes>> {
+    let piece = Bytes::from(vec![5; PIECE as usize]);
+    futures_util::stream::unfold(allowed, move |mut allowed| {
+        let sent = sent.clone();
+        let piece = piece.clone();
+        async move {
+            let offset = sent.load(Relaxed);
+            if offset >= total {
+                return None;
+            }
+            allowed.wait_for(|allowed| *allowed > offset).await.ok()?;
+            sent.store(offset + PIECE, Relaxed);
+            Some((Ok(piece), allowed))
+        }
+    })
+}
+
+/// Compares each disturbed round with the preceding round, which ran under similar background load.
+fn median_ratio(baseline: &[Duration], disturbed: &[Duration]) -> f64 {
+    let mut ratios: Vec<_> = baseline
+        .iter()
+        .zip(disturbed)
+        .map(|(baseline, disturbed)| disturbed.as_secs_f64() / baseline.as_secs_f64())
+        .collect();
+    ratios.sort_by(f64::total_cmp);
+    ratios[ratios.len() / 2]
 }

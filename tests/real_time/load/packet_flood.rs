@@ -54,7 +54,7 @@ const MAX_GROWTH: usize = 16 << 20;
 const MAX_LINES: usize = 100;
 
 /// Number of pregenerated packets per kind.
-const EACH: usize = 200;
+const PACKETS_PER_KIND: usize = 200;
 
 /// Returns a builder for a node with a label and an optional key.
 fn node(name: &str, key: Option<&Key>) -> ClusterBuilder {
@@ -66,36 +66,59 @@ fn node(name: &str, key: Option<&Key>) -> ClusterBuilder {
     }
 }
 
+type Random = Xoshiro256PlusPlus;
+
+/// The pregenerated packets of one kind, with a description of the kind.
+type Kind = (&'static str, Vec<Vec<u8>>);
+
+fn generate(rng: &mut Random, make: &mut dyn FnMut(&mut Random) -> Vec<u8>) -> Vec<Vec<u8>> {
+    (0..PACKETS_PER_KIND).map(|_| make(rng)).collect()
+}
+
+/// Returns the ID of a node that does not exist.
+fn nobody(rng: &mut Random) -> NodeId {
+    let name = format!("nobody-{}", rng.random::<u32>());
+    NodeId::new(name, rng.random())
+}
+
+fn noise(rng: &mut Random, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    rng.fill_bytes(&mut bytes);
+    bytes
+}
+
 /// Returns packets from an attacker that has recorded traffic and knows the encryption format, but not the
 /// key.
-fn sealed(key: &Key, target: &Member) -> Vec<(&'static str, Vec<Vec<u8>>)> {
-    let mut rng = Xoshiro256PlusPlus::seed_from_u64(21);
+fn sealed(key: &Key, target: &Member) -> Vec<Kind> {
+    let mut rng = Random::seed_from_u64(21);
     let ring = Some(std::slice::from_ref(key));
-    let mut guard =
+    let mut codec =
         PacketCodec::new(&Config::lan(), Labels::new(LABEL), ring, EncryptionMode::Required).unwrap();
-    let nack = packet(LABEL, &[Message::Nack(Nack { seq: 7 })]).split_off(LABEL.len() + 4);
-    let mut of = |kind: &'static str, make: &mut dyn FnMut(&mut Xoshiro256PlusPlus) -> Vec<u8>| {
-        (kind, (0..EACH).map(|_| make(&mut rng)).collect::<Vec<_>>())
-    };
-    let mut honest = |to: u64| {
+    let header_len = LABEL.len() + 4;
+    let nack = packet(LABEL, &[Message::Nack(Nack { seq: 7 })]).split_off(header_len);
+    let mut encrypt_for = |run: u64| {
         let mut out = Vec::new();
-        guard.wrap(77, Some(to), &nack, &mut out).unwrap();
+        codec.wrap(77, Some(run), &nack, &mut out).unwrap();
         out
     };
-    let (recorded, other) = (honest(target.id.run()), honest(5));
-    let head = LABEL.len() + 4;
+    let recorded = encrypt_for(target.id.run());
+    let for_another_node = encrypt_for(5);
+
+    let mut kind =
+        |description, make: &mut dyn FnMut(&mut Random) -> Vec<u8>| (description, generate(&mut rng, make));
     vec![
-        of("recorded", &mut |_| recorded.clone()),
-        of("meant for another node", &mut |_| other.clone()),
-        of("of a run made up, under the right key's id", &mut |rng| {
+        kind("recorded", &mut |_| recorded.clone()),
+        kind("meant for another node", &mut |_| for_another_node.clone()),
+        kind("of a run made up, under the right key's id", &mut |rng| {
             let mut forged = recorded.clone();
-            rng.fill_bytes(&mut forged[head + 4..]);
+            rng.fill_bytes(&mut forged[header_len + 4..]);
             forged
         }),
-        of("damaged", &mut |rng| {
-            let (mut damaged, at) = (recorded.clone(), rng.random_range(head + 20..recorded.len()));
-            damaged[head + 12] ^= 0x80;
-            damaged[at] ^= 1;
+        kind("damaged", &mut |rng| {
+            let index = rng.random_range(header_len + 20..recorded.len());
+            let mut damaged = recorded.clone();
+            damaged[header_len + 12] ^= 0x80;
+            damaged[index] ^= 1;
             damaged
         }),
     ]
@@ -133,7 +156,11 @@ fn packet(label: &str, messages: &[Message]) -> Vec<u8> {
 
 /// Builds a packet from encoded messages.
 fn encoded(messages: &[&[u8]]) -> Vec<u8> {
-    packed(LABEL, |packer| messages.iter().for_each(|message| assert!(packer.push_encoded(message))))
+    packed(LABEL, |packer| {
+        for message in messages {
+            assert!(packer.push_encoded(message));
+        }
+    })
 }
 
 fn packed(label: &str, fill: impl FnOnce(&mut Packer<'_>)) -> Vec<u8> {
@@ -146,100 +173,103 @@ fn packed(label: &str, fill: impl FnOnce(&mut Packer<'_>)) -> Vec<u8> {
 
 /// Returns hostile packets of each kind. They contain no plausible membership updates, because a node without
 /// keys would accept those.
-fn hostile(target: &Member, peer: &Member) -> Vec<(&'static str, Vec<Vec<u8>>)> {
-    let mut rng = Xoshiro256PlusPlus::seed_from_u64(20);
-    let nobody =
-        |rng: &mut Xoshiro256PlusPlus| NodeId::new(format!("nobody-{}", rng.random::<u32>()), rng.random());
-    let noise = |rng: &mut Xoshiro256PlusPlus, len: usize| {
-        let mut bytes = vec![0; len];
-        rng.fill_bytes(&mut bytes);
-        bytes
-    };
+fn hostile(target: &Member, peer: &Member) -> Vec<Kind> {
+    let mut rng = Random::seed_from_u64(20);
     let flags_at = 3 + LABEL.len();
     let evidence = Evidence::Hearsay;
-    let mut of = |kind: &'static str, make: &mut dyn FnMut(&mut Xoshiro256PlusPlus) -> Vec<u8>| {
-        (kind, (0..EACH).map(|_| make(&mut rng)).collect::<Vec<_>>())
-    };
     let ping = |seq, target: &NodeId, from: NodeId| Message::Ping(Ping { seq, target: target.clone(), from });
+
+    let mut kind =
+        |description, make: &mut dyn FnMut(&mut Random) -> Vec<u8>| (description, generate(&mut rng, make));
     vec![
-        of("random bytes", &mut |rng| {
+        kind("random bytes", &mut |rng| {
             let len = rng.random_range(0..300);
             noise(rng, len)
         }),
-        of("garbage in the right envelope", &mut |rng| {
-            let (mut bytes, len) =
-                (packet(LABEL, &[Message::Nack(Nack { seq: 7 })]), rng.random_range(1..200));
+        kind("garbage in the right envelope", &mut |rng| {
+            let len = rng.random_range(1..200);
+            let mut bytes = packet(LABEL, &[Message::Nack(Nack { seq: 7 })]);
             bytes.truncate(flags_at + 1);
             bytes.extend(noise(rng, len));
             bytes
         }),
-        of("another label", &mut |rng| packet("another", &[ping(rng.random(), &target.id, nobody(rng))])),
-        of("sealed garbage", &mut |rng| {
+        kind("another label", &mut |rng| packet("another", &[ping(rng.random(), &target.id, nobody(rng))])),
+        kind("sealed garbage", &mut |rng| {
             let mut bytes = packet(LABEL, &[Message::Nack(Nack { seq: 7 })]);
             bytes.truncate(flags_at);
             bytes.push(1);
             bytes.extend(noise(rng, 120));
             bytes
         }),
-        of("unknown flags", &mut |rng| {
+        kind("unknown flags", &mut |rng| {
             let mut bytes = packet(LABEL, &[ping(rng.random(), &target.id, nobody(rng))]);
             bytes[flags_at] = 0x80;
             bytes
         }),
-        of("cut short", &mut |rng| {
+        kind("cut short", &mut |rng| {
             let mut bytes = packet(LABEL, &[ping(rng.random(), &target.id, nobody(rng))]);
             bytes.truncate(rng.random_range(0..bytes.len()));
             bytes
         }),
-        of("pings of others", &mut |rng| packet(LABEL, &[ping(rng.random(), &nobody(rng), nobody(rng))])),
-        of("pings", &mut |rng| packet(LABEL, &[ping(rng.random(), &target.id, nobody(rng))])),
-        of("many pings", &mut |rng| packet(LABEL, &vec![ping(rng.random(), &target.id, nobody(rng)); 20])),
-        of("answers", &mut |rng| {
+        kind("pings of others", &mut |rng| packet(LABEL, &[ping(rng.random(), &nobody(rng), nobody(rng))])),
+        kind("pings", &mut |rng| packet(LABEL, &[ping(rng.random(), &target.id, nobody(rng))])),
+        kind("many pings", &mut |rng| packet(LABEL, &vec![ping(rng.random(), &target.id, nobody(rng)); 20])),
+        kind("answers", &mut |rng| {
             let ack = Ack { seq: rng.random(), payload: Bytes::from_static(&[1; 100]), digest: None };
             packet(LABEL, &[Message::Ack(ack), Message::Nack(Nack { seq: rng.random() })])
         }),
-        of("accusations of nobody", &mut |rng| {
-            let (id, from) = (nobody(rng), peer.id.shared_name().clone());
+        kind("accusations of nobody", &mut |rng| {
+            let id = nobody(rng);
+            let from = peer.id.shared_name().clone();
             let suspect = Suspect { id: id.clone(), incarnation: 3, from: from.clone(), evidence };
             let by = from.clone();
             let dead = Dead { id, incarnation: 3, from, by, confirmed_by: Vec::new(), evidence };
             packet(LABEL, &[Message::Suspect(suspect), Message::Dead(dead)])
         }),
-        of("old accusations", &mut |rng| {
-            let (id, from) = (peer.id.clone(), nobody(rng).shared_name().clone());
+        kind("old accusations", &mut |rng| {
+            let id = peer.id.clone();
+            let from = nobody(rng).shared_name().clone();
             packet(LABEL, &[Message::Suspect(Suspect { id, incarnation: 0, from, evidence })])
         }),
-        of("indirect pings", &mut |rng| {
-            let (target, addr, from) = (peer.id.clone(), peer.addr, nobody(rng));
-            packet(LABEL, &[Message::IndirectPing(IndirectPing { seq: rng.random(), target, addr, from })])
+        kind("indirect pings", &mut |rng| {
+            let from = nobody(rng);
+            let ping = IndirectPing { seq: rng.random(), target: peer.id.clone(), addr: peer.addr, from };
+            packet(LABEL, &[Message::IndirectPing(ping)])
         }),
-        of("as large as can be", &mut |rng| noise(rng, 65_507)),
-        of("bad names", &mut |rng| {
+        kind("as large as can be", &mut |rng| noise(rng, 65_507)),
+        kind("bad names", &mut |rng| {
             let bad = NodeId::new("\u{1b}".repeat(rng.random_range(1..=MAX_NAME)), 1);
             packet(LABEL, &[ping(1, &target.id, bad)])
         }),
-        of("unknown messages", &mut |rng| encoded(&[&[rng.random_range(100..=255), 1, 2, 3]])),
-        of("ids of broadcasts", &mut |rng| {
-            let (from, number) = (nobody(rng), rng.random());
+        kind("unknown messages", &mut |rng| encoded(&[&[rng.random_range(100..=255), 1, 2, 3]])),
+        kind("ids of broadcasts", &mut |rng| {
+            let from = nobody(rng);
+            let number = rng.random();
             let ids = [BroadcastId { origin: peer.id.clone(), number }];
             encoded(&[&encode_i_have(&from, &ids, 1000).0, &encode_graft(&from, &ids, 1000).0])
         }),
     ]
 }
 
-/// Pings a member every few milliseconds until `over` is set. Returns the number of pings, the number of
-/// unanswered pings, and the maximum round-trip time.
-async fn pings(from: Cluster, to: Member, over: Arc<AtomicBool>) -> (usize, usize, Duration) {
-    let (mut asked, mut missed, mut longest) = (0, 0, Duration::ZERO);
-    while !over.load(Relaxed) {
+#[derive(Default)]
+struct Pings {
+    sent: usize,
+    unanswered: usize,
+    max_rtt: Duration,
+}
+
+/// Pings a member every few milliseconds until `has_ended` is set.
+async fn keep_pinging(from: Cluster, to: Member, has_ended: Arc<AtomicBool>) -> Pings {
+    let mut pings = Pings::default();
+    while !has_ended.load(Relaxed) {
         match from.ping(to.name(), to.addr).await {
-            Ok(rtt) => longest = longest.max(rtt),
-            Err(_) => missed += 1,
+            Ok(rtt) => pings.max_rtt = pings.max_rtt.max(rtt),
+            Err(_) => pings.unanswered += 1,
         }
-        asked += 1;
+        pings.sent += 1;
         tokio::time::sleep(ms(5)).await;
     }
-    (asked, missed, longest)
+    pings
 }
 
 #[actix::test]
@@ -250,66 +280,44 @@ async fn packet_flood_causes_no_lost_pings_and_little_memory_growth() {
     flood(Some(Key::from_bytes(&[7; 32]).unwrap()), &log).await;
 }
 
+/// Floods the first of three nodes while the nodes ping each other, and checks the effects.
 async fn flood(key: Option<Key>, log: &Log) {
     println!("{}", if key.is_some() { "sealed" } else { "plain" });
-    let mut nodes = Vec::new();
-    for name in ["north-tower", "south-tower", "west-tower"] {
-        nodes.push(node(name, key.as_ref()).start().await.unwrap());
-    }
-    let at = nodes[0].view().local().addr;
-    for node in &nodes[1..] {
-        node.join(&[&at.to_string()]).await.unwrap();
-    }
-    for node in &nodes {
-        assert!(node.ready(Until::Members(3), secs(20)).await.unwrap());
-    }
-    tokio::time::sleep(secs(2)).await;
+    let nodes = start_cluster(key.as_ref()).await;
+    let target_addr = nodes[0].view().local().addr;
 
     let members: Vec<Member> = nodes.iter().map(|node| Member::clone(node.view().local())).collect();
     let mut kinds = hostile(&members[0], &members[1]);
     kinds.extend(key.iter().flat_map(|key| sealed(key, &members[0])));
     assert!(kinds.len() >= 10);
-    let packets: Vec<Vec<u8>> =
-        (0..EACH).flat_map(|i| kinds.iter().map(move |(_, packets)| packets[i].clone())).collect();
+    let packets: Vec<Vec<u8>> = (0..PACKETS_PER_KIND)
+        .flat_map(|i| kinds.iter().map(move |(_, packets)| packets[i].clone()))
+        .collect();
+
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_nonblocking(true).unwrap();
     let before: Vec<_> = nodes.iter().map(Cluster::metrics).collect();
     log.clear();
     let memory = resident();
 
-    let over = Arc::new(AtomicBool::new(false));
-    let asking = [(1, 0), (2, 0), (0, 1), (1, 2)]
-        .map(|(from, to): (usize, usize)| pings(nodes[from].clone(), members[to].clone(), over.clone()));
-    let attacker = std::thread::spawn({
-        move || {
-            let (start, mut buf) = (Instant::now(), [0; 2048]);
-            for n in 0..PACKETS {
-                let _ = socket.send_to(&packets[n % packets.len()], at);
-                // Drain and discard replies, so that the socket does not refuse any.
-                if n % 64 == 0 {
-                    while socket.recv(&mut buf).is_ok() {}
-                }
-                if n % BURST == BURST - 1 {
-                    let due = start + secs(1) * n as u32 / RATE as u32;
-                    std::thread::sleep(due.saturating_duration_since(Instant::now()));
-                }
-            }
-            start.elapsed()
-        }
+    let has_ended = Arc::new(AtomicBool::new(false));
+    let pinging = [(1, 0), (2, 0), (0, 1), (1, 2)].map(|(from, to): (usize, usize)| {
+        keep_pinging(nodes[from].clone(), members[to].clone(), has_ended.clone())
     });
+    let attacker = std::thread::spawn(move || send_flood(&socket, &packets, target_addr));
     let watch = async {
-        let mut most = memory;
+        let mut peak_memory = memory;
         while !attacker.is_finished() {
-            most = most.max(resident());
+            peak_memory = peak_memory.max(resident());
             tokio::time::sleep(ms(20)).await;
         }
         // Missed probes become visible within two probe intervals.
         tokio::time::sleep(secs(3)).await;
-        over.store(true, Relaxed);
-        (most, attacker.join().unwrap())
+        has_ended.store(true, Relaxed);
+        (peak_memory, attacker.join().unwrap())
     };
-    let ((most, took), asked) = tokio::join!(watch, futures_util::future::join_all(asking));
-    let growth = most.unwrap_or(0).saturating_sub(memory.unwrap_or(0));
+    let ((peak_memory, took), all_pings) = tokio::join!(watch, futures_util::future::join_all(pinging));
+    let growth = peak_memory.unwrap_or(0).saturating_sub(memory.unwrap_or(0));
     let lines = log.lines();
     let after: Vec<_> = nodes.iter().map(Cluster::metrics).collect();
 
@@ -321,8 +329,8 @@ async fn flood(key: Option<Key>, log: &Log) {
         lines.len(),
         after[0].dropped.iter().filter(|(_, n)| **n > 0).collect::<Vec<_>>()
     );
-    for (asked, missed, longest) in &asked {
-        println!("{asked} pings, {missed} without an answer, the slowest took {longest:?}");
+    for Pings { sent, unanswered, max_rtt } in &all_pings {
+        println!("{sent} pings, {unanswered} without an answer, the slowest took {max_rtt:?}");
     }
     for (node, (before, after)) in nodes.iter().zip(before.iter().zip(&after)) {
         let name = node.view().local().name().to_owned();
@@ -332,8 +340,8 @@ async fn flood(key: Option<Key>, log: &Log) {
     }
 
     assert!(arrived > PACKETS as u64 / 100, "the flood did not arrive: {arrived}");
-    for (asked, missed, _) in asked {
-        assert!(asked > 20 && missed == 0, "{missed} of {asked} pings had no answer in time");
+    for Pings { sent, unanswered, .. } in all_pings {
+        assert!(sent > 20 && unanswered == 0, "{unanswered} of {sent} pings had no answer in time");
     }
     for (before, after) in before.iter().zip(&after) {
         let failed = after.messages_sent["indirect_ping"] - before.messages_sent["indirect_ping"];
@@ -346,6 +354,7 @@ async fn flood(key: Option<Key>, log: &Log) {
         let view = node.view();
         assert!(view.all().count() == 3 && view.all().all(|m| m.state == MemberState::Alive), "{view:?}");
     }
+
     let plain =
         ["name", "not_for_me", "unknown_sequence", "unknown_member", "stale", "unknown_asker", "kind"];
     let reasons = match &key {
@@ -360,4 +369,39 @@ async fn flood(key: Option<Key>, log: &Log) {
     for node in nodes {
         node.shutdown().await;
     }
+}
+
+async fn start_cluster(key: Option<&Key>) -> Vec<Cluster> {
+    let mut nodes = Vec::new();
+    for name in ["north-tower", "south-tower", "west-tower"] {
+        nodes.push(node(name, key).start().await.unwrap());
+    }
+
+    let seed = nodes[0].view().local().addr;
+    for node in &nodes[1..] {
+        node.join(&[&seed.to_string()]).await.unwrap();
+    }
+    for node in &nodes {
+        assert!(node.ready(Until::Members(3), secs(20)).await.unwrap());
+    }
+    tokio::time::sleep(secs(2)).await;
+    nodes
+}
+
+/// Sends `PACKETS` packets in bursts at `RATE`, and returns the time that this took.
+fn send_flood(socket: &UdpSocket, packets: &[Vec<u8>], target: SocketAddr) -> Duration {
+    let start = Instant::now();
+    let mut buf = [0; 2048];
+    for index in 0..PACKETS {
+        let _ = socket.send_to(&packets[index % packets.len()], target);
+        // Drain and discard replies, so that the socket does not refuse any.
+        if index % 64 == 0 {
+            while socket.recv(&mut buf).is_ok() {}
+        }
+        if index % BURST == BURST - 1 {
+            let due = start + secs(1) * index as u32 / RATE as u32;
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+        }
+    }
+    start.elapsed()
 }
