@@ -197,7 +197,7 @@ fn work_example_does_the_work_of_a_killed_worker_elsewhere() {
 
 /// Requests an item until the response has the expected value and source. Retries are needed because the
 /// first request to a peer may time out.
-fn item(addr: &str, key: &str, value: &str, from: &str) {
+fn wait_for_item(addr: &str, key: &str, value: &str, from: &str) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let (head, body) = http(addr, "GET", &format!("/item/{key}"), "");
@@ -205,6 +205,27 @@ fn item(addr: &str, key: &str, value: &str, from: &str) {
             return;
         }
         assert!(Instant::now() < deadline, "{addr} {key}: expected {value:?} from {from:?}: {head}\n{body}");
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
+fn put_item(addr: &str, key: &str, value: &str) {
+    let (head, _) = http(addr, "PUT", &format!("/item/{key}"), value);
+    assert!(head.starts_with("http/1.1 204"), "{head}");
+}
+
+/// Returns the names of the peers that a cache lists.
+fn peers(addr: &str) -> Vec<String> {
+    let (head, body) = http(addr, "GET", "/peers", "");
+    assert!(head.starts_with("http/1.1 200"), "{head}");
+    let peers: Vec<serde_json::Value> = serde_json::from_str(&body).unwrap();
+    peers.iter().map(|peer| peer["name"].as_str().unwrap().to_owned()).collect()
+}
+
+fn wait_for_peers(addr: &str, expected: &[&str]) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while peers(addr) != expected {
+        assert!(Instant::now() < deadline, "{:?}", peers(addr));
         thread::sleep(Duration::from_millis(50));
     }
 }
@@ -221,50 +242,34 @@ fn cache_example_queries_peers_on_a_miss_and_invalidates_on_write() {
     let (a, a_http) = start("a", None);
     let (mut b, b_http) = start("b", Some(&a.addr));
     let (_c, c_http) = start("c", Some(&a.addr));
-    let peers = |http_addr: &str| {
-        let (head, body) = http(http_addr, "GET", "/peers", "");
-        assert!(head.starts_with("http/1.1 200"), "{head}");
-        let peers: serde_json::Value = serde_json::from_str(&body).unwrap();
-        let names = peers.as_array().unwrap().iter();
-        names.map(|peer| peer["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
-    };
-    let wait_for_peers = |http_addr: &str, wanted: &[&str]| {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        while peers(http_addr) != wanted {
-            assert!(Instant::now() < deadline, "{:?}", peers(http_addr));
-            thread::sleep(Duration::from_millis(50));
-        }
-    };
     wait_for_peers(&a_http, &["b", "c"]);
     wait_for_peers(&b_http, &["a", "c"]);
     wait_for_peers(&c_http, &["a", "b"]);
 
+    // A node fetches a missing item from a peer, and then has its own copy.
     let (head, _) = http(&a_http, "GET", "/item/sky", "");
     assert!(head.starts_with("http/1.1 404") && head.contains("x-cache: miss"), "{head}");
-    let write = |http_addr: &str, value: &str| {
-        let (head, _) = http(http_addr, "PUT", "/item/sky", value);
-        assert!(head.starts_with("http/1.1 204"), "{head}");
-    };
-    write(&a_http, "blue");
-    item(&a_http, "sky", "blue", "hit");
-    item(&b_http, "sky", "blue", "peer a");
-    item(&b_http, "sky", "blue", "hit");
-    item(&c_http, "sky", "blue", "peer ");
-    item(&c_http, "sky", "blue", "hit");
+    put_item(&a_http, "sky", "blue");
+    wait_for_item(&a_http, "sky", "blue", "hit");
+    wait_for_item(&b_http, "sky", "blue", "peer a");
+    wait_for_item(&b_http, "sky", "blue", "hit");
+    wait_for_item(&c_http, "sky", "blue", "peer ");
+    wait_for_item(&c_http, "sky", "blue", "hit");
 
     // A broadcast may be lost, so repeat the write until both peers have dropped the old value.
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    let old = |http_addr: &str| http(http_addr, "GET", "/item/sky", "").1 == "blue";
-    write(&b_http, "grey");
-    while old(&a_http) || old(&c_http) {
+    let has_old_value = |http_addr: &str| http(http_addr, "GET", "/item/sky", "").1 == "blue";
+    put_item(&b_http, "sky", "grey");
+    while has_old_value(&a_http) || has_old_value(&c_http) {
         assert!(Instant::now() < deadline, "a write on b did not invalidate the copies");
         thread::sleep(RETRY_INTERVAL);
-        write(&b_http, "grey");
+        put_item(&b_http, "sky", "grey");
     }
-    item(&b_http, "sky", "grey", "hit");
-    item(&a_http, "sky", "grey", "");
-    item(&c_http, "sky", "grey", "");
+    wait_for_item(&b_http, "sky", "grey", "hit");
+    wait_for_item(&a_http, "sky", "grey", "");
+    wait_for_item(&c_http, "sky", "grey", "");
 
+    // Keys and values have a maximum size.
     let (head, _) = http(&a_http, "PUT", &format!("/item/{}", "k".repeat(201)), "x");
     assert!(head.starts_with("http/1.1 414"), "{head}");
     let (head, _) = http(&a_http, "PUT", "/item/large", &"x".repeat((64 << 10) + 1));

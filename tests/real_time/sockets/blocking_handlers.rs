@@ -125,12 +125,12 @@ impl Actor for Worker {
 
 impl<const BLOCKS: bool> Handler<Work<BLOCKS>> for Worker {
     type Result = AtomicResponse<Self, ()>;
-    fn handle(&mut self, Work(takes): Work<BLOCKS>, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, Work(seconds): Work<BLOCKS>, _: &mut Context<Self>) -> Self::Result {
         if BLOCKS {
-            std::thread::sleep(secs(takes));
+            std::thread::sleep(secs(seconds));
         }
-        let rest = if BLOCKS { 0 } else { takes };
-        AtomicResponse::new(Box::pin(sleep(secs(rest)).into_actor(self)))
+        let remaining = if BLOCKS { 0 } else { seconds };
+        AtomicResponse::new(Box::pin(sleep(secs(remaining)).into_actor(self)))
     }
 }
 

@@ -57,31 +57,33 @@ impl EndpointPair {
     }
 
     /// Sends the peer a datagram.
-    fn say(&self, what: &[u8]) {
-        self.here.try_send(what, self.there.local_addr()).unwrap();
+    fn send_to_peer(&self, datagram: &[u8]) {
+        self.here.try_send(datagram, self.there.local_addr()).unwrap();
     }
 
     /// Sends a datagram from the peer.
-    fn answer(&self, what: &[u8]) {
-        self.there.try_send(what, self.here.local_addr()).unwrap();
+    fn send_from_peer(&self, datagram: &[u8]) {
+        self.there.try_send(datagram, self.here.local_addr()).unwrap();
     }
 
     /// Opens a stream and returns both ends.
     async fn dial(&self) -> (Stream, Stream) {
         let dialled = timeout(WAIT_LIMIT, self.here.dial(self.there.local_addr())).await.unwrap().unwrap();
-        (dialled, timeout(WAIT_LIMIT, poll_fn(|cx| self.there.poll_accept(cx))).await.unwrap().unwrap().0)
+        let accepting = poll_fn(|cx| self.there.poll_accept(cx));
+        let (accepted, _) = timeout(WAIT_LIMIT, accepting).await.unwrap().unwrap();
+        (dialled, accepted)
     }
 }
 
 /// Waits for the next datagram.
-async fn heard(at: &Arc<dyn Endpoint>) -> Vec<u8> {
+async fn next_datagram(endpoint: &Arc<dyn Endpoint>) -> Vec<u8> {
     let mut buf = [0; 2048];
     loop {
-        timeout(WAIT_LIMIT, poll_fn(|cx| at.poll_readable(cx)))
+        timeout(WAIT_LIMIT, poll_fn(|cx| endpoint.poll_readable(cx)))
             .await
             .expect("timed out waiting for data")
             .unwrap();
-        match at.try_recv(&mut buf) {
+        match endpoint.try_recv(&mut buf) {
             Ok((len, _)) => return buf[..len].to_vec(),
             Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
         }
@@ -112,25 +114,25 @@ async fn assert_no_data(stream: &mut Stream) {
 fn partition_drops_datagrams_only_in_its_direction() {
     on_both(async |two| {
         two.outward().cut();
-        two.say(b"lost");
-        two.answer(b"heard");
-        assert_eq!(heard(&two.here).await, b"heard");
+        two.send_to_peer(b"lost");
+        two.send_from_peer(b"heard");
+        assert_eq!(next_datagram(&two.here).await, b"heard");
         two.both().heal();
-        two.say(b"whole");
-        assert_eq!(heard(&two.there).await, b"whole");
+        two.send_to_peer(b"whole");
+        assert_eq!(next_datagram(&two.there).await, b"whole");
 
         two.inward().cut();
-        two.answer(b"lost");
-        two.say(b"go on");
-        assert_eq!(heard(&two.there).await, b"go on");
+        two.send_from_peer(b"lost");
+        two.send_to_peer(b"go on");
+        assert_eq!(next_datagram(&two.there).await, b"go on");
         // Wait until the first datagram has been dropped before healing the partition.
         while two.faults.stats().cut < 2 {
             assert!(two.here.try_recv(&mut [0; 100]).is_err());
             sleep(ms(1)).await;
         }
         two.both().heal();
-        two.answer(b"whole");
-        assert_eq!(heard(&two.here).await, b"whole");
+        two.send_from_peer(b"whole");
+        assert_eq!(next_datagram(&two.here).await, b"whole");
         assert_eq!(two.faults.stats().cut, 2);
     });
 }
@@ -141,18 +143,18 @@ fn global_fault_applies_to_peers_without_an_override() {
         let other = two.network.bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         two.faults.cut(&Everyone).unwrap();
         two.faults.heal(&other.local_addr()).unwrap();
-        two.say(b"lost");
+        two.send_to_peer(b"lost");
         two.here.try_send(b"an exception", other.local_addr()).unwrap();
-        assert_eq!(heard(&other).await, b"an exception");
+        assert_eq!(next_datagram(&other).await, b"an exception");
         two.faults.heal(&Everyone).unwrap();
-        two.say(b"whole");
-        assert_eq!(heard(&two.there).await, b"whole");
+        two.send_to_peer(b"whole");
+        assert_eq!(next_datagram(&two.there).await, b"whole");
         // Healing the global fault removes the exception. Healing a per-peer fault creates no exception.
         two.both().cut();
         two.both().heal();
         two.faults.cut(&Everyone).unwrap();
         two.here.try_send(b"lost", other.local_addr()).unwrap();
-        two.say(b"lost");
+        two.send_to_peer(b"lost");
         assert_eq!(two.faults.stats().cut, 3);
     });
 }
@@ -166,12 +168,12 @@ fn datagram_loss_and_duplication_follow_the_rates_and_the_seed() {
             two.outward().loss(0.3).duplicate(0.2);
             let mut got = Vec::new();
             for n in 0..200_u8 {
-                two.say(&[n]);
+                two.send_to_peer(&[n]);
                 // Send one datagram at a time, so that a full buffer drops none.
                 let stats = two.faults.stats();
                 let sent = usize::from(n) + 1 + stats.duplicated as usize - stats.lost as usize;
                 while got.len() < sent {
-                    got.extend(heard(&two.there).await);
+                    got.extend(next_datagram(&two.there).await);
                 }
             }
             let stats = two.faults.stats();
@@ -182,8 +184,11 @@ fn datagram_loss_and_duplication_follow_the_rates_and_the_seed() {
             // Incoming datagrams are duplicated, too.
             two.both().heal();
             two.inward().duplicate(1.0);
-            two.answer(b"twice");
-            assert_eq!((heard(&two.here).await, heard(&two.here).await), (b"twice".into(), b"twice".into()));
+            two.send_from_peer(b"twice");
+            assert_eq!(
+                (next_datagram(&two.here).await, next_datagram(&two.here).await),
+                (b"twice".into(), b"twice".into())
+            );
         }
         assert_eq!(runs[0], runs[1]);
     });
@@ -195,19 +200,19 @@ fn delay_buffers_datagrams_in_both_directions_up_to_a_limit() {
         two.both().delay(ms(200)..ms(200));
         let start = Clock::now();
         let virtually = Instant::now();
-        two.say(b"late");
+        two.send_to_peer(b"late");
         // The sender must be polled, because the network spawns no tasks.
-        let (_, got) = tokio::join!(timeout(ms(400), heard(&two.here)), heard(&two.there));
+        let (_, got) = tokio::join!(timeout(ms(400), next_datagram(&two.here)), next_datagram(&two.there));
         assert_eq!(got, b"late");
         assert!(start.elapsed() >= ms(200) || virtually.elapsed() >= ms(200));
-        two.answer(b"late too");
+        two.send_from_peer(b"late too");
         let virtually = Instant::now();
-        assert_eq!(heard(&two.here).await, b"late too");
+        assert_eq!(next_datagram(&two.here).await, b"late too");
         assert!(virtually.elapsed() >= ms(150), "{:?}", virtually.elapsed());
 
         let before = two.faults.stats().delayed;
         for _ in 0..5000 {
-            two.say(b"many");
+            two.send_to_peer(b"many");
         }
         let stats = two.faults.stats();
         assert_eq!((stats.delayed - before, stats.overflowed), (4096, 904));
@@ -259,7 +264,7 @@ fn partitioned_stream_hides_eof_and_resumes_after_healing() {
         assert_eq!(rest(&mut f).await, (Vec::new(), None));
         let ended = async { (rest(&mut b).await, read_after(&mut c, &mut d).await) };
         // The endpoint flushes the remaining bytes of a dropped stream.
-        let (ended, _) = tokio::join!(ended, timeout(ms(500), heard(&two.here)));
+        let (ended, _) = tokio::join!(ended, timeout(ms(500), next_datagram(&two.here)));
         assert_eq!(ended.0, (b"three".to_vec(), None));
         assert_eq!(ended.1, (Vec::new(), None));
     });
@@ -283,8 +288,8 @@ fn pause_holds_streams_and_dials_and_lets_datagrams_pass() {
         two.faults.pause(&there).unwrap();
         a.write_all(b"waits").await.unwrap();
         assert_no_data(&mut b).await;
-        two.say(b"passes");
-        assert_eq!(heard(&two.there).await, b"passes");
+        two.send_to_peer(b"passes");
+        assert_eq!(next_datagram(&two.there).await, b"passes");
         let dial = two.here.dial(there);
         let mut dial = std::pin::pin!(dial);
         assert!(timeout(ms(100), &mut dial).await.is_err());
@@ -471,13 +476,13 @@ fn fault_change_wakes_pending_streams() {
 
         // A pending read also flushes delayed datagrams that are queued later.
         let here = two.here.clone();
-        let reads = spawn(async move { heard(&here).await });
+        let reads = spawn(async move { next_datagram(&here).await });
         sleep(ms(50)).await;
         two.outward().delay(ms(20)..ms(20));
         sleep(ms(50)).await;
-        two.say(b"late");
-        assert_eq!(heard(&two.there).await, b"late");
-        two.answer(b"end");
+        two.send_to_peer(b"late");
+        assert_eq!(next_datagram(&two.there).await, b"late");
+        two.send_from_peer(b"end");
         assert_eq!(timeout(WAIT_LIMIT, reads).await.unwrap().unwrap(), b"end");
     });
 }

@@ -218,7 +218,9 @@ fn hand_off_on(arbiter: &Arbiter, node: &Cluster) -> Arc<AtomicBool> {
     };
 
     let (report, recipient) = mpsc::channel();
-    arbiter.spawn_fn(move || drop(report.send(handler_fn(hand_off))));
+    arbiter.spawn_fn(move || {
+        let _ = report.send(handler_fn(hand_off));
+    });
     node.before_leave(recipient.recv().unwrap());
     has_finished
 }

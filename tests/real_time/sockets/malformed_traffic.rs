@@ -94,14 +94,14 @@ impl UnknownSender {
         let _ = self.socket.send_to(datagram, self.node);
     }
 
-    fn answer(&self) -> Option<Vec<u8>> {
+    fn receive(&self) -> Option<Vec<u8>> {
         let mut buf = vec![0; MAX_DATAGRAM];
         self.socket.recv(&mut buf).ok().map(|len| buf[..len].to_vec())
     }
 
     /// Collects the responses to all earlier datagrams. An indirect ping of `member` takes the slowest path,
     /// so its nack marks the end. The ping is sent twice, because one actor may need to query another.
-    fn all_answers(&mut self, member: &Member) -> Vec<Vec<u8>> {
+    fn all_responses(&mut self, member: &Member) -> Vec<Vec<u8>> {
         let cast = Cast { about: member.id.clone(), from: NodeId::new("a stranger", 1), addr: member.addr };
         let envelope = Envelope::new(LABEL).unwrap();
         let mut answers = Vec::new();
@@ -112,7 +112,7 @@ impl UnknownSender {
             let last = [Message::Nack(Nack { seq: self.pings })];
             self.send(&packet(LABEL, &[cast.indirect_ping(self.pings)]));
             // The node rate-limits responses to unknown senders.
-            while let Some(answer) = self.answer() {
+            while let Some(answer) = self.receive() {
                 if read(&envelope, &answer).0 != last {
                     answers.push(answer);
                     continue;
@@ -280,77 +280,15 @@ async fn malicious_bytes_change_no_state_and_are_counted_by_reason() {
         let nodes = [&north, &south];
         let before = nodes.map(table);
         let mut events = nodes.map(|node| Box::pin(node.events(Replay::None)));
-        let (about, other) = (south.view().local().clone(), north.view().local().clone());
         let mut stranger = UnknownSender::of(&north);
-        let mut datagrams = 0;
 
-        // With the wrong label, even valid messages must have no effect. Corrupting a few bytes cannot produce
-        // the right label.
-        let real = Cast { about: id(&south), from: id(&north), addr: addr(&south) };
-        let newcomer = Cast { addr: "127.0.0.1:9".parse().unwrap(), ..Cast::of("mallory", "mallory") };
-        let foreign: Vec<_> = [&real, &newcomer].iter().flat_map(|cast| cast.each_kind()).collect();
-        let mut wrong_label = Vec::new();
-        for (message, label) in foreign.iter().flat_map(|message| [(message, OTHER_LABEL), (message, "")]) {
-            let honest = packet(label, std::slice::from_ref(message));
-            wrong_label.extend((0..30).map(|_| fuzzer.corrupted(&honest, 4)));
-            wrong_label.push(honest);
-        }
-        datagrams += stranger.send_all(&mut fuzzer, wrong_label);
-
-        // With the right label: noise, inert messages (corrupted, truncated or with extreme values), valid
-        // suspicions nested in opaque payloads, and stale or irrelevant updates.
-        let runs = [about.id.run(), other.id.run()];
-        for member in [&about, &other] {
-            for message in inert(&member.id, runs) {
-                let honest = packet(LABEL, std::slice::from_ref(&message));
-                let corrupted: Vec<_> = (0..100).map(|_| fuzzer.corrupted(&honest, 2)).collect();
-                let cut = (0..honest.len()).map(|cut| honest[..cut].to_vec());
-                let message = written(&message);
-                let numbers = extremes(&message).map(|bytes| packet_of(LABEL, &[bytes]));
-                datagrams += stranger.send_all(&mut fuzzer, corrupted.into_iter().chain(cut).chain(numbers));
-            }
-        }
-        let accusation = packet(LABEL, &[real.suspect(about.incarnation), real.dead(about.incarnation)]);
-        // One of the enclosing alive messages causes a name conflict.
-        let hidden =
-            Cast { about: NodeId::new("north-tower", 1), from: id(&north), addr: RIVAL.parse().unwrap() };
-        datagrams += stranger.send_all(&mut fuzzer, nested(&hidden, LABEL, &accusation));
-        datagrams += stranger.send_all(&mut fuzzer, nested(&hidden, LABEL, &accusation[..40]));
-        let mut noise = Vec::new();
-        for n in 0..2000 {
-            let len = if n % 100 == 0 { MAX_DATAGRAM } else { fuzzer.below(300) };
-            let mut bytes = fuzzer.bytes(len);
-            let honest = packet_of(LABEL, &[[0; 1]]);
-            let known = fuzzer.below(honest.len()).min(len);
-            bytes[..known].copy_from_slice(&honest[..known]);
-            noise.push(bytes);
-        }
-        datagrams += stranger.send_all(&mut fuzzer, noise);
-        for (about, other) in [(&about, &other), (&other, &about)] {
-            let useless = useless(about, other);
-            let together = packet(LABEL, &useless);
-            let each = useless.iter().map(|message| packet(LABEL, std::slice::from_ref(message)));
-            datagrams += stranger.send_all(&mut fuzzer, each.chain([together]));
-        }
-        datagrams += stranger.send_all(&mut fuzzer, one_for_each_reason());
+        let datagrams = hostile_datagrams(&mut fuzzer, &mut stranger, &north, &south);
         assert!(datagrams > 5000, "{datagrams}");
-
         let streams = hostile_streams(&mut fuzzer, &stranger, &north, &south);
         assert!(streams > 300, "{streams}");
 
-        // Check that every drop reason occurred, and that nothing else changed.
-        let metrics = north.metrics();
-        // A node without a key decrypts nothing. See encryption_attacks.rs and replay_attacks.rs.
-        let of_seals = [WireError::Seal, WireError::Replayed, WireError::Reflected, WireError::Unaddressed];
-        let met = |e: &WireError| metrics.dropped[e.name()] > 0;
-        let never: Vec<_> = WireError::ALL.iter().filter(|e| !of_seals.contains(e) && !met(e)).collect();
-        assert!(never.is_empty(), "drop reasons not covered: {never:?} of {:?}", metrics.dropped);
-        for reason in ["stale", "unknown_member", "other_run", "incarnation_step", "address", "versions"] {
-            assert!(metrics.dropped[reason] > 0, "drop reason not covered: {reason}");
-        }
-        for reason in ["not_for_me", "unknown_sequence", "unknown_target", "stream_timeout"] {
-            assert!(metrics.dropped[reason] > 0, "drop reason not covered: {reason}");
-        }
+        assert_every_drop_reason_occurred(&north);
+
         // Wait for delayed effects.
         tokio::time::sleep(ms(1500)).await;
         assert_eq!(nodes.map(table), before);
@@ -361,8 +299,8 @@ async fn malicious_bytes_change_no_state_and_are_counted_by_reason() {
                 matches!(e, MemberEvent::Conflict { kept, other, .. }
                 if before[0].contains_key(kept.name()) && *other == RIVAL.parse().unwrap())
             };
-            let told = received_events(events);
-            assert!(told.iter().all(only_rivals), "{told:?}");
+            let received = received_events(events);
+            assert!(received.iter().all(only_rivals), "{received:?}");
         }
 
         // The cluster still accepts new members.
@@ -372,6 +310,106 @@ async fn malicious_bytes_change_no_state_and_are_counted_by_reason() {
             assert!(node.ready(Until::Members(3), WAIT_LIMIT).await.unwrap());
             node.shutdown().await;
         }
+    }
+}
+
+/// Sends malformed and useless datagrams of every kind, and returns their number.
+fn hostile_datagrams(
+    fuzzer: &mut Fuzzer,
+    stranger: &mut UnknownSender,
+    north: &Cluster,
+    south: &Cluster,
+) -> usize {
+    let south_member = south.view().local().clone();
+    let north_member = north.view().local().clone();
+    let real = Cast { about: id(south), from: id(north), addr: addr(south) };
+
+    let wrong_label = with_wrong_labels(fuzzer, &real);
+    let mut sent = stranger.send_all(fuzzer, wrong_label);
+
+    // All later datagrams are for the right label.
+    let runs = [south_member.id.run(), north_member.id.run()];
+    for member in [&south_member, &north_member] {
+        for message in inert(&member.id, runs) {
+            let damaged = damaged_copies(fuzzer, &message);
+            sent += stranger.send_all(fuzzer, damaged);
+        }
+    }
+
+    // Valid suspicions, nested in opaque payloads. One of the enclosing alive messages causes a name
+    // conflict.
+    let incarnation = south_member.incarnation;
+    let accusation = packet(LABEL, &[real.suspect(incarnation), real.dead(incarnation)]);
+    let hidden = Cast { about: NodeId::new("north-tower", 1), from: id(north), addr: RIVAL.parse().unwrap() };
+    sent += stranger.send_all(fuzzer, nested(&hidden, LABEL, &accusation));
+    sent += stranger.send_all(fuzzer, nested(&hidden, LABEL, &accusation[..40]));
+
+    let noise = noise_datagrams(fuzzer);
+    sent += stranger.send_all(fuzzer, noise);
+
+    // Stale or irrelevant updates, separately and in one packet.
+    for (about, other) in [(&south_member, &north_member), (&north_member, &south_member)] {
+        let useless = useless(about, other);
+        let together = packet(LABEL, &useless);
+        let each = useless.iter().map(|message| packet(LABEL, std::slice::from_ref(message)));
+        sent += stranger.send_all(fuzzer, each.chain([together]));
+    }
+
+    sent + stranger.send_all(fuzzer, one_for_each_reason())
+}
+
+/// Returns valid and corrupted messages of each kind, with another label and without a label. Corrupting a
+/// few bytes cannot produce the right label.
+fn with_wrong_labels(fuzzer: &mut Fuzzer, real: &Cast) -> Vec<Vec<u8>> {
+    let newcomer = Cast { addr: "127.0.0.1:9".parse().unwrap(), ..Cast::of("mallory", "mallory") };
+    let mut datagrams = Vec::new();
+    for message in [real, &newcomer].iter().flat_map(|cast| cast.each_kind()) {
+        for label in [OTHER_LABEL, ""] {
+            let honest = packet(label, std::slice::from_ref(&message));
+            datagrams.extend((0..30).map(|_| fuzzer.corrupted(&honest, 4)));
+            datagrams.push(honest);
+        }
+    }
+    datagrams
+}
+
+/// Returns packets of `message` that are corrupted, truncated or have extreme values.
+fn damaged_copies(fuzzer: &mut Fuzzer, message: &Message) -> Vec<Vec<u8>> {
+    let honest = packet(LABEL, std::slice::from_ref(message));
+    let mut datagrams: Vec<_> = (0..100).map(|_| fuzzer.corrupted(&honest, 2)).collect();
+    datagrams.extend((0..honest.len()).map(|len| honest[..len].to_vec()));
+    datagrams.extend(extremes(&written(message)).map(|bytes| packet_of(LABEL, &[bytes])));
+    datagrams
+}
+
+/// Returns datagrams of random bytes, each of which begins with a part of a valid packet.
+fn noise_datagrams(fuzzer: &mut Fuzzer) -> Vec<Vec<u8>> {
+    let honest = packet_of(LABEL, &[[0; 1]]);
+    let mut datagrams = Vec::new();
+    for index in 0..2000 {
+        let len = if index % 100 == 0 { MAX_DATAGRAM } else { fuzzer.below(300) };
+        let mut bytes = fuzzer.bytes(len);
+        let prefix_len = fuzzer.below(honest.len()).min(len);
+        bytes[..prefix_len].copy_from_slice(&honest[..prefix_len]);
+        datagrams.push(bytes);
+    }
+    datagrams
+}
+
+fn assert_every_drop_reason_occurred(node: &Cluster) {
+    let dropped = node.metrics().dropped;
+
+    // A node without a key decrypts nothing. See encryption_attacks.rs and replay_attacks.rs.
+    let needs_a_key = [WireError::Seal, WireError::Replayed, WireError::Reflected, WireError::Unaddressed];
+    let is_missing = |error: &&WireError| !needs_a_key.contains(error) && dropped[error.name()] == 0;
+    let missing: Vec<_> = WireError::ALL.iter().filter(is_missing).collect();
+    assert!(missing.is_empty(), "drop reasons not covered: {missing:?} of {dropped:?}");
+
+    for reason in ["stale", "unknown_member", "other_run", "incarnation_step", "address", "versions"] {
+        assert!(dropped[reason] > 0, "drop reason not covered: {reason}");
+    }
+    for reason in ["not_for_me", "unknown_sequence", "unknown_target", "stream_timeout"] {
+        assert!(dropped[reason] > 0, "drop reason not covered: {reason}");
     }
 }
 
@@ -489,7 +527,8 @@ async fn node_stays_bounded_and_responsive_under_a_flood() {
     let mut events = nodes.map(|node| Box::pin(node.events(Replay::None)));
     let mut stranger = UnknownSender::of(&north);
 
-    let (about, other) = (south.view().local().clone(), north.view().local().clone());
+    let about = south.view().local().clone();
+    let other = north.view().local().clone();
     let mut messages = [useless(&about, &other), useless(&other, &about)].concat();
     // Exclude name conflicts, which are reported to subscribers, and pings of the node, which get an ack.
     messages.retain(|m| !matches!(m, Message::Alive(alive) if alive.addr == RIVAL.parse().unwrap()));
@@ -515,7 +554,7 @@ async fn node_stays_bounded_and_responsive_under_a_flood() {
     }
     flood.join().unwrap();
     assert!(most <= bound, "{most} messages wait in one inbox");
-    while stranger.answer().is_some() {}
+    while stranger.receive().is_some() {}
     stranger.catch_up();
 
     // A probe that the flood has disturbed is over once a later probe has succeeded.
@@ -524,8 +563,8 @@ async fn node_stays_bounded_and_responsive_under_a_flood() {
     wait_until("two more probes", || probes() >= during_the_flood + 2).await;
     for (node, events) in nodes.iter().zip(&mut events) {
         assert_unharmed(node);
-        let told = received_events(events);
-        assert!(told.is_empty(), "{told:?}");
+        let received = received_events(events);
+        assert!(received.is_empty(), "{received:?}");
     }
     assert_eq!(nodes.map(table), before);
     let metrics = north.metrics();
@@ -545,82 +584,95 @@ async fn response_to_an_unknown_peer_is_no_larger_than_its_datagram() {
     // With probes disabled, broadcasts stay queued for gossip and are piggybacked on responses to members.
     let (north, south) = pair_with(Config { probe_interval: Duration::ZERO, ..patient() }).await;
     let mut stranger = UnknownSender::of(&north);
-    let here = stranger.socket.local_addr().unwrap();
-    let (own, peer) = (north.view().local().clone(), south.view().local().clone());
-    let name = |name: &str, run| NodeId::new(name, run);
+    let sender_addr = stranger.socket.local_addr().unwrap();
+    let local = north.view().local().clone();
+    let peer = south.view().local().clone();
     for node in [&north, &south] {
         node.set_ping_payload(vec![7; Ack::MAX_PAYLOAD].into()).unwrap();
     }
 
     // Use a sender with the shortest name, and a sender that impersonates a member.
-    let mut questions = Vec::new();
-    for from in [name("x", 1), peer.id.clone()] {
-        for about in [&own, &peer] {
-            let cast = Cast { about: about.id.clone(), from: from.clone(), addr: about.addr };
-            let mut messages = cast.each_kind();
-            messages.extend([1, u32::MAX].map(|seq| cast.ping(seq)));
-            messages.extend([1, u32::MAX].map(|seq| cast.indirect_ping(seq)));
-            // A ping for any instance gets no longer response than a ping for the right instance.
-            let anybody = Cast { about: name(about.name(), NodeId::ANY_RUN), ..cast.clone() };
-            messages.extend([1, u32::MAX].map(|seq| anybody.ping(seq)));
-            // Fresh updates get no response. Stale updates, name conflicts and other instances of the node
-            // do.
-            let alive = Alive::of(about);
-            messages.retain(|m| !matches!(m, Message::Alive(_) | Message::Suspect(_) | Message::Dead(_)));
-            messages.push(Message::Alive(Alive { incarnation: 0, ..alive.clone() }));
-            messages.push(Message::Alive(Alive {
-                addr: here,
-                id: name(about.name(), 2),
-                meta: Bytes::new(),
-                ..alive
-            }));
-            messages.push(cast.suspect(0));
-            messages.push(Cast { about: name(about.name(), 2), ..cast.clone() }.suspect(1));
-            messages.push(Cast { about: name(about.name(), 2), ..cast }.dead(1));
-            let kinds: BTreeSet<_> = messages.iter().map(Message::kind).collect();
-            assert_eq!(kinds.len(), Message::KINDS);
-            questions.extend(messages);
+    let mut requests = Vec::new();
+    for from in [NodeId::new("x", 1), peer.id.clone()] {
+        for about in [&local, &peer] {
+            requests.extend(requests_of_each_kind(about, &from, sender_addr));
         }
     }
-    let cast = Cast { about: own.id.clone(), ..Cast::of("", "x") };
-    let mut datagrams: Vec<_> = questions.iter().map(|m| packet(LABEL, std::slice::from_ref(m))).collect();
+    let cast = Cast { about: local.id.clone(), ..Cast::of("", "x") };
+    let mut datagrams: Vec<_> =
+        requests.iter().map(|request| packet(LABEL, std::slice::from_ref(request))).collect();
     datagrams.push(packet(LABEL, &vec![cast.ping(1); MAX_PARTS]));
 
-    // Keep gossip queued that could be piggybacked on a response.
-    let news = || {
+    let envelope = Envelope::new(LABEL).unwrap();
+    let mut answered_kinds = BTreeSet::new();
+    let mut ask = |datagram: &[u8]| {
+        // Keep gossip queued that could be piggybacked on a response.
         for _ in 0..50 {
             let _ = north.broadcast_bytes(Broadcast::new(vec![7; 700]));
         }
-    };
-    let mut answered = BTreeSet::new();
-    let mut ask = |datagram: &[u8]| {
-        news();
         stranger.send(datagram);
-        let answers = stranger.all_answers(&peer);
+        let responses = stranger.all_responses(&peer);
         assert!(north.metrics().broadcasts_queued > 0, "no gossip was queued for piggybacking");
-        let len: usize = answers.iter().map(Vec::len).sum();
-        let (asked, _) = read(&Envelope::new(LABEL).unwrap(), datagram);
-        assert!(len <= datagram.len(), "{len} bytes for {}: {asked:?}", datagram.len());
-        for answer in &answers {
-            let (messages, error) = read(&Envelope::new(LABEL).unwrap(), answer);
+
+        let len: usize = responses.iter().map(Vec::len).sum();
+        let (requests, _) = read(&envelope, datagram);
+        assert!(len <= datagram.len(), "{len} bytes for {}: {requests:?}", datagram.len());
+        for response in &responses {
+            let (messages, error) = read(&envelope, response);
             assert_eq!(error, None);
-            assert!(messages.iter().all(|m| matches!(m, Message::Ack(_) | Message::Nack(_))));
+            assert!(messages.iter().all(|message| matches!(message, Message::Ack(_) | Message::Nack(_))));
         }
         if len > 0 {
-            answered.insert(asked[0].kind());
+            answered_kinds.insert(requests[0].kind());
         }
-        answers
+        responses
     };
     for datagram in &datagrams {
         ask(datagram);
     }
+
     // An indirect ping of a stopped member gets no ack.
     south.shutdown().await;
-    let cast = Cast { about: peer.id.clone(), from: name("x", 1), addr: peer.addr };
+    let cast = Cast { about: peer.id.clone(), from: NodeId::new("x", 1), addr: peer.addr };
     let nack = ask(&packet(LABEL, &[cast.indirect_ping(1)]));
-    let told: Vec<_> = nack.iter().map(|nack| read(&Envelope::new(LABEL).unwrap(), nack).0).collect();
-    assert_eq!(told, [[Message::Nack(Nack { seq: 1 })]]);
-    assert_eq!(answered, BTreeSet::from([0, 1]), "pings and indirect pings are answered, nothing else is");
+    let messages: Vec<_> = nack.iter().map(|nack| read(&envelope, nack).0).collect();
+    assert_eq!(messages, [[Message::Nack(Nack { seq: 1 })]]);
+    assert_eq!(
+        answered_kinds,
+        BTreeSet::from([0, 1]),
+        "pings and indirect pings are answered, nothing else is"
+    );
     assert_unharmed(&north);
     north.shutdown().await;
+}
+
+/// Returns messages of each kind about a member that might provoke a response to `sender_addr`.
+fn requests_of_each_kind(about: &Member, from: &NodeId, sender_addr: SocketAddr) -> Vec<Message> {
+    let cast = Cast { about: about.id.clone(), from: from.clone(), addr: about.addr };
+    let mut messages = cast.each_kind();
+    messages.extend([1, u32::MAX].map(|seq| cast.ping(seq)));
+    messages.extend([1, u32::MAX].map(|seq| cast.indirect_ping(seq)));
+
+    // A ping for any instance gets no longer response than a ping for the right instance.
+    let any_instance = Cast { about: NodeId::new(about.name(), NodeId::ANY_RUN), ..cast.clone() };
+    messages.extend([1, u32::MAX].map(|seq| any_instance.ping(seq)));
+
+    // Fresh updates get no response. Stale updates, name conflicts and other instances of the node do.
+    messages.retain(|message| !matches!(message, Message::Alive(_) | Message::Suspect(_) | Message::Dead(_)));
+    let alive = Alive::of(about);
+    let other_instance = Cast { about: NodeId::new(about.name(), 2), ..cast.clone() };
+    let stale = Alive { incarnation: 0, ..alive.clone() };
+    let conflicting =
+        Alive { addr: sender_addr, id: other_instance.about.clone(), meta: Bytes::new(), ..alive };
+    messages.extend([
+        Message::Alive(stale),
+        Message::Alive(conflicting),
+        cast.suspect(0),
+        other_instance.suspect(1),
+        other_instance.dead(1),
+    ]);
+
+    let kinds: BTreeSet<_> = messages.iter().map(Message::kind).collect();
+    assert_eq!(kinds.len(), Message::KINDS);
+    messages
 }

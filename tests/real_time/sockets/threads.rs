@@ -53,18 +53,18 @@ impl Handler<Unanswered> for TestHandler {
 
 impl Handler<Upload<Answered>> for TestHandler {
     type Result = ResponseFuture<u32>;
-    fn handle(&mut self, m: Upload<Answered>, _: &mut Self::Context) -> Self::Result {
-        let Upload { head: Answered(n), body, .. } = m;
+    fn handle(&mut self, upload: Upload<Answered>, _: &mut Self::Context) -> Self::Result {
+        let Upload { head: Answered(n), body, .. } = upload;
         Box::pin(async move { n + body.count().await as u32 })
     }
 }
 
 /// Serves all types of messages.
 fn serve(node: &Cluster) {
-    let desk = TestHandler.start();
-    node.serve::<Answered>(desk.clone().recipient()).expect("the node should be running").detach();
-    node.serve::<Unanswered>(desk.clone().recipient()).expect("the node should be running").detach();
-    node.serve_upload::<Answered>(desk.recipient()).expect("the node should be running").detach();
+    let handler = TestHandler.start();
+    node.serve::<Answered>(handler.clone().recipient()).expect("the node should be running").detach();
+    node.serve::<Unanswered>(handler.clone().recipient()).expect("the node should be running").detach();
+    node.serve_upload::<Answered>(handler.recipient()).expect("the node should be running").detach();
 }
 
 /// Starts two nodes, the first optionally on `arbiter`. Also returns the first node's handle to the second.
@@ -112,22 +112,24 @@ fn cluster_handle_is_used_by_eight_workers_at_once() {
             assert!(node.metrics().restarts.values().all(|n| *n == 0));
             node.shutdown().await;
         }
-        workers.iter().for_each(|worker| assert!(worker.stop()));
+        for worker in &workers {
+            assert!(worker.stop());
+        }
     });
 }
 
 /// Sends requests that are never answered, stops the actix system, and returns the results of the
 /// requests.
 fn stopped_while_asking(own_arbiter: bool) -> Vec<Result<(), AskError>> {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let asker = System::new().block_on(async move {
         let arbiter = own_arbiter.then(Arbiter::new);
         let (one, other, peer) = pair(arbiter).await;
         // This thread does not belong to actix, and outlives the system.
         let asker = std::thread::spawn(move || {
-            let questions = (0..20).map(|_| peer.ask(&Unanswered, secs(600)));
-            tell.send(block_on(futures_util::future::join_all(questions)))
-                .expect("the receiver should be alive");
+            let requests = (0..20).map(|_| peer.ask(&Unanswered, secs(600)));
+            let results = block_on(futures_util::future::join_all(requests));
+            sender.send(results).expect("the receiver should be alive");
         });
         // Wait until the requests have arrived.
         let deadline = Instant::now() + WAIT_LIMIT;
@@ -139,9 +141,9 @@ fn stopped_while_asking(own_arbiter: bool) -> Vec<Result<(), AskError>> {
         drop(one);
         asker
     });
-    let all = told.recv_timeout(WAIT_LIMIT * 2).expect("every request should complete");
+    let results = receiver.recv_timeout(WAIT_LIMIT * 2).expect("every request should complete");
     asker.join().expect("timed out waiting for the end");
-    all
+    results
 }
 
 #[test]
@@ -235,38 +237,7 @@ async fn all_calls(other: Cluster) {
     assert_eq!(node.force_leave("nobody").await, Err(UpdateError::Unknown));
     highest.merge(Highest(3)).expect("the value should be within the limit");
 
-    let peer = node.peers().pop().expect("the peer should be known");
-    peer.ping().await.expect("the peer should respond");
-    assert_eq!(peer.ask(&Answered(1), WAIT_LIMIT).await, Ok(2));
-    assert_eq!(peer.ask(&Unanswered, ms(20)).await, Err(AskError::Timeout));
-    peer.send(&Unanswered)
-        .expect("the queue should have capacity")
-        .await
-        .expect("the message should have a handler");
-    peer.send_wait(&Unanswered)
-        .await
-        .expect("the queue should have capacity")
-        .await
-        .expect("the message should have a handler");
-    peer.send_bytes("bytes".into())
-        .expect("the queue should have capacity")
-        .await
-        .expect_err("no handler is registered");
-    peer.recipient::<Unanswered>()
-        .expect("the node should be running")
-        .send(Unanswered)
-        .await
-        .expect("the message should be forwarded");
-    let body = futures_util::stream::iter([Ok("a".into()), Ok("b".into())]);
-    assert_eq!(peer.upload(&Answered(1), body).await, Ok(3));
-    let answers: Vec<_> = node.ask_all(Select::Others, &Answered(2), WAIT_LIMIT).collect().await;
-    assert_eq!(answers, [(peer.id().clone(), Ok(3))]);
-    let late: Vec<_> = node.ask_all(Select::Others, &Unanswered, ms(20)).collect().await;
-    assert_eq!(late, [(peer.id().clone(), Err(AskError::Timeout))]);
-    node.broadcast(&Unanswered)
-        .expect("the queue should have capacity")
-        .await
-        .expect("the broadcast should be sent");
+    all_messaging_calls(&node).await;
 
     let new = Key::from_bytes(&[8; 32]).expect("a valid key length");
     node.keyring()
@@ -304,6 +275,45 @@ fn async_calls_work_under_any_executor() {
     });
 }
 
+/// Calls every async method that sends a message to the node's only peer.
+async fn all_messaging_calls(node: &Cluster) {
+    let peer = node.peers().pop().expect("the peer should be known");
+    peer.ping().await.expect("the peer should respond");
+    assert_eq!(peer.ask(&Answered(1), WAIT_LIMIT).await, Ok(2));
+    assert_eq!(peer.ask(&Unanswered, ms(20)).await, Err(AskError::Timeout));
+
+    peer.send(&Unanswered)
+        .expect("the queue should have capacity")
+        .await
+        .expect("the message should have a handler");
+    peer.send_wait(&Unanswered)
+        .await
+        .expect("the queue should have capacity")
+        .await
+        .expect("the message should have a handler");
+    peer.send_bytes("bytes".into())
+        .expect("the queue should have capacity")
+        .await
+        .expect_err("no handler is registered");
+    peer.recipient::<Unanswered>()
+        .expect("the node should be running")
+        .send(Unanswered)
+        .await
+        .expect("the message should be forwarded");
+
+    let body = futures_util::stream::iter([Ok("a".into()), Ok("b".into())]);
+    assert_eq!(peer.upload(&Answered(1), body).await, Ok(3));
+
+    let answers: Vec<_> = node.ask_all(Select::Others, &Answered(2), WAIT_LIMIT).collect().await;
+    assert_eq!(answers, [(peer.id().clone(), Ok(3))]);
+    let late: Vec<_> = node.ask_all(Select::Others, &Unanswered, ms(20)).collect().await;
+    assert_eq!(late, [(peer.id().clone(), Err(AskError::Timeout))]);
+    node.broadcast(&Unanswered)
+        .expect("the queue should have capacity")
+        .await
+        .expect("the broadcast should be sent");
+}
+
 /// A message whose deserialization blocks the node's thread until `RELEASE` releases it. Deserialization fails
 /// after `WAIT_LIMIT`.
 #[derive(Message, PeerMessage, Serialize)]
@@ -315,9 +325,14 @@ static RELEASE: Mutex<Option<mpsc::Receiver<()>>> = Mutex::new(None);
 impl<'de> Deserialize<'de> for Halt {
     fn deserialize<D: serde::Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
         // The sender deserializes it, too.
-        let here = thread::current().name() == Some("memberlist");
-        let resume = here.then(|| RELEASE.lock().expect("no panic").take()).flatten();
-        resume.map_or(Ok(()), |resume| resume.recv_timeout(WAIT_LIMIT)).map_err(serde::de::Error::custom)?;
+        if thread::current().name() != Some("memberlist") {
+            return Ok(Self);
+        }
+
+        let release = RELEASE.lock().expect("no panic").take();
+        if let Some(release) = release {
+            release.recv_timeout(WAIT_LIMIT).map_err(serde::de::Error::custom)?;
+        }
         Ok(Self)
     }
 }
