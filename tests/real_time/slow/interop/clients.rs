@@ -15,10 +15,11 @@ use serde_json::Value;
 use super::run_interop;
 
 /// Returns an address whose port was free a moment ago. Serf and Alertmanager do not accept port 0.
-fn free(host: Ipv4Addr) -> SocketAddr {
+fn free_addr(host: Ipv4Addr) -> SocketAddr {
     TcpListener::bind((host, 0)).and_then(|listener| listener.local_addr()).unwrap()
 }
 
+/// Starts a node and joins it through `seed`. A node whose name starts with `tagged` gets a tag.
 async fn start(name: &str, config: Config, seed: SocketAddr) -> Cluster {
     let node = Cluster::builder(name).config(config).bind((seed.ip(), 0).into());
     let node = if name.starts_with("tagged") { node.tag("role", "cache") } else { node };
@@ -31,16 +32,16 @@ async fn start(name: &str, config: Config, seed: SocketAddr) -> Cluster {
     node
 }
 
-fn serf_agent(name: &str, bind: SocketAddr, rpc: SocketAddr, more: String) -> Process {
+fn serf_agent(name: &str, bind: SocketAddr, rpc: SocketAddr, extra_flag: String) -> Process {
     let addresses = [format!("-node={name}"), format!("-bind={bind}"), format!("-rpc-addr={rpc}")];
-    Process::start(Command::new("serf").args(["agent", "-profile=local"]).args(addresses).arg(more))
+    Process::start(Command::new("serf").args(["agent", "-profile=local"]).args(addresses).arg(extra_flag))
 }
 
 /// Returns a member's status and tags as reported by `serf members`.
-fn serf(rpc: SocketAddr, name: &str) -> Option<(String, Value)> {
-    let listed =
+fn serf_member(rpc: SocketAddr, name: &str) -> Option<(String, Value)> {
+    let output =
         Command::new("serf").args(["members", "-format=json", &format!("-rpc-addr={rpc}")]).output().unwrap();
-    let listed: Value = serde_json::from_slice(&listed.stdout).ok()?;
+    let listed: Value = serde_json::from_slice(&output.stdout).ok()?;
     let member = listed["members"].as_array()?.iter().find(|member| member["name"] == name)?;
     Some((member["status"].as_str()?.to_owned(), member["tags"].clone()))
 }
@@ -49,16 +50,18 @@ fn serf(rpc: SocketAddr, name: &str) -> Option<(String, Value)> {
 fn serf_lists_a_node_with_its_tags_and_sees_it_fail_and_leave() {
     run_interop(async {
         let host = host();
-        let (bind, rpc) = (free(host), free(host));
+        let bind = free_addr(host);
+        let rpc = free_addr(host);
         let agent = serf_agent("serf", bind, rpc, "-tag=role=web".into());
         // The versions of Serf's own protocol, which runs on top of memberlist.
         let delegate_version = VersionRange { min: 2, max: 5, current: 5 };
         let config = || Config { wire: Wire::HashiCorp, delegate_version, ..Config::local() };
-        let status = |name: &str, wanted: &str| serf(rpc, name).is_some_and(|(status, _)| status == wanted);
+        let status =
+            |name: &str, wanted: &str| serf_member(rpc, name).is_some_and(|(status, _)| status == wanted);
 
         let node = start("tagged", config(), bind).await;
         wait_until("Serf lists the node", || status("tagged", "alive")).await;
-        assert_eq!(serf(rpc, "tagged").unwrap().1, serde_json::json!({ "role": "cache" }));
+        assert_eq!(serf_member(rpc, "tagged").unwrap().1, serde_json::json!({ "role": "cache" }));
         assert_eq!(node.view().get("serf").unwrap().tags["role"], "web");
         node.shutdown().await;
         wait_until("Serf reports the node as failed", || status("tagged", "failed")).await;
@@ -68,8 +71,8 @@ fn serf_lists_a_node_with_its_tags_and_sees_it_fail_and_leave() {
         // false}.
         let node = start("polite", config(), bind).await;
         wait_until("Serf lists the node", || status("polite", "alive")).await;
-        let word = b"\0\x83\xa5LTime\x64\xa4Node\xa6polite\xa5Prune\xc2";
-        node.broadcast_bytes(Broadcast::new(&word[..])).unwrap().await.unwrap();
+        let leave_message = b"\0\x83\xa5LTime\x64\xa4Node\xa6polite\xa5Prune\xc2";
+        node.broadcast_bytes(Broadcast::new(&leave_message[..])).unwrap().await.unwrap();
         wait_until("Serf has received the leave message", || status("polite", "leaving")).await;
         node.leave(TIMEOUT).await.unwrap();
         wait_until("Serf reports the node as left", || status("polite", "left")).await;
@@ -85,7 +88,8 @@ fn serf_lists_a_node_with_its_tags_and_sees_it_fail_and_leave() {
         assert!(left.status.success());
         wait_until("Serf has left", || state() == Some(MemberState::Left)).await;
         drop(agent);
-        let (bind, rpc) = (free(host), free(host));
+        let bind = free_addr(host);
+        let rpc = free_addr(host);
         let again = serf_agent("again", bind, rpc, format!("-join={}", watcher.view().local().addr));
         let state = || watcher.view().get("again").map(|member| member.state);
         wait_until("Serf has joined", || state() == Some(MemberState::Alive)).await;
@@ -95,7 +99,7 @@ fn serf_lists_a_node_with_its_tags_and_sees_it_fail_and_leave() {
 }
 
 /// Returns the number of members that an Alertmanager reports.
-fn alertmanager(web: SocketAddr) -> Option<u32> {
+fn alertmanager_members(web: SocketAddr) -> Option<u32> {
     let text = try_http(web, "GET", "/metrics", "", "").ok()?.body;
     text.lines().find_map(|line| line.strip_prefix("alertmanager_cluster_members "))?.trim().parse().ok()
 }
@@ -104,7 +108,8 @@ fn alertmanager(web: SocketAddr) -> Option<u32> {
 fn alertmanager_counts_a_node_until_it_leaves_or_crashes() {
     run_interop(async {
         let host = host();
-        let (bind, web) = (free(host), free(host));
+        let bind = free_addr(host);
+        let web = free_addr(host);
         let dir = Directory::new();
         let settings = dir.write("settings.yml", "route:\n  receiver: none\nreceivers:\n- name: none\n");
         let mut command = Command::new("prometheus-alertmanager");
@@ -118,17 +123,17 @@ fn alertmanager_counts_a_node_until_it_leaves_or_crashes() {
             "--cluster.settle-timeout=1s".into(),
         ]);
         let mut process = Process::start(&mut command);
-        wait_until("Alertmanager runs", || alertmanager(web) == Some(1)).await;
+        wait_until("Alertmanager runs", || alertmanager_members(web) == Some(1)).await;
         let config = || Config { wire: Wire::HashiCorp, ..Config::local() };
 
         let leaving = start("leaving", config(), bind).await;
-        wait_until("Alertmanager counts the node", || alertmanager(web) == Some(2)).await;
+        wait_until("Alertmanager counts the node", || alertmanager_members(web) == Some(2)).await;
         leaving.leave(TIMEOUT).await.unwrap();
-        wait_until("Alertmanager has detected the leave", || alertmanager(web) == Some(1)).await;
+        wait_until("Alertmanager has detected the leave", || alertmanager_members(web) == Some(1)).await;
         let crashing = start("crashing", config(), bind).await;
-        wait_until("Alertmanager counts the node", || alertmanager(web) == Some(2)).await;
+        wait_until("Alertmanager counts the node", || alertmanager_members(web) == Some(2)).await;
         crashing.shutdown().await;
-        wait_until("Alertmanager has detected the crash", || alertmanager(web) == Some(1)).await;
+        wait_until("Alertmanager has detected the crash", || alertmanager_members(web) == Some(1)).await;
 
         let watcher = start("watcher", config(), bind).await;
         // Alertmanager picks a new name each time it starts.
@@ -139,7 +144,7 @@ fn alertmanager_counts_a_node_until_it_leaves_or_crashes() {
         wait_until("the node lists Alertmanager as alive", || is_there(MemberState::Alive)).await;
         // Alertmanager announces a leave only if it knows a peer, and it replies to a join before adding the
         // joining node.
-        wait_until("Alertmanager counts the node", || alertmanager(web) == Some(2)).await;
+        wait_until("Alertmanager counts the node", || alertmanager_members(web) == Some(2)).await;
         process.signal(Signal::SIGTERM);
         wait_until("Alertmanager has left", || is_there(MemberState::Left)).await;
         process.wait().unwrap();

@@ -39,7 +39,7 @@ const GO_FLAGS: &str = "-probe-interval 1s -probe-timeout 500ms -gossip-interval
 /// An application that forwards received broadcasts, because memberlist leaves forwarding to the application.
 struct App {
     node: Cluster,
-    heard: Rc<RefCell<Vec<Bytes>>>,
+    received: Rc<RefCell<Vec<Bytes>>>,
 }
 
 impl Actor for App {
@@ -49,11 +49,11 @@ impl Actor for App {
 impl Handler<UserBytes> for App {
     type Result = ();
     fn handle(&mut self, message: UserBytes, _: &mut Context<Self>) {
-        let known = self.heard.borrow().contains(&message.bytes);
-        if message.bytes.starts_with(b"b:") && !known {
+        let is_known = self.received.borrow().contains(&message.bytes);
+        if message.bytes.starts_with(b"b:") && !is_known {
             let _ = self.node.broadcast_bytes(Broadcast::new(message.bytes.clone()));
         }
-        self.heard.borrow_mut().push(message.bytes);
+        self.received.borrow_mut().push(message.bytes);
     }
 }
 
@@ -67,7 +67,7 @@ impl Handler<Export> for App {
 impl Handler<Merge> for App {
     type Result = ();
     fn handle(&mut self, merge: Merge, _: &mut Context<Self>) {
-        self.heard.borrow_mut().push(merge.state);
+        self.received.borrow_mut().push(merge.state);
     }
 }
 
@@ -78,7 +78,7 @@ impl SharedState for App {
 /// A node of this library.
 struct Node {
     cluster: Cluster,
-    heard: Rc<RefCell<Vec<Bytes>>>,
+    received: Rc<RefCell<Vec<Bytes>>>,
 }
 
 impl Node {
@@ -90,11 +90,11 @@ impl Node {
             builder = builder.keyring(ring.clone());
         }
         let cluster = builder.start().await.unwrap();
-        let heard = Rc::<RefCell<Vec<Bytes>>>::default();
-        let app = App { node: cluster.clone(), heard: heard.clone() }.start();
+        let received = Rc::<RefCell<Vec<Bytes>>>::default();
+        let app = App { node: cluster.clone(), received: received.clone() }.start();
         cluster.serve_bytes(app.clone().recipient()).unwrap().detach();
         cluster.share(app).unwrap().detach();
-        Self { cluster, heard }
+        Self { cluster, received }
     }
 
     fn addr(&self) -> String {
@@ -107,7 +107,7 @@ impl Node {
 
     async fn wait_for_message(&self, text: &[u8]) {
         wait_until(&format!("a node receives {:?} bytes", text.len()), || {
-            self.heard.borrow().iter().any(|bytes| *bytes == *text)
+            self.received.borrow().iter().any(|bytes| *bytes == *text)
         })
         .await;
     }
@@ -130,51 +130,57 @@ struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    fn new(label: &'static str, key: usize, flags: &str, config: Config) -> Self {
-        let mut flags: Vec<String> = [GO_FLAGS, flags].join(" ").split_whitespace().map(Into::into).collect();
+    /// `key_len` is the size of the key in bytes, or 0 for a cluster without encryption.
+    fn new(label: &'static str, key_len: u8, extra_flags: &str, config: Config) -> Self {
         let host = host();
+        let mut flags: Vec<String> =
+            [GO_FLAGS, extra_flags].join(" ").split_whitespace().map(Into::into).collect();
         flags.extend(["-label".into(), label.into(), "-bind".into(), format!("{host}:0")]);
-        let bytes: Vec<u8> = (0..key as u8).collect();
-        let ring = (key > 0).then(|| Keyring::new(Key::from_bytes(&bytes).unwrap()));
-        if key > 0 {
-            flags.extend(["-key".into(), hex::encode(&bytes)]);
+
+        let mut ring = None;
+        if key_len > 0 {
+            let key: Vec<u8> = (0..key_len).collect();
+            ring = Some(Keyring::new(Key::from_bytes(&key).unwrap()));
+            flags.extend(["-key".into(), hex::encode(&key)]);
         }
         Self { host, config, label, ring, flags }
     }
 }
 
 /// Starts three Rust nodes and three Go nodes, and joins each through a node of the other implementation.
-async fn meet(options: &ClusterOptions) -> ([Node; 3], [GoNode; 3]) {
-    let ours = async |i| Node::start(&format!("rust-{i}"), options).await;
-    let ours = [ours(0).await, ours(1).await, ours(2).await];
-    let theirs = async |i| GoNode::start(&format!("go-{i}"), &options.flags).await;
-    let mut theirs = [theirs(0).await, theirs(1).await, theirs(2).await];
+async fn form_cluster(options: &ClusterOptions) -> ([Node; 3], [GoNode; 3]) {
+    let start_rust = async |i| Node::start(&format!("rust-{i}"), options).await;
+    let rust_nodes = [start_rust(0).await, start_rust(1).await, start_rust(2).await];
+    let start_go = async |i| GoNode::start(&format!("go-{i}"), &options.flags).await;
+    let mut go_nodes = [start_go(0).await, start_go(1).await, start_go(2).await];
+
     for i in 0..3 {
         if i > 0 {
-            let joined = ours[i].cluster.join(&[&theirs[i - 1].addr.to_string()]).await.unwrap();
-            assert_eq!(joined.reached[0].name(), theirs[i - 1].name);
+            let joined = rust_nodes[i].cluster.join(&[&go_nodes[i - 1].addr.to_string()]).await.unwrap();
+            assert_eq!(joined.reached[0].name(), go_nodes[i - 1].name);
         }
-        let answer = theirs[i].tell(&format!("join {}", ours[i].addr())).await;
+        let answer = go_nodes[i].tell(&format!("join {}", rust_nodes[i].addr())).await;
         assert_eq!(answer["contacted"], 1);
     }
-    for node in &ours {
+
+    for node in &rust_nodes {
         wait_until("a node sees all members", || node.cluster.view().alive_count() == 6).await;
     }
-    for partner in &mut theirs {
-        sees(partner, |seen| seen.len() == 6).await;
+    for go_node in &mut go_nodes {
+        wait_for_members(go_node, |seen| seen.len() == 6).await;
     }
-    (ours, theirs)
+    (rust_nodes, go_nodes)
 }
 
-/// Waits until the names of the members that a Go node considers alive satisfy `holds`.
-async fn sees(partner: &mut GoNode, holds: impl Fn(&BTreeSet<String>) -> bool) {
+/// Waits until the names of the members that a Go node considers alive satisfy `is_expected`.
+async fn wait_for_members(go_node: &mut GoNode, is_expected: impl Fn(&BTreeSet<String>) -> bool) {
     let start = Instant::now();
     loop {
-        let seen: BTreeSet<_> = partner.members().await.into_iter().map(|(name, _)| name).collect();
-        if holds(&seen) {
+        let seen: BTreeSet<_> = go_node.members().await.into_iter().map(|(name, _)| name).collect();
+        if is_expected(&seen) {
             return;
         }
-        assert!(start.elapsed() < TIMEOUT, "{} sees {seen:?}", partner.name);
+        assert!(start.elapsed() < TIMEOUT, "{} sees {seen:?}", go_node.name);
         sleep(ms(20)).await;
     }
 }
@@ -184,93 +190,122 @@ async fn sees(partner: &mut GoNode, holds: impl Fn(&BTreeSet<String>) -> bool) {
 fn check_mixed_cluster(options: impl FnOnce() -> ClusterOptions) {
     run_interop(async {
         let options = options();
-        let (ours, mut theirs) = meet(&options).await;
+        let (rust_nodes, mut go_nodes) = form_cluster(&options).await;
 
-        ours[1].cluster.set_meta("of rust".into()).await.unwrap();
-        theirs[1].tell("meta of go").await;
-        for partner in &mut theirs {
-            let wanted = |event: &serde_json::Value| event["name"] == "rust-1" && event["meta"] == "of rust";
-            partner.wait("sees metadata", wanted).await;
-        }
-        for node in &ours {
-            let meta = || node.cluster.view().get("go-1").unwrap().meta.clone();
-            wait_until("a node sees metadata", || meta() == "of go").await;
-        }
-
-        let id = ours[0].cluster.view().get("go-0").unwrap().id.clone();
-        let peer = ours[0].cluster.peer(&id).unwrap();
-        peer.send_bytes("over a stream".into()).unwrap().await.unwrap();
-        peer.cast_bytes("in a packet".into()).unwrap();
-        peer.send_bytes(vec![b'x'; 180_000].into()).unwrap().await.unwrap();
-        theirs[0].wait_for_message("over a stream").await;
-        theirs[0].wait_for_message("in a packet").await;
-        theirs[0].wait("receives the large message", |event| event["len"] == 180_000).await;
-        theirs[0].tell("send rust-0 over a stream").await;
-        theirs[0].tell("cast rust-0 in a packet").await;
-        theirs[0].tell("send-size rust-0 180000").await;
-        for bytes in [&b"over a stream"[..], b"in a packet", &[b'x'; 180_000]] {
-            ours[0].wait_for_message(bytes).await;
-        }
-
-        ours[2].cluster.broadcast_bytes(Broadcast::new("b:of rust")).unwrap();
-        theirs[2].tell("broadcast of go").await;
-        for partner in &mut theirs[..2] {
-            partner.wait_for_message("b:of rust").await;
-        }
-        for node in &ours[..2] {
-            node.wait_for_message(b"b:of go").await;
-        }
-
-        // Push/pull also carries application state.
-        theirs[0].tell("state state of go-0").await;
-        let merged = |event: &serde_json::Value| {
-            event["event"] == "merge"
-                && event["text"].as_str().is_some_and(|text| text.starts_with("state of rust-"))
-        };
-        theirs[0].wait("merges a state", merged).await;
-        wait_until("a node merges the state", || {
-            ours.iter().any(|node| node.heard.borrow().iter().any(|state| state == "state of go-0"))
-        })
-        .await;
-
-        // Drop all datagrams between two nodes for ten probe intervals, in which each probes the other.
-        // Indirect probes and the TCP fallback must prevent any suspicion.
-        let incarnations = || {
-            let of = |name: &str| ours[1].cluster.view().get(name).unwrap().incarnation;
-            [of("rust-0"), of("go-0")]
-        };
-        let before = incarnations();
-        ours[0].cluster.faults().with(&theirs[0].addr).unwrap().loss(1.0);
-        sleep(10 * config().probe_interval).await;
-        assert_eq!(incarnations(), before, "a node had to refute a suspicion");
+        check_metadata(&rust_nodes, &mut go_nodes).await;
+        check_direct_messages(&rust_nodes, &mut go_nodes).await;
+        check_broadcasts(&rust_nodes, &mut go_nodes).await;
+        check_application_state(&rust_nodes, &mut go_nodes).await;
 
         // The packet loss continues while other nodes crash.
-        ours[2].cluster.shutdown().await;
-        for partner in &mut theirs {
-            let dead = |e: &serde_json::Value| e["event"] == "leave" && e["name"] == "rust-2";
-            assert_eq!(partner.wait("sees a crash", dead).await["state"], "dead");
-        }
-        let [rest @ .., crashed] = theirs;
-        drop(crashed);
-        for node in &ours[..2] {
-            wait_until("a node sees a crash", || node.state("go-2") == Some(MemberState::Dead)).await;
-        }
+        check_packet_loss(&rust_nodes, &go_nodes).await;
+        let surviving_go_nodes = check_crashes(&rust_nodes, go_nodes).await;
+        rust_nodes[0].cluster.faults().heal("go-0").unwrap();
 
-        ours[0].cluster.faults().heal("go-0").unwrap();
-
-        let [mut staying, mut leaving] = rest;
-        ours[1].cluster.leave(TIMEOUT).await.unwrap();
-        let left = |e: &serde_json::Value| e["event"] == "leave" && e["name"] == "rust-1";
-        assert_eq!(staying.wait("sees a leave", left).await["state"], "left");
-        leaving.tell("leave").await;
-        wait_until("a node sees a leave", || ours[0].state("go-1") == Some(MemberState::Left)).await;
-        sees(&mut staying, |seen| seen.len() == 2).await;
-        // Gossip may have reached the partners before this node.
-        for (name, state) in [("rust-1", MemberState::Left), ("rust-2", MemberState::Dead)] {
-            wait_until("a node sees that a Rust node is gone", || ours[0].state(name) == Some(state)).await;
-        }
-        assert_eq!(ours[0].cluster.view().alive_count(), 2);
+        check_leaves(&rust_nodes, surviving_go_nodes).await;
     });
+}
+
+async fn check_metadata(rust_nodes: &[Node; 3], go_nodes: &mut [GoNode; 3]) {
+    rust_nodes[1].cluster.set_meta("of rust".into()).await.unwrap();
+    go_nodes[1].tell("meta of go").await;
+    for go_node in go_nodes {
+        let wanted = |event: &serde_json::Value| event["name"] == "rust-1" && event["meta"] == "of rust";
+        go_node.wait("sees metadata", wanted).await;
+    }
+    for node in rust_nodes {
+        let meta = || node.cluster.view().get("go-1").unwrap().meta.clone();
+        wait_until("a node sees metadata", || meta() == "of go").await;
+    }
+}
+
+async fn check_direct_messages(rust_nodes: &[Node; 3], go_nodes: &mut [GoNode; 3]) {
+    let id = rust_nodes[0].cluster.view().get("go-0").unwrap().id.clone();
+    let peer = rust_nodes[0].cluster.peer(&id).unwrap();
+    peer.send_bytes("over a stream".into()).unwrap().await.unwrap();
+    peer.cast_bytes("in a packet".into()).unwrap();
+    peer.send_bytes(vec![b'x'; 180_000].into()).unwrap().await.unwrap();
+    go_nodes[0].wait_for_message("over a stream").await;
+    go_nodes[0].wait_for_message("in a packet").await;
+    go_nodes[0].wait("receives the large message", |event| event["len"] == 180_000).await;
+
+    go_nodes[0].tell("send rust-0 over a stream").await;
+    go_nodes[0].tell("cast rust-0 in a packet").await;
+    go_nodes[0].tell("send-size rust-0 180000").await;
+    for bytes in [&b"over a stream"[..], b"in a packet", &[b'x'; 180_000]] {
+        rust_nodes[0].wait_for_message(bytes).await;
+    }
+}
+
+async fn check_broadcasts(rust_nodes: &[Node; 3], go_nodes: &mut [GoNode; 3]) {
+    rust_nodes[2].cluster.broadcast_bytes(Broadcast::new("b:of rust")).unwrap();
+    go_nodes[2].tell("broadcast of go").await;
+    for go_node in &mut go_nodes[..2] {
+        go_node.wait_for_message("b:of rust").await;
+    }
+    for node in &rust_nodes[..2] {
+        node.wait_for_message(b"b:of go").await;
+    }
+}
+
+/// Push/pull also carries application state.
+async fn check_application_state(rust_nodes: &[Node; 3], go_nodes: &mut [GoNode; 3]) {
+    go_nodes[0].tell("state state of go-0").await;
+    let merged = |event: &serde_json::Value| {
+        event["event"] == "merge"
+            && event["text"].as_str().is_some_and(|text| text.starts_with("state of rust-"))
+    };
+    go_nodes[0].wait("merges a state", merged).await;
+    wait_until("a node merges the state", || {
+        rust_nodes.iter().any(|node| node.received.borrow().iter().any(|state| state == "state of go-0"))
+    })
+    .await;
+}
+
+/// Drops all datagrams between `rust-0` and `go-0`, and waits for ten probe intervals, in which each probes
+/// the other. Indirect probes and the TCP fallback must prevent any suspicion.
+async fn check_packet_loss(rust_nodes: &[Node; 3], go_nodes: &[GoNode; 3]) {
+    let incarnations = || {
+        let of = |name: &str| rust_nodes[1].cluster.view().get(name).unwrap().incarnation;
+        [of("rust-0"), of("go-0")]
+    };
+    let before = incarnations();
+    rust_nodes[0].cluster.faults().with(&go_nodes[0].addr).unwrap().loss(1.0);
+    sleep(10 * config().probe_interval).await;
+    assert_eq!(incarnations(), before, "a node had to refute a suspicion");
+}
+
+/// Crashes `rust-2` and `go-2`, and returns the other Go nodes.
+async fn check_crashes(rust_nodes: &[Node; 3], mut go_nodes: [GoNode; 3]) -> [GoNode; 2] {
+    rust_nodes[2].cluster.shutdown().await;
+    for go_node in &mut go_nodes {
+        let dead = |event: &serde_json::Value| event["event"] == "leave" && event["name"] == "rust-2";
+        assert_eq!(go_node.wait("sees a crash", dead).await["state"], "dead");
+    }
+
+    let [survivors @ .., crashed] = go_nodes;
+    drop(crashed);
+    for node in &rust_nodes[..2] {
+        wait_until("a node sees a crash", || node.state("go-2") == Some(MemberState::Dead)).await;
+    }
+    survivors
+}
+
+/// Makes `rust-1` and `go-1` leave, so that only `rust-0` and `go-0` remain.
+async fn check_leaves(rust_nodes: &[Node; 3], go_nodes: [GoNode; 2]) {
+    let [mut staying, mut leaving] = go_nodes;
+    rust_nodes[1].cluster.leave(TIMEOUT).await.unwrap();
+    let left = |event: &serde_json::Value| event["event"] == "leave" && event["name"] == "rust-1";
+    assert_eq!(staying.wait("sees a leave", left).await["state"], "left");
+    leaving.tell("leave").await;
+    wait_until("a node sees a leave", || rust_nodes[0].state("go-1") == Some(MemberState::Left)).await;
+    wait_for_members(&mut staying, |seen| seen.len() == 2).await;
+
+    // Gossip may have reached the Go nodes before this node.
+    for (name, state) in [("rust-1", MemberState::Left), ("rust-2", MemberState::Dead)] {
+        wait_until("a node sees that a Rust node is gone", || rust_nodes[0].state(name) == Some(state)).await;
+    }
+    assert_eq!(rust_nodes[0].cluster.view().alive_count(), 2);
 }
 
 #[test]
@@ -325,13 +360,13 @@ fn the_longest_message_arrives_and_a_longer_one_is_refused() {
                 Config { compress_streams: false, tcp_timeout: Config::lan().tcp_timeout, ..config() };
             let options = ClusterOptions::new("", key, "-profile lan", config);
             let node = Node::start("rust", &options).await;
-            let mut partner = GoNode::start("go", &options.flags).await;
-            node.cluster.join(&[&partner.addr.to_string()]).await.unwrap();
+            let mut go_node = GoNode::start("go", &options.flags).await;
+            node.cluster.join(&[&go_node.addr.to_string()]).await.unwrap();
             let peer = node.cluster.peer(&node.cluster.view().get("go").unwrap().id).unwrap();
             let refused = peer.send_bytes(vec![b'x'; longest + 1].into()).err();
             assert_eq!(refused, Some(SendError::TooLarge { len: longest + 1, max: longest }));
             peer.send_bytes(vec![b'x'; longest].into()).unwrap().await.unwrap();
-            partner.wait("receives the longest message", |event| event["len"] == longest).await;
+            go_node.wait("receives the longest message", |event| event["len"] == longest).await;
         }
     });
 }
@@ -348,8 +383,8 @@ fn departed_members_with_an_incompatible_version_do_not_block_a_join() {
         let old = [&options.flags[..], &["-delegate-protocol".into(), "1".into()]].concat();
         let [mut leaves, mut crashes] =
             [GoNode::start("leaves", &old).await, GoNode::start("crashes", &old).await];
-        for partner in [&mut leaves, &mut crashes] {
-            partner.tell(&format!("join {}", node.addr())).await;
+        for go_node in [&mut leaves, &mut crashes] {
+            go_node.tell(&format!("join {}", node.addr())).await;
         }
         wait_until("all nodes have joined", || node.cluster.view().alive_count() == 3).await;
         leaves.tell("leave").await;
@@ -363,7 +398,7 @@ fn departed_members_with_an_incompatible_version_do_not_block_a_join() {
             .await;
             let mut joiner = GoNode::start(name, &options.flags).await;
             joiner.tell(&format!("join {}", node.addr())).await;
-            sees(&mut joiner, |seen| seen.len() == 2).await;
+            wait_for_members(&mut joiner, |seen| seen.len() == 2).await;
             joiner.tell("leave").await;
         }
     });
@@ -373,34 +408,35 @@ fn departed_members_with_an_incompatible_version_do_not_block_a_join() {
 fn key_rotation_under_traffic_loses_no_member() {
     run_interop(async {
         let options = ClusterOptions::new("", 16, "", config());
-        let (ours, mut theirs) = meet(&options).await;
+        let (rust_nodes, mut go_nodes) = form_cluster(&options).await;
         // All Rust nodes share this keyring.
-        let (ring, old) = (options.ring.clone().unwrap(), options.ring.clone().unwrap().list().remove(0));
+        let ring = options.ring.clone().unwrap();
+        let old = ring.list().remove(0);
         let new = Key::from_bytes(&[9; 32]).unwrap();
-        let words = [("key-add", &new), ("key-use", &new), ("key-remove", &old)];
-        for (step, (word, key)) in words.into_iter().enumerate() {
-            let ours_first = step % 2 == 0;
-            for turn in [ours_first, !ours_first] {
-                if turn {
+        let commands = [("key-add", &new), ("key-use", &new), ("key-remove", &old)];
+        for (step, (command, key)) in commands.into_iter().enumerate() {
+            let is_rust_first = step % 2 == 0;
+            for is_rust_turn in [is_rust_first, !is_rust_first] {
+                if is_rust_turn {
                     match step {
                         0 => ring.install(new.clone()).unwrap(),
                         1 => ring.use_key(&new).unwrap(),
                         _ => ring.remove(&old).unwrap(),
                     }
                 } else {
-                    for partner in &mut theirs {
-                        partner.tell(&format!("{word} {}", hex::encode(key.as_bytes()))).await;
+                    for go_node in &mut go_nodes {
+                        go_node.tell(&format!("{command} {}", hex::encode(key.as_bytes()))).await;
                     }
                 }
-                let text = format!("b:{word} {turn}");
-                ours[0].cluster.broadcast_bytes(Broadcast::new(text.clone())).unwrap();
-                for partner in &mut theirs {
-                    partner.wait_for_message(&text).await;
+                let text = format!("b:{command} {is_rust_turn}");
+                rust_nodes[0].cluster.broadcast_bytes(Broadcast::new(text.clone())).unwrap();
+                for go_node in &mut go_nodes {
+                    go_node.wait_for_message(&text).await;
                 }
                 sleep(5 * config().probe_interval).await;
             }
         }
-        for node in &ours {
+        for node in &rust_nodes {
             let view = node.cluster.view();
             assert!(view.alive_count() == 6 && view.alive().all(|member| member.incarnation == 1));
         }
@@ -413,43 +449,48 @@ fn a_minute_of_joins_and_leaves_ends_in_agreement() {
         // Frequent probes, because dozens of nodes crash. A false death does not prevent the final agreement.
         let config = Config { probe_interval: ms(200), probe_timeout: ms(100), ..config() };
         let options = ClusterOptions::new("", 0, "-probe-interval 200ms -probe-timeout 100ms", config);
-        let (ours, theirs) = meet(&options).await;
-        let (mut ours, mut theirs) = (Vec::from(ours), Vec::from(theirs));
+        let (rust_nodes, go_nodes) = form_cluster(&options).await;
+        let mut rust_nodes = Vec::from(rust_nodes);
+        let mut go_nodes = Vec::from(go_nodes);
+
         let start = Instant::now();
         for round in 3.. {
             if start.elapsed() >= Duration::from_secs(60) {
                 break;
             }
-            let (rust, go) = (format!("rust-{round}"), format!("go-{round}"));
-            let node = Node::start(&rust, &options).await;
-            node.cluster.join(&[&theirs[0].addr.to_string()]).await.unwrap();
-            ours.push(node);
-            let mut partner = GoNode::start(&go, &options.flags).await;
-            partner.tell(&format!("join {}", ours[0].addr())).await;
-            theirs.push(partner);
+
+            let node = Node::start(&format!("rust-{round}"), &options).await;
+            node.cluster.join(&[&go_nodes[0].addr.to_string()]).await.unwrap();
+            rust_nodes.push(node);
+            let mut go_node = GoNode::start(&format!("go-{round}"), &options.flags).await;
+            go_node.tell(&format!("join {}", rust_nodes[0].addr())).await;
+            go_nodes.push(go_node);
+
             // The first node of each implementation stays. In every second round, the departing nodes crash
             // instead of leaving.
-            let (node, mut partner) = (ours.remove(1), theirs.remove(1));
+            let node = rust_nodes.remove(1);
+            let mut go_node = go_nodes.remove(1);
             if round % 2 == 0 {
                 node.cluster.leave(TIMEOUT).await.unwrap();
-                partner.tell("leave").await;
+                go_node.tell("leave").await;
             }
             node.cluster.shutdown().await;
-            drop(partner);
+            drop(go_node);
             sleep(ms(500)).await;
         }
-        let expected: BTreeSet<String> = ours
+
+        let expected: BTreeSet<String> = rust_nodes
             .iter()
             .map(|node| node.cluster.view().local().name().to_owned())
-            .chain(theirs.iter().map(|partner| partner.name.clone()))
+            .chain(go_nodes.iter().map(|go_node| go_node.name.clone()))
             .collect();
-        for node in &ours {
+        for node in &rust_nodes {
             let name = |member: &Arc<Member>| member.name().to_owned();
             let seen = || node.cluster.view().alive().map(name).collect::<BTreeSet<_>>();
             wait_until("a node sees exactly the running members", || seen() == expected).await;
         }
-        for partner in &mut theirs {
-            sees(partner, |seen| *seen == expected).await;
+        for go_node in &mut go_nodes {
+            wait_for_members(go_node, |seen| *seen == expected).await;
         }
     });
 }

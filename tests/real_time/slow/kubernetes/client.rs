@@ -42,32 +42,21 @@ impl Mock {
     /// Without a response, the server keeps its connections open and stays unresponsive.
     async fn start(test: &str, response: Option<String>) -> Self {
         let authority = Authority::new();
-        let own = authority.sign(&["127.0.0.1"], |_| ());
+        let certificate = authority.sign(&["127.0.0.1"], |_| ());
         #[allow(deprecated)]
         let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
-            .with_single_cert(own.chain.clone(), own.key());
+            .with_single_cert(certificate.chain.clone(), certificate.key());
         let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let connections = Arc::<AtomicUsize>::default();
-        let count = connections.clone();
         #[expect(clippy::disallowed_methods, reason = "the simulated server is not part of a node")]
-        actix_rt::spawn(async move {
-            let mut unanswered = Vec::new();
-            while let Ok((stream, _)) = listener.accept().await {
-                count.fetch_add(1, SeqCst);
-                let Ok(stream) = acceptor.accept(stream).await else { continue };
-                let mut stream = BufReader::new(stream);
-                while let Ok(3..) = stream.read_line(&mut String::new()).await {}
-                match &response {
-                    Some(text) => _ = (stream.write_all(text.as_bytes()).await, stream.flush().await),
-                    None => unanswered.push(stream),
-                }
-            }
-        });
+        actix_rt::spawn(serve(listener, acceptor, response, connections.clone()));
+
         let credentials = credentials(test, &authority);
         let lease_store = KubernetesLeaseStore::with_server("shop", &url, &credentials).unwrap();
         Self { lease_store, credentials, authority, connections }
@@ -75,6 +64,31 @@ impl Mock {
 
     async fn error(&self) -> String {
         self.lease_store.read("a").await.unwrap_err().to_string()
+    }
+}
+
+async fn serve(
+    listener: TcpListener,
+    acceptor: TlsAcceptor,
+    response: Option<String>,
+    connections: Arc<AtomicUsize>,
+) {
+    let mut unanswered = Vec::new();
+    while let Ok((stream, _)) = listener.accept().await {
+        connections.fetch_add(1, SeqCst);
+        let Ok(stream) = acceptor.accept(stream).await else { continue };
+
+        // The request's head ends with an empty line, which has two bytes.
+        let mut stream = BufReader::new(stream);
+        while let Ok(3..) = stream.read_line(&mut String::new()).await {}
+
+        match &response {
+            Some(text) => {
+                let _ = stream.write_all(text.as_bytes()).await;
+                let _ = stream.flush().await;
+            }
+            None => unanswered.push(stream),
+        }
     }
 }
 
@@ -90,7 +104,8 @@ fn invalid_configuration_is_explained_without_secrets() {
             "{url}: {error}"
         );
     };
-    let (url, token) = ("https://127.0.0.1:1", ("token", "herring"));
+    let url = "https://127.0.0.1:1";
+    let token = ("token", "herring");
     for application in ["", "Shop", "a.b", "shop-"] {
         assert_fails(application, url, token, "the application name must");
     }

@@ -57,7 +57,7 @@ fn accounts_lose_nothing_through_a_token_rotation_and_an_api_server_restart() {
     let after_restart = number();
     wait_until("a host writes with the new token", || number() > after_restart);
     // The cluster has settled when all accounts have accepted deposits for three seconds.
-    receiver.try_iter().for_each(drop);
+    while receiver.try_recv().is_ok() {}
     wait_for("settled");
 
     run.signal(Signal::SIGINT);
@@ -117,17 +117,24 @@ impl Handler<GetToken> for Account {
     }
 }
 
-struct Hosts(Vec<(Cluster, Services, Keyed)>);
+struct Host {
+    node: Cluster,
+    _services: Services,
+    keyed: Keyed,
+}
+
+struct Hosts(Vec<Host>);
 
 impl Hosts {
     async fn start(namespace: &Namespace) -> Self {
-        let mut hosts = Self(Vec::new());
+        let mut hosts: Vec<Host> = Vec::new();
         for name in ["a", "b", "c"] {
             let builder = Cluster::builder(name).config(patient()).bind_addr("127.0.0.1:0");
             let node = builder.start().await.unwrap();
-            if let Some((seed, ..)) = hosts.0.first() {
-                node.join(&[&seed.view().local().addr.to_string()]).await.unwrap();
+            if let Some(seed) = hosts.first() {
+                node.join(&[&seed.node.view().local().addr.to_string()]).await.unwrap();
             }
+
             let services = Services::start(&node).await.unwrap();
             let keyed = services
                 .fenced(namespace.lease_store())
@@ -135,13 +142,13 @@ impl Hosts {
                 .handles::<GetToken>()
                 .start()
                 .unwrap();
-            hosts.0.push((node, services, keyed));
+            hosts.push(Host { node, _services: services, keyed });
         }
-        hosts
+        Self(hosts)
     }
 
     async fn token(&self, key: usize) -> Result<u64, String> {
-        let (.., keyed) = &self.0[0];
+        let keyed = &self.0[0].keyed;
         let token = keyed.at(&key.to_string()).ask(&GetToken, Duration::from_secs(2)).await;
         token.map_err(|error| error.to_string())
     }
@@ -159,7 +166,7 @@ impl Hosts {
     }
 
     async fn stop(self) {
-        join_all(self.0.iter().map(|(node, ..)| node.shutdown())).await;
+        join_all(self.0.iter().map(|host| host.node.shutdown())).await;
     }
 }
 

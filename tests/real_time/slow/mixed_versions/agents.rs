@@ -39,14 +39,14 @@ impl Mixed {
         let program =
             if self.old.contains(&number) { &self.released[number] } else { &programs::agent().into() };
         let file = self.rejoin_file(number);
-        let more = ["--key", KEY, "--rejoin-file", file.to_str().unwrap()];
-        self.agents.start(number, program, seed, &[&more[..], &DETECTING].concat());
+        let options = ["--key", KEY, "--rejoin-file", file.to_str().unwrap()];
+        self.agents.start(number, program, seed, &[&options[..], &DETECTING].concat());
     }
 
     /// Waits until all peers report that a newly started agent has joined.
-    fn joins(&mut self, number: usize, from: usize) {
-        let all = others(all_agents(), number);
-        self.agents.wait(&format!("{} joined", name(number)), from, all, NEWS, about(number, &["joined"]));
+    fn wait_for_join(&mut self, number: usize, from: usize) {
+        let peers = others(all_agents(), number);
+        self.agents.wait(&format!("{} joined", name(number)), from, peers, NEWS, about(number, &["joined"]));
     }
 
     /// Kills an agent and waits until all peers declare it dead.
@@ -72,7 +72,7 @@ impl Mixed {
     fn restart(&mut self, number: usize, seed: Option<usize>) {
         let from = self.agents.now();
         self.start(number, seed);
-        self.joins(number, from);
+        self.wait_for_join(number, from);
     }
 }
 
@@ -104,7 +104,7 @@ fn upgrade(versions: [&str; 4]) {
         mixed.start(number, seed);
     }
     for number in all_agents() {
-        mixed.joins(number, 0);
+        mixed.wait_for_join(number, 0);
     }
     for number in all_agents() {
         mixed.agents.broadcast(number, &format!("{number} speaks"), others(all_agents(), number));

@@ -39,59 +39,55 @@ struct Mixed {
 impl Mixed {
     /// Starts a node. A node without a seed reads the key and its peers from its files, unless it is the
     /// first node.
-    fn start(&mut self, number: usize, old: bool, seed: Option<usize>) {
-        let program = if old { &self.released } else { &helper("registry") };
+    fn start(&mut self, number: usize, is_released: bool, seed: Option<usize>) {
+        let program = if is_released { &self.released } else { &helper("registry") };
         let [keys, members] = ["keys", "members"].map(|what| file(&self.dir, number, what));
-        let mut more =
+        let mut options =
             vec!["--keyring-file", keys.to_str().unwrap(), "--rejoin-file", members.to_str().unwrap()];
         if seed.is_some() || self.running.is_empty() {
-            more.extend(["--key", KEY]);
+            options.extend(["--key", KEY]);
         }
         if !self.is_patient {
-            more.extend(DETECTING);
+            options.extend(DETECTING);
         }
-        self.agents.start(number, program, seed, &more);
-        self.running.insert(number, old);
+        self.agents.start(number, program, seed, &options);
+        self.running.insert(number, is_released);
     }
 
     /// Returns the entries that each running node printed most recently.
     fn entries(&mut self) -> BTreeMap<usize, BTreeSet<String>> {
-        let all = self.agents.said(0, "entries").into_iter();
-        let names = |line: Value| serde_json::from_value(line["entries"].clone()).unwrap();
-        let last: BTreeMap<_, _> = all.map(|(number, line)| (number, names(line))).collect();
-        last.into_iter().filter(|(number, _)| self.running.contains_key(number)).collect()
+        let lines = self.agents.said(0, "entries").into_iter();
+        let entries_in = |line: Value| serde_json::from_value(line["entries"].clone()).unwrap();
+        let mut latest: BTreeMap<_, _> = lines.map(|(number, line)| (number, entries_in(line))).collect();
+        latest.retain(|number, _| self.running.contains_key(number));
+        latest
     }
 
     /// Makes all nodes claim a name, then waits until they agree on one holder and on the running nodes'
     /// actors and subscriptions.
-    fn agree(&mut self, when: &str, within: Duration) {
+    fn wait_for_agreement(&mut self, when: &str, within: Duration) {
         let expected: BTreeSet<_> = self
             .running
             .keys()
             .flat_map(|number| ["desk", "news"].map(|entry| format!("{entry}@{}", name(*number))))
             .collect();
+
         let begin = Instant::now();
-        let mut since = None;
+        let mut agreed_since: Option<Instant> = None;
         loop {
             let entries = self.entries();
-            let leaders =
-                |one: &BTreeSet<String>| -> Vec<String> { one.difference(&expected).cloned().collect() };
-            let one = entries.values().next().cloned().unwrap_or_default();
-            let agreed = entries.len() == self.running.len()
-                && entries.values().all(|other| *other == one)
-                && expected.is_subset(&one)
-                && matches!(&leaders(&one)[..], [leader] if leader.starts_with("leader@"));
-            match since {
-                _ if !agreed => {
-                    since = None;
-                    // Nodes that lost the name or failed to claim it retry.
-                    for number in self.running.keys() {
-                        self.agents.tell(*number, "claim");
-                    }
+            if entries.len() == self.running.len() && is_agreement(&entries, &expected) {
+                match agreed_since {
+                    None => agreed_since = Some(Instant::now()),
+                    Some(since) if since.elapsed() >= STABLE_PERIOD => break,
+                    Some(_) => {}
                 }
-                None => since = Some(Instant::now()),
-                Some(since) if since.elapsed() >= STABLE_PERIOD => break,
-                Some(_) => {}
+            } else {
+                agreed_since = None;
+                // Nodes that lost the name or failed to claim it retry.
+                for number in self.running.keys() {
+                    self.agents.tell(*number, "claim");
+                }
             }
             assert!(begin.elapsed() < within, "{when}: the nodes do not agree: {entries:#?}");
             sleep(Duration::from_millis(100));
@@ -101,7 +97,7 @@ impl Mixed {
 
     /// Makes each node ask the actors of all nodes and publish messages. Checks that every node receives each
     /// message or is notified that it missed the message.
-    fn talk(&mut self) {
+    fn exchange_messages(&mut self) {
         self.rounds += 1;
         let from = self.agents.now();
         let round = self.rounds;
@@ -115,30 +111,39 @@ impl Mixed {
         let names: Value = running.iter().map(|number| name(*number)).collect();
         let answered = |line: &Value| line["event"] == "answers" && line["answers"] == names;
         self.agents.wait("all desks have answered", from, running.clone(), NEWS, answered);
+        self.wait_for_topic_messages(from, &running);
+    }
 
+    /// Waits until each node has received or missed all messages of this round, and has received some from
+    /// each publisher. `from` is the position in the output at which the round began.
+    fn wait_for_topic_messages(&mut self, from: usize, running: &[usize]) {
         let begin = Instant::now();
         loop {
-            let mut heard: BTreeMap<(usize, String), Vec<String>> = BTreeMap::new();
+            let mut received: BTreeMap<(usize, String), Vec<String>> = BTreeMap::new();
             for (number, line) in self.agents.said(from, "news") {
                 let text = |field: &str| line[field].as_str().unwrap().to_owned();
-                heard.entry((number, text("from"))).or_default().push(text("text"));
+                received.entry((number, text("from"))).or_default().push(text("text"));
             }
+
             let mut count: BTreeMap<usize, usize> = BTreeMap::new();
-            for ((number, from), texts) in &heard {
-                assert!(texts.is_sorted_by(|one, next| one < next), "{number} from {from}: {texts:?}");
+            for ((number, publisher), texts) in &received {
+                assert!(texts.is_sorted_by(|text, next| text < next), "{number} from {publisher}: {texts:?}");
                 *count.entry(*number).or_default() += texts.len();
             }
             for (number, line) in self.agents.said(from, "missed") {
                 *count.entry(number).or_default() +=
                     usize::try_from(line["count"].as_u64().unwrap()).unwrap();
             }
-            let all = running.len() * MESSAGES_PER_ROUND;
-            if heard.len() == running.len().pow(2) && running.iter().all(|number| count[number] == all) {
+
+            let expected = running.len() * MESSAGES_PER_ROUND;
+            if received.len() == running.len().pow(2)
+                && running.iter().all(|number| count[number] == expected)
+            {
                 break;
             }
             assert!(
                 begin.elapsed() < NEWS,
-                "expected {all} received or missed messages per node, got {count:?}"
+                "expected {expected} received or missed messages per node, got {count:?}"
             );
             sleep(Duration::from_millis(20));
         }
@@ -146,9 +151,9 @@ impl Mixed {
 
     /// Returns the keys in the node's latest event of this kind.
     fn keys(&mut self, number: usize, event: &str) -> Value {
-        let mut told = self.agents.said(0, event);
-        told.retain(|(teller, _)| *teller == number);
-        told.pop().expect("the node should have reported its keys").1["keys"].clone()
+        let mut lines = self.agents.said(0, event);
+        lines.retain(|(reporter, _)| *reporter == number);
+        lines.pop().expect("the node should have reported its keys").1["keys"].clone()
     }
 
     fn leave(&mut self, number: usize) {
@@ -156,6 +161,14 @@ impl Mixed {
         assert!(self.agents.end(number).success());
         self.running.remove(&number);
     }
+}
+
+/// Returns whether all nodes list the same entries: the expected entries and one leader.
+fn is_agreement(entries: &BTreeMap<usize, BTreeSet<String>>, expected: &BTreeSet<String>) -> bool {
+    let Some(first) = entries.values().next() else { return false };
+    let additional: Vec<_> = first.difference(expected).collect();
+    let has_one_leader = matches!(additional[..], [leader] if leader.starts_with("leader@"));
+    entries.values().all(|other| other == first) && expected.is_subset(first) && has_one_leader
 }
 
 since_0_1_1!(registries_agree_through_upgrades,);
@@ -168,19 +181,20 @@ fn registries_agree_through_upgrades(version: &str) {
     let mut mixed = Mixed { agents, released, is_patient, running: BTreeMap::new(), dir, rounds: 0 };
 
     // Current nodes join through released nodes, and vice versa.
-    for (number, old, seed) in [(0, true, None), (1, false, Some(0)), (2, true, Some(1)), (3, false, Some(2))]
+    for (number, is_released, seed) in
+        [(0, true, None), (1, false, Some(0)), (2, true, Some(1)), (3, false, Some(2))]
     {
-        mixed.start(number, old, seed);
+        mixed.start(number, is_released, seed);
     }
-    mixed.agree("at first", NEWS);
-    mixed.talk();
+    mixed.wait_for_agreement("at first", NEWS);
+    mixed.exchange_messages();
 
     for number in [3, 0] {
         mixed.leave(number);
-        mixed.agree("after a leave", NEWS);
-        mixed.talk();
+        mixed.wait_for_agreement("after a leave", NEWS);
+        mixed.exchange_messages();
         mixed.start(number, number == 0, Some(1));
-        mixed.agree("after a rejoin", NEWS);
+        mixed.wait_for_agreement("after a rejoin", NEWS);
     }
 
     // Kill a released node and upgrade it. The upgraded node gets only the paths of its files.
@@ -193,10 +207,10 @@ fn registries_agree_through_upgrades(version: &str) {
     mixed.agents.signal(2, Signal::SIGKILL);
     mixed.agents.end(2);
     mixed.running.remove(&2);
-    mixed.agree("after a crash", CRASH);
-    mixed.talk();
+    mixed.wait_for_agreement("after a crash", CRASH);
+    mixed.exchange_messages();
     mixed.start(2, false, None);
     assert_eq!(mixed.keys(2, "started"), keys);
-    mixed.agree("after an upgrade", NEWS);
-    mixed.talk();
+    mixed.wait_for_agreement("after an upgrade", NEWS);
+    mixed.exchange_messages();
 }

@@ -67,13 +67,22 @@ impl Replicas {
             Version::Current => helper("replica"),
         };
         let seed = self.running.iter().min_by_key(|(_, other)| **other == version).map(|(seed, _)| *seed);
+
         let voters = REPLICAS.map(name).join(",");
-        let dir = self.raft_dir.as_ref().map(|dir| file(dir, number, "raft"));
-        let options = dir.iter().flat_map(|dir| ["--voters", &voters, "--raft-dir", dir.to_str().unwrap()]);
-        let options = options.chain(self.has_json_state.then_some(["--state", "json"]).into_iter().flatten());
-        let idle = self.idle_timeout.map(|timeout| timeout.as_secs().to_string());
-        let options = options.chain(idle.iter().flat_map(|seconds| ["--idle", seconds]));
-        self.agents.start(number, &program, seed, &options.collect::<Vec<_>>());
+        let raft_dir = self.raft_dir.as_ref().map(|dir| file(dir, number, "raft"));
+        let idle_seconds = self.idle_timeout.map(|timeout| timeout.as_secs().to_string());
+        let mut options = Vec::new();
+        if let Some(dir) = &raft_dir {
+            options.extend(["--voters", &voters, "--raft-dir", dir.to_str().unwrap()]);
+        }
+        if self.has_json_state {
+            options.extend(["--state", "json"]);
+        }
+        if let Some(seconds) = &idle_seconds {
+            options.extend(["--idle", seconds]);
+        }
+
+        self.agents.start(number, &program, seed, &options);
         self.running.insert(number, version);
         println!("{} runs the version {version:?}", name(number));
     }

@@ -55,6 +55,7 @@ impl Shops {
             self.agents.start(*number, &program, seed, &options);
             seed = seed.or(Some(*number));
         }
+
         let what = format!("the version {version:?} serves");
         self.agents.wait(&what, from, numbers.iter().copied(), NEWS, |line| line["event"] == "serving");
         for (number, line) in self.agents.said(from, "serving") {
@@ -194,7 +195,10 @@ fn upgrade_and_roll_back(mut shops: Shops) {
     for version in [Version::Current, Version::Released] {
         shops.leave(0);
         shops.start(&[0], Version::Current);
-        let victim = usize::from(version == Version::Released);
+        let victim = match version {
+            Version::Current => 0,
+            Version::Released => 1,
+        };
         shops.kill(victim);
         shops.wait_until_settled();
         shops.start(&[victim], version);
