@@ -38,26 +38,26 @@ fn crash(hosts: usize) -> Duration {
 fn heal(cluster: &mut Cluster) {
     cluster.wait("all agree", HEAL_TIMEOUT, Cluster::agree);
     let from = cluster.watch(STABLE_PERIOD);
-    assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.format_history());
+    assert_eq!(cluster.event_details(from, "dead"), [], "{}", cluster.format_history());
 }
 
 #[test]
 fn partitioned_halves_converge_within_30_s_of_healing() {
-    let Some(mut cluster) = allowed().then(|| Cluster::meet("halves", 16)) else { return };
+    let Some(mut cluster) = allowed().then(|| Cluster::form("halves", 16)) else { return };
     let halves = [1..=8, 9..=16];
     cluster.netns("cut 1-8 9-16");
     // Detection is slower when half of the cluster disappears at once. Fewer peers can confirm a suspicion,
     // and a node whose probes fail first degrades its own health score.
     cluster.wait("each half declares the other half dead", 2 * crash(16), |cluster| {
         let [one, two] = &halves;
-        one.clone().all(|host| cluster.hold(two.clone(), host, SeenAs::Dead))
-            && two.clone().all(|host| cluster.hold(one.clone(), host, SeenAs::Dead))
+        one.clone().all(|host| cluster.all_see(two.clone(), host, SeenAs::Dead))
+            && two.clone().all(|host| cluster.all_see(one.clone(), host, SeenAs::Dead))
     });
     cluster.watch(silence());
     for half in &halves {
         for host in half.clone() {
             assert!(
-                cluster.hold(half.clone(), host, SeenAs::Alive),
+                cluster.all_see(half.clone(), host, SeenAs::Alive),
                 "host {host}:\n{}",
                 cluster.format_history()
             );
@@ -77,23 +77,24 @@ enum Lost {
 
 /// Isolates one of six hosts with the `cut` command, then reconnects the host with the `mend` command.
 fn lose(network: &str, lost: &Lost, cut: &str, mend: &str) {
-    let Some(mut cluster) = allowed().then(|| Cluster::meet(network, 6)) else { return };
+    let Some(mut cluster) = allowed().then(|| Cluster::form(network, 6)) else { return };
     let others = cluster.others(3);
     cluster.netns(cut);
-    let from = cluster.now();
+    let from = cluster.position();
     let limit = Instant::now() + crash(6);
-    cluster.say(&[1, 3]);
+    cluster.broadcast(&[1, 3]);
     let left = limit.saturating_duration_since(Instant::now());
-    cluster
-        .wait("the peers declare host 3 dead", left, |cluster| cluster.hold(others.clone(), 3, SeenAs::Dead));
+    cluster.wait("the peers declare host 3 dead", left, |cluster| {
+        cluster.all_see(others.clone(), 3, SeenAs::Dead)
+    });
     cluster.watch(silence());
     // Packets were lost only in the intended direction.
-    assert_eq!(cluster.heard(from, [3], 1), *lost == Lost::Outbound, "{}", cluster.format_history());
-    assert_eq!(cluster.heard(from, others, 3), *lost == Lost::Inbound, "{}", cluster.format_history());
+    assert_eq!(cluster.has_received(from, [3], 1), *lost == Lost::Outbound, "{}", cluster.format_history());
+    assert_eq!(cluster.has_received(from, others, 3), *lost == Lost::Inbound, "{}", cluster.format_history());
     // The peers do not declare each other dead, even if they receive host 3's suspicions.
     let wrong = |(who, whom, _): &(usize, &str, &str)| *who != 3 && *whom != name(3);
     assert!(
-        !cluster.said(from, "dead").iter().any(wrong),
+        !cluster.event_details(from, "dead").iter().any(wrong),
         "a healthy host was declared dead:\n{}",
         cluster.format_history()
     );
@@ -103,7 +104,7 @@ fn lose(network: &str, lost: &Lost, cut: &str, mend: &str) {
     // not suspect each other.
     let own = |said: &(usize, &str, &str)| wrong(said) && !said.2.starts_with("by host-3,");
     assert!(
-        !cluster.said(from, "dead").iter().any(own),
+        !cluster.event_details(from, "dead").iter().any(own),
         "healthy hosts declared each other dead:\n{}",
         cluster.format_history()
     );
@@ -126,27 +127,28 @@ fn unplugged_host_is_declared_dead_and_recovers() {
 
 #[test]
 fn peers_learn_the_new_address_of_a_host() {
-    let Some(mut cluster) = allowed().then(|| Cluster::meet_anywhere("move", 5)) else { return };
-    let from = cluster.now();
+    let Some(mut cluster) = allowed().then(|| Cluster::form_anywhere("move", 5)) else { return };
+    let from = cluster.position();
     cluster.netns("move 3");
     // Allow for three address checks by the node, plus the time for the update to spread.
     cluster.wait("all know host 3 by its new address", secs(20), |cluster| {
-        let updates = [cluster.said(from, "updated"), cluster.said(from, "joined")].concat();
+        let updates =
+            [cluster.event_details(from, "updated"), cluster.event_details(from, "joined")].concat();
         let knows = |host| updates.contains(&(host, &*name(3), "10.77.0.103:7946"));
         cluster.others(3).all(knows) && cluster.agree()
     });
     let from = cluster.watch(STABLE_PERIOD);
-    assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.format_history());
+    assert_eq!(cluster.event_details(from, "dead"), [], "{}", cluster.format_history());
 }
 
 #[test]
 fn hosts_without_udp_to_some_or_all_others_are_not_suspected() {
-    let Some(mut cluster) = allowed().then(|| Cluster::meet("udp", 6)) else { return };
+    let Some(mut cluster) = allowed().then(|| Cluster::form("udp", 6)) else { return };
     cluster.netns("cut 3 1-6 --udp");
     cluster.netns("cut 1 2 --udp");
     let from = cluster.watch(secs(30));
     for kind in ["suspected", "dead"] {
-        assert_eq!(cluster.said(from, kind), [], "{kind}:\n{}", cluster.format_history());
+        assert_eq!(cluster.event_details(from, kind), [], "{kind}:\n{}", cluster.format_history());
     }
     // Verify that datagrams were actually dropped.
     assert!(cluster.lost_udp(&[3], &[1, 2, 4, 5, 6]), "{}", cluster.format_history());
@@ -158,7 +160,7 @@ const TIMEOUT: Duration = secs(60);
 
 /// Makes all three hosts broadcast a burst of lines, and checks that each line reaches both peers.
 fn talk(cluster: &mut Cluster) {
-    let from = cluster.now();
+    let from = cluster.position();
     let lines = 100;
     cluster.broadcast_burst(&[1, 2, 3], lines);
     cluster.wait("all hosts have received each line", secs(30), |cluster| {
@@ -177,7 +179,7 @@ fn host_with_a_mistyped_advertise_address_logs_the_cause() {
 
 #[test]
 fn host_with_blocked_udp_logs_the_cause_and_no_broadcast_is_lost() {
-    let Some(mut cluster) = allowed().then(|| Cluster::meet("blocked", 3)) else { return };
+    let Some(mut cluster) = allowed().then(|| Cluster::form("blocked", 3)) else { return };
     cluster.netns("cut 3 1-2 --udp");
     cluster.wait("host 3 has logged that UDP is blocked", TIMEOUT, |cluster| cluster.lost_udp(&[3], &[1, 2]));
     talk(&mut cluster);
@@ -185,7 +187,7 @@ fn host_with_blocked_udp_logs_the_cause_and_no_broadcast_is_lost() {
 
 #[test]
 fn host_behind_an_mtu_of_1280_bytes_misses_no_broadcast() {
-    let Some(mut cluster) = allowed().then(|| Cluster::meet("narrow", 3)) else { return };
+    let Some(mut cluster) = allowed().then(|| Cluster::form("narrow", 3)) else { return };
     cluster.netns("narrow 3 1280");
     talk(&mut cluster);
 }

@@ -36,12 +36,12 @@ fn hosts_that_share_only_ipv6_advertise_their_ipv6_addresses() {
     });
     cluster.wait("the cluster has formed", secs(60), Cluster::agree);
     cluster.watch(secs(20));
-    let joined = cluster.said(0, "joined");
+    let joined = cluster.event_details(0, "joined");
     for host in 1..=HOSTS {
         let (name, addr) = (name(host), format!("[fd77::{host}]:7946"));
         let knows = |peer| joined.contains(&(peer, &*name, &*addr));
         assert!(cluster.others(host).all(knows), "{name}:\n{}", cluster.format_history());
     }
-    assert_eq!(cluster.said(0, "dead"), [], "{}", cluster.format_history());
+    assert_eq!(cluster.event_details(0, "dead"), [], "{}", cluster.format_history());
     assert!(cluster.agree(), "{}", cluster.format_history());
 }

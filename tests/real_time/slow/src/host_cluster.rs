@@ -141,12 +141,12 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts `size` agents and waits until they have formed a cluster.
-    pub fn meet(network: &str, size: usize) -> Self {
+    pub fn form(network: &str, size: usize) -> Self {
         Self::start(network, size, |_| "").wait_until_formed()
     }
 
     /// Starts agents that bind to the wildcard address, and waits until they have formed a cluster.
-    pub fn meet_anywhere(network: &str, size: usize) -> Self {
+    pub fn form_anywhere(network: &str, size: usize) -> Self {
         Self::start(network, size, |_| "--bind 0.0.0.0:7946").wait_until_formed()
     }
 
@@ -223,7 +223,7 @@ impl Cluster {
     }
 
     /// Returns whether all `observers` see `member` in this state. The member's own view is ignored.
-    pub fn hold(&self, observers: impl IntoIterator<Item = usize>, member: usize, state: SeenAs) -> bool {
+    pub fn all_see(&self, observers: impl IntoIterator<Item = usize>, member: usize, state: SeenAs) -> bool {
         let name = name(member);
         observers
             .into_iter()
@@ -238,7 +238,7 @@ impl Cluster {
 
     /// Returns whether every agent considers all its peers alive.
     pub fn agree(&self) -> bool {
-        self.all().all(|host| self.hold(self.all(), host, SeenAs::Alive))
+        self.all().all(|host| self.all_see(self.all(), host, SeenAs::Alive))
     }
 
     /// Runs a `tests/support/scripts/netns` command.
@@ -248,7 +248,7 @@ impl Cluster {
     }
 
     /// Makes each host broadcast a line once per second, five times.
-    pub fn say(&mut self, hosts: &[usize]) {
+    pub fn broadcast(&mut self, hosts: &[usize]) {
         for _ in 0..5 {
             for host in hosts {
                 writeln!(self.process(*host).input(), "this is host {host}").unwrap();
@@ -266,7 +266,12 @@ impl Cluster {
     }
 
     /// Returns whether any of `receivers` has received a broadcast from `sender` since history position `from`.
-    pub fn heard(&self, from: usize, receivers: impl IntoIterator<Item = usize>, sender: usize) -> bool {
+    pub fn has_received(
+        &self,
+        from: usize,
+        receivers: impl IntoIterator<Item = usize>,
+        sender: usize,
+    ) -> bool {
         receivers.into_iter().any(|receiver| self.lines_received(from, receiver, sender) > 0)
     }
 
@@ -313,7 +318,7 @@ impl Cluster {
     }
 
     /// Returns the history position of the next line.
-    pub fn now(&self) -> usize {
+    pub fn position(&self) -> usize {
         self.history.len()
     }
 
@@ -352,7 +357,7 @@ impl Cluster {
     }
 
     /// Returns the host, member and detail of each event of this kind since history position `from`.
-    pub fn said(&self, from: usize, kind: &str) -> Vec<(usize, &str, &str)> {
+    pub fn event_details(&self, from: usize, kind: &str) -> Vec<(usize, &str, &str)> {
         self.events(from, kind)
             .filter_map(|(line, event)| {
                 Some((line.host, event["member"].as_str()?, event["detail"].as_str()?))

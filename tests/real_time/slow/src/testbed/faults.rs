@@ -90,7 +90,7 @@ struct Episode {
 impl Testbed {
     /// Causes an event at a random time within the next second, and waits until all peers report the event.
     pub fn cause(&mut self, event: Event, victim: usize) -> Outcome {
-        let from = self.cluster.now();
+        let from = self.cluster.position();
         let mut start = self.begin(event, victim);
         let kind = match event {
             Event::Tag => "updated",
@@ -100,8 +100,9 @@ impl Testbed {
 
         let peers = self.cluster.others(victim);
         self.cluster.watch_until(TIMEOUT, |cluster| {
-            let is_gone =
-                |peer| [SeenAs::Dead, SeenAs::Left].iter().any(|state| cluster.hold([peer], victim, *state));
+            let is_gone = |peer| {
+                [SeenAs::Dead, SeenAs::Left].iter().any(|state| cluster.all_see([peer], victim, *state))
+            };
             match event {
                 Event::Tag => {
                     first_reports(cluster, from, kind, victim, start).len() == peers.clone().count()
@@ -151,7 +152,7 @@ impl Testbed {
 
         self.wait_for_random_phase();
         let start = Instant::now();
-        let tag = format!("version={}", self.cluster.now());
+        let tag = format!("version={}", self.cluster.position());
         match (event, &self.setup.program) {
             (Event::Tag, Program::Serf) => {
                 let output = self.cluster.network.exec(victim, "serf").args(["tags", "-set", &tag]).output();
@@ -238,7 +239,7 @@ impl Testbed {
     }
 
     fn outcome(&mut self, victim: usize, start: Instant, is_complete: bool) -> Outcome {
-        let from = std::mem::replace(&mut self.reported, self.cluster.now());
+        let from = std::mem::replace(&mut self.reported, self.cluster.position());
         let bystanders: BTreeSet<_> = self.cluster.others(victim).map(name).collect();
         let mut false_deaths = self.cluster.reports(from, "dead");
         false_deaths.retain(|report| bystanders.contains(&report.member) || report.member == name(victim));
