@@ -233,7 +233,7 @@ fn publish_mark(inner: &Arc<Inner>, reason: &str) -> Result<u64, ServicesError> 
     };
     // A mark has no actor that could stop, and no message handler.
     let is_connected = Arc::new(|| true);
-    let registration = Registration::enter(inner, record, is_connected, None, |_, _| Ok(None))?;
+    let registration = Registration::register_shared(inner, record, is_connected, None, |_, _| Ok(None))?;
     let number = registration.number();
 
     // The registry must not own a registration, which would keep the registry alive.

@@ -2,7 +2,7 @@
 
 use memberlist_catalog::Catalog;
 
-use crate::registry::entry::{INELIGIBLE, JOB, RETAINS, STANDBY};
+use crate::registry::entry::{INELIGIBLE, RETAINS, SINGLETON, STANDBY};
 use crate::{eligibility, keyed, rate_limit, registry, scheduler, topic};
 
 #[test]
@@ -15,7 +15,7 @@ fn services_messages_are_compatible_with_each_release() {
     topic::released::add(&mut catalog);
 
     // The KINDs of registry entries that have no fixed labels.
-    for kind in [JOB, RETAINS, STANDBY] {
+    for kind in [SINGLETON, RETAINS, STANDBY] {
         catalog.entry(kind);
     }
     let ineligible = catalog.entry(INELIGIBLE);

@@ -69,7 +69,9 @@ impl Services {
         availability::start_publishing(&self.inner);
 
         let record = Record { name: name.into(), kind: M::KIND.into(), label: None, role: Role::Actor };
-        Registration::enter(&self.inner, record, is_connected, None, |node, number| serve(node, number))
+        Registration::register_shared(&self.inner, record, is_connected, None, |node, number| {
+            serve(node, number)
+        })
     }
 
     /// Returns whether this node has received the registry entries of its peers.
@@ -78,7 +80,7 @@ impl Services {
     /// startup. It also stops being ready for a short time when a node that was alone discovers its first
     /// peers.
     pub fn is_ready(&self) -> bool {
-        *self.inner.complete.borrow()
+        *self.inner.is_complete.borrow()
     }
 
     /// Waits until the registry is [ready](Services::is_ready).
@@ -86,9 +88,9 @@ impl Services {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub async fn ready(&self) -> Result<(), Stopped> {
-        let mut complete = self.inner.complete.subscribe();
-        let _ = complete.wait_for(|is_complete| *is_complete).await;
-        if self.inner.read().closed { Err(Stopped) } else { Ok(()) }
+        let mut is_complete = self.inner.is_complete.subscribe();
+        let _ = is_complete.wait_for(|is_complete| *is_complete).await;
+        if self.inner.read().is_closed { Err(Stopped) } else { Ok(()) }
     }
 
     /// Finds an actor that is registered under `name` and handles messages of type `M`.
@@ -249,7 +251,7 @@ fn collect_slice(
 ) -> bool {
     // No event is added to the queue while this lock is held.
     let state = inner.read();
-    let resume_after = queue.covered();
+    let resume_after = queue.snapshot_cursor();
     if resume_after.is_none() {
         snapshot.clear();
     }
@@ -260,7 +262,7 @@ fn collect_slice(
 
     let is_complete = slice.len() < SLICE;
     let last_entry = if is_complete { None } else { Some(Arc::clone(slice[SLICE - 1])) };
-    queue.cover(last_entry, snapshot.len());
+    queue.record_snapshot_progress(last_entry, snapshot.len());
     is_complete
 }
 
@@ -289,5 +291,5 @@ impl ActorHooks {
 }
 
 fn parse_pattern(text: &str) -> Result<Pattern, ServicesError> {
-    Pattern::read(text).map_err(|reason| ServicesError::text(text, reason))
+    Pattern::parse(text).map_err(|reason| ServicesError::text(text, reason))
 }

@@ -13,7 +13,7 @@ use crate::registry::extension::Extensions;
 use crate::registry::inner::Inner;
 use crate::scheduler::JobControls;
 use crate::services::Services;
-use crate::singleton::node_jobs::NodeJobs;
+use crate::singleton::node_jobs::NodeSingletons;
 use crate::topic::{self, NodeTopics};
 
 /// The default size limit of the registry on each node, in bytes. It allows about 200,000 entries.
@@ -54,8 +54,8 @@ impl Services {
     pub async fn start_with(node: &Cluster, max_bytes: usize) -> Result<Self, Stopped> {
         let inner = find_or_start(node, max_bytes)?;
 
-        let mut started_up = inner.started_up.subscribe();
-        let _ = started_up.wait_for(|has_started_up| *has_started_up).await;
+        let mut has_started_up = inner.has_started_up.subscribe();
+        let _ = has_started_up.wait_for(|has_started_up| *has_started_up).await;
         if !node.is_running() {
             return Err(Stopped);
         }
@@ -78,15 +78,17 @@ fn find_or_start(node: &Cluster, max_bytes: usize) -> Result<Arc<Inner>, Stopped
         return Ok(inner);
     }
 
-    let extensions = Extensions(Arc::new([
-        Box::new(NodeTopics::default()),
-        Box::new(NodeJobs::default()),
-        Box::new(JobControls::default()),
-        // This must follow `NodeJobs`, which marks the node as leaving.
-        Box::new(NodeLimiters::default()),
-        Box::new(Answers::default()),
-        Box::new(NodeEligibility::default()),
-    ]));
+    let extensions = Extensions {
+        all: Arc::new([
+            Box::new(NodeTopics::default()),
+            Box::new(NodeSingletons::default()),
+            Box::new(JobControls::default()),
+            // This must follow `NodeSingletons`, which marks the node as leaving.
+            Box::new(NodeLimiters::default()),
+            Box::new(Answers::default()),
+            Box::new(NodeEligibility::default()),
+        ]),
+    };
     let inner = Arc::new(Inner::new(node, max_bytes, extensions));
     exchange::start(&inner)?;
     topic::start(&inner, node)?;

@@ -18,7 +18,7 @@ use super::routing::messages::{Answer, DeleteState, Deliver, Value};
 use super::state_types::{KeptState, KeyOnly};
 use crate::placement::hashing::{HostId, hash, slot_of, weight};
 use crate::placement::offers::{Hosting, offer_record};
-use crate::placement::stores::{Profile, store_record};
+use crate::placement::stores::{Profile, closing_store_record, store_record};
 use crate::placement::versions::Placement;
 use crate::registry::entry::{HOST, OFFER};
 
@@ -86,11 +86,11 @@ fn add_placement(catalog: &mut Catalog) {
     let profile = Profile { lifetime: Duration::from_secs(60), machine: Some(7) };
     catalog
         .entry(HOST)
-        .constant("label of a best-effort host", Hosting::ByView.record(&name).label)
+        .constant("label of a best-effort host", Hosting::BestEffort.record(&name).label)
         .constant("label of a fenced host", Hosting::Fenced.record(&name).label)
-        .constant("label of a fenced job", Hosting::Job.record(&name).label)
-        .constant("label of a store", store_record(&name, false).label)
-        .constant("label of a closing store", store_record(&name, true).label)
+        .constant("label of a fenced job", Hosting::Singleton.record(&name).label)
+        .constant("label of a store", store_record(&name).label)
+        .constant("label of a closing store", closing_store_record(&name).label)
         .constant("label of a profile", profile.record(&name).label);
 
     let host = HostId::new(&NodeId::new("node-a", 1), 2);

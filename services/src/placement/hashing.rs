@@ -48,7 +48,7 @@ impl HostId {
     }
 
     /// Returns whether both IDs belong to the same instance of a node.
-    pub(crate) fn is_beside(&self, other: &Self) -> bool {
+    pub(crate) fn is_on_same_node(&self, other: &Self) -> bool {
         self.run == other.run && self.name == other.name
     }
 }

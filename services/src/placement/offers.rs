@@ -20,27 +20,27 @@ use crate::registry::state::State;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hosting {
     /// Keyed actors with best-effort placement, which follows each node's view of the cluster.
-    ByView,
+    BestEffort,
     /// Keyed actors with fenced placement, which the lease store decides.
     Fenced,
     /// A fenced singleton, which may in turn run a scheduled job.
-    Job,
+    Singleton,
 }
 
 impl Hosting {
     pub(crate) fn rule(self) -> Rule {
         match self {
-            Self::ByView | Self::Fenced => Rule::Hashed,
-            Self::Job => Rule::Seniority,
+            Self::BestEffort | Self::Fenced => Rule::Hashed,
+            Self::Singleton => Rule::Seniority,
         }
     }
 
     /// Returns the label of the host's registry entry.
     pub(crate) fn label(self) -> &'static str {
         match self {
-            Self::ByView => "view",
+            Self::BestEffort => "view",
             Self::Fenced => "numbered",
-            Self::Job => "job",
+            Self::Singleton => "job",
         }
     }
 
@@ -51,8 +51,8 @@ impl Hosting {
 
     /// Returns the registry entry of the host that already runs the keyed actors of `name` on this node, if
     /// any. Always returns `None` for a singleton.
-    pub(crate) fn own(self, state: &State, name: &str) -> Option<Arc<Entry>> {
-        if self == Self::Job {
+    pub(crate) fn local_entry(self, state: &State, name: &str) -> Option<Arc<Entry>> {
+        if self == Self::Singleton {
             return None;
         }
         self.entries(state, name).find(|entry| entry.node == state.id).cloned()
@@ -68,9 +68,9 @@ impl Hosting {
     /// entry.
     pub(crate) fn with_other_mode(self, state: &State, name: &str) -> Option<Arc<Entry>> {
         let other = match self {
-            Self::ByView => Self::Fenced,
-            Self::Fenced => Self::ByView,
-            Self::Job => return None,
+            Self::BestEffort => Self::Fenced,
+            Self::Fenced => Self::BestEffort,
+            Self::Singleton => return None,
         };
         other.entries(state, name).next().cloned()
     }
@@ -136,19 +136,19 @@ impl Hosts {
         offers.dedup_by(|offer, previous| offer.host == previous.host);
 
         let stores = ListedStore::read_all(state, name);
-        let lacks_store = |host: &&HostId| !stores.iter().any(|store| store.id.is_beside(host));
+        let lacks_store = |host: &&HostId| !stores.iter().any(|store| store.id.is_on_same_node(host));
         let without_store = all.iter().filter(lacks_store).cloned().collect();
         Self { all, offers, stores, without_store }
     }
 
     /// Returns the stores on other nodes than that of `host`.
     pub(crate) fn other_stores(&self, host: &HostId) -> impl Iterator<Item = &ListedStore> {
-        self.stores.iter().filter(|store| !store.id.is_beside(host))
+        self.stores.iter().filter(|store| !store.id.is_on_same_node(host))
     }
 
     /// Returns whether a host on the same node as `store` has an offer.
     pub(crate) fn has_offer_beside(&self, store: &HostId) -> bool {
-        self.offers.iter().any(|offer| offer.host.is_beside(store))
+        self.offers.iter().any(|offer| offer.host.is_on_same_node(store))
     }
 
     pub(crate) fn has_offer(&self, host: &HostId) -> bool {
@@ -159,7 +159,7 @@ impl Hosts {
     /// because the entry may not have arrived yet.
     pub(crate) fn is_replaced(&self, host: &HostId) -> bool {
         let is_listed = self.all.binary_search(host).is_ok();
-        let is_newer = |other: &HostId| other.is_beside(host) && other.number > host.number;
+        let is_newer = |other: &HostId| other.is_on_same_node(host) && other.number > host.number;
         !is_listed && self.all.iter().any(is_newer)
     }
 

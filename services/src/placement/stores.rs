@@ -23,9 +23,12 @@ fn record(name: &Arc<str>, label: &str) -> Record {
     Record { name: name.clone(), kind: HOST.into(), label: Some(label.into()), role: Role::Hub }
 }
 
-pub(crate) fn store_record(name: &Arc<str>, is_closing: bool) -> Record {
-    let label = if is_closing { CLOSING_STORE } else { STORE };
-    record(name, label)
+pub(crate) fn store_record(name: &Arc<str>) -> Record {
+    record(name, STORE)
+}
+
+pub(crate) fn closing_store_record(name: &Arc<str>) -> Record {
+    record(name, CLOSING_STORE)
 }
 
 /// The settings of a store that its peers need.

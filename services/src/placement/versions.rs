@@ -254,13 +254,13 @@ struct Assignment {
 
 impl Owners {
     /// Returns the current owner of a slot.
-    pub(crate) fn now(&self, slot: Slot) -> Option<&HostId> {
+    pub(crate) fn current(&self, slot: Slot) -> Option<&HostId> {
         self.assignments.last()?.hosts.owner(slot)
     }
 
     /// Returns who owned a slot before the most recent change of hosts, as a list of ownership periods,
     /// oldest first.
-    pub(crate) fn before(&self, slot: Slot) -> impl Iterator<Item = OwnershipPeriod> {
+    pub(crate) fn previous(&self, slot: Slot) -> impl Iterator<Item = OwnershipPeriod> {
         let successors = self.assignments.iter().skip(1);
         self.assignments.iter().zip(successors).filter_map(move |(assignment, successor)| {
             let host = assignment.hosts.owner(slot)?.clone();
@@ -272,7 +272,7 @@ impl Owners {
 /// Tracks when each recent placement version takes full effect. A version takes full effect once no host can
 /// still be acting on an earlier version.
 #[derive(Default)]
-pub(crate) struct NumberHistory {
+pub(crate) struct VersionHistory {
     /// The versions that have not taken full effect yet, oldest first.
     pending: VecDeque<PendingVersion>,
     /// The latest version that has taken full effect.
@@ -284,15 +284,15 @@ struct PendingVersion {
     effective_at: Instant,
 }
 
-impl NumberHistory {
+impl VersionHistory {
     /// Records that a placement version takes full effect at the time `effective_at`. From then on, no older
     /// version is in use.
-    pub(crate) fn note(&mut self, version: u64, effective_at: Instant) {
+    pub(crate) fn record(&mut self, version: u64, effective_at: Instant) {
         self.pending.push_back(PendingVersion { version, effective_at });
     }
 
     /// Returns the oldest placement version that a host may still be acting on at the time `now`.
-    pub(crate) fn passed(&mut self, now: Instant) -> u64 {
+    pub(crate) fn effective_version(&mut self, now: Instant) -> u64 {
         while let Some(oldest) = self.pending.front()
             && oldest.effective_at <= now
         {
@@ -302,7 +302,7 @@ impl NumberHistory {
         self.effective_version
     }
 
-    /// Returns the next time at which the result of `passed` will increase, if any.
+    /// Returns the next time at which the result of `effective_version` will increase, if any.
     pub(crate) fn next(&self) -> Option<Instant> {
         self.pending.front().map(|oldest| oldest.effective_at)
     }
@@ -337,10 +337,10 @@ pub(crate) mod tests {
         let nine = Placement::default().next(1, &offers(0..9), 1);
         let owners = nine.next(2, &offers(0..10), 1).owners(Rule::Hashed);
         let has_moved =
-            |slot: &Slot| owners.before(*slot).last().unwrap().host != *owners.now(*slot).unwrap();
+            |slot: &Slot| owners.previous(*slot).last().unwrap().host != *owners.current(*slot).unwrap();
         let moved: Vec<_> = (0..SLOTS).filter(has_moved).collect();
         assert!((80..125).contains(&moved.len()), "{}", moved.len());
-        assert!(moved.iter().all(|slot| owners.now(*slot) == Some(&host(9))));
+        assert!(moved.iter().all(|slot| owners.current(*slot) == Some(&host(9))));
     }
 
     #[test]
@@ -348,7 +348,7 @@ pub(crate) mod tests {
         let first = Placement::default().next(1, &offers([0]), 0);
         let third = first.next(2, &offers([1]), 0).next(3, &offers([2]), 1);
         let former = |placement: &Placement| -> Vec<_> {
-            placement.owners(Rule::Hashed).before(7).map(|period| (period.host, period.until)).collect()
+            placement.owners(Rule::Hashed).previous(7).map(|period| (period.host, period.until)).collect()
         };
         assert_eq!(former(&third), [(host(0), 2), (host(1), 3)]);
         assert_eq!(former(&third.next(4, &offers([2]), 2)), [(host(1), 3)]);
@@ -363,10 +363,11 @@ pub(crate) mod tests {
         for (number, hosts) in (1..).zip(lists) {
             placement = placement.next(number, &offers(hosts.iter().copied()), 0);
             placement.prefer_new_hosts(number);
-            owners.push(placement.owners(Rule::Seniority).now(0).cloned());
+            owners.push(placement.owners(Rule::Seniority).current(0).cloned());
         }
         assert_eq!(owners, [5, 5, 5, 7, 7, 3].map(|owner| Some(host(owner))));
-        let former: Vec<_> = placement.owners(Rule::Seniority).before(0).map(|period| period.host).collect();
+        let former: Vec<_> =
+            placement.owners(Rule::Seniority).previous(0).map(|period| period.host).collect();
         assert_eq!(former, [5, 5, 5, 7, 7].map(host));
     }
 }

@@ -28,7 +28,7 @@ use crate::registry::error::ServicesError;
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
-use crate::singleton::node_jobs::NodeJobs;
+use crate::singleton::node_jobs::NodeSingletons;
 
 mod links;
 mod recovery;
@@ -174,7 +174,7 @@ impl Upkeep {
         let mut has_ended = lock(&self.has_ended);
 
         let is_stopped = self.is_stopped();
-        let is_closing = is_stopped || NodeJobs::of(&inner).is_leaving(&node);
+        let is_closing = is_stopped || NodeSingletons::of(&inner).is_leaving(&node);
         self.state.is_closing.store(is_closing, Relaxed);
 
         let should_offer = !is_closing && !self.is_outranked(&inner, &node);
@@ -210,7 +210,8 @@ impl Upkeep {
             None if should_offer => {
                 let offer = owners::offer(&self.state.name);
                 let is_alive = Arc::new(|| true);
-                let registration = Registration::enter(inner, offer, is_alive, None, |_, _| Ok(None))?;
+                let registration =
+                    Registration::register_shared(inner, offer, is_alive, None, |_, _| Ok(None))?;
                 // The registry must not own a registration, which would keep the registry alive.
                 registration.detach();
             }

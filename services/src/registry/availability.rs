@@ -111,5 +111,5 @@ fn register_mark(inner: &Arc<Inner>, availability: Availability) -> Result<Regis
     // A mark has no actor that could stop, and it receives no messages.
     let is_connected = Arc::new(|| true);
     let no_handler = |_: &Cluster, _| Ok(None);
-    Registration::enter(inner, record, is_connected, None, no_handler)
+    Registration::register_shared(inner, record, is_connected, None, no_handler)
 }

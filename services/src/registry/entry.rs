@@ -30,7 +30,7 @@ pub(crate) const HOST: &str = "services.host/1";
 pub(crate) const OFFER: &str = "services.offer/1";
 
 /// The KIND of the claim of `while_claimed` and of a scheduled job.
-pub(crate) const JOB: &str = "services.job/1";
+pub(crate) const SINGLETON: &str = "services.job/1";
 
 /// The name and KIND of the entry that marks a replica that should get no keys, singletons or jobs. Its label
 /// is the reason.
@@ -40,7 +40,7 @@ pub(crate) const INELIGIBLE: &str = "services.ineligible/1";
 pub(crate) const RETAINS: &str = "services.retains/1";
 
 /// The KINDs of the entries that the library needs for itself.
-pub(super) const LIBRARY_KINDS: [&str; 6] = [STANDBY, HOST, OFFER, JOB, INELIGIBLE, RETAINS];
+pub(super) const LIBRARY_KINDS: [&str; 6] = [STANDBY, HOST, OFFER, SINGLETON, INELIGIBLE, RETAINS];
 
 /// The type of a registry entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -227,7 +227,7 @@ pub(crate) struct Pattern {
 
 impl Pattern {
     /// Parses a pattern such as `"desk/eur"` or `"desk/*"`.
-    pub(crate) fn read(pattern: &str) -> Result<Self, &'static str> {
+    pub(crate) fn parse(pattern: &str) -> Result<Self, &'static str> {
         let prefix = pattern.strip_suffix('*');
         let text = prefix.unwrap_or(pattern);
 

@@ -143,14 +143,14 @@ struct ShutdownGuard {
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         let mut state = self.inner.write();
-        state.closed = true;
+        state.is_closed = true;
         state.watchers.close();
         let end_waiters = std::mem::take(&mut state.end_waiters);
         let local_actors = std::mem::take(&mut state.local_actors);
         drop(state);
 
-        self.inner.started_up.send_replace(true);
-        self.inner.complete.send_replace(true);
+        self.inner.has_started_up.send_replace(true);
+        self.inner.is_complete.send_replace(true);
         drop(end_waiters);
         // Dropping an actor runs application code, so the lock must have been released.
         drop(local_actors);
@@ -246,7 +246,7 @@ impl Exchange {
         let entries = state.registry.len();
         let bytes = state.registry.bytes();
         let max_bytes = state.registry.max_bytes;
-        let is_alone = state.registry.members() <= 1;
+        let is_alone = state.registry.member_count() <= 1;
         let has_unconfirmed = !state.registry.unconfirmed().is_empty();
         drop(state);
         self.unconfirmed_ticks = if has_unconfirmed { self.unconfirmed_ticks + 1 } else { 0 };
@@ -275,7 +275,7 @@ impl Exchange {
             self.mark_complete();
         }
         if has_startup_timed_out {
-            set_flag(&inner.started_up);
+            set_flag(&inner.has_started_up);
         }
 
         if let Some(member) = self.returned_member.take() {
@@ -327,9 +327,9 @@ impl Exchange {
             return;
         }
 
-        let has_changed = set_flag(&inner.complete);
+        let has_changed = set_flag(&inner.is_complete);
         if has_changed {
-            inner.started_up.send_replace(true);
+            inner.has_started_up.send_replace(true);
             inner.read().wake_all_standbys();
         }
     }
@@ -346,11 +346,11 @@ impl Exchange {
         let state = inner.read();
         let incomplete = state.registry.incomplete();
         let unconfirmed = state.registry.unconfirmed();
-        let is_complete = *inner.complete.borrow();
+        let is_complete = *inner.is_complete.borrow();
 
         // The registry is complete when every peer has either sent its entries or has no registry.
         let lacks_nothing = incomplete.is_empty() && unconfirmed.is_empty();
-        if !is_complete && lacks_nothing && state.registry.members() > 1 {
+        if !is_complete && lacks_nothing && state.registry.member_count() > 1 {
             drop(state);
             self.mark_complete();
             return;
@@ -443,7 +443,7 @@ impl Exchange {
             finish_catch_up(inner);
         }
         // The registry becomes complete when the ended claims have arrived too.
-        if !*inner.complete.borrow() {
+        if !*inner.is_complete.borrow() {
             self.pull_claims(&pull.peer, None, ctx);
         }
     }
@@ -461,7 +461,7 @@ fn clear_flag(flag: &watch::Sender<bool>) {
 
 fn finish_catch_up(inner: &Inner) {
     inner.read().report_transition(&Transition::Reconnected);
-    inner.behind.store(false, Relaxed);
+    inner.is_behind.store(false, Relaxed);
 }
 
 /// Applies the updates in the response to a pull. Returns whether any of them has changed the registry.
@@ -495,7 +495,7 @@ impl Handler<Pull> for Exchange {
         yield_if_many(updates.iter().map(Update::len).sum(), ctx);
 
         // A node whose own registry is incomplete must not report the response as complete.
-        let more = has_more || (request.of_all && !*inner.complete.borrow());
+        let more = has_more || (request.of_all && !*inner.is_complete.borrow());
         Missing { updates, more }
     }
 }
@@ -517,7 +517,7 @@ impl Handler<MemberEvent> for Exchange {
             announce_if_missed(&inner, &member.id);
         }
 
-        let was_alone = inner.read().registry.members() <= 1;
+        let was_alone = inner.read().registry.member_count() <= 1;
         if let MemberEvent::Joined { member, .. } = &event {
             report_if_reconnected(&inner, member);
         }
@@ -527,7 +527,7 @@ impl Handler<MemberEvent> for Exchange {
         }
         self.settle(ctx);
 
-        if was_alone && inner.read().registry.members() > 1 {
+        if was_alone && inner.read().registry.member_count() > 1 {
             self.on_first_peers(&inner, ctx);
         }
     }
@@ -543,7 +543,7 @@ impl Exchange {
 
     /// Exchanges entries with the first peers of a node that was alone. Neither side has the other's entries yet.
     fn on_first_peers(&mut self, inner: &Inner, ctx: &mut Context<Self>) {
-        clear_flag(&inner.complete);
+        clear_flag(&inner.is_complete);
 
         let mut state = inner.write();
         state.restart_broadcasts();
@@ -566,7 +566,7 @@ fn switch_instance_if_needed(inner: &Inner, local_id: &NodeId) {
 /// Notifies the extensions if a joining member may come from the other side of a partition.
 fn report_if_reconnected(inner: &Inner, member: &Member) {
     // Until the startup is over, there are no topic subscribers that could have missed messages.
-    if !*inner.started_up.borrow() {
+    if !*inner.has_started_up.borrow() {
         return;
     }
     let Some(node) = inner.node.upgrade() else { return };

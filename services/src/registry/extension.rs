@@ -45,11 +45,13 @@ pub(crate) trait Extension: Any + Send + Sync {
 
 /// The extensions of one node, with at most one of each type.
 #[derive(Clone)]
-pub(crate) struct Extensions(pub(crate) Arc<[Box<dyn Extension>]>);
+pub(crate) struct Extensions {
+    pub(crate) all: Arc<[Box<dyn Extension>]>,
+}
 
 impl Extensions {
     pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn Extension> {
-        self.0.iter().map(|extension| &**extension)
+        self.all.iter().map(|extension| &**extension)
     }
 
     #[expect(clippy::expect_used, reason = "`Services::start` creates every extension")]

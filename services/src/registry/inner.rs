@@ -32,9 +32,9 @@ pub(crate) struct Inner {
     /// Wakes the task that broadcasts local changes.
     pub(crate) broadcast_needed: Notify,
     /// Whether [`Services::start`](crate::Services::start) may return.
-    pub(crate) started_up: watch::Sender<bool>,
+    pub(crate) has_started_up: watch::Sender<bool>,
     /// Set to `true` when this node has received the registry entries of its peers, or when the node stops.
-    pub(crate) complete: watch::Sender<bool>,
+    pub(crate) is_complete: watch::Sender<bool>,
     /// The message types of the actors on this node, by KIND.
     types: Mutex<SortedMap<&'static str, MessageType>>,
     /// Whether this node has ever registered an actor that `find` can choose.
@@ -43,7 +43,7 @@ pub(crate) struct Inner {
     pub(crate) round_robin_turn: AtomicUsize,
     stopped_actors: StoppedActors,
     /// Whether this node may have missed registry changes while it had no contact with its peers.
-    pub(crate) behind: AtomicBool,
+    pub(crate) is_behind: AtomicBool,
     pub(crate) extensions: Extensions,
 }
 
@@ -54,13 +54,13 @@ impl Inner {
             start_time: start_time(node),
             state: RwLock::new(State::new(&node.view(), max_bytes, extensions.clone())),
             broadcast_needed: Notify::new(),
-            started_up: watch::Sender::new(false),
-            complete: watch::Sender::new(false),
+            has_started_up: watch::Sender::new(false),
+            is_complete: watch::Sender::new(false),
             types: Mutex::default(),
             has_registered_actor: AtomicBool::new(false),
             round_robin_turn: AtomicUsize::new(0),
             stopped_actors: StoppedActors::default(),
-            behind: AtomicBool::new(false),
+            is_behind: AtomicBool::new(false),
             extensions,
         }
     }
@@ -87,10 +87,10 @@ impl Inner {
     /// Returns whether this node has contact with its peers and has caught up on any changes that it missed.
     pub(crate) fn is_up_to_date(&self) -> bool {
         if !self.is_in_touch() {
-            self.behind.store(true, Relaxed);
+            self.is_behind.store(true, Relaxed);
             return false;
         }
-        !self.behind.load(Relaxed)
+        !self.is_behind.load(Relaxed)
     }
 
     /// Returns whether this node has contact with its peers.

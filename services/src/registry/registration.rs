@@ -45,7 +45,7 @@ impl fmt::Debug for Registration {
 impl Registration {
     /// Registers a local actor. `serve` must install the message handler for the new registration number. It
     /// is called before any peer learns that number.
-    pub(crate) fn enter(
+    pub(crate) fn register_shared(
         inner: &Arc<Inner>,
         record: Record,
         is_connected: Arc<IsConnected>,
@@ -90,7 +90,7 @@ impl Registration {
         // On an early return, the lock is released before `actor` is dropped, because dropping `actor` runs
         // application code.
         let mut state = inner.write();
-        if state.closed {
+        if state.is_closed {
             return Err(Stopped.into());
         }
         check_capacity(&node, &state, &record)?;
@@ -185,7 +185,7 @@ fn prepare_claim(
     if let Some(holder) = state.holder(&key) {
         return Err(ServicesError::Taken(holder.clone()));
     }
-    if !*inner.complete.borrow() || !state.registry.shows_all_members() {
+    if !*inner.is_complete.borrow() || !state.registry.shows_all_members() {
         return Err(ServicesError::NotReady);
     }
     if needs_majority && !state.reachability.has_majority() {

@@ -136,7 +136,7 @@ pub(crate) struct State {
     /// When this node last broadcast a change to its entries.
     pub(crate) last_broadcast: Option<Instant>,
     /// Whether the node has stopped.
-    pub(crate) closed: bool,
+    pub(crate) is_closed: bool,
     pub(crate) reachability: Reachability,
     pub(crate) ended_claims: EndedClaims,
     /// A notifier for each name that local standbys are waiting to claim. It wakes those standbys when the
@@ -171,7 +171,7 @@ impl State {
             first_unsent_version: 1,
             must_announce: false,
             last_broadcast: None,
-            closed: false,
+            is_closed: false,
             reachability: Reachability::new(view, now()),
             ended_claims: EndedClaims::default(),
             claim_notifiers: BTreeMap::new(),
@@ -253,7 +253,7 @@ impl State {
     pub(crate) fn wait_for_end(&mut self, entry: &Entry) -> impl Future<Output = Ended> + Send + use<> {
         let known_reason = match entry.ended.get() {
             Some(reason) => Some(*reason),
-            None if self.closed => Some(Ended::Unknown),
+            None if self.is_closed => Some(Ended::Unknown),
             None => None,
         };
 

@@ -165,7 +165,7 @@ pub(crate) enum Next {
 impl WatchQueue {
     /// Records that the snapshot has `len` entries up to `last`, or all entries if `last` is `None`. Call this while
     /// the registry is still locked.
-    pub(crate) fn cover(&self, last: Option<Arc<Entry>>, len: usize) {
+    pub(crate) fn record_snapshot_progress(&self, last: Option<Arc<Entry>>, len: usize) {
         self.lock().snapshot = match last {
             Some(last) => SnapshotProgress::Partial { last, len },
             None => SnapshotProgress::Complete,
@@ -173,7 +173,7 @@ impl WatchQueue {
     }
 
     /// Returns the last entry of a partial snapshot, or `None` if a new snapshot must begin.
-    pub(crate) fn covered(&self) -> Option<Arc<Entry>> {
+    pub(crate) fn snapshot_cursor(&self) -> Option<Arc<Entry>> {
         match &self.lock().snapshot {
             SnapshotProgress::Partial { last, .. } => Some(last.clone()),
             SnapshotProgress::Needed | SnapshotProgress::Complete => None,

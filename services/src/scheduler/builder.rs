@@ -22,7 +22,7 @@ use crate::keyed::{Fenced, FencingToken};
 use crate::registry::entry::check_name;
 use crate::registry::inner::Inner;
 use crate::services::Services;
-use crate::singleton::node_jobs::NodeJobs;
+use crate::singleton::node_jobs::NodeSingletons;
 
 const DEFAULT_POLICY: Policy =
     Policy { retries: 10, crash_retries: 1, catch_up: 1, catch_up_within: Millis::MAX };
@@ -61,7 +61,7 @@ fn job_thread(inner: &Inner) -> Result<Option<ArbiterHandle>, JobError> {
         return Ok(None);
     }
 
-    match NodeJobs::of(inner).arbiter(&node) {
+    match NodeSingletons::of(inner).arbiter(&node) {
         Ok(arbiter) => Ok(Some(arbiter)),
         Err(error) => Err(JobError::Thread(error.to_string())),
     }

@@ -12,7 +12,7 @@ use super::control::{COMMAND_TIMEOUT, Command, JobCommand, JobControls, Reply};
 use super::status::JobStatus;
 use crate::keyed::FencedCandidate;
 use crate::placement::offers::peer_or_loopback;
-use crate::registry::entry::JOB;
+use crate::registry::entry::SINGLETON;
 use crate::services::Services;
 use crate::singleton::standby;
 
@@ -71,7 +71,7 @@ impl Services {
         // A job whose thread is blocked cannot notice that it has moved.
         let state = self.inner.read();
         for job in &mut jobs {
-            let claim = state.registry.claim(&job.name, JOB);
+            let claim = state.registry.claim(&job.name, SINGLETON);
             if claim.is_some_and(|claim| claim.node != state.id) {
                 job.owner = None;
             }
@@ -153,7 +153,7 @@ impl Services {
         let state = self.inner.read();
         let mut peers = standby::competitors(&state, job);
         peers.extend(FencedCandidate::competitors(&state, job));
-        let claim_holder = state.registry.claim(job, JOB).map(|claim| claim.node.clone());
+        let claim_holder = state.registry.claim(job, SINGLETON).map(|claim| claim.node.clone());
         Replicas { claim_holder, peers }
     }
 

@@ -18,7 +18,7 @@ use super::obstacles::Obstacles;
 use super::status::JobStatus;
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
-use crate::singleton::node_jobs::NodeJobs;
+use crate::singleton::node_jobs::NodeSingletons;
 
 /// How long the owner of a job has to execute a command.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -164,7 +164,7 @@ pub(crate) struct JobControls {
 impl Extension for JobControls {
     fn on_tick(&self, _: &Cluster) {
         let Some(inner) = self.inner.get().and_then(Weak::upgrade) else { return };
-        let blocked = NodeJobs::of(&inner).blocked();
+        let blocked = NodeSingletons::of(&inner).blocked();
         for job in self.all() {
             job.obstacles().update(&inner, &blocked);
         }

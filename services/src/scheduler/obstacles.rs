@@ -8,7 +8,7 @@ use actix_memberlist::internal::{JoinHealth, is_stopping, join_health, lock, now
 use actix_memberlist::metrics::ScheduleMetrics;
 
 use crate::placement::offers::{Hosting, Hosts};
-use crate::registry::entry::JOB;
+use crate::registry::entry::SINGLETON;
 use crate::registry::inner::Inner;
 
 /// How long a job may lack an owner, as it does at a start and in a handoff.
@@ -85,12 +85,12 @@ impl Obstacles {
 
     fn may_have_owner(&self, inner: &Inner) -> bool {
         let state = inner.read();
-        if state.registry.claim(&self.name, JOB).is_some() {
+        if state.registry.claim(&self.name, SINGLETON).is_some() {
             return true;
         }
 
         // With a lease store, the registry shows only which replicas offer to own the job.
-        let hosts = Hosts::read(&state, &self.name, &[Hosting::Job]);
+        let hosts = Hosts::read(&state, &self.name, &[Hosting::Singleton]);
         !hosts.offers.is_empty()
     }
 }

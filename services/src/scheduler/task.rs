@@ -25,7 +25,7 @@ use super::store::Store;
 use super::turn::{Turn, TurnEnd, Work, deadline_passes};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
-use crate::singleton::node_jobs::{Leave, NodeJobs};
+use crate::singleton::node_jobs::{Leave, NodeSingletons};
 
 /// The backoff before the task restarts after a failure.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(60));
@@ -111,7 +111,7 @@ impl Drop for ScheduledJob {
         }
 
         if let Some(inner) = self.inner.upgrade() {
-            NodeJobs::of(&inner).scheduled().remove(&self.name);
+            NodeSingletons::of(&inner).scheduled().remove(&self.name);
         }
         self.stop.send_replace(Some(Stop { deadline: Some(now()) }));
     }
@@ -126,12 +126,12 @@ impl fmt::Debug for ScheduledJob {
 /// Checks that this node can schedule a job named `name` now.
 pub(super) fn check_available(inner: &Inner, name: &Arc<str>) -> Result<(), JobError> {
     inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-    check_can_add(&NodeJobs::of(inner).scheduled(), name)
+    check_can_add(&NodeSingletons::of(inner).scheduled(), name)
 }
 
 /// Adds `name` to the scheduled jobs of this node.
 fn reserve_name(inner: &Inner, name: &Arc<str>) -> Result<(), JobError> {
-    let mut scheduled = NodeJobs::of(inner).scheduled();
+    let mut scheduled = NodeSingletons::of(inner).scheduled();
     check_can_add(&scheduled, name)?;
     scheduled.insert(name.clone());
     Ok(())
@@ -245,14 +245,14 @@ impl Task {
     fn is_replaced(&self) -> bool {
         // Only dropping the handle sets a deadline.
         let is_handle_dropped = self.unscheduled.borrow().is_some_and(|stop| stop.deadline.is_some());
-        let node_jobs = NodeJobs::of(self.mode.inner());
-        is_handle_dropped && node_jobs.scheduled().contains(&self.job.settings.name)
+        let singletons = NodeSingletons::of(self.mode.inner());
+        is_handle_dropped && singletons.scheduled().contains(&self.job.settings.name)
     }
 
     /// Competes for ownership of the job and runs the job while this replica owns it. Returns when the job is
     /// unscheduled.
     async fn run(&self, work: &mut impl Work) -> Result<(), Fault> {
-        let node_jobs = NodeJobs::of(self.mode.inner());
+        let singletons = NodeSingletons::of(self.mode.inner());
         let opened = self.unless_unscheduled(self.job.store.open()).await;
         if let Some(Err(error)) = opened {
             return Err(Fault::Other(error));
@@ -262,10 +262,10 @@ impl Task {
         let mut had_clock_skew = false;
         while !self.is_unscheduled() {
             // Subscribe before the check, so that no leave is missed.
-            let leave = node_jobs.leave.subscribe();
+            let leave = singletons.leave.subscribe();
             // A graceful leave waits until this guard is dropped.
-            let running = node_jobs.running.subscribe();
-            if node_jobs.is_leaving(&self.job.running_node()?) {
+            let running = singletons.running.subscribe();
+            if singletons.is_leaving(&self.job.running_node()?) {
                 drop(running);
                 sleep(CHECK_INTERVAL).await;
                 continue;

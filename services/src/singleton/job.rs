@@ -14,11 +14,11 @@ use actix_memberlist::metrics::JobMetrics;
 use actix_memberlist::{Cluster, NodeId, Stopped};
 use futures_util::FutureExt;
 
-use super::node_jobs::NodeJobs;
+use super::node_jobs::NodeSingletons;
 use super::standby::competitors;
 use super::watchdog::Watchdog;
 use crate::eligibility::outranked;
-use crate::registry::entry::{Ended, JOB, check_name};
+use crate::registry::entry::{Ended, SINGLETON, check_name};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
@@ -92,13 +92,13 @@ impl Services {
         name: &str,
         mut work: impl AsyncFnMut() -> T,
     ) -> Result<T, ServicesError> {
-        let mut runs = JobRuns::new(&self.inner, name)?;
+        let mut runs = SingletonRuns::new(&self.inner, name)?;
         let mut delay = Duration::ZERO;
         loop {
-            let mut leave = NodeJobs::of(&self.inner).leave.subscribe();
+            let mut leave = NodeSingletons::of(&self.inner).leave.subscribe();
             let claim = self.wait_for_singleton(name, delay).await?;
             // A graceful leave waits until this guard is dropped, which happens after the future is dropped.
-            let _running = NodeJobs::of(&self.inner).running.subscribe();
+            let _running = NodeSingletons::of(&self.inner).running.subscribe();
 
             // Without the box, the layers around the future would multiply its size and overflow the stack.
             let singleton = async { Box::pin(work()).await };
@@ -125,7 +125,7 @@ impl Services {
         delay: Duration,
     ) -> Result<SingletonClaim, ServicesError> {
         let watchdog = Arc::new(Watchdog::new(&self.inner, name));
-        NodeJobs::of(&self.inner).add_watchdog(&watchdog);
+        NodeSingletons::of(&self.inner).add_watchdog(&watchdog);
 
         // The node's thread starts the watchdog, because the caller may be blocked before it receives the claim.
         let start_watchdog = {
@@ -138,7 +138,7 @@ impl Services {
         // A singleton has no actor that could stop.
         let hooks = ActorHooks { is_connected: Arc::new(|| true), serve: Arc::new(start_watchdog) };
 
-        let key = (name.into(), JOB.into());
+        let key = (name.into(), SINGLETON.into());
         let registration = self.wait_for_claim(key, hooks, delay).await?;
         Ok(SingletonClaim { registration, watchdog })
     }
@@ -150,7 +150,7 @@ impl Services {
         claim: &SingletonClaim,
         singleton: impl Future<Output = T>,
     ) -> Result<Option<T>, Stopped> {
-        let mut refusal = NodeJobs::of(&self.inner).refusal.subscribe();
+        let mut refusal = NodeSingletons::of(&self.inner).refusal.subscribe();
         tokio::select! {
             biased;
             reason = claim.registration.ended() => match reason {
@@ -170,7 +170,7 @@ impl Services {
             if self.inner.is_up_to_date() {
                 return singleton.as_mut().poll(cx);
             }
-            NodeJobs::of(&self.inner).wake_at_next_tick(cx.waker());
+            NodeSingletons::of(&self.inner).wake_at_next_tick(cx.waker());
             Poll::Pending
         })
         .await
@@ -178,14 +178,14 @@ impl Services {
 }
 
 /// Runs the closure passed to `while_claimed`, and tracks the restart backoff after panics.
-pub(crate) struct JobRuns {
+pub(crate) struct SingletonRuns {
     node: NodeId,
     name: Box<str>,
     counter: RunCounter,
     backoff: Backoff,
 }
 
-impl JobRuns {
+impl SingletonRuns {
     pub(crate) fn new(inner: &Inner, name: &str) -> Result<Self, ServicesError> {
         check_name(name).map_err(|reason| ServicesError::text(name, reason))?;
         let node = inner.node.upgrade().ok_or(Stopped)?;

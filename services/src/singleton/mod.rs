@@ -4,8 +4,8 @@
 //! The registry decides which of two claims wins. The fenced variant of `while_claimed` is a keyed actor with
 //! a single key; see `keyed::builder::fenced_singleton`.
 //!
-//! A scheduled job runs inside a singleton. The two therefore share the registry's KIND `JOB`, the job metrics,
-//! and the state in `NodeJobs`.
+//! A scheduled job runs inside a singleton. The two therefore share the registry's KIND `SINGLETON`, the job metrics,
+//! and the state in `NodeSingletons`.
 
 mod claim;
 pub(crate) mod job;

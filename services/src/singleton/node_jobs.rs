@@ -36,7 +36,7 @@ pub(crate) struct Leave {
 /// Tracks the singletons of a node, including those that run scheduled jobs. Singletons started with
 /// `Fenced::while_claimed` are not included, because each has a host that stops it.
 #[derive(Default)]
-pub(crate) struct NodeJobs {
+pub(crate) struct NodeSingletons {
     /// The most recent graceful leave that this node started, if any.
     pub(crate) leave: watch::Sender<Option<Leave>>,
     /// Signalled when a seed rejects this node's join request. Singletons that have claimed their name are
@@ -55,7 +55,7 @@ pub(crate) struct NodeJobs {
     watchdogs: Mutex<Vec<Weak<Watchdog>>>,
 }
 
-impl NodeJobs {
+impl NodeSingletons {
     pub(crate) fn of(inner: &Inner) -> &Self {
         inner.extensions.get()
     }
@@ -141,7 +141,7 @@ impl NodeJobs {
     }
 }
 
-impl Extension for NodeJobs {
+impl Extension for NodeSingletons {
     fn on_tick(&self, node: &Cluster) {
         self.stop_if_refused(node);
 

@@ -5,7 +5,7 @@
 //! once per node. If the first standby does not claim the name, the next standby does so after a short delay.
 //!
 //! A standby waits either for an actor, or for a singleton: the work of `while_claimed` or of a scheduled job.
-//! The claim of a singleton has the KIND `JOB`. Its standby leaves the line while its replica is
+//! The claim of a singleton has the KIND `SINGLETON`. Its standby leaves the line while its replica is
 //! [outranked](crate::eligibility), or while the thread that would run the singleton is blocked.
 
 use std::cmp::Reverse;
@@ -20,10 +20,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::join_gate::JoinGate;
-use super::node_jobs::NodeJobs;
+use super::node_jobs::NodeSingletons;
 use crate::eligibility::{self, Standing};
 use crate::registry::claims::ClaimKey;
-use crate::registry::entry::{Entry, JOB, Record, Role, STANDBY, check_name};
+use crate::registry::entry::{Entry, Record, Role, SINGLETON, STANDBY, check_name};
 use crate::registry::error::ServicesError;
 use crate::registry::registration::Registration;
 use crate::registry::state::State;
@@ -166,7 +166,7 @@ impl Standby {
         let mut place_in_line = None;
         let mut gate = JoinGate::default();
         let notifier = inner.write().claim_notifier(&self.key);
-        let is_alone = inner.read().registry.members() <= 1;
+        let is_alone = inner.read().registry.member_count() <= 1;
         // Until the peers know of this standby, one of them may assume that it is first in line.
         let mut timer = TurnTimer::new(if is_alone { Duration::ZERO } else { SETTLING_TIME });
         // Only the standby of a singleton gives way to better replicas.
@@ -223,14 +223,14 @@ impl Standby {
 
     fn is_for_singleton(&self) -> bool {
         let (_, kind) = &self.key;
-        **kind == *JOB
+        **kind == *SINGLETON
     }
 
     /// Returns `false` while the node is leaving. For a singleton, the node must also have joined the cluster.
     fn may_node_claim(&self, gate: &mut JoinGate) -> Result<bool, Stopped> {
         let inner = &self.services.inner;
         let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-        if NodeJobs::of(inner).is_leaving(&node) {
+        if NodeSingletons::of(inner).is_leaving(&node) {
             return Ok(false);
         }
 
@@ -249,7 +249,7 @@ impl Standby {
         let (name, kind) = self.key.clone();
         let record = Record { name, kind: STANDBY.into(), label: Some(kind), role: Role::Hub };
         let is_connected = self.hooks.is_connected.clone();
-        Registration::enter(&self.services.inner, record, is_connected, None, |_, _| Ok(None))
+        Registration::register_shared(&self.services.inner, record, is_connected, None, |_, _| Ok(None))
     }
 
     /// Returns the number of standbys that are ahead of `local_entry`, which is the entry of this standby.
@@ -259,7 +259,7 @@ impl Standby {
         let node = inner.node.upgrade().ok_or(Stopped)?;
         let view = node.view();
         let state = inner.read();
-        if state.closed {
+        if state.is_closed {
             return Err(Stopped);
         }
         if state.holder(&self.key).is_some() {
@@ -344,8 +344,8 @@ async fn wait_for_next_check(
 
 /// Returns the other nodes that run the singleton or job `name`, or wait to run it.
 pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
-    let waiting = standbys(state, name).filter(|entry| entry.label() == JOB);
-    let holder = state.registry.claim(name, JOB);
+    let waiting = standbys(state, name).filter(|entry| entry.label() == SINGLETON);
+    let holder = state.registry.claim(name, SINGLETON);
     let nodes = waiting.chain(holder).map(|entry| &entry.node);
     nodes.filter(|node| **node != state.id).cloned().collect()
 }

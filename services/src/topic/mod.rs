@@ -154,7 +154,7 @@ impl<M: PeerMessage + Sync> Topic<M> {
         let record = Record { name: self.name.clone(), kind: M::KIND.into(), label, role: Role::Subscriber };
         let is_connected = Arc::new(move || recipient.connected());
         // The subscriber gets its messages from the hub, so its own entry needs no handler.
-        Registration::enter(&self.inner, record, is_connected, Some(unsubscribe), |_, _| Ok(None))
+        Registration::register_shared(&self.inner, record, is_connected, Some(unsubscribe), |_, _| Ok(None))
     }
 
     /// Returns the subscribers on all nodes. Use [`Entry::is_unreachable`] to find the subscribers that are

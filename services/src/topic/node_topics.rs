@@ -250,7 +250,7 @@ fn register_hub<M: PeerMessage + Sync>(
         serve_topic(node, number, key.clone(), hub.fan_out.gate.clone(), on_publication).map(Some)
     };
     let is_connected = Arc::new(|| true);
-    let registration = Registration::enter(inner, record, is_connected, None, install_handlers)?;
+    let registration = Registration::register_shared(inner, record, is_connected, None, install_handlers)?;
 
     let number = registration.number();
     registration.detach();
@@ -268,7 +268,7 @@ pub(super) fn mark_as_retaining(inner: &Arc<Inner>) {
     // The entry has no actor that could stop, and it receives no messages.
     let record = Record { name: RETAINS.into(), kind: RETAINS.into(), label: None, role: Role::Hub };
     let is_connected = Arc::new(|| true);
-    match Registration::enter(inner, record, is_connected, None, |_, _| Ok(None)) {
+    match Registration::register_shared(inner, record, is_connected, None, |_, _| Ok(None)) {
         Ok(registration) => registration.detach(),
         // The next call tries again.
         Err(_) => is_marked.store(false, Relaxed),

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::Activation;
 use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::backups::store::writes::{Change, State};
-use crate::keyed::backups::store::{Copies, Responses};
+use crate::keyed::backups::store::{Responses, SharedStore};
 use crate::keyed::handoff::busy_keys::late_state::LateState;
 use crate::keyed::reporting::notices::Notice;
 use crate::keyed::routing::messages::Outcome;
@@ -173,20 +173,20 @@ pub(super) fn commit(
     change: Change<'_>,
     responses: &mut Responses,
 ) -> Result<(), Rejection> {
-    let Some(copies) = &activation.host.copies else { return Ok(()) };
+    let Some(shared_store) = &activation.host.store else { return Ok(()) };
     // The lock orders this change with the release of the slot.
-    let mut store = copies.lock();
+    let mut store = shared_store.lock();
 
     if let Some(late_state) = activation.late_state.get() {
-        commit_after_release(late_state, change, responses, copies);
+        commit_after_release(late_state, change, responses, shared_store);
         return Ok(());
     }
 
     let changed_slots_before = store.changed.len();
     let now = activation.poll_start.load();
-    store.commit((activation.slot, activation.key.text()), change, responses, now)?;
+    store.commit(activation.slot, activation.key.text(), change, responses, now)?;
     if store.changed.len() > changed_slots_before {
-        copies.has_work.notify_one();
+        shared_store.has_work.notify_one();
     }
     Ok(())
 }
@@ -197,7 +197,7 @@ fn commit_after_release(
     late_state: &LateState,
     change: Change<'_>,
     responses: &mut Responses,
-    copies: &Copies,
+    shared_store: &SharedStore,
 ) {
     let mut changes = late_state.lock();
     let new_state = match change {
@@ -213,7 +213,7 @@ fn commit_after_release(
     };
 
     changes.commit(new_state, responses);
-    copies.has_work.notify_one();
+    shared_store.has_work.notify_one();
 }
 
 /// Sends the responses that need not wait for a backup. After a failed save, sends the error instead.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crossbeam_utils::atomic::AtomicCell;
 
-use crate::keyed::backups::store::Copies;
+use crate::keyed::backups::store::SharedStore;
 use crate::keyed::reporting::notices::Notices;
 
 /// The limits, counters and store that all actors of a host share.
@@ -15,7 +15,7 @@ pub(crate) struct HostShared {
     /// The number of running actors whose state would be lost if they were dropped.
     pub(crate) actors_with_state: AtomicCell<usize>,
     /// The node's store of kept states, if the actors use `keep_state`.
-    pub(crate) copies: Option<Arc<Copies>>,
+    pub(crate) store: Option<Arc<SharedStore>>,
     pub(crate) notices: Notices,
 }
 
@@ -37,12 +37,12 @@ impl Limits {
 }
 
 impl HostShared {
-    pub(crate) fn new(limits: Limits, copies: Option<Arc<Copies>>) -> Self {
+    pub(crate) fn new(limits: Limits, store: Option<Arc<SharedStore>>) -> Self {
         Self {
             limits,
             running_actors: AtomicCell::new(0),
             actors_with_state: AtomicCell::new(0),
-            copies,
+            store,
             notices: Notices::default(),
         }
     }
@@ -50,11 +50,11 @@ impl HostShared {
     /// Returns whether the actors use `keep_state`.
     #[inline]
     pub(crate) fn keeps_state(&self) -> bool {
-        self.copies.is_some()
+        self.store.is_some()
     }
 
     /// Returns the longest lifetime of a state among the live hosts. The caller must not hold the store's lock.
     pub(super) fn state_lifetime(&self) -> Duration {
-        self.copies.as_ref().map_or(self.limits.idle, |copies| copies.lock().lifetime())
+        self.store.as_ref().map_or(self.limits.idle, |store| store.lock().lifetime())
     }
 }

@@ -4,27 +4,37 @@ use std::sync::Arc;
 
 use actix_memberlist::internal::now;
 
-use super::store::{Copies, Responses};
+use super::store::{Responses, SharedStore};
 use crate::keyed::clock;
 use crate::keyed::routing::messages::{DeleteState, Outcome, Refusal, encode_result};
 use crate::keyed::routing::queue::{Envelope, Queue};
 use crate::placement::hashing::Slot;
 
 /// Handles the deletions in the queue of a key that has no actor. Returns whether there were any.
-pub(crate) fn delete_if_requested(copies: &Copies, slot: Slot, key: &Arc<str>, queue: &Queue) -> bool {
+pub(crate) fn delete_if_requested(
+    shared_store: &SharedStore,
+    slot: Slot,
+    key: &Arc<str>,
+    queue: &Queue,
+) -> bool {
     let deletions = queue.take_if(Envelope::is_deletion);
     if deletions.is_empty() {
         return false;
     }
 
     for deletion in deletions {
-        delete(copies, slot, key, deletion);
+        delete(shared_store, slot, key, deletion);
     }
     true
 }
 
-fn delete(copies: &Copies, slot: Slot, key: &Arc<str>, Envelope { mut caller, expires, .. }: Envelope) {
-    let mut store = copies.lock();
+fn delete(
+    shared_store: &SharedStore,
+    slot: Slot,
+    key: &Arc<str>,
+    Envelope { mut caller, expires, .. }: Envelope,
+) {
+    let mut store = shared_store.lock();
     if !store.owns(slot) || expires <= now() {
         drop(store);
         caller.refuse(Refusal::Moving);
@@ -41,7 +51,7 @@ fn delete(copies: &Copies, slot: Slot, key: &Arc<str>, Envelope { mut caller, ex
     // The store takes the response out of this list if it must wait for the backup.
     let mut responses = Responses::from([(caller, outcome)]);
     store.delete(slot, key, &mut responses, clock::now());
-    copies.wake_host(&store);
+    shared_store.wake_host(&store);
     drop(store);
 
     for (caller, outcome) in responses {

@@ -55,9 +55,9 @@ impl Evacuation {
         Self { stores: BTreeMap::new(), has_periodic_backups, is_finished: false }
     }
 
-    pub(crate) fn follow_hosts(&mut self, hosts: &Hosts, me: &HostId, now: Instant) {
+    pub(crate) fn follow_hosts(&mut self, hosts: &Hosts, local_host: &HostId, now: Instant) {
         let mut previous_stores = std::mem::take(&mut self.stores);
-        for listed in hosts.other_stores(me).filter(|store| !store.is_closing) {
+        for listed in hosts.other_stores(local_host).filter(|store| !store.is_closing) {
             let staying =
                 previous_stores.remove(&listed.id).unwrap_or_else(|| StayingStore::new(listed, now));
             self.stores.insert(listed.id.clone(), staying);

@@ -39,7 +39,7 @@ use self::server::{StoreServer, publish};
 use self::takeovers::Takeovers;
 use crate::placement::hashing::HostId;
 use crate::placement::offers::Hosts;
-use crate::placement::stores::store_record;
+use crate::placement::stores::closing_store_record;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 
@@ -97,12 +97,12 @@ impl Backups {
             self.replication.ping_all();
         }
         // Without the entry, the leave only takes longer.
-        self.closing_entry = publish(inner, store_record(name, is_closing)).ok();
+        self.closing_entry = publish(inner, closing_store_record(name)).ok();
     }
 
-    pub(crate) fn follow_hosts(&mut self, hosts: &Hosts, me: &HostId, now: Instant) {
-        let mut store = self.server.copies.lock();
+    pub(crate) fn follow_hosts(&mut self, hosts: &Hosts, local_host: &HostId, now: Instant) {
+        let mut store = self.server.store.lock();
         store.follow_lifetimes(&hosts.stores, now);
-        self.replication.follow_hosts(&mut store, hosts, me, self.server.profile.machine, now);
+        self.replication.follow_hosts(&mut store, hosts, local_host, self.server.profile.machine, now);
     }
 }

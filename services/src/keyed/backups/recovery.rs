@@ -31,9 +31,9 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 const EMPTY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The host's knowledge of the other nodes.
-pub(crate) struct Surroundings<'h> {
+pub(crate) struct KnownStores<'h> {
     /// The writer ID of the local store.
-    pub(crate) me: u32,
+    pub(crate) local_writer: u32,
     /// The stores on other nodes, each with its writer ID.
     pub(crate) stores: &'h [(HostId, u32)],
     /// Whether the local registry may lack the entries of some members.
@@ -91,16 +91,16 @@ impl Recovery {
     pub(crate) fn advance(
         &mut self,
         store: &mut Store,
-        surroundings: &Surroundings<'_>,
+        known_stores: &KnownStores<'_>,
         is_handed_off: bool,
         now: Instant,
     ) -> Progress {
-        self.drop_outdated_responses(store, surroundings);
+        self.drop_outdated_responses(store, known_stores);
         let local_report = store.report(&self.claim());
         let survey = CopySurvey::of(self.candidates(&local_report));
 
-        if self.must_wait(&survey, surroundings, is_handed_off, now) {
-            let claims = self.silent_stores(surroundings).map(|id| (id.clone(), self.claim()));
+        if self.must_wait(&survey, known_stores, is_handed_off, now) {
+            let claims = self.silent_stores(known_stores).map(|id| (id.clone(), self.claim()));
             return Progress::Needs(claims.collect());
         }
 
@@ -110,7 +110,7 @@ impl Recovery {
         {
             self.lost = missing.clone();
             self.responses.clear();
-            return self.advance(store, surroundings, is_handed_off, now);
+            return self.advance(store, known_stores, is_handed_off, now);
         }
 
         // The needed copies on other nodes must be fetched first.
@@ -137,13 +137,13 @@ impl Recovery {
     }
 
     /// Forgets the stores that are gone, and starts again with a higher epoch if another owner has claimed the slot.
-    fn drop_outdated_responses(&mut self, store: &Store, surroundings: &Surroundings<'_>) {
-        self.responses.retain(|sender, _| surroundings.stores.iter().any(|(id, _)| id == sender));
+    fn drop_outdated_responses(&mut self, store: &Store, known_stores: &KnownStores<'_>) {
+        self.responses.retain(|sender, _| known_stores.stores.iter().any(|(id, _)| id == sender));
 
         let remote_promises = self.responses.values().map(|response| response.report.promised);
         let highest_promise = remote_promises.fold(store.promised(self.slot), Epoch::max);
         if highest_promise > self.epoch {
-            self.epoch = highest_promise.next(surroundings.me);
+            self.epoch = highest_promise.next(known_stores.local_writer);
             self.responses.clear();
         }
     }
@@ -161,42 +161,42 @@ impl Recovery {
     fn must_wait(
         &self,
         survey: &CopySurvey<'_>,
-        surroundings: &Surroundings<'_>,
+        known_stores: &KnownStores<'_>,
         is_handed_off: bool,
         now: Instant,
     ) -> bool {
         let waited = now.saturating_duration_since(self.began);
         // Every acknowledged change is on its writer's store, so a silent store can then hold nothing newer.
         let is_latest_certain =
-            self.has_report_from(survey.latest_epoch.writer, surroundings) && survey.missing.is_none();
+            self.has_report_from(survey.latest_epoch.writer, known_stores) && survey.missing.is_none();
 
-        let has_silent_stores = self.silent_stores(surroundings).next().is_some();
+        let has_silent_stores = self.silent_stores(known_stores).next().is_some();
         let may_skip_silent_stores = is_latest_certain && waited >= SILENCE_TIMEOUT;
         if has_silent_stores && !may_skip_silent_stores {
             return true;
         }
 
-        let may_discover_store = surroundings.may_miss_stores && !is_latest_certain;
+        let may_discover_store = known_stores.may_miss_stores && !is_latest_certain;
         let expects_missing_copy = survey.missing.is_some() && !is_handed_off;
-        let may_miss_all_copies = surroundings.may_miss_stores && survey.needed.is_empty();
+        let may_miss_all_copies = known_stores.may_miss_stores && survey.needed.is_empty();
         let timeout = if may_miss_all_copies { EMPTY_DISCOVERY_TIMEOUT } else { DISCOVERY_TIMEOUT };
         (may_discover_store || expects_missing_copy) && waited < timeout
     }
 
     /// Returns whether the store with the given `writer` ID is the local store, or has responded.
-    fn has_report_from(&self, writer: u32, surroundings: &Surroundings<'_>) -> bool {
-        if writer == surroundings.me {
+    fn has_report_from(&self, writer: u32, known_stores: &KnownStores<'_>) -> bool {
+        if writer == known_stores.local_writer {
             return true;
         }
-        surroundings
+        known_stores
             .stores
             .iter()
             .any(|(id, store_writer)| *store_writer == writer && self.responses.contains_key(id))
     }
 
     /// Returns the stores that have not responded to the current claim.
-    fn silent_stores<'s>(&self, surroundings: &Surroundings<'s>) -> impl Iterator<Item = &'s HostId> {
-        surroundings.stores.iter().map(|(id, _)| id).filter(|id| !self.responses.contains_key(id))
+    fn silent_stores<'s>(&self, known_stores: &KnownStores<'s>) -> impl Iterator<Item = &'s HostId> {
+        known_stores.stores.iter().map(|(id, _)| id).filter(|id| !self.responses.contains_key(id))
     }
 
     fn claim(&self) -> SlotClaim {

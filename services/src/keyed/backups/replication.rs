@@ -15,7 +15,7 @@ use actix_memberlist::Cluster;
 use super::confirmations::{Confirmation, RemoteStore};
 use super::messages::Verdict;
 use super::store::outbox::{BackupLocation, SentUpdate};
-use super::store::{Copies, Store};
+use super::store::{SharedStore, Store};
 use crate::keyed::clock;
 use crate::keyed::reporting::reporter::Reporter;
 use crate::placement::hashing::{HostId, SLOTS, Slot};
@@ -33,7 +33,7 @@ const MAX_RESTORED_BYTES: usize = 256 << 10;
 struct ReviewInputs {
     store_revision: u64,
     slots_revision: u64,
-    may_be_alone: bool,
+    may_serve_without_backup: bool,
 }
 
 /// How the store for a slot's backup is chosen.
@@ -49,7 +49,7 @@ enum BackupChoice {
 pub(crate) struct Replication {
     remote_stores: Vec<RemoteStore>,
     /// Whether responses may leave without a backup if no other store stays.
-    pub(crate) may_be_alone: bool,
+    pub(crate) may_serve_without_backup: bool,
     /// When this host was last out of contact with its peers.
     pub(crate) out_of_contact_at: Option<Instant>,
     /// Whether any slot may need a new backup, or any store may have a copy to drop.
@@ -60,7 +60,7 @@ pub(crate) struct Replication {
 
 impl Replication {
     fn is_alone(&self) -> bool {
-        self.may_be_alone && self.remote_stores.iter().all(|remote| remote.listed.is_closing)
+        self.may_serve_without_backup && self.remote_stores.iter().all(|remote| remote.listed.is_closing)
     }
 
     /// Returns whether no response could leave now. Requests should then wait where they can still be retried.
@@ -69,8 +69,8 @@ impl Replication {
     }
 
     /// Returns whether a slot that is taken over now could get a backup, or needs none.
-    pub(crate) fn can_protect(&self) -> bool {
-        self.may_be_alone || !self.remote_stores.is_empty()
+    pub(crate) fn can_back_up(&self) -> bool {
+        self.may_serve_without_backup || !self.remote_stores.is_empty()
     }
 
     /// Returns whether all stores that respond have learned what they need from this host.
@@ -87,12 +87,12 @@ impl Replication {
         &mut self,
         store: &mut Store,
         hosts: &Hosts,
-        me: &HostId,
+        local_host: &HostId,
         machine: Option<u64>,
         now: Instant,
     ) {
         let mut previous_stores = std::mem::take(&mut self.remote_stores);
-        for listed in hosts.other_stores(me) {
+        for listed in hosts.other_stores(local_host) {
             let mut remote = match previous_stores.iter().position(|remote| remote.listed.id == listed.id) {
                 Some(index) => previous_stores.swap_remove(index),
                 None => RemoteStore::new(listed.clone(), now),
@@ -108,7 +108,7 @@ impl Replication {
         for gone in &previous_stores {
             store.forget_store(&gone.listed.id);
             // The host's next tick decides whether it has been cut off.
-            self.may_be_alone = false;
+            self.may_serve_without_backup = false;
         }
         self.last_inputs = None;
     }
@@ -136,7 +136,12 @@ impl Replication {
     }
 
     /// Applies a store's verdicts, and sends the responses that have waited for them.
-    pub(crate) fn confirm(&mut self, copies: &Copies, confirmation: &Confirmation, reporter: &mut Reporter) {
+    pub(crate) fn confirm(
+        &mut self,
+        shared_store: &SharedStore,
+        confirmation: &Confirmation,
+        reporter: &mut Reporter,
+    ) {
         let Some(remote) = self.remote_stores.iter_mut().find(|remote| remote.awaits(confirmation)) else {
             return;
         };
@@ -147,7 +152,7 @@ impl Replication {
         }
 
         let verdicts = confirmation.verdicts.as_deref().unwrap_or_default();
-        let mut store = copies.lock();
+        let mut store = shared_store.lock();
         for (index, update) in confirmation.sent.iter().enumerate() {
             let verdict = verdicts.get(index).copied().unwrap_or(Verdict::Missing);
             if verdict == Verdict::Missing {
@@ -155,13 +160,13 @@ impl Replication {
             }
             store.on_verdict(&remote.listed.id, update, verdict);
         }
-        let released = std::mem::take(&mut store.released);
+        let safe_responses = std::mem::take(&mut store.safe_responses);
         drop(store);
 
-        for (caller, outcome) in released {
+        for (caller, outcome) in safe_responses {
             caller.send(outcome);
         }
-        copies.has_work.notify_one();
+        shared_store.has_work.notify_one();
 
         if let Err(error) = &confirmation.verdicts
             && was_slow
@@ -186,7 +191,7 @@ impl Replication {
             BackupLocation::Store(id) => self.remote_stores.iter().position(|remote| remote.listed.id == *id),
         };
         let Some(index) = self.choose_store(slot, current_index, choice) else {
-            store.drop_backup(slot, self.may_be_alone);
+            store.drop_backup(slot, self.may_serve_without_backup);
             return true;
         };
 
@@ -244,7 +249,7 @@ impl Replication {
         let inputs = ReviewInputs {
             store_revision: store.revision(),
             slots_revision,
-            may_be_alone: self.may_be_alone,
+            may_serve_without_backup: self.may_serve_without_backup,
         };
         let has_changed = self.last_inputs != Some(inputs);
         self.last_inputs = Some(inputs);

@@ -87,7 +87,7 @@ impl Sampling {
         &mut self,
         node: &Cluster,
         hosts: &Hosts,
-        me: &HostId,
+        local_host: &HostId,
         types: &Rc<StateTypes>,
         now: Instant,
     ) -> Option<impl Future<Output = Sample> + use<>> {
@@ -97,8 +97,11 @@ impl Sampling {
 
         // If the peers leave, their unreadable states end up in the local store.
         let is_unreadable = self.finding == Finding::Unreadable;
-        let mut stores: Vec<_> =
-            hosts.stores.iter().filter(|store| is_unreadable || !store.id.is_beside(me)).collect();
+        let mut stores: Vec<_> = hosts
+            .stores
+            .iter()
+            .filter(|store| is_unreadable || !store.id.is_on_same_node(local_host))
+            .collect();
         // The stores of ready hosts come first, and then the stores of leaving hosts.
         stores.sort_by_cached_key(|store| (!hosts.has_offer_beside(&store.id), !store.is_closing));
         stores.truncate(MAX_STORES);

@@ -9,7 +9,7 @@ use actix_memberlist::internal::{LibraryHandlers, now, panic_error};
 use actix_memberlist::{Cluster, PeerMessage, Receiver, Stopped, Subscription, channel};
 
 use super::messages::{Backup, Claim, DatedBackup, DatedClaim};
-use super::store::{Budget, Copies, Store};
+use super::store::{Budget, SharedStore, Store};
 use crate::keyed::clock;
 use crate::placement::stores::{Profile, store_record};
 use crate::registry::entry::Record;
@@ -22,7 +22,7 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// A running store. Dropping this value removes the store from the cluster.
 pub(crate) struct StoreServer {
-    pub(crate) copies: Arc<Copies>,
+    pub(crate) store: Arc<SharedStore>,
     pub(crate) profile: Profile,
     entry: Registration,
     _profile_entry: Registration,
@@ -40,22 +40,21 @@ impl StoreServer {
         // The profile comes first, or peers would take the store for one of version 0.1.4.
         let profile_entry = publish(inner, profile.record(name))?;
 
-        let copies = Arc::new(Copies::new(budget));
+        let shared_store = Arc::new(SharedStore::new(budget));
         let mut handlers = Vec::new();
-        let is_closing = false;
-        let record = store_record(name, is_closing);
+        let record = store_record(name);
         let is_connected = Arc::new(|| true);
-        let entry = Registration::enter(inner, record, is_connected, None, |node, number| {
+        let entry = Registration::register_shared(inner, record, is_connected, None, |node, number| {
             let inbox = StoreInbox {
                 claims: receiver(node, number, &mut handlers)?,
                 backups: receiver(node, number, &mut handlers)?,
                 undated_claims: receiver(node, number, &mut handlers)?,
                 undated_backups: receiver(node, number, &mut handlers)?,
             };
-            node.spawn(serve(copies.clone(), name.clone(), inbox))?;
+            node.spawn(serve(shared_store.clone(), name.clone(), inbox))?;
             Ok(None)
         })?;
-        Ok(Self { copies, profile, entry, _profile_entry: profile_entry, _handlers: handlers })
+        Ok(Self { store: shared_store, profile, entry, _profile_entry: profile_entry, _handlers: handlers })
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -66,7 +65,7 @@ impl StoreServer {
 /// Adds a registry entry that only carries information, and has no handler.
 pub(super) fn publish(inner: &Arc<Inner>, record: Record) -> Result<Registration, ServicesError> {
     let is_connected = Arc::new(|| true);
-    Registration::enter(inner, record, is_connected, None, |_, _| Ok(None))
+    Registration::register_shared(inner, record, is_connected, None, |_, _| Ok(None))
 }
 
 /// The requests to a store. The undated variants come from version 0.1.4.
@@ -88,31 +87,31 @@ fn receiver<M: PeerMessage>(
     Ok(receiver)
 }
 
-async fn serve(copies: Arc<Copies>, name: Arc<str>, mut inbox: StoreInbox) {
+async fn serve(shared_store: Arc<SharedStore>, name: Arc<str>, mut inbox: StoreInbox) {
     let mut last_yield = now();
     loop {
         tokio::select! {
             biased;
             Some((DatedClaim(claim), responder)) = inbox.claims.recv() => {
-                with_store(&copies, &name, |store| {
+                with_store(&shared_store, &name, |store| {
                     let claimed = store.on_claim(claim, clock::now());
                     responder.send(claimed.into());
                 });
             }
             Some((claim, responder)) = inbox.undated_claims.recv() => {
-                with_store(&copies, &name, |store| {
+                with_store(&shared_store, &name, |store| {
                     let claimed = store.on_claim(claim, clock::now());
                     responder.send(claimed);
                 });
             }
             Some((backup, responder)) = inbox.undated_backups.recv() => {
-                with_store(&copies, &name, |store| {
+                with_store(&shared_store, &name, |store| {
                     let verdicts = store.on_backup(backup, clock::now());
                     responder.send(verdicts);
                 });
             }
             Some((backup, responder)) = inbox.backups.recv() => {
-                with_store(&copies, &name, |store| {
+                with_store(&shared_store, &name, |store| {
                     let verdicts = store.on_backup(backup.into(), clock::now());
                     responder.send(verdicts);
                 });
@@ -130,14 +129,14 @@ async fn serve(copies: Arc<Copies>, name: Arc<str>, mut inbox: StoreInbox) {
 }
 
 /// Handles one request with the store locked. A panic is logged, and does not stop the server.
-fn with_store(copies: &Copies, name: &str, handle: impl FnOnce(&mut Store)) {
-    let mut store = copies.lock();
+fn with_store(shared_store: &SharedStore, name: &str, handle: impl FnOnce(&mut Store)) {
+    let mut store = shared_store.lock();
     let result = catch_unwind(AssertUnwindSafe(|| handle(&mut store)));
     if let Err(panic) = result {
         let cause = panic_error(panic);
         tracing::error!(name, cause, "the store of keyed states failed to handle a request");
     }
 
-    copies.wake_host(&store);
-    Copies::unlock(store);
+    shared_store.wake_host(&store);
+    SharedStore::unlock(store);
 }

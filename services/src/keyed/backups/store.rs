@@ -41,13 +41,13 @@ const MAX_FORMATS: usize = 64;
 pub(crate) type Responses = SmallVec<[(Caller, Outcome); 1]>;
 
 /// The store, shared between the node's thread, the host and its actors.
-pub(crate) struct Copies {
+pub(crate) struct SharedStore {
     store: Mutex<Store>,
     /// Wakes the host when it has something to send.
     pub(crate) has_work: Notify,
 }
 
-impl Copies {
+impl SharedStore {
     pub(super) fn new(budget: Budget) -> Self {
         let store = Store {
             slots: SlotTable::new(SLOTS),
@@ -58,8 +58,8 @@ impl Copies {
             reserved: BTreeSet::new(),
             formats: Vec::new(),
             changed: Vec::new(),
-            deposed: Vec::new(),
-            released: Vec::new(),
+            claimed_by_peers: Vec::new(),
+            safe_responses: Vec::new(),
             garbage: Vec::new(),
             is_in_minority: false,
             last_claim: None,
@@ -80,7 +80,7 @@ impl Copies {
     }
 }
 
-impl Drop for Copies {
+impl Drop for SharedStore {
     /// The last reference often belongs to a task on the node's thread.
     fn drop(&mut self) {
         let mut store = self.lock();
@@ -120,9 +120,9 @@ pub(crate) struct Store {
     /// The slots with changes that have not been sent.
     pub(crate) changed: Vec<Slot>,
     /// The slots that another owner has claimed since the host last looked.
-    pub(crate) deposed: Vec<Slot>,
+    pub(crate) claimed_by_peers: Vec<Slot>,
     /// The responses that the host may send now.
-    pub(crate) released: Vec<(Caller, Outcome)>,
+    pub(crate) safe_responses: Vec<(Caller, Outcome)>,
     /// The copies that were dropped, and whose memory is freed once the store is unlocked.
     garbage: Vec<SlotCopy>,
     /// Whether the host may be cut off from most other hosts. Its changes then lose in a merge.
@@ -352,7 +352,7 @@ impl Store {
         {
             ownership.is_deposed = true;
             ownership.protection = Protection::Wanted;
-            self.deposed.push(slot);
+            self.claimed_by_peers.push(slot);
         }
     }
 

@@ -10,8 +10,8 @@ use actix_memberlist::{AskError, Cluster};
 
 use super::client::StoreClient;
 use super::messages::{Claim, Claimed};
-use super::recovery::{Progress, Recovery, Surroundings};
-use super::store::{Copies, Store};
+use super::recovery::{KnownStores, Progress, Recovery};
+use super::store::{SharedStore, Store};
 use crate::keyed::clock::{self, TICK_INTERVAL};
 use crate::keyed::reporting::reporter::Reporter;
 use crate::placement::hashing::{HostId, Slot};
@@ -55,13 +55,15 @@ impl Takeovers {
         &mut self,
         store: &mut Store,
         slot: Slot,
-        surroundings: &Surroundings<'_>,
+        known_stores: &KnownStores<'_>,
         is_handed_off: bool,
         now: Instant,
     ) -> Progress {
-        let recovery =
-            self.recoveries.entry(slot).or_insert_with(|| Recovery::new(slot, surroundings.me, store, now));
-        let progress = recovery.advance(store, surroundings, is_handed_off, now);
+        let recovery = self
+            .recoveries
+            .entry(slot)
+            .or_insert_with(|| Recovery::new(slot, known_stores.local_writer, store, now));
+        let progress = recovery.advance(store, known_stores, is_handed_off, now);
         if matches!(progress, Progress::Done { .. }) {
             self.recoveries.remove(&slot);
         }
@@ -87,7 +89,7 @@ impl Takeovers {
 
     pub(crate) fn receive(
         &mut self,
-        copies: &Copies,
+        shared_store: &SharedStore,
         (id, response): ClaimResponse,
         reporter: &mut Reporter,
     ) {
@@ -95,7 +97,7 @@ impl Takeovers {
         match response {
             Ok(claimed) => {
                 self.pending_claims.remove(&id);
-                self.record_reports(&mut copies.lock(), &id, claimed, now);
+                self.record_reports(&mut shared_store.lock(), &id, claimed, now);
             }
             Err(error) => {
                 if matches!(error, AskError::Timeout | AskError::Reply(_)) && !self.recoveries.is_empty() {
@@ -124,7 +126,7 @@ impl Takeovers {
     /// happens if the slot's previous owner has crashed. Returns the number of their states.
     pub(crate) fn discard_orphans(
         &mut self,
-        copies: &Copies,
+        shared_store: &SharedStore,
         orphans: &[Slot],
         limit: Duration,
         now: Instant,
@@ -132,7 +134,7 @@ impl Takeovers {
         let previous = std::mem::take(&mut self.orphaned_since);
         let mut discarded_states = 0;
         for &slot in orphans {
-            if !copies.lock().has_states(slot) {
+            if !shared_store.lock().has_states(slot) {
                 continue;
             }
 
@@ -140,7 +142,7 @@ impl Takeovers {
             if now < since + limit {
                 self.orphaned_since.insert(slot, since);
             } else {
-                discarded_states += copies.lock().discard(slot);
+                discarded_states += shared_store.lock().discard(slot);
             }
         }
         discarded_states

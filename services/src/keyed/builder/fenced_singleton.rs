@@ -28,7 +28,7 @@ use crate::keyed::host::{HostSettings, OnLeave};
 use crate::placement::offers::{Hosting, Hosts};
 use crate::registry::error::ServicesError;
 use crate::registry::state::State;
-use crate::singleton::job::JobRuns;
+use crate::singleton::job::SingletonRuns;
 
 /// How long a singleton may take to stop. A short timeout is enough, because the singleton's future is dropped
 /// the next time that `take_turn` is polled, and does not run until then.
@@ -59,7 +59,7 @@ impl FencedCandidate {
 
         let settings = HostSettings {
             name: name.into(),
-            hosting: Hosting::Job,
+            hosting: Hosting::Singleton,
             fencing: Some(fenced.fencing.clone()),
             limits: Limits { idle: MAX_DURATION, keep_for: None, stop_within: Some(STOP_TIMEOUT) },
             request_types: Vec::new(),
@@ -77,7 +77,7 @@ impl FencedCandidate {
 
     /// Returns the other nodes that run the singleton `name`, or offer to run it.
     pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
-        Hosts::read(state, name, &[Hosting::Job]).competitors(&state.id)
+        Hosts::read(state, name, &[Hosting::Singleton]).competitors(&state.id)
     }
 
     /// Returns a function that counts this candidate's failed calls of the lease store.
@@ -184,7 +184,7 @@ impl Fenced {
         name: &str,
         mut job: impl AsyncFnMut(FencingToken) -> T,
     ) -> Result<(T, FencedCandidate), ServicesError> {
-        let mut runs = JobRuns::new(&self.inner, name)?;
+        let mut runs = SingletonRuns::new(&self.inner, name)?;
         let mut candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
 
         loop {

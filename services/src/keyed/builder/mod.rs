@@ -403,7 +403,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
 
         Ok(HostSettings {
             name,
-            hosting: if fencing.is_some() { Hosting::Fenced } else { Hosting::ByView },
+            hosting: if fencing.is_some() { Hosting::Fenced } else { Hosting::BestEffort },
             fencing,
             limits,
             request_types,

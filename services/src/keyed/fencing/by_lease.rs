@@ -1,7 +1,7 @@
 //! Fenced placement: the host reads its slots from the lease store, and takes turns with other hosts to
 //! propose changes.
 //!
-//! Placement depends only on the host list in the lease store, not on gossip. Each write raises the version `number`
+//! Placement depends only on the host list in the lease store, not on gossip. Each write raises the version
 //! of that list. An *offer* is a host's announcement in the registry that it is ready to be listed.
 //!
 //! - **Changes.** One second after a host publishes or withdraws its offer, one of the hosts in the current
@@ -43,7 +43,7 @@ pub(crate) struct ByLease {
     next_read: Instant,
     /// The highest lease store version that a peer has reported. If a lease store read returns an older
     /// version, the host resets this field to 0 and repeats the read.
-    highest_peer_number: u64,
+    highest_peer_version: u64,
     is_proposing: bool,
     /// Whether this host proposed the current host list, and must therefore notify the other hosts of it.
     pub(crate) is_list_author: bool,
@@ -67,7 +67,7 @@ impl ByLease {
             lease: Lease::new(fencing.lease, hosting.rule(), now),
             row: PlacementRow::new(fencing, hosting, name),
             next_read: now,
-            highest_peer_number: 0,
+            highest_peer_version: 0,
             is_proposing: false,
             is_list_author: false,
             may_be_stale: false,
@@ -85,11 +85,11 @@ impl ByLease {
         self.next_read = self.next_read.min(time);
     }
 
-    /// Schedules an immediate read of the lease store if `number`, the lease store version reported by a
+    /// Schedules an immediate read of the lease store if `version`, the lease store version reported by a
     /// peer, is newer than any version this host knows of.
-    pub(crate) fn learn_number(&mut self, number: u64, now: Instant) {
-        if number > self.highest_peer_number.max(self.lease.number) {
-            self.highest_peer_number = number;
+    pub(crate) fn learn_version(&mut self, version: u64, now: Instant) {
+        if version > self.highest_peer_version.max(self.lease.version) {
+            self.highest_peer_version = version;
             self.read_at(now);
         }
     }
@@ -98,14 +98,14 @@ impl ByLease {
     ///
     /// A host confirms the release by writing to the lease store. A host that has lost its lease cannot write
     /// that confirmation, so this method then returns `false`.
-    pub(crate) fn may_be_awaited(&self, me: &HostId) -> bool {
-        self.lease.end.is_some() && self.lease.placement.waits_for(me)
+    pub(crate) fn may_be_awaited(&self, local_host: &HostId) -> bool {
+        self.lease.end.is_some() && self.lease.placement.waits_for(local_host)
     }
 
     /// Returns the fencing token for the next actor that this host starts.
     pub(crate) fn next_token(&mut self) -> Option<FencingToken> {
         self.actor_starts += 1;
-        FencingToken::new(self.lease.number, self.actor_starts)
+        FencingToken::new(self.lease.version, self.actor_starts)
     }
 
     /// Ends the lease if it has expired, and returns whether it has just done so.
@@ -125,12 +125,12 @@ impl ByLease {
     }
 
     /// Returns when the host must check its lease again.
-    pub(crate) fn next_turn(&self, now: Instant) -> Instant {
+    pub(crate) fn next_check(&self, now: Instant) -> Instant {
         let periodic_check = now + self.lease.length / 20;
-        let next_turn = self.next_read.min(periodic_check);
+        let next_check = self.next_read.min(periodic_check);
         match self.lease.next_change() {
-            Some(next_change) => next_turn.min(next_change),
-            None => next_turn,
+            Some(next_change) => next_check.min(next_change),
+            None => next_check,
         }
     }
 
@@ -152,7 +152,7 @@ impl ByLease {
 
     pub(crate) fn propose(&mut self, placement: Placement) -> impl Future<Output = FinishedCall> + use<> {
         self.is_proposing = true;
-        let write = self.row.propose(self.lease.number, placement);
+        let write = self.row.propose(self.lease.version, placement);
         self.call(write, CallKind::Proposal)
     }
 
@@ -189,8 +189,8 @@ impl ByLease {
             self.may_be_stale = true;
         }
 
-        let (number, placement) = match call.response {
-            Ok(Some(version)) => version,
+        let (version, placement) = match call.response {
+            Ok(Some(row)) => row,
             // Another host has won the compare-and-swap.
             Ok(None) => {
                 self.read_at(now);
@@ -204,37 +204,38 @@ impl ByLease {
             }
         };
 
-        let known = self.lease.number;
+        let known = self.lease.version;
         let had_lease = self.lease.end.is_some();
-        let has_other_hosts = !placement.has_hosts_of(&self.lease.placement);
-        match self.lease.renew(call.start, number, placement, now) {
+        let has_host_list_changed = !placement.has_hosts_of(&self.lease.placement);
+        match self.lease.renew(call.start, version, placement, now) {
             Renewal::Late => None,
             Renewal::WentBack => {
-                self.problem =
-                    format!("the lease store has lost writes: its number went back from {known} to {number}");
+                self.problem = format!(
+                    "the lease store has lost writes: its number went back from {known} to {version}"
+                );
                 reporter.stats.register_errors += 1;
                 reporter.warn("the lease store cannot be used until its number is raised", &self.problem);
                 had_lease.then_some(LeaseChange::Lost)
             }
             Renewal::Granted => {
                 self.record_renewal(known, now);
-                Some(LeaseChange::Renewed { has_other_hosts, is_newer: number > known })
+                Some(LeaseChange::Renewed { has_host_list_changed, is_newer: version > known })
             }
         }
     }
 
-    fn record_renewal(&mut self, previous_number: u64, now: Instant) {
+    fn record_renewal(&mut self, previous_version: u64, now: Instant) {
         // The next renewal begins while two thirds of the lease remain.
         self.next_read = self.lease.end.map_or(now, |end| end - self.lease.length * 2 / 3);
 
         // If the read was already in flight when a peer reported a newer lease store version, the read may have
         // missed that version, so read again.
-        if self.highest_peer_number > self.lease.number {
-            self.highest_peer_number = 0;
+        if self.highest_peer_version > self.lease.version {
+            self.highest_peer_version = 0;
             self.next_read = now;
         }
 
-        if self.lease.number != previous_number {
+        if self.lease.version != previous_version {
             self.actor_starts = 0;
         }
         self.may_be_stale = false;
@@ -261,7 +262,7 @@ pub(crate) enum LeaseChange {
     Lost,
     Renewed {
         /// Whether the host list differs from the list that was known before.
-        has_other_hosts: bool,
+        has_host_list_changed: bool,
         /// Whether the lease store version has increased.
         is_newer: bool,
     },

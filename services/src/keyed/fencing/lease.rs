@@ -1,7 +1,7 @@
 //! The lease of a host in fenced placement, and the rules for proposing a new placement.
 //!
-//! The lease store holds the *placement*: the list of the hosts that own the slots. Each write raises its version
-//! `number`. An *offer* is a host's announcement in the registry that it is ready to be listed.
+//! The lease store holds the *placement*: the list of the hosts that own the slots. Each write raises its
+//! `version`. An *offer* is a host's announcement in the registry that it is ready to be listed.
 //!
 //! A host's lease starts when the host *sent* its last successful lease store call. Before a peer takes over
 //! one of that host's slots, the peer waits slightly longer than a lease. That wait starts when the peer
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use actix_memberlist::internal::SortedSet;
 
 use crate::placement::hashing::HostId;
-use crate::placement::versions::{NumberHistory, Offer, Placement, Rule};
+use crate::placement::versions::{Offer, Placement, Rule, VersionHistory};
 
 /// Determines the safety margin for clock drift. Before peers take over a host's slots, they wait for the
 /// host's lease duration plus `lease / DRIFT_DIVISOR`.
@@ -40,7 +40,7 @@ const MAX_DELAYS: u32 = 5;
 pub(crate) struct CallStart {
     sent_at: Instant,
     /// The highest lease store version that the host had seen when it sent the call.
-    known_number: u64,
+    known_version: u64,
 }
 
 /// The effect of a lease store response on the lease.
@@ -76,12 +76,12 @@ pub(crate) struct Lease {
     pub(crate) length: Duration,
     rule: Rule,
     /// The lease store version of `placement`.
-    pub(crate) number: u64,
+    pub(crate) version: u64,
     pub(crate) placement: Placement,
     /// When the lease expires, or `None` if the host has no lease.
     pub(crate) end: Option<Instant>,
     /// For each recent version, the time at which the leases of all earlier versions have expired.
-    versions: NumberHistory,
+    versions: VersionHistory,
     /// When this host first saw the current lease store version, or when the lease began if that is later.
     version_seen_at: Instant,
     /// When this host first noticed a difference between the placement's hosts and the ready hosts. `None` if
@@ -101,10 +101,10 @@ impl Lease {
         Self {
             length,
             rule,
-            number: 0,
+            version: 0,
             placement: Placement::default(),
             end: None,
-            versions: NumberHistory::default(),
+            versions: VersionHistory::default(),
             version_seen_at: now,
             differs_since: None,
             offers_changed_at: now,
@@ -114,7 +114,7 @@ impl Lease {
     }
 
     pub(crate) fn start_call(&self, now: Instant) -> CallStart {
-        CallStart { sent_at: now, known_number: self.number }
+        CallStart { sent_at: now, known_version: self.version }
     }
 
     /// Ends the lease if it has expired. Returns whether this call ended it.
@@ -127,18 +127,18 @@ impl Lease {
     pub(crate) fn renew(
         &mut self,
         call: CallStart,
-        number: u64,
+        version: u64,
         placement: Placement,
         now: Instant,
     ) -> Renewal {
-        let is_number_reused = number == self.number && placement != self.placement;
-        if number < call.known_number || is_number_reused {
+        let is_version_reused = version == self.version && placement != self.placement;
+        if version < call.known_version || is_version_reused {
             self.end = None;
             return Renewal::WentBack;
         }
 
         let end = call.sent_at + self.length;
-        if number < self.number || end <= now {
+        if version < self.version || end <= now {
             return Renewal::Late;
         }
 
@@ -147,31 +147,31 @@ impl Lease {
             self.version_seen_at = now;
             self.differs_since = None;
         }
-        if number > self.number {
-            self.adopt_version(number, placement, now);
+        if version > self.version {
+            self.adopt_version(version, placement, now);
         }
         self.end = self.end.max(Some(end));
         Renewal::Granted
     }
 
-    fn adopt_version(&mut self, number: u64, placement: Placement, now: Instant) {
+    fn adopt_version(&mut self, version: u64, placement: Placement, now: Instant) {
         let longest_lease = placement.longest_lease();
         let earlier_leases_end = now + longest_lease + longest_lease / DRIFT_DIVISOR;
-        self.versions.note(number, earlier_leases_end);
+        self.versions.record(version, earlier_leases_end);
         self.version_seen_at = now;
 
         let has_same_hosts = placement.listed().eq(self.placement.listed());
         if !has_same_hosts {
             self.differs_since = None;
         }
-        self.number = number;
+        self.version = version;
         self.placement = placement;
     }
 
     /// Returns the oldest lease store version that may still be in use. A version is in use until all leases
     /// granted under it have expired.
     pub(crate) fn oldest(&mut self, now: Instant) -> u64 {
-        self.versions.passed(now).max(self.placement.oldest)
+        self.versions.effective_version(now).max(self.placement.oldest)
     }
 
     /// Returns the next time at which the lease expires or [`oldest`](Self::oldest) increases.
@@ -194,13 +194,13 @@ impl Lease {
     /// taking slots from each other.
     pub(crate) fn proposal(
         &mut self,
-        me: &HostId,
+        local_host: &HostId,
         peer_view: &PeerView<'_>,
         now: Instant,
     ) -> Option<Placement> {
         let oldest = self.oldest(now);
-        let offers = self.expected_offers(me, peer_view.offers, oldest);
-        let due = self.proposal_time(me, &offers, peer_view, now)?;
+        let offers = self.expected_offers(local_host, peer_view.offers, oldest);
+        let due = self.proposal_time(local_host, &offers, peer_view, now)?;
         if now < due || !peer_view.is_in_touch {
             return None;
         }
@@ -210,12 +210,12 @@ impl Lease {
     /// Returns when it is this host's turn to write the list `offers`, or `None` if the host must not write it.
     fn proposal_time(
         &mut self,
-        me: &HostId,
+        local_host: &HostId,
         offers: &[Offer],
         peer_view: &PeerView<'_>,
         now: Instant,
     ) -> Option<Instant> {
-        let turn_among_offers = offers.iter().position(|offer| offer.host == *me)? as u32;
+        let turn_among_offers = offers.iter().position(|offer| offer.host == *local_host)? as u32;
         let change_time = self.change_time(offers, now);
         let delay = self.proposal_delay();
 
@@ -228,7 +228,7 @@ impl Lease {
         }
 
         let reaches_half = peer_view.unreachable * 2 <= self.placement.listed().count();
-        if reaches_half && let Some(turn) = self.turn_among_listed(me, offers) {
+        if reaches_half && let Some(turn) = self.turn_among_listed(local_host, offers) {
             // After a lease store outage, the other hosts need time to renew their offers.
             let offers_restored = self.granted_at + self.length / 5 + delay;
             let next_heartbeat = self.version_seen_at + self.length * 2 / 3;
@@ -265,9 +265,9 @@ impl Lease {
     }
 
     /// Returns this host's position among the listed hosts that still have an offer.
-    fn turn_among_listed(&self, me: &HostId, offers: &[Offer]) -> Option<u32> {
+    fn turn_among_listed(&self, local_host: &HostId, offers: &[Offer]) -> Option<u32> {
         let mut ready = self.placement.listed().filter(|offer| offers.binary_search(offer).is_ok());
-        let position = ready.position(|offer| offer.host == *me)?;
+        let position = ready.position(|offer| offer.host == *local_host)?;
         Some(position as u32)
     }
 
@@ -277,12 +277,12 @@ impl Lease {
     /// The list also keeps a recently added host whose readiness announcement has not reached the local
     /// registry yet. Dropping such a host would move its slots back to their previous owners. Those owners
     /// may run an older release that cannot read the actor states.
-    fn expected_offers(&mut self, me: &HostId, offers: &[Offer], oldest: u64) -> Vec<Offer> {
+    fn expected_offers(&mut self, local_host: &HostId, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let mut offers = self.placement.without_resigned(offers, oldest);
         self.offered.retain(|host| self.placement.lists(host));
         self.offered.extend(offers.iter().map(|offer| offer.host.clone()));
 
-        let recently_added = self.placement.newer_than(me, oldest);
+        let recently_added = self.placement.newer_than(local_host, oldest);
         let unannounced = recently_added.filter(|offer| !self.offered.contains(&offer.host));
         offers.extend(unannounced.cloned());
         offers.sort();
@@ -297,7 +297,7 @@ impl Lease {
     /// the one that is cut off.
     pub(crate) fn resignation(
         &mut self,
-        me: &HostId,
+        local_host: &HostId,
         offers: &[Offer],
         unresponsive: &[HostId],
         is_drained: bool,
@@ -307,19 +307,19 @@ impl Lease {
         let unresponsive_count =
             self.placement.listed().filter(|offer| unresponsive.contains(&offer.host)).count();
         let skipped = if unresponsive_count * 2 <= listed_count { unresponsive } else { &[] };
-        let successors = self.successors(me, offers, skipped, now);
+        let successors = self.successors(local_host, offers, skipped, now);
 
-        let is_listed = self.placement.lists(me);
+        let is_listed = self.placement.lists(local_host);
         // A successor would add itself only after a delay, which may exceed the deadline of the leave.
         let must_list_successor = !is_drained && listed_count == 0 && !successors.is_empty();
-        let must_record_release = is_drained && self.placement.waits_for(me);
+        let must_record_release = is_drained && self.placement.waits_for(local_host);
         if !is_listed && !must_list_successor && !must_record_release {
             return None;
         }
 
         let mut placement = self.next_placement(&successors, now);
         let has_released = !is_listed && is_drained;
-        placement.resign(me, has_released);
+        placement.resign(local_host, has_released);
         // Peers still see the offers of these hosts, and would otherwise list them again within a second.
         for host in skipped {
             let has_released = false;
@@ -329,8 +329,14 @@ impl Lease {
     }
 
     /// Returns the sorted list of the hosts that take over when this host resigns.
-    fn successors(&mut self, me: &HostId, offers: &[Offer], skipped: &[HostId], now: Instant) -> Vec<Offer> {
-        let is_candidate = |offer: &&Offer| offer.host != *me && !skipped.contains(&offer.host);
+    fn successors(
+        &mut self,
+        local_host: &HostId,
+        offers: &[Offer],
+        skipped: &[HostId],
+        now: Instant,
+    ) -> Vec<Offer> {
+        let is_candidate = |offer: &&Offer| offer.host != *local_host && !skipped.contains(&offer.host);
         let mut successors: Vec<_> = self.placement.listed().filter(is_candidate).cloned().collect();
 
         // The other listed hosts may all be leaving too.
@@ -347,17 +353,18 @@ impl Lease {
     }
 
     /// Returns the placement without this host. Unlike after a resignation, the host may return immediately.
-    pub(crate) fn withdrawal(&mut self, me: &HostId, now: Instant) -> Placement {
-        let others: Vec<_> = self.placement.listed().filter(|offer| offer.host != *me).cloned().collect();
+    pub(crate) fn withdrawal(&mut self, local_host: &HostId, now: Instant) -> Placement {
+        let others: Vec<_> =
+            self.placement.listed().filter(|offer| offer.host != *local_host).cloned().collect();
         self.next_placement(&others, now)
     }
 
     fn next_placement(&mut self, offers: &[Offer], now: Instant) -> Placement {
         let oldest = self.oldest(now);
-        let number = self.number + 1;
-        let mut placement = self.placement.next(number, offers, oldest);
+        let version = self.version + 1;
+        let mut placement = self.placement.next(version, offers, oldest);
         if self.rule == Rule::Seniority {
-            placement.prefer_new_hosts(number);
+            placement.prefer_new_hosts(version);
         }
         placement
     }
@@ -401,7 +408,7 @@ mod tests {
     #[test]
     fn hosts_propose_in_turn_and_a_minority_waits_two_leases() {
         let start = Instant::now();
-        let first_proposal = |me: usize, ready: &[usize], unreachable| {
+        let first_proposal = |index: usize, ready: &[usize], unreachable| {
             let mut lease = granted(start);
             let offers = offers(ready.iter().copied());
             let peer_view = PeerView {
@@ -411,9 +418,9 @@ mod tests {
                 is_in_touch: true,
                 is_alone: false,
             };
-            (1..20).find(|at| lease.proposal(&host(me), &peer_view, start + SECOND * *at).is_some())
+            (1..20).find(|at| lease.proposal(&host(index), &peer_view, start + SECOND * *at).is_some())
         };
-        assert_eq!([2, 3].map(|me| first_proposal(me, &[2, 3], 2)), [Some(3), Some(4)]);
+        assert_eq!([2, 3].map(|index| first_proposal(index, &[2, 3], 2)), [Some(3), Some(4)]);
         assert_eq!(first_proposal(3, &[3], 3), Some(11));
         assert_eq!(first_proposal(7, &[7], 0), Some(11), "the host is not listed");
     }

@@ -56,7 +56,7 @@ impl Permit {
 
     /// Lets no actor run until all other hosts have confirmed that this host owns its slots. Has no effect
     /// in fenced placement.
-    pub(crate) fn doubt(&self) {
+    pub(crate) fn require_confirmation(&self) {
         if let Basis::View { was_out_of_touch, .. } = &self.basis {
             was_out_of_touch.store(true);
         }
@@ -82,7 +82,7 @@ impl Permit {
         };
 
         let has_recent_check = next_check.load().is_some_and(|due| now < due);
-        if has_recent_check && !services.behind.load(Relaxed) {
+        if has_recent_check && !services.is_behind.load(Relaxed) {
             return !was_out_of_touch.load() && self.may_run(now);
         }
 

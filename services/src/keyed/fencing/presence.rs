@@ -26,7 +26,7 @@ pub(crate) struct Presence {
     /// Whether the watchdog has revoked the entries.
     has_hung: AtomicBool,
     /// Whether the watchdog has withdrawn the offer, so that leaving hosts skip this host as their successor.
-    was_skipped: AtomicBool,
+    is_offer_withdrawn: AtomicBool,
 }
 
 impl Presence {
@@ -36,7 +36,7 @@ impl Presence {
             has_heartbeat: AtomicBool::new(false),
             is_revoked: AtomicBool::new(false),
             has_hung: AtomicBool::new(false),
-            was_skipped: AtomicBool::new(false),
+            is_offer_withdrawn: AtomicBool::new(false),
         })
     }
 
@@ -56,20 +56,20 @@ impl Presence {
     }
 
     /// Withdraws the offer of a blocked host. The host publishes the offer again when its thread continues.
-    pub(crate) fn skip(&self) {
-        self.was_skipped.store(true, Relaxed);
+    pub(crate) fn withdraw_offer(&self) {
+        self.is_offer_withdrawn.store(true, Relaxed);
         let offer = self.entries().as_mut().and_then(|entries| entries.offer.take());
         // The lock is released before the offer is dropped.
         drop(offer);
     }
 
-    pub(crate) fn is_skipped(&self) -> bool {
-        self.was_skipped.load(Relaxed)
+    pub(crate) fn is_offer_withdrawn(&self) -> bool {
+        self.is_offer_withdrawn.load(Relaxed)
     }
 
-    /// Clears the flag that [`skip`](Self::skip) sets, and returns whether it was set.
-    pub(crate) fn take_skipped(&self) -> bool {
-        self.was_skipped.swap(false, Relaxed)
+    /// Clears the flag that [`withdraw_offer`](Self::withdraw_offer) sets, and returns whether it was set.
+    pub(crate) fn take_offer_withdrawn(&self) -> bool {
+        self.is_offer_withdrawn.swap(false, Relaxed)
     }
 
     pub(crate) fn revoke_as_hung(&self) {

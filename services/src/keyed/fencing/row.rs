@@ -109,7 +109,7 @@ pub(crate) struct PlacementRow {
 
 impl PlacementRow {
     pub(crate) fn new(fencing: Fencing, hosting: Hosting, name: &str) -> Self {
-        let prefix = if hosting == Hosting::Job { "job" } else { "keyed" };
+        let prefix = if hosting == Hosting::Singleton { "job" } else { "keyed" };
         Self { fencing, name: format!("{prefix}/{name}").into() }
     }
 

@@ -68,7 +68,7 @@ pub(crate) async fn watchdog(
     limit: Duration,
     write_off_states: Option<impl Fn() -> u64>,
 ) {
-    let has_keys = hosting != Hosting::Job;
+    let has_keys = hosting != Hosting::Singleton;
     let interval = if has_keys { TICK_INTERVAL.min(limit / MIN_CHECKS) } else { limit / MIN_CHECKS };
     let mut missed_checks = 0_u32;
 
@@ -90,7 +90,7 @@ pub(crate) async fn watchdog(
         let hosts = Hosts::read(&state, &name, &[hosting]);
         let delays_handoff =
             has_keys && skip_timeout(&state, &hosts).is_some_and(|timeout| blocked_for >= timeout);
-        let may_remove = hosting != Hosting::ByView || has_successor(&state, &hosts);
+        let may_remove = hosting != Hosting::BestEffort || has_successor(&state, &hosts);
         drop(state);
 
         let node = node_id.name();
@@ -115,7 +115,7 @@ pub(crate) async fn watchdog(
                 "the thread of keyed actors is blocked, and no other node hosts them"
             );
         } else if delays_handoff {
-            presence.skip();
+            presence.withdraw_offer();
             tracing::warn!(
                 node,
                 name,

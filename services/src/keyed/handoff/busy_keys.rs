@@ -26,7 +26,11 @@ mod stragglers;
 pub(crate) const DRAIN_TIME: Duration = Duration::from_millis(50);
 
 /// A key together with its slot. In a sorted map, the keys of one slot are then adjacent.
-pub(crate) type SlotKey = (Slot, Arc<str>);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SlotKey {
+    pub(crate) slot: Slot,
+    pub(crate) key: Arc<str>,
+}
 
 #[derive(Default)]
 pub(crate) struct BusyKeys {
@@ -40,12 +44,12 @@ impl BusyKeys {
     }
 
     /// Returns the host on which a key is still busy.
-    pub(crate) fn host_of<'h>(&'h self, slot: Slot, key: &str, me: &'h HostId) -> Option<&'h HostId> {
+    pub(crate) fn host_of<'h>(&'h self, slot: Slot, key: &str, local_host: &'h HostId) -> Option<&'h HostId> {
         if self.is_empty() {
             return None;
         }
-        let key = (slot, key.into());
-        if self.stragglers.contains(&key) { Some(me) } else { self.awaited.host_of(&key) }
+        let key = SlotKey { slot, key: key.into() };
+        if self.stragglers.contains(&key) { Some(local_host) } else { self.awaited.host_of(&key) }
     }
 
     pub(crate) fn has_any_in(&self, slot: Slot) -> bool {
@@ -56,26 +60,30 @@ impl BusyKeys {
     }
 
     /// Returns the busy keys of a slot, each with the host of its actor.
-    pub(crate) fn of_slot(&self, slot: Slot, me: &HostId) -> impl Iterator<Item = (Arc<str>, HostId)> {
+    pub(crate) fn of_slot(
+        &self,
+        slot: Slot,
+        local_host: &HostId,
+    ) -> impl Iterator<Item = (Arc<str>, HostId)> {
         let remote = self.awaited.of_slot(slot);
-        let local = self.stragglers.of_slot(slot).map(|key| (key.clone(), me.clone()));
+        let local = self.stragglers.of_slot(slot).map(|key| (key.clone(), local_host.clone()));
         remote.chain(local)
     }
 
     /// Makes this host wait for its own stragglers in the slots that have returned to it.
     pub(crate) fn await_returned(&mut self, slots: &Slots) {
-        let returned = self.stragglers.keys().filter(|(slot, _)| slots.phase(*slot) != Phase::Elsewhere);
+        let returned = self.stragglers.keys().filter(|key| slots.phase(key.slot) != Phase::Elsewhere);
         for key in returned {
             // No lease store version ends this wait.
-            self.awaited.wait_for(key.clone(), slots.me.clone(), u64::MAX);
+            self.awaited.wait_for(key.clone(), slots.local_host.clone(), u64::MAX);
         }
     }
 }
 
 /// Returns the entries of `map` that belong to `slot`.
 fn of_slot<T>(map: &BTreeMap<SlotKey, T>, slot: Slot) -> impl Iterator<Item = (&Arc<str>, &T)> {
-    let lowest_key = (slot, Arc::default());
+    let lowest_key = SlotKey { slot, key: Arc::default() };
     map.range(lowest_key..)
-        .take_while(move |((entry_slot, _), _)| *entry_slot == slot)
-        .map(|((_, key), value)| (key, value))
+        .take_while(move |(slot_key, _)| slot_key.slot == slot)
+        .map(|(slot_key, value)| (&slot_key.key, value))
 }

@@ -15,7 +15,7 @@ use actix_memberlist::{Cluster, JoinState, View};
 use super::slot::PreviousOwner;
 use super::slots::Slots;
 use crate::placement::offers::Hosts;
-use crate::placement::versions::{NumberHistory, Offer, Placement};
+use crate::placement::versions::{Offer, Placement, VersionHistory};
 use crate::singleton::join_gate::JoinGate;
 
 /// How long after a placement change a slot's previous owner may still be running actors. During this time,
@@ -41,15 +41,15 @@ pub(crate) struct ByView {
     number: u64,
     pub(crate) placement: Placement,
     /// For each recent version, the time at which the owners of all earlier versions are assumed to have stopped.
-    versions: NumberHistory,
+    versions: VersionHistory,
     /// When the host started, or when its node joined the cluster if that is later.
     started: Instant,
     join_gate: JoinGate,
     /// The time by which peers are assumed to know that this host has withdrawn its offer.
-    pub(crate) announced: Option<Instant>,
+    pub(crate) withdrawal_known_at: Option<Instant>,
     /// The end of a new host's startup delay. Until then, the host serves only the slots that another host
     /// has handed off to it.
-    pub(crate) settles: Instant,
+    pub(crate) startup_delay_end: Instant,
     /// Whether the node had not yet joined the cluster when the host last checked.
     pub(crate) is_detached: bool,
     /// Whether the node has become ready without a peer, because its seeds were gone or by a bootstrap. A cluster may
@@ -64,11 +64,11 @@ impl ByView {
         Self {
             number: 0,
             placement: Placement::default(),
-            versions: NumberHistory::default(),
+            versions: VersionHistory::default(),
             started: now,
             join_gate: JoinGate::default(),
-            announced: None,
-            settles: now + SETTLING_TIME,
+            withdrawal_known_at: None,
+            startup_delay_end: now + SETTLING_TIME,
             is_detached: false,
             is_presumed_alone: false,
             incarnation: 0,
@@ -77,19 +77,19 @@ impl ByView {
 
     /// Returns whether this host joined so recently that it may not know all previous owners of its slots.
     pub(crate) fn is_new(&self, now: Instant) -> bool {
-        self.is_detached || now < self.settles + PREVIOUS_OWNER_RETENTION
+        self.is_detached || now < self.startup_delay_end + PREVIOUS_OWNER_RETENTION
     }
 
     /// Applies a new placement to the slots if the `offers` have changed, and returns whether they have.
     pub(crate) fn update(&mut self, offers: &[Offer], slots: &mut Slots, now: Instant) -> bool {
-        let oldest = self.versions.passed(now);
+        let oldest = self.versions.effective_version(now);
         if self.placement.lists_exactly(offers) {
             return false;
         }
 
         self.number += 1;
         self.placement = self.placement.next(self.number, offers, oldest);
-        self.versions.note(self.number, now + PREVIOUS_OWNER_RETENTION);
+        self.versions.record(self.number, now + PREVIOUS_OWNER_RETENTION);
         slots.apply(self.number, &self.placement, self.is_new(now), now);
         true
     }
@@ -109,7 +109,7 @@ impl ByView {
         let has_joined = has_attached || has_found_peers;
         if has_joined {
             self.started = now;
-            self.settles = now + LATE_JOIN_SETTLING_TIME;
+            self.startup_delay_end = now + LATE_JOIN_SETTLING_TIME;
         }
         has_joined
     }
@@ -128,7 +128,7 @@ impl ByView {
         let discovered: Vec<_> = hosts
             .all
             .iter()
-            .filter(|host| **host != slots.me && before.all.binary_search(host).is_err())
+            .filter(|host| **host != slots.local_host && before.all.binary_search(host).is_err())
             .filter(|host| asks_hosts_without_offer || hosts.has_offer(host))
             .cloned()
             .collect();

@@ -70,7 +70,7 @@ pub(crate) struct Leaving {
     began: Instant,
     /// The time by which peers are assumed to know that this host is leaving. Used only in best-effort
     /// placement.
-    pub(crate) announced: Instant,
+    pub(crate) withdrawal_known_at: Instant,
     /// The deadlines for the stages of the node's graceful leave, or `None` if the node stays in the cluster
     /// and only stops hosting.
     deadlines: Option<LeaveDeadlines>,
@@ -102,7 +102,7 @@ impl Leaving {
         };
         Self {
             began: now,
-            announced: now + announcement_time,
+            withdrawal_known_at: now + announcement_time,
             deadlines: None,
             is_suspended: false,
             drained_since: None,
@@ -219,7 +219,7 @@ impl Leaving {
         }
 
         let action = if lacks_successor { "a replica to take over" } else { "the handoff of" };
-        let work = if hosting == Hosting::Job { "job" } else { "keyed actors" };
+        let work = if hosting == Hosting::Singleton { "job" } else { "keyed actors" };
         let entry = internal::begin_wait(node, format!("{action} the {work} {name:?}"));
         self.logged_wait = Some(LoggedWait { _entry: entry, lacks_successor });
     }

@@ -93,7 +93,7 @@ pub(crate) struct Partitions {
 
 impl Partitions {
     /// Records that the node of a host was declared dead.
-    pub(crate) fn lost(&mut self, node: NodeId, split: Split, now: Instant) {
+    pub(crate) fn record_loss(&mut self, node: NodeId, split: Split, now: Instant) {
         self.lost_hosts.retain(|lost| lost.node != node);
         self.lost_hosts.push_front(LostHost { node, died_at: now, split, returned_at: None });
         self.lost_hosts.truncate(MAX_LOST);

@@ -46,7 +46,7 @@ struct ReleaseRequests {
     /// When the previous owner last released a slot.
     last_release: Option<Instant>,
     /// The variant of the request to which the previous owner last responded.
-    dialect: Dialect,
+    variant: ReleaseVariant,
 }
 
 /// A host's pending release requests and notifications.
@@ -71,16 +71,16 @@ pub(crate) struct Handoffs {
 impl Handoffs {
     /// Restarts all pending handoffs after the placement has changed. Release requests are retried
     /// immediately, and the hosts that are waiting for this host are notified.
-    pub(crate) fn start_over(&mut self) {
+    pub(crate) fn restart(&mut self) {
         for requests in self.requests.values_mut() {
             requests.retry_at = None;
         }
-        self.has_more();
+        self.notify_waiting_hosts();
     }
 
     /// Notifies the hosts that are waiting for slots from this host that they should repeat their release
     /// requests.
-    pub(crate) fn has_more(&mut self) {
+    pub(crate) fn notify_waiting_hosts(&mut self) {
         let hosts = std::mem::take(&mut self.waiting_hosts);
         self.notify(hosts);
     }
@@ -135,12 +135,13 @@ impl Handoffs {
         has_store: bool,
         now: Instant,
     ) -> Vec<impl Future<Output = ReleaseResponse> + use<>> {
-        let wanted = slots.wanted();
-        self.requests.retain(|host, requests| requests.in_flight.is_some() || wanted.contains_key(host));
+        let slots_by_owner = slots.release_requests();
+        self.requests
+            .retain(|host, requests| requests.in_flight.is_some() || slots_by_owner.contains_key(host));
         let max_bytes = MAX_SLOT_STATES.unbounded_shr(self.size_halvings);
 
         let mut due = Vec::new();
-        for (host, wait_ids) in wanted {
+        for (host, wait_ids) in slots_by_owner {
             let requests = self.requests.entry(host.clone()).or_default();
             if requests.in_flight.is_some() || requests.retry_at.is_some_and(|retry_at| now < retry_at) {
                 continue;
@@ -148,13 +149,14 @@ impl Handoffs {
             let Some(peer) = peer_of(node, &host) else { continue };
 
             let requested_slots = wait_ids.keys().copied().collect();
-            let release = Release { from: slots.me.clone(), number, slots: requested_slots, max_bytes };
+            let release =
+                Release { from: slots.local_host.clone(), number, slots: requested_slots, max_bytes };
             requests.in_flight = Some(wait_ids);
             requests.retry_at = Some(now + TICK_INTERVAL);
             requests.unanswered_since.get_or_insert(now);
 
-            let response = request_release(peer, EarlyRelease { release, has_store }, requests.dialect);
-            due.push(response.map(|(result, dialect)| ReleaseResponse { host, result, dialect }));
+            let response = request_release(peer, EarlyRelease { release, has_store }, requests.variant);
+            due.push(response.map(|(result, variant)| ReleaseResponse { host, result, variant }));
         }
         due
     }
@@ -162,7 +164,7 @@ impl Handoffs {
     /// Ends a release request. Returns the slots that it has named, each with its `wait_id`.
     pub(crate) fn finish_request(
         &mut self,
-        ReleaseResponse { host, result, dialect }: &ReleaseResponse,
+        ReleaseResponse { host, result, variant }: &ReleaseResponse,
         slots: &mut Slots,
         reporter: &mut Reporter,
         now: Instant,
@@ -174,7 +176,7 @@ impl Handoffs {
         match result {
             Ok((releases, _)) => {
                 requests.unanswered_since = None;
-                requests.dialect = *dialect;
+                requests.variant = *variant;
                 // Ask again immediately, because the size limit may have excluded some slots.
                 if !releases.is_empty() {
                     requests.retry_at = None;
@@ -191,7 +193,7 @@ impl Handoffs {
             Err(error) if is_overdue => {
                 let cause = format!(
                     "{} received no response from {} for {} slots ({error}); check the network between them",
-                    slots.me.node(),
+                    slots.local_host.node(),
                     host.node(),
                     wait_ids.len()
                 );
@@ -202,7 +204,7 @@ impl Handoffs {
 
         // A slot that has moved on could not be released while this request was in flight.
         if wait_ids.keys().any(|slot| slots.phase(*slot) == Phase::Elsewhere) {
-            self.has_more();
+            self.notify_waiting_hosts();
         }
         wait_ids
     }
@@ -215,20 +217,20 @@ impl Handoffs {
     pub(crate) fn send_updates(&mut self, node: &Cluster, slots: &Slots, number: u64, now: Instant) {
         let mut unclaimed = BTreeMap::new();
         let is_reminder_due = self.last_reminder.is_none_or(|last| now >= last + TICK_INTERVAL);
-        if slots.mode == PlacementMode::ByView && is_reminder_due {
+        if slots.mode == PlacementMode::BestEffort && is_reminder_due {
             unclaimed = slots.unclaimed();
             self.last_reminder = if unclaimed.is_empty() { None } else { Some(now) };
             self.notify(unclaimed.keys().cloned());
         }
 
         for (host, acknowledged) in std::mem::take(&mut self.updates) {
-            if host == slots.me {
+            if host == slots.local_host {
                 continue;
             }
             let Some(peer) = peer_of(node, &host) else { continue };
 
             let unclaimed = unclaimed.remove(&host).unwrap_or_default();
-            let update = HostUpdate { from: slots.me.clone(), number, unclaimed, acknowledged };
+            let update = HostUpdate { from: slots.local_host.clone(), number, unclaimed, acknowledged };
             // A host that misses the update retries, or reads the lease store, slightly later.
             let _ = unlogged(peer).send(&update);
         }
@@ -238,12 +240,12 @@ impl Handoffs {
 pub(crate) struct ReleaseResponse {
     pub(crate) host: HostId,
     pub(crate) result: ReleaseResult,
-    pub(crate) dialect: Dialect,
+    pub(crate) variant: ReleaseVariant,
 }
 
 /// The variants of the release request, newest first.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum ReleaseVariant {
     #[default]
     /// [`EarlyRelease`], which also accepts slots with busy actors.
     Early,
@@ -257,25 +259,29 @@ type ReleaseResult = Result<(Releases, BusyList), AskError>;
 
 /// Sends a release request, and falls back to older variants if the peer does not support it. Returns the
 /// response, and the variant that was used.
-async fn request_release(peer: Peer, request: EarlyRelease, dialect: Dialect) -> (ReleaseResult, Dialect) {
-    if dialect == Dialect::Early {
+async fn request_release(
+    peer: Peer,
+    request: EarlyRelease,
+    variant: ReleaseVariant,
+) -> (ReleaseResult, ReleaseVariant) {
+    if variant == ReleaseVariant::Early {
         match peer.ask(&request, RELEASE_TIMEOUT).await {
-            Ok(releases) => return (Ok(releases.unpack(clock::now())), Dialect::Early),
+            Ok(releases) => return (Ok(releases.unpack(clock::now())), ReleaseVariant::Early),
             Err(NO_HANDLER) => {}
-            Err(error) => return (Err(error), Dialect::Early),
+            Err(error) => return (Err(error), ReleaseVariant::Early),
         }
     }
 
     // The older variants list no busy keys.
-    if dialect != Dialect::Untyped {
+    if variant != ReleaseVariant::Untyped {
         let typed_request = TypedRelease(request.release.clone());
         match peer.ask(&typed_request, RELEASE_TIMEOUT).await {
-            Ok(releases) => return (Ok((releases.into(), BusyList::new())), Dialect::Typed),
+            Ok(releases) => return (Ok((releases.into(), BusyList::new())), ReleaseVariant::Typed),
             Err(NO_HANDLER) => {}
-            Err(error) => return (Err(error), Dialect::Typed),
+            Err(error) => return (Err(error), ReleaseVariant::Typed),
         }
     }
 
     let response = peer.ask(&request.release, RELEASE_TIMEOUT).await;
-    (response.map(|releases| (releases, BusyList::new())), Dialect::Untyped)
+    (response.map(|releases| (releases, BusyList::new())), ReleaseVariant::Untyped)
 }

@@ -44,7 +44,7 @@ pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlacementMode {
     /// Best-effort placement, from each node's membership view.
-    ByView,
+    BestEffort,
     /// Placement from the lease store.
     Fenced,
 }
@@ -283,7 +283,7 @@ impl SlotState {
     /// Closes an open slot until its states have been recovered again. `number` is the current placement version.
     pub(crate) fn reopen(&mut self, mode: PlacementMode, number: u64) {
         match mode {
-            PlacementMode::ByView => self.pause(),
+            PlacementMode::BestEffort => self.pause(),
             PlacementMode::Fenced => {
                 self.custody = Custody::Held;
                 self.generation = number;
@@ -315,7 +315,7 @@ impl SlotState {
         self.phase = Phase::Open;
         self.since = Some(now);
         self.custody = Custody::Unknown;
-        if mode == PlacementMode::ByView {
+        if mode == PlacementMode::BestEffort {
             self.generation = self.generation.saturating_add(1);
         }
 

@@ -18,7 +18,7 @@ use crate::placement::versions::{Placement, Rule};
 
 /// One host's state for all slots (shards) of a group of keyed actors.
 pub(crate) struct Slots {
-    pub(crate) me: HostId,
+    pub(crate) local_host: HostId,
     pub(crate) mode: PlacementMode,
     rule: Rule,
     /// The version of the most recently applied placement.
@@ -35,9 +35,9 @@ pub(crate) struct Slots {
 }
 
 impl Slots {
-    pub(crate) fn new(me: HostId, mode: PlacementMode, rule: Rule) -> Self {
+    pub(crate) fn new(local_host: HostId, mode: PlacementMode, rule: Rule) -> Self {
         Self {
-            me,
+            local_host,
             mode,
             rule,
             number: 0,
@@ -48,7 +48,7 @@ impl Slots {
         }
     }
 
-    /// Makes [`open_ready`](Self::open_ready) leave the slots for [`take_free`](Self::take_free).
+    /// Makes [`open_ready`](Self::open_ready) leave the slots for [`take_recoverable`](Self::take_recoverable).
     pub(crate) fn with_recovery(self, needs_recovery: bool) -> Self {
         Self { recoverable: needs_recovery.then(Vec::new), ..self }
     }
@@ -66,7 +66,7 @@ impl Slots {
     }
 
     /// Returns the mutable state of a slot.
-    pub(crate) fn at(&mut self, slot: Slot) -> &mut SlotState {
+    pub(crate) fn state_mut(&mut self, slot: Slot) -> &mut SlotState {
         &mut self.table[usize::from(slot)]
     }
 
@@ -106,7 +106,7 @@ impl Slots {
     }
 
     /// Removes and returns the slot actions queued since the last call. The host must execute them in order.
-    pub(crate) fn take_steps(&mut self) -> Vec<(Slot, SlotAction)> {
+    pub(crate) fn take_actions(&mut self) -> Vec<(Slot, SlotAction)> {
         std::mem::take(&mut self.actions)
     }
 
@@ -120,15 +120,15 @@ impl Slots {
         // The placement does not show the owners before its oldest version, and they may have had newer states.
         let min_generation = match self.mode {
             PlacementMode::Fenced => placement.oldest.saturating_sub(1),
-            PlacementMode::ByView => 0,
+            PlacementMode::BestEffort => 0,
         };
 
         for (slot, state) in (0..).zip(self.table.iter_mut()) {
-            state.owner = owners.now(slot).cloned();
-            let is_own = state.owner.as_ref() == Some(&self.me);
+            state.owner = owners.current(slot).cloned();
+            let is_own = state.owner.as_ref() == Some(&self.local_host);
             let mut other_periods = Vec::new();
             if is_own {
-                other_periods.extend(owners.before(slot).filter(|period| period.host != self.me));
+                other_periods.extend(owners.previous(slot).filter(|period| period.host != self.local_host));
             }
 
             // Another host may have owned the slot in a placement version that this host missed.
@@ -191,9 +191,9 @@ impl Slots {
     /// Adds `hosts` as previous owners to some slots. Only the slots that are waiting for a release from all
     /// other hosts are affected. Used only in best-effort placement.
     pub(crate) fn ask_all(&mut self, hosts: &[HostId]) {
-        let me = self.me.clone();
+        let local_host = self.local_host.clone();
         for state in self.unless_settled_mut() {
-            state.ask_all(hosts.iter().filter(|host| **host != me));
+            state.ask_all(hosts.iter().filter(|host| **host != local_host));
         }
     }
 
@@ -211,7 +211,7 @@ impl Slots {
 
     /// Returns the release requests that this host needs to send, grouped by previous owner. Each request
     /// lists the slots to ask for, with the current `wait_id` of each slot.
-    pub(crate) fn wanted(&self) -> BTreeMap<HostId, BTreeMap<Slot, u64>> {
+    pub(crate) fn release_requests(&self) -> BTreeMap<HostId, BTreeMap<Slot, u64>> {
         let mut requests = BTreeMap::<HostId, BTreeMap<Slot, u64>>::new();
         for (slot, state) in (0..).zip(self.unless_settled()) {
             for owner in &state.previous_owners {
@@ -237,7 +237,7 @@ impl Slots {
     /// `wait_id` is the slot's `wait_id` at the time when the release was requested. `drop_unreadable`
     /// removes the actor states that this host cannot decode. `winner` decides conflicts, and is `None` if the
     /// actors have no state to hand off.
-    pub(crate) fn released(
+    pub(crate) fn receive_release(
         &mut self,
         sender: &HostId,
         Released { slot, mut handoff, given_to }: Released,
@@ -260,7 +260,7 @@ impl Slots {
         } else if self.mode == PlacementMode::Fenced {
             state.receive_fenced(sender, handoff);
         } else {
-            let given_to = given_to.filter(|host| *host != self.me);
+            let given_to = given_to.filter(|host| *host != self.local_host);
             let action = state.receive_by_view(sender, handoff, given_to, winner, now);
             if let Some(action) = action {
                 self.actions.push((slot, action));
@@ -288,7 +288,7 @@ impl Slots {
     }
 
     /// Removes and returns the slots that only wait for the recovery of their states.
-    pub(crate) fn take_free(&mut self) -> Vec<Slot> {
+    pub(crate) fn take_recoverable(&mut self) -> Vec<Slot> {
         self.recoverable.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
@@ -338,10 +338,10 @@ impl Slots {
     }
 
     /// Records that `host` has acknowledged the handoffs of the given slots and generations.
-    pub(crate) fn acknowledged(&mut self, host: &HostId, handoffs: &[(Slot, u64)]) {
+    pub(crate) fn record_acknowledgements(&mut self, host: &HostId, handoffs: &[(Slot, u64)]) {
         for &(slot, generation) in handoffs {
             if let Some(state) = self.table.get_mut(usize::from(slot)) {
-                state.acknowledged(host, generation);
+                state.record_acknowledgement(host, generation);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Starts the actor of a key, and handles its end. One run of an actor is called an activation.
 //!
 //! A new actor gets its state from one of two places. With `keep_state`, the state is in the node's store
-//! ([`Copies`]). With `hand_over`, it waits in the key's slot (shard).
+//! ([`SharedStore`]). With `hand_over`, it waits in the key's slot (shard).
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::keyed::activation::unloading::Unloading;
 use crate::keyed::activation::{Activation, Ending};
 use crate::keyed::backups::copy::Activity;
 use crate::keyed::backups::deletion::delete_if_requested;
-use crate::keyed::backups::store::Copies;
+use crate::keyed::backups::store::SharedStore;
 use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
@@ -54,7 +54,7 @@ impl Host {
     /// Starts the actor for a key that has queued requests, or for a singleton. Does nothing if the key already
     /// has an actor, or if its slot is not open.
     pub(super) fn start_if_wanted(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
-        let is_singleton = self.settings.hosting == Hosting::Job;
+        let is_singleton = self.settings.hosting == Hosting::Singleton;
         let is_wanted =
             self.keys.get_mut(slot, key).is_some_and(|entry| is_singleton || !entry.queue.is_empty());
         if is_wanted {
@@ -97,13 +97,13 @@ impl Host {
         let queue = entry.queue.clone();
 
         // The key's previous actor is still running, although the slot has moved.
-        if let Some(host) = self.busy_keys.host_of(slot, key, &self.slots.me) {
+        if let Some(host) = self.busy_keys.host_of(slot, key, &self.slots.local_host) {
             queue.refuse_all(&Refusal::Elsewhere(Some(host.clone())));
             return None;
         }
 
-        if let Some(copies) = self.copies() {
-            let had_deletions = delete_if_requested(copies, slot, key, &queue);
+        if let Some(shared_store) = self.shared_store() {
+            let had_deletions = delete_if_requested(shared_store, slot, key, &queue);
             if had_deletions && queue.is_empty() {
                 return None;
             }
@@ -145,12 +145,12 @@ impl Host {
         key: &Arc<str>,
         cause: StartCause,
     ) -> Result<InitialState, Rejection> {
-        let Some(copies) = self.copies() else { return self.take_handed_state(slot, key) };
+        let Some(shared_store) = self.shared_store() else { return self.take_handed_state(slot, key) };
 
-        self.evict_if_untouched_and_unreadable(copies, slot, key);
-        let initial_state = self.attach_kept_state(copies, slot, key, cause)?;
+        self.evict_if_untouched_and_unreadable(shared_store, slot, key);
+        let initial_state = self.attach_kept_state(shared_store, slot, key, cause)?;
         // The slot only counts the actor, because the state comes from the store.
-        self.slots.at(slot).started(key);
+        self.slots.state_mut(slot).record_actor_start(key);
         Ok(initial_state)
     }
 
@@ -160,52 +160,52 @@ impl Host {
         // The published number of states is an upper bound, and is cheaper than the exact count.
         let may_be_full = running_actors + self.reporter.borrow().stats.states >= max_keys;
         if may_be_full {
-            let is_new_key = !self.slots.at(slot).states().contains_key(key);
+            let is_new_key = !self.slots.state_mut(slot).states().contains_key(key);
             if is_new_key && running_actors + self.slots.held_states() >= max_keys {
                 return Err(Rejection::TooManyKeys(max_keys));
             }
         }
 
-        let state = self.slots.at(slot).started(key);
+        let state = self.slots.state_mut(slot).record_actor_start(key);
         let origin = if state.is_some() { StateOrigin::Restored } else { StateOrigin::New };
         Ok((state, origin))
     }
 
     /// Drops a kept state that has never changed, if this release cannot read it. A release with another state type
     /// may have saved it for a mere read, which must not block the key.
-    fn evict_if_untouched_and_unreadable(&self, copies: &Copies, slot: Slot, key: &Arc<str>) {
-        let Some(state) = copies.lock().untouched_state(slot, key) else { return };
+    fn evict_if_untouched_and_unreadable(&self, shared_store: &SharedStore, slot: Slot, key: &Arc<str>) {
+        let Some(state) = shared_store.lock().untouched_state(slot, key) else { return };
         if self.settings.state_types.check(&state).is_err() {
-            copies.lock().remove_untouched(slot, key);
+            shared_store.lock().remove_untouched(slot, key);
         }
     }
 
     /// Gets the key's state from the store. For a new key, first reserves capacity, which may evict other states.
     fn attach_kept_state(
         &self,
-        copies: &Copies,
+        shared_store: &SharedStore,
         slot: Slot,
         key: &Arc<str>,
         cause: StartCause,
     ) -> Result<InitialState, Rejection> {
-        let mut store = copies.lock();
+        let mut store = shared_store.lock();
         if !store.contains(slot, key) {
             let reserved = store.reserve(slot, key, |slot, key| self.unload_for_eviction(slot, key));
             if let Err(rejection) = reserved {
-                copies.wake_host(&store);
+                shared_store.wake_host(&store);
                 return Err(rejection);
             }
         }
 
         let has_request = cause == StartCause::Request;
         let initial_state = store.attach(slot, key, has_request, clock::now());
-        copies.wake_host(&store);
+        shared_store.wake_host(&store);
         Ok(initial_state)
     }
 
     /// Stops the actor of a state that is to be evicted. Returns `false` instead if the key is in use.
     fn unload_for_eviction(&self, slot: Slot, key: &str) -> bool {
-        let is_busy = self.busy_keys.host_of(slot, key, &self.slots.me).is_some();
+        let is_busy = self.busy_keys.host_of(slot, key, &self.slots.local_host).is_some();
         !is_busy && self.keys.unload_if_quiet(slot, key)
     }
 
@@ -222,8 +222,8 @@ impl Host {
     }
 
     fn set_initial_state(&self, activation: &Activation, slot: Slot, state: Option<HandedState>) {
-        if let Some(copies) = self.copies() {
-            let has_changed = copies.lock().has_changed(slot, &activation.key);
+        if let Some(shared_store) = self.shared_store() {
+            let has_changed = shared_store.lock().has_changed(slot, &activation.key);
             activation.starts_untouched.store(!has_changed);
             if !self.settings.resumes_after_move {
                 activation.unloading.store(Unloading::Allowed);
@@ -265,18 +265,18 @@ impl Host {
 
         if activation.is_straggler() {
             self.record_straggler_end(slot, key, state);
-        } else if let Some(copies) = self.copies() {
+        } else if let Some(shared_store) = self.shared_store() {
             // `resume_after_move` restarts the actor of a dormant state, but not that of a resting state.
             let is_self_stop_or_idle = matches!(activation.key.stop_reason(), None | Some(StopReason::Idle));
             let has_finished = matches!(ending, Ending::Stopped) && is_self_stop_or_idle;
             let activity = if has_finished { Activity::Resting } else { Activity::Dormant };
-            let has_state = copies.detach(slot, key, activity);
+            let has_state = shared_store.detach(slot, key, activity);
             if has_state && !has_finished {
                 self.resume_later();
             }
         } else if let Some(state) = state {
-            self.slots.at(slot).keep_state(key.clone(), state);
-            self.slots.at(slot).reset_age(clock::now());
+            self.slots.state_mut(slot).keep_state(key.clone(), state);
+            self.slots.state_mut(slot).reset_age(clock::now());
             self.resume_later();
         }
     }
@@ -317,10 +317,10 @@ impl Host {
     /// Removes an actor from its slot's count. If the slot was waiting only for that actor, notifies the hosts that
     /// have asked for slots.
     fn record_end_in_slot(&mut self, slot: Slot) {
-        let is_drained = self.slots.at(slot).ended();
+        let is_drained = self.slots.state_mut(slot).record_actor_end();
         if is_drained {
-            self.slots.at(slot).reset_age(clock::now());
-            self.handoffs.has_more();
+            self.slots.state_mut(slot).reset_age(clock::now());
+            self.handoffs.notify_waiting_hosts();
             self.advance_soon();
         }
     }

@@ -1,6 +1,6 @@
 //! The host's periodic work for `keep_state`: it sends backups, expires states, and samples the states of its peers.
 //!
-//! The node's store ([`Copies`]) holds the states of the host's own slots (shards of keys), and backups for other
+//! The node's store ([`SharedStore`]) holds the states of the host's own slots (shards of keys), and backups for other
 //! hosts. A response normally waits until a second store has confirmed the changes before it.
 
 use std::sync::Arc;
@@ -13,15 +13,15 @@ use super::{Host, PlacementSource};
 use crate::keyed::backups::Backups;
 use crate::keyed::backups::confirmations::Confirmation;
 use crate::keyed::backups::sampling::Sample;
-use crate::keyed::backups::store::Copies;
+use crate::keyed::backups::store::SharedStore;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
 use crate::placement::hashing::HostId;
 
 impl Host {
     /// Returns the node's store, or `None` if the actors do not use `keep_state`.
-    pub(super) fn copies(&self) -> Option<&Arc<Copies>> {
-        self.keys.shared.copies.as_ref()
+    pub(super) fn shared_store(&self) -> Option<&Arc<SharedStore>> {
+        self.keys.shared.store.as_ref()
     }
 
     pub(super) fn keeps_state(&self) -> bool {
@@ -30,9 +30,9 @@ impl Host {
 
     /// Sends backups whenever the store reports work.
     pub(super) fn watch_store(&mut self, ctx: &mut Context<Self>) {
-        let Some(copies) = self.copies().cloned() else { return };
+        let Some(shared_store) = self.shared_store().cloned() else { return };
         let has_work = async move {
-            copies.has_work.notified().await;
+            shared_store.has_work.notified().await;
             // Yielding lets the requests that have already arrived share one batch of backups.
             tokio::task::yield_now().await;
         };
@@ -46,28 +46,28 @@ impl Host {
 
     /// Performs the periodic work on backups.
     pub(super) fn maintain_backups(&mut self, now: Instant, ctx: &mut Context<Self>) {
-        let may_be_alone = self.keeps_state() && self.may_serve_without_backup(now);
+        let may_serve_without_backup = self.keeps_state() && self.may_serve_without_backup(now);
         let Some(backups) = &mut self.backups else { return };
         backups.set_closing(self.leaving.is_some(), &self.inner, &self.settings.name);
 
         let Backups { server, replication, .. } = backups;
-        replication.may_be_alone = may_be_alone;
+        replication.may_serve_without_backup = may_serve_without_backup;
         if !self.permit.may_begin() {
             replication.out_of_contact_at = Some(now);
         }
 
         // A key that is busy on another host has no actor here, but is not idle.
         let may_expire = |slot| self.slots.phase(slot) == Phase::Open && !self.busy_keys.has_any_in(slot);
-        server.copies.expire(may_expire, now);
+        server.store.expire(may_expire, now);
 
         let has_not_joined = match &self.source {
             PlacementSource::View(by_view) => by_view.is_detached || by_view.is_presumed_alone,
             PlacementSource::Lease(_) => false,
         };
-        let mut store = server.copies.lock();
+        let mut store = server.store.lock();
         store.is_in_minority = has_not_joined || self.partitions.is_outnumbered();
         replication.tick(&store, self.slots.revision(), now);
-        Copies::unlock(store);
+        SharedStore::unlock(store);
 
         self.send_backups(ctx);
     }
@@ -101,11 +101,11 @@ impl Host {
         let is_open = |slot| self.slots.phase(slot) == Phase::Open;
         let now = clock::now();
 
-        let mut store = server.copies.lock();
+        let mut store = server.store.lock();
         replication.fill_batches(&mut store, is_open, now);
-        let mut slots_claimed_by_peers = std::mem::take(&mut store.deposed);
+        let mut slots_claimed_by_peers = std::mem::take(&mut store.claimed_by_peers);
         slots_claimed_by_peers.retain(|slot| is_open(*slot) && !store.owns(*slot));
-        let safe_responses = std::mem::take(&mut store.released);
+        let safe_responses = std::mem::take(&mut store.safe_responses);
         drop(store);
 
         for batch in replication.send_batches(&node, now) {
@@ -128,7 +128,7 @@ impl Host {
 
     fn handle_confirmation(&mut self, confirmation: &Confirmation) {
         let Some(Backups { server, replication, .. }) = &mut self.backups else { return };
-        replication.confirm(&server.copies, confirmation, &mut self.reporter.borrow_mut());
+        replication.confirm(&server.store, confirmation, &mut self.reporter.borrow_mut());
 
         if self.leaving.is_some() || self.busy_keys.awaited.awaits_backup() {
             self.advance_soon();
@@ -142,7 +142,8 @@ impl Host {
             return;
         }
 
-        let request = sampling.advance(node, &self.hosts, &self.slots.me, &self.settings.state_types, now);
+        let request =
+            sampling.advance(node, &self.hosts, &self.slots.local_host, &self.settings.state_types, now);
         if let Some(request) = request {
             ctx.spawn(request.into_actor(self).map(|sample, host, _| host.handle_sample(&sample)));
         }
@@ -155,7 +156,7 @@ impl Host {
         let has_failed = sampling.receive(sample, &node, notices, &mut self.reporter.borrow_mut());
 
         // The host may have made its offer to own slots while it knew of no other host.
-        if has_failed && !self.hosts.competitors(&self.slots.me.node()).is_empty() {
+        if has_failed && !self.hosts.competitors(&self.slots.local_host.node()).is_empty() {
             self.withdraw_offer();
         }
         self.advance_soon();

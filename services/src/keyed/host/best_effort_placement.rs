@@ -32,9 +32,9 @@ impl Host {
         let PlacementSource::View(by_view) = &mut self.source else { return };
         let has_placement_changed = by_view.update(&offers, &mut self.slots, now);
         if has_placement_changed {
-            self.handoffs.start_over();
+            self.handoffs.restart();
         }
-        let startup_delay_end = by_view.settles;
+        let startup_delay_end = by_view.startup_delay_end;
 
         let is_out_of_touch = !self.inner.is_up_to_date() || self.awaits_stores_after_partition(node, now);
         if is_out_of_touch {
@@ -67,7 +67,7 @@ impl Host {
             self.slots.reconsider_unused(&[], is_precaution, now);
             // This host has served keys alone, which the cluster may have served too.
             if had_offer {
-                self.permit.doubt();
+                self.permit.require_confirmation();
             }
         }
 
@@ -83,7 +83,7 @@ impl Host {
         if let PlacementSource::View(by_view) = &mut self.source
             && had_offer != has_offer
         {
-            by_view.announced = if has_offer { None } else { Some(now + ANNOUNCEMENT_TIME) };
+            by_view.withdrawal_known_at = if has_offer { None } else { Some(now + ANNOUNCEMENT_TIME) };
         }
     }
 
@@ -94,14 +94,14 @@ impl Host {
     fn effective_offers(&mut self, now: Instant) -> Vec<Offer> {
         let mut offers = self.hosts.offers.clone();
         let PlacementSource::View(by_view) = &self.source else { return offers };
-        let Some(mut withdrawal_known_at) = by_view.announced else { return offers };
+        let Some(mut withdrawal_known_at) = by_view.withdrawal_known_at else { return offers };
         if let Some(leaving) = &self.leaving {
-            withdrawal_known_at = withdrawal_known_at.min(leaving.announced);
+            withdrawal_known_at = withdrawal_known_at.min(leaving.withdrawal_known_at);
         }
 
         let has_other_hosts = self.hosts.all.len() > 1;
         if now < withdrawal_known_at && has_other_hosts {
-            offers.push(Offer { host: self.slots.me.clone(), lease: NO_LEASE });
+            offers.push(Offer { host: self.slots.local_host.clone(), lease: NO_LEASE });
             offers.sort();
             self.advance_at(withdrawal_known_at);
         }
@@ -129,7 +129,7 @@ impl Host {
         }
 
         self.slots.pause_all();
-        self.handoffs.start_over();
+        self.handoffs.restart();
 
         // Actors on other threads must see their own flags before the permit lets them run.
         for activation in self.keys.activations() {

@@ -44,8 +44,8 @@ impl Host {
         }
         let has_lease = by_lease.lease.end.is_some();
         let lease_duration = by_lease.lease.length;
-        let next_turn = by_lease.next_turn(now);
-        self.advance_at(next_turn);
+        let next_check = by_lease.next_check(now);
+        self.advance_at(next_check);
 
         if has_lease && has_joined {
             self.offer_if_allowed(lease_duration);
@@ -79,7 +79,7 @@ impl Host {
         let PlacementSource::Lease(by_lease) = &mut self.source else { return false };
 
         // A singleton waits for the join, and so do keyed actors if the node's readiness is being checked.
-        let waits_for_join = self.settings.hosting == Hosting::Job || is_probed(node);
+        let waits_for_join = self.settings.hosting == Hosting::Singleton || is_probed(node);
         if waits_for_join {
             return self.leaving.is_some() || by_lease.join_gate.is_open(node, &self.settings.name);
         }
@@ -136,7 +136,7 @@ impl Host {
             return;
         }
 
-        let is_listed = by_lease.lease.placement.lists(&self.slots.me);
+        let is_listed = by_lease.lease.placement.lists(&self.slots.local_host);
         let is_barred = is_listed && is_barred_from_work(node);
         let defers_to_peers = is_listed && self.defers_to_peers();
 
@@ -148,26 +148,26 @@ impl Host {
         }
 
         let PlacementSource::Lease(by_lease) = &mut self.source else { return };
-        let me = &self.slots.me;
+        let local_host = &self.slots.local_host;
         let offers = &self.hosts.offers;
         let lease = &mut by_lease.lease;
         let proposal = if let Some(leaving) = &self.leaving {
             let is_drained = leaving.is_drained(now);
-            match lease.resignation(me, offers, &unresponsive, is_drained, now) {
+            match lease.resignation(local_host, offers, &unresponsive, is_drained, now) {
                 Some(placement) if lists_any_host(&placement) => Some(placement),
                 // A slow successor is better than none.
-                _ => lease.resignation(me, offers, &[], is_drained, now),
+                _ => lease.resignation(local_host, offers, &[], is_drained, now),
             }
         } else if is_barred {
-            Some(lease.withdrawal(me, now))
+            Some(lease.withdrawal(local_host, now))
         } else if defers_to_peers {
             // Without a successor, this host keeps serving.
             let is_drained = false;
-            lease.resignation(me, offers, &unresponsive, is_drained, now).filter(lists_any_host)
+            lease.resignation(local_host, offers, &unresponsive, is_drained, now).filter(lists_any_host)
         } else {
-            let is_in_touch = node.is_in_touch() && *self.inner.complete.borrow();
+            let is_in_touch = node.is_in_touch() && *self.inner.is_complete.borrow();
             let peer_view = peer_view(&node.view(), &lease.placement, &self.hosts, is_in_touch);
-            lease.proposal(me, &peer_view, now)
+            lease.proposal(local_host, &peer_view, now)
         };
 
         if let Some(placement) = proposal {
@@ -183,8 +183,8 @@ impl Host {
         ctx: &mut Context<Self>,
     ) -> Option<Vec<HostId>> {
         let PlacementSource::Lease(by_lease) = &mut self.source else { return None };
-        let me = &self.slots.me;
-        if !self.settings.state_types.has_state() || !by_lease.lease.placement.lists(me) {
+        let local_host = &self.slots.local_host;
+        if !self.settings.state_types.has_state() || !by_lease.lease.placement.lists(local_host) {
             return Some(Vec::new());
         }
         if let Some(unresponsive) = by_lease.successors.unresponsive(now) {
@@ -192,9 +192,9 @@ impl Host {
         }
 
         let offers = by_lease.lease.placement.listed().chain(&self.hosts.offers);
-        let other_hosts = offers.map(|offer| offer.host.clone()).filter(|host| host != me).collect();
+        let other_hosts = offers.map(|offer| offer.host.clone()).filter(|host| host != local_host).collect();
         // All versions answer a request for no slots, on the thread of their actors.
-        let ping = Release { from: me.clone(), number: 0, slots: Vec::new(), max_bytes: 0 };
+        let ping = Release { from: local_host.clone(), number: 0, slots: Vec::new(), max_bytes: 0 };
         let deadline = self.leaving.as_ref().and_then(Leaving::ping_deadline);
         let pings = by_lease.successors.ask(node, other_hosts, &ping, deadline, now)?;
 
@@ -222,12 +222,12 @@ impl Host {
         let PlacementSource::Lease(by_lease) = &mut self.source else { return };
         let is_proposal = call.is_proposal;
         let Some(change) = by_lease.finish_call(call, &mut self.reporter.borrow_mut(), now) else { return };
-        let LeaseChange::Renewed { has_other_hosts: has_host_list_changed, is_newer } = change else {
+        let LeaseChange::Renewed { has_host_list_changed, is_newer } = change else {
             self.lose_lease(now, ctx);
             return;
         };
 
-        let Lease { number: version, ref placement, end: lease_end, .. } = by_lease.lease;
+        let Lease { version, ref placement, end: lease_end, .. } = by_lease.lease;
         if has_host_list_changed {
             by_lease.is_list_author = is_proposal;
             // The placement names the previous owners, so even a new host need not ask all hosts.
@@ -242,13 +242,13 @@ impl Host {
         self.permit_actors_until(lease_end);
 
         if has_host_list_changed {
-            self.handoffs.start_over();
+            self.handoffs.restart();
             if is_proposal {
                 self.handoffs.notify(self.hosts.all.iter().cloned());
             }
         } else if is_newer {
             // Release requests that named the newer version can now be met, so their senders should ask again.
-            self.handoffs.has_more();
+            self.handoffs.notify_waiting_hosts();
         }
     }
 }

@@ -14,8 +14,9 @@ use actix_memberlist::internal::unlogged;
 
 use super::{Host, PlacementSource};
 use crate::keyed::clock;
+use crate::keyed::handoff::busy_keys::SlotKey;
 use crate::keyed::handoff::messages::{HandoffState, HostUpdate, Releases, StatesRefused};
-use crate::keyed::handoff::protocol::{Dialect, ReleaseResponse};
+use crate::keyed::handoff::protocol::{ReleaseResponse, ReleaseVariant};
 use crate::keyed::handoff::slot::conflict::Winner;
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::reporter::Reporter;
@@ -27,7 +28,7 @@ impl Host {
     /// Returns the latest lease store version that this host has read, or 0 in best-effort placement.
     pub(super) fn placement_version(&self) -> u64 {
         match &self.source {
-            PlacementSource::Lease(by_lease) => by_lease.lease.number,
+            PlacementSource::Lease(by_lease) => by_lease.lease.version,
             PlacementSource::View(_) => 0,
         }
     }
@@ -35,7 +36,7 @@ impl Host {
     /// Records the lease store version that a peer has seen. A newer version makes this host read the lease store.
     pub(super) fn learn_placement_version(&mut self, version: u64) {
         if let PlacementSource::Lease(by_lease) = &mut self.source {
-            by_lease.learn_number(version, clock::now());
+            by_lease.learn_version(version, clock::now());
         }
     }
 
@@ -62,12 +63,12 @@ impl Host {
         let Ok((releases, busy_keys)) = response.result else { return };
 
         self.mark_as_reachable(&response.host);
-        let received_slots = self.receive_slots(&response.host, releases, &requested_slots, response.dialect);
+        let received_slots = self.receive_slots(&response.host, releases, &requested_slots, response.variant);
 
         for (key, busy_host) in busy_keys {
             let slot = slot_of(&key);
             if received_slots.contains(&slot) {
-                self.busy_keys.awaited.wait_for((slot, key), busy_host, self.placement_version());
+                self.busy_keys.awaited.wait_for(SlotKey { slot, key }, busy_host, self.placement_version());
             }
         }
     }
@@ -89,7 +90,7 @@ impl Host {
         sender: &HostId,
         Releases(releases): Releases,
         requested_slots: &BTreeMap<Slot, u64>,
-        dialect: Dialect,
+        variant: ReleaseVariant,
     ) -> BTreeSet<Slot> {
         let winner = self.conflict_winner(sender);
         // A store keeps even the states that this release cannot read.
@@ -108,7 +109,8 @@ impl Host {
                         drop_unreadable(handoff, sender, &self.settings.state_types, &self.reporter);
                 }
             };
-            let is_applied = self.slots.released(sender, released, wait, filter_states, winner, clock::now());
+            let is_applied =
+                self.slots.receive_release(sender, released, wait, filter_states, winner, clock::now());
             if is_applied {
                 self.handoffs.acknowledge(sender, slot, generation);
                 received_slots.insert(slot);
@@ -116,7 +118,7 @@ impl Host {
         }
 
         // Version 0.1.2, whose requests are untyped, does not know the message.
-        if refused_states > 0 && dialect != Dialect::Untyped {
+        if refused_states > 0 && variant != ReleaseVariant::Untyped {
             self.send_refused_count(sender, refused_states);
         }
         received_slots
@@ -141,7 +143,7 @@ impl Host {
         let Some(node) = self.inner.node.upgrade() else { return };
         let Some(peer) = peer_of(&node, previous_owner) else { return };
         // The loss is counted here in any case. This only completes the previous owner's `LeaveReport`.
-        let _ = unlogged(peer).send(&StatesRefused { from: self.slots.me.clone(), count });
+        let _ = unlogged(peer).send(&StatesRefused { from: self.slots.local_host.clone(), count });
     }
 }
 
@@ -177,7 +179,7 @@ impl Handler<HostUpdate> for Host {
         if !self.is_fenced() {
             self.slots.ask_for(&from, &unclaimed, clock::now());
         }
-        self.slots.acknowledged(&from, &acknowledged);
+        self.slots.record_acknowledgements(&from, &acknowledged);
 
         self.handoffs.ask_again(&from);
         self.busy_keys.awaited.ask_again(&from);

@@ -81,8 +81,8 @@ impl Host {
     /// Applies the pending slot actions to the actors and queued requests in each affected slot.
     pub(super) fn apply_slot_actions(&mut self, ctx: &mut Context<Self>) {
         let mut has_stopped_actors = false;
-        for (slot, action) in self.slots.take_steps() {
-            if action == SlotAction::Open && self.settings.hosting == Hosting::Job {
+        for (slot, action) in self.slots.take_actions() {
+            if action == SlotAction::Open && self.settings.hosting == Hosting::Singleton {
                 self.keys.get_or_add(slot, &SINGLETON_KEY.into());
             }
             if matches!(action, SlotAction::Stop(_)) && self.keys.activations_in(slot).next().is_some() {
@@ -102,7 +102,7 @@ impl Host {
             // By then, the slots can be released without the actors that are still busy. Their new owners are told
             // to ask again.
             ctx.run_later(DRAIN_TIME, |host, _| {
-                host.handoffs.has_more();
+                host.handoffs.notify_waiting_hosts();
                 host.advance_soon();
             });
         }
@@ -125,7 +125,7 @@ impl Host {
                 SlotAction::Pause => activation.is_slot_open.store(false),
                 SlotAction::Stop(reason) => activation.stop(reason),
                 SlotAction::ResolveConflict { sender_wins } => {
-                    resolve_conflict(self.slots.at(slot), activation, sender_wins);
+                    resolve_conflict(self.slots.state_mut(slot), activation, sender_wins);
                 }
             }
         }
@@ -152,7 +152,8 @@ impl Host {
             return;
         }
 
-        let has_latest_state = self.copies().is_none_or(|copies| copies.lock().is_attached(slot, key));
+        let has_latest_state =
+            self.shared_store().is_none_or(|shared_store| shared_store.lock().is_attached(slot, key));
         if has_latest_state {
             activation.confirm_ownership();
         } else {

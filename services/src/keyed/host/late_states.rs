@@ -30,7 +30,7 @@ const MAX_COLLECTED_BYTES: usize = MAX_SLOT_STATES / 4;
 impl Host {
     /// Turns the remaining actors of a draining slot into stragglers, if they have had time to stop.
     pub(super) fn leave_busy_keys_behind(&mut self, slot: Slot, now: Instant) {
-        if !self.slots.at(slot).has_drained_for(DRAIN_TIME, now) {
+        if !self.slots.state_mut(slot).has_drained_for(DRAIN_TIME, now) {
             return;
         }
         // An actor that has not been polled since its stop may be about to finish.
@@ -42,21 +42,22 @@ impl Host {
 
         for activation in self.keys.activations_in(slot).filter(|activation| !activation.is_straggler()) {
             // The store's lock orders this step with the actor's changes.
-            let mut store = self.keys.shared.copies.as_ref().map(|copies| copies.lock());
-            let slot_key = (slot, activation.key.text().clone());
+            let mut store = self.keys.shared.store.as_ref().map(|shared_store| shared_store.lock());
+            let slot_key = SlotKey { slot, key: activation.key.text().clone() };
             let stragglers = &mut self.busy_keys.stragglers;
             activation.late_state.get_or_init(|| stragglers.add(slot_key, store.as_deref_mut()));
         }
-        self.slots.at(slot).forget_actors();
+        self.slots.state_mut(slot).forget_actors();
     }
 
     /// Records the end of a straggler, with the state that it has saved for `hand_over`, and notifies the hosts that
     /// may be waiting for it.
     pub(super) fn record_straggler_end(&mut self, slot: Slot, key: &Arc<str>, state: Option<HandedState>) {
-        self.busy_keys.stragglers.end(&(slot, key.clone()), state, clock::now());
+        let slot_key = SlotKey { slot, key: key.clone() };
+        self.busy_keys.stragglers.end(&slot_key, state, clock::now());
 
         self.handoffs.notify(self.slots.owner(slot).cloned());
-        self.handoffs.has_more();
+        self.handoffs.notify_waiting_hosts();
         self.advance_soon();
     }
 
@@ -92,15 +93,15 @@ impl Host {
         bytes_left: &mut usize,
         now: Instant,
     ) -> Collected {
-        let slot_key = (slot_of(&key), key);
+        let slot_key = SlotKey { slot: slot_of(&key), key };
         if !self.busy_keys.stragglers.contains(&slot_key) {
             return Collected::Gone;
         }
 
         let collected = self.busy_keys.stragglers.collect(&slot_key, receipt, bytes_left, now);
-        let (slot, key) = slot_key;
+        let SlotKey { slot, key } = slot_key;
         if matches!(collected, Collected::Gone) {
-            self.handoffs.has_more();
+            self.handoffs.notify_waiting_hosts();
         } else if receipt == Receipt::Rejected
             && let Some(activation) = self.keys.activation(slot, &key)
         {
@@ -139,7 +140,7 @@ impl Host {
         // If a slot has returned to this host, the host collects from its own stragglers.
         self.busy_keys.await_returned(&self.slots);
 
-        let requests = self.busy_keys.awaited.requests(self.keys.shared.copies.as_deref());
+        let requests = self.busy_keys.awaited.requests(self.keys.shared.store.as_deref());
         for (previous_owner, request) in requests {
             self.forget_stopped_keys(node, &previous_owner, now, ctx);
             let Some(sending) = self.busy_keys.awaited.send(node, previous_owner, request, now) else {
@@ -170,9 +171,9 @@ impl Host {
     /// Treats a busy key as an ordinary key again, whose actor may start on this host.
     fn stop_waiting_for(&mut self, slot_key: &SlotKey, ctx: &mut Context<Self>) {
         self.busy_keys.awaited.remove(slot_key);
-        self.handoffs.has_more();
+        self.handoffs.notify_waiting_hosts();
 
-        let (slot, key) = slot_key;
+        let SlotKey { slot, key } = slot_key;
         self.start_if_wanted(*slot, key, ctx);
         self.resume_key(*slot, key, ctx);
     }
@@ -193,12 +194,12 @@ impl Host {
     /// Stores a straggler's change: in the store with `keep_state`, and in the key's slot with `hand_over`.
     fn apply_late_change(&mut self, slot_key: SlotKey, change: LateChange) {
         let now = clock::now();
-        if let Some(copies) = &self.keys.shared.copies {
-            self.busy_keys.awaited.write(&mut copies.lock(), &slot_key, change, now);
+        if let Some(shared_store) = &self.keys.shared.store {
+            self.busy_keys.awaited.write(&mut shared_store.lock(), &slot_key, change, now);
             return;
         }
 
-        let (slot, _) = slot_key;
+        let slot = slot_key.slot;
         let is_responsible = self.slots.phase(slot) == Phase::Open || self.slots.has_custody(slot);
         if !is_responsible {
             return;
@@ -211,7 +212,7 @@ impl Host {
     }
 
     /// Keeps a late state of `hand_over` for the key's next actor, or counts it as lost.
-    fn keep_late_state(&mut self, (slot, key): SlotKey, state: HandedState) {
+    fn keep_late_state(&mut self, SlotKey { slot, key }: SlotKey, state: HandedState) {
         let type_check = self.settings.state_types.check(&state);
         let has_actor = self.keys.activation(slot, &key).is_some();
 
@@ -220,7 +221,7 @@ impl Host {
         } else if let Err(why) = type_check {
             self.reporter.borrow_mut().count_lost(Loss::Incompatible, 1, || why);
         } else {
-            self.slots.at(slot).keep_state(key, state);
+            self.slots.state_mut(slot).keep_state(key, state);
         }
     }
 }

@@ -135,7 +135,7 @@ impl Host {
             return false;
         }
         self.held_states() > 0
-            || self.copies().is_some_and(|copies| copies.lock().len() > 0)
+            || self.shared_store().is_some_and(|shared_store| shared_store.lock().len() > 0)
             || self.slots.count(Phase::Waiting) > 0
     }
 
@@ -164,8 +164,8 @@ impl Host {
 
     /// Drops the kept states that no other node has.
     pub(super) fn abandon_unique_states(&self, loss: Loss) {
-        let Some(copies) = self.copies() else { return };
-        let states = copies.lock().discard_unique();
+        let Some(shared_store) = self.shared_store() else { return };
+        let states = shared_store.lock().discard_unique();
         self.reporter.borrow_mut().count_lost(loss, states, String::new);
     }
 
@@ -175,9 +175,9 @@ impl Host {
         let Some(node) = self.inner.node.upgrade() else { return };
         let evacuation =
             backups.evacuation.get_or_insert_with(|| Evacuation::new(self.settings.has_periodic_backups));
-        evacuation.follow_hosts(&self.hosts, &self.slots.me, now);
+        evacuation.follow_hosts(&self.hosts, &self.slots.local_host, now);
 
-        let store = backups.server.copies.lock();
+        let store = backups.server.store.lock();
         for request in evacuation.advance(&node, &store, now) {
             ctx.spawn(fut::wrap_future(request).map(|response, host: &mut Self, _| {
                 if let Some(Backups { evacuation: Some(evacuation), .. }) = &mut host.backups {
@@ -204,7 +204,7 @@ impl Host {
 
         // With fenced placement, peers wait until this host has confirmed its release in the lease store.
         match &self.source {
-            PlacementSource::Lease(by_lease) if is_member => !by_lease.may_be_awaited(&self.slots.me),
+            PlacementSource::Lease(by_lease) if is_member => !by_lease.may_be_awaited(&self.slots.local_host),
             PlacementSource::Lease(_) | PlacementSource::View(_) => true,
         }
     }
@@ -225,7 +225,7 @@ impl Host {
         let Some(backups) = &self.backups else { return false };
         let Some(leaving) = &self.leaving else { return false };
 
-        let store = backups.server.copies.lock();
+        let store = backups.server.store.lock();
         if !self.has_successor() {
             return store.len() > 0 && now < leaving.successor_deadline(&self.last_host);
         }
@@ -247,7 +247,7 @@ impl Host {
     /// Reports the lost states, and lets the node's leave continue.
     fn finish_leave(&mut self, ctx: &mut Context<Self>) {
         if let Some(Backups { server, evacuation: Some(evacuation), .. }) = &mut self.backups {
-            let unconfirmed_states = evacuation.finish(&server.copies.lock());
+            let unconfirmed_states = evacuation.finish(&server.store.lock());
             self.reporter.borrow_mut().count_lost(Loss::Unconfirmed, unconfirmed_states, String::new);
         }
 

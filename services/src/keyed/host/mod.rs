@@ -114,7 +114,7 @@ impl HostSettings {
                 node: other.node.clone(),
             });
         }
-        if let Some(local_host) = self.hosting.own(&inner.read(), &self.name) {
+        if let Some(local_host) = self.hosting.local_entry(&inner.read(), &self.name) {
             return Err(ServicesError::Taken(local_host));
         }
 
@@ -169,7 +169,7 @@ impl Host {
         let HostSetup { inner, settings, reporter, stop, store } = setup;
         let mut ctx = Context::new();
         let (registration, handlers) = Self::register(inner, settings, &ctx.address())?;
-        let me = HostId::new(&registration.entry.node, registration.number());
+        let local_host = HostId::new(&registration.entry.node, registration.number());
         let now = clock::now();
         Self::watch_stop_signals(&registration, stop.subscribe(), &mut ctx);
 
@@ -181,11 +181,11 @@ impl Host {
                 let by_lease = ByLease::new(fencing.clone(), settings.hosting, &settings.name, now);
                 (PlacementSource::Lease(Box::new(by_lease)), PlacementMode::Fenced)
             }
-            None => (PlacementSource::View(ByView::new(now)), PlacementMode::ByView),
+            None => (PlacementSource::View(ByView::new(now)), PlacementMode::BestEffort),
         };
         let rule = settings.hosting.rule();
         let hosts_changed = inner.write().host_changes(&settings.name);
-        let copies = store.as_ref().map(|store| store.copies.clone());
+        let shared_store = store.as_ref().map(|server| server.store.clone());
 
         let host = Self {
             inner: inner.clone(),
@@ -197,8 +197,8 @@ impl Host {
             partitions: Partitions::default(),
             source,
             permit: Self::new_permit(setup, presence),
-            slots: Slots::new(me, mode, rule).with_recovery(store.is_some()),
-            keys: Keys::new(rule, HostShared::new(settings.limits, copies)),
+            slots: Slots::new(local_host, mode, rule).with_recovery(store.is_some()),
+            keys: Keys::new(rule, HostShared::new(settings.limits, shared_store)),
             busy_keys: BusyKeys::default(),
             backups: store.clone().map(Backups::new),
             handoffs: Handoffs::default(),
@@ -227,7 +227,8 @@ impl Host {
 
         let record = settings.hosting.record(&settings.name);
         let is_connected = Arc::new(|| true);
-        let registration = Registration::enter(inner, record, is_connected, None, install_handlers)?;
+        let registration =
+            Registration::register_shared(inner, record, is_connected, None, install_handlers)?;
         Ok((registration, handlers))
     }
 
@@ -348,9 +349,9 @@ impl Host {
 
         // The watchdog may have withdrawn the offer while a thread was blocked. Peers may then have used
         // placements that this host has not seen, so they must confirm its slots.
-        let was_offer_withdrawn = self.permit.presence.take_skipped();
+        let was_offer_withdrawn = self.permit.presence.take_offer_withdrawn();
         if was_offer_withdrawn {
-            self.permit.doubt();
+            self.permit.require_confirmation();
         }
     }
 
@@ -365,8 +366,8 @@ impl Host {
             return false;
         }
 
-        let current_id = HostId::new(&local.id, self.slots.me.number);
-        if current_id != self.slots.me {
+        let current_id = HostId::new(&local.id, self.slots.local_host.number);
+        if current_id != self.slots.local_host {
             self.rejoin_as(current_id, now, ctx);
         }
         true
@@ -375,7 +376,7 @@ impl Host {
     /// Starts afresh after the node has rejoined the cluster under a new instance ID.
     fn rejoin_as(&mut self, id: HostId, now: Instant, ctx: &mut Context<Self>) {
         self.slots.lose_all(Loss::HostStopped, now);
-        self.slots.me = id;
+        self.slots.local_host = id;
 
         if self.leaving.as_ref().is_some_and(|leaving| !leaving.is_permanent()) {
             self.cancel_leave(ctx);
@@ -441,7 +442,7 @@ impl Host {
         self.report_lost_hosts(&previous);
         self.notify_new_hosts(&previous);
         if let Some(backups) = &mut self.backups {
-            backups.follow_hosts(&self.hosts, &self.slots.me, clock::now());
+            backups.follow_hosts(&self.hosts, &self.slots.local_host, clock::now());
         }
 
         if let Some(other) = host_with_other_mode {
@@ -478,8 +479,8 @@ impl Drop for Host {
         if !is_node_running {
             self.abandon_unique_states(Loss::HostStopped);
         }
-        if let Some(copies) = self.copies() {
-            copies.lock().forget_host();
+        if let Some(shared_store) = self.shared_store() {
+            shared_store.lock().forget_host();
         }
 
         self.publish_final_stats();

@@ -59,14 +59,14 @@ impl Host {
         let alive_members = self.inner.node.upgrade().map_or(0, |node| node.view().alive_count());
         let state = self.inner.read();
         self.has_synced_registry()
-            && state.registry.members() >= alive_members
+            && state.registry.member_count() >= alive_members
             && !state.registry.may_lack_entries()
             && !self.has_unread_host_changes()
     }
 
     /// Returns whether this node has received the registry entries of its peers.
     pub(super) fn has_synced_registry(&self) -> bool {
-        *self.inner.complete.borrow()
+        *self.inner.is_complete.borrow()
     }
 
     pub(super) fn has_unread_host_changes(&self) -> bool {
@@ -95,7 +95,7 @@ impl Host {
         }
 
         // The watchdog may have withdrawn the offer because a worker thread is blocked, while the host's own thread runs.
-        !self.permit.presence.is_skipped()
+        !self.permit.presence.is_offer_withdrawn()
     }
 
     fn publish_offer(&mut self, lease: Duration) {
@@ -105,9 +105,9 @@ impl Host {
             return;
         }
 
-        let record = offer_record(&self.settings.name, &self.slots.me, lease);
+        let record = offer_record(&self.settings.name, &self.slots.local_host, lease);
         let is_connected = Arc::new(|| true);
-        match Registration::enter(&self.inner, record, is_connected, None, |_, _| Ok(None)) {
+        match Registration::register_shared(&self.inner, record, is_connected, None, |_, _| Ok(None)) {
             Ok(offer) => {
                 entries.offer = Some(offer);
                 drop(entries_guard);

@@ -52,7 +52,7 @@ impl Host {
         self.learn_placement_version(version);
         // A peer is taking over slots, so this host stops waiting for peers to learn of a withdrawn offer.
         if let PlacementSource::View(by_view) = &mut self.source {
-            by_view.announced = None;
+            by_view.withdrawal_known_at = None;
         }
         self.advance(ctx);
 
@@ -93,7 +93,7 @@ impl Host {
         // A new owner without a store needs the kept states in the response.
         let needs_export = self.keeps_state() && !requester.has_store;
         let accepts_busy_keys =
-            requester.waits_for_busy_keys && !needs_export && self.settings.hosting != Hosting::Job;
+            requester.waits_for_busy_keys && !needs_export && self.settings.hosting != Hosting::Singleton;
         // After a partition without fencing, the new owner needs all states of a slot to resolve the conflicts.
         let may_conflict = !self.is_fenced() && self.partitions.winner(&new_owner.node()) != Winner::Unpaused;
         let is_planned_move = self.permit.may_begin() && !may_conflict;
@@ -140,7 +140,7 @@ impl Handler<EarlyRelease> for Host {
         let Releases(released_slots) = &releases;
         let busy_keys = released_slots
             .iter()
-            .flat_map(|released| self.busy_keys.of_slot(released.slot, &self.slots.me))
+            .flat_map(|released| self.busy_keys.of_slot(released.slot, &self.slots.local_host))
             .collect();
         EarlyReleases::new(releases, busy_keys, clock::now())
     }

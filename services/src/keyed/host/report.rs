@@ -26,11 +26,11 @@ impl Host {
     /// Returns whether this host is included in the placement and has finished taking over all of its slots
     /// from their previous owners.
     fn has_its_slots(&self) -> bool {
-        let me = &self.slots.me;
+        let local_host = &self.slots.local_host;
         let is_placed = match &self.source {
-            PlacementSource::View(by_view) => !by_view.is_detached && by_view.placement.lists(me),
+            PlacementSource::View(by_view) => !by_view.is_detached && by_view.placement.lists(local_host),
             PlacementSource::Lease(by_lease) => {
-                by_lease.lease.end.is_some() && by_lease.lease.placement.lists(me)
+                by_lease.lease.end.is_some() && by_lease.lease.placement.lists(local_host)
             }
         };
         is_placed && self.leaving.is_none() && self.slots.count(Phase::Waiting) == 0
@@ -43,8 +43,9 @@ impl Host {
         let is_standing_by = self.is_standing_by();
         let is_ready = (is_standing_by || self.has_its_slots()) && !self.may_be_unable_to_read_states();
         let cannot_read_states = self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed());
-        let census = self.copies().map(|copies| copies.lock().census()).unwrap_or_default();
-        let maybe_lost_slots = self.copies().map_or(0, |copies| copies.lock().maybe_lost_slots(clock::now()));
+        let census = self.shared_store().map(|shared_store| shared_store.lock().census()).unwrap_or_default();
+        let maybe_lost_slots =
+            self.shared_store().map_or(0, |shared_store| shared_store.lock().maybe_lost_slots(clock::now()));
 
         self.keys.shared.notices.report(&mut self.reporter.borrow_mut());
         self.report_evictions();
@@ -81,8 +82,8 @@ impl Host {
     }
 
     fn report_evictions(&self) {
-        let Some(copies) = self.copies() else { return };
-        let evictions = std::mem::take(&mut copies.lock().evictions);
+        let Some(shared_store) = self.shared_store() else { return };
+        let evictions = std::mem::take(&mut shared_store.lock().evictions);
         if evictions > 0 {
             self.reporter.borrow_mut().stats.evicted_states += evictions;
             self.warn(
@@ -127,7 +128,7 @@ impl Host {
             if has_crashed && !is_this_node {
                 // The node may only be on the other side of a partition.
                 let split = Split::of(&node, &previous.offers);
-                self.partitions.lost(id.clone(), split, clock::now());
+                self.partitions.record_loss(id.clone(), split, clock::now());
                 self.report_lost_host(&id, previous);
             }
         }

@@ -20,7 +20,7 @@ use crate::keyed::handoff::slot::Phase;
 use crate::keyed::routing::messages::{Answer, DeleteState, Deliver, IS_NESTED, Outcome, Refusal};
 use crate::keyed::routing::payload::Payload;
 use crate::keyed::routing::queue::{Caller, Envelope, Outlet, margin};
-use crate::keyed::routing::responses::{Admission, answer};
+use crate::keyed::routing::responses::{Admission, send_answer};
 use crate::placement::hashing::{Slot, slot_of};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
@@ -141,7 +141,7 @@ impl Host {
         }
 
         let node = self.inner.node.clone();
-        outlet.connect(move |outcome| answer(&node, load, &from, Answer { ticket, outcome }, deadline));
+        outlet.connect(move |outcome| send_answer(&node, load, &from, Answer { ticket, outcome }, deadline));
         Admission::Deferred
     }
 
@@ -164,7 +164,7 @@ impl Host {
         }
 
         // A key's previous actor may still be running on another host, although this host has the slot.
-        let busy_host = self.busy_keys.host_of(slot, &request.key, &self.slots.me);
+        let busy_host = self.busy_keys.host_of(slot, &request.key, &self.slots.local_host);
         let is_slot_elsewhere = self.slots.phase(slot) == Phase::Elsewhere;
         if (busy_host.is_some() || is_slot_elsewhere) && !self.moving_actor_accepts(slot, request, now) {
             let next_host = if is_slot_elsewhere { self.slots.owner(slot) } else { busy_host };

@@ -22,9 +22,9 @@ impl Host {
         }
 
         // The states are in the store with `keep_state`, and otherwise in the slot.
-        match &self.keys.shared.copies {
-            Some(copies) => self.resuming.add(slot, copies.lock().dormant_keys(slot)),
-            None => self.resuming.add(slot, self.slots.at(slot).states().keys()),
+        match &self.keys.shared.store {
+            Some(shared_store) => self.resuming.add(slot, shared_store.lock().dormant_keys(slot)),
+            None => self.resuming.add(slot, self.slots.state_mut(slot).states().keys()),
         }
         self.schedule_batch(Duration::ZERO, ctx);
     }
@@ -81,7 +81,8 @@ impl Host {
     }
 
     fn has_saved_state(&mut self, slot: Slot, key: &str) -> bool {
-        let is_in_store = self.copies().is_some_and(|copies| copies.lock().contains(slot, key));
-        is_in_store || self.slots.at(slot).states().contains_key(key)
+        let is_in_store =
+            self.shared_store().is_some_and(|shared_store| shared_store.lock().contains(slot, key));
+        is_in_store || self.slots.state_mut(slot).states().contains_key(key)
     }
 }

@@ -86,7 +86,7 @@ pub(crate) fn start_host(inner: &Arc<Inner>, settings: HostSettings) -> Result<H
     settings.check(inner)?;
     let node = inner.node.upgrade().ok_or(Stopped)?;
 
-    let prefix = if settings.hosting == Hosting::Job { "job/" } else { "" };
+    let prefix = if settings.hosting == Hosting::Singleton { "job/" } else { "" };
     let reporter = Reporter::new(&node, &format!("{prefix}{}", settings.name));
     let (running_guard, running) = watch::channel(());
     let handle = HostHandle { stop: watch::Sender::new(false), running, stats: reporter.published.clone() };

@@ -15,7 +15,7 @@ use super::Host;
 use crate::keyed::backups::Backups;
 use crate::keyed::backups::history::writer_id;
 use crate::keyed::backups::messages::{Claim, SlotClaim};
-use crate::keyed::backups::recovery::{Progress, Surroundings};
+use crate::keyed::backups::recovery::{KnownStores, Progress};
 use crate::keyed::backups::store::Store;
 use crate::keyed::backups::takeovers::ClaimResponse;
 use crate::keyed::clock;
@@ -42,7 +42,7 @@ impl Host {
 
     /// Returns the slots that are ready to open, or that must be exported. Cancels the recoveries of all other slots.
     fn slots_to_recover(&mut self, now: Instant) -> BTreeSet<Slot> {
-        let mut slots = BTreeSet::from_iter(self.slots.take_free());
+        let mut slots = BTreeSet::from_iter(self.slots.take_recoverable());
         let Some(Backups { replication, takeovers, .. }) = &mut self.backups else { return slots };
         if slots.is_empty() && !takeovers.are_in_progress() {
             return slots;
@@ -55,7 +55,7 @@ impl Host {
         slots.extend(&takeovers.exports);
 
         // No slot is taken over while it could not get the backup that it needs.
-        if !replication.can_protect() {
+        if !replication.can_back_up() {
             slots.clear();
         }
         takeovers.retain(&slots, now);
@@ -68,17 +68,18 @@ impl Host {
         let may_miss_stores = !self.has_synced_registry() || self.inner.read().registry.may_lack_entries();
         let Some(Backups { server, takeovers, .. }) = &mut self.backups else { return claims };
 
-        let local_store = HostId::new(&self.slots.me.node(), server.number());
-        let other_stores = self.hosts.other_stores(&self.slots.me);
+        let local_store = HostId::new(&self.slots.local_host.node(), server.number());
+        let other_stores = self.hosts.other_stores(&self.slots.local_host);
         let stores: Vec<_> = other_stores.map(|store| (store.id.clone(), writer_id(&store.id))).collect();
-        let surroundings = Surroundings { me: writer_id(&local_store), stores: &stores, may_miss_stores };
+        let known_stores =
+            KnownStores { local_writer: writer_id(&local_store), stores: &stores, may_miss_stores };
 
         for slot in slots {
-            let mut store = server.copies.lock();
+            let mut store = server.store.lock();
             // A slot that was only paused is in this host's custody too, but has a copy here.
             let is_handed_off = self.slots.has_custody(slot) && !store.has_copy(slot);
 
-            match takeovers.advance(&mut store, slot, &surroundings, is_handed_off, now) {
+            match takeovers.advance(&mut store, slot, &known_stores, is_handed_off, now) {
                 Progress::Needs(needed_claims) => {
                     for (store_id, claim) in needed_claims {
                         claims.entry(store_id).or_default().push(claim);
@@ -88,7 +89,7 @@ impl Host {
                     let is_export = takeovers.exports.remove(&slot);
                     if is_export {
                         // The slot's new owner can now repeat its release request.
-                        self.handoffs.has_more();
+                        self.handoffs.notify_waiting_hosts();
                     } else {
                         conflicts += open_recovered(&mut self.slots, &mut store, slot, has_copy, now);
                     }
@@ -112,7 +113,7 @@ impl Host {
 
     fn handle_claim_response(&mut self, response: ClaimResponse) {
         let Some(Backups { server, takeovers, .. }) = &mut self.backups else { return };
-        takeovers.receive(&server.copies, response, &mut self.reporter.borrow_mut());
+        takeovers.receive(&server.store, response, &mut self.reporter.borrow_mut());
         self.advance_soon();
     }
 
@@ -124,11 +125,11 @@ impl Host {
             return true;
         }
 
-        let mut store = backups.server.copies.lock();
+        let mut store = backups.server.store.lock();
         let is_recovered = store.owns(slot);
         if is_recovered {
             for (key, state) in store.export(slot, clock::now()) {
-                self.slots.at(slot).keep_state(key, state);
+                self.slots.state_mut(slot).keep_state(key, state);
             }
         } else {
             backups.takeovers.exports.insert(slot);
@@ -152,7 +153,7 @@ impl Host {
         }
 
         let Some(Backups { server, takeovers, .. }) = &mut self.backups else { return };
-        let states = takeovers.discard_orphans(&server.copies, &orphans, STATE_RETENTION, now);
+        let states = takeovers.discard_orphans(&server.store, &orphans, STATE_RETENTION, now);
         let details = || "their new owner does not use `keep_state`".into();
         self.reporter.borrow_mut().count_lost(Loss::NoSuccessor, states, details);
     }
@@ -164,7 +165,7 @@ fn open_recovered(slots: &mut Slots, store: &mut Store, slot: Slot, has_copy: bo
     let is_handoff_newest = slots.has_custody(slot) || !has_copy;
     slots.open(slot, now);
 
-    let handed_states = slots.at(slot).take_states();
+    let handed_states = slots.state_mut(slot).take_states();
     if is_handoff_newest { store.import(slot, handed_states, now) } else { 0 }
 }
 

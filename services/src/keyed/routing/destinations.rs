@@ -101,7 +101,7 @@ impl Destinations {
         self.hosts_changed.mark_unchanged();
 
         let state = inner.read();
-        let hosts = Hosts::read(&state, &self.name, &[Hosting::ByView, Hosting::Fenced]);
+        let hosts = Hosts::read(&state, &self.name, &[Hosting::BestEffort, Hosting::Fenced]);
         // If no host is ready, route to any host, so that the caller learns the reason. A request to a peer
         // that is about to stop could end with an unknown outcome.
         let will_respond = |host: &&HostId| {

@@ -65,7 +65,7 @@ impl Admission {
 
 /// Sends the outcome of a request to the requesting node as a separate message. If sending fails, the request
 /// times out on that node.
-pub(crate) fn answer(
+pub(crate) fn send_answer(
     node: &WeakCluster,
     load: Arc<Load>,
     caller: &NodeId,

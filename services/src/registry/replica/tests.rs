@@ -41,7 +41,7 @@ fn pull(nodes: &mut [Registry], to: usize, from: usize) {
 
 /// Returns the name, node and number of each visible entry.
 fn visible(registry: &Registry) -> Vec<(String, NodeId, u64)> {
-    let all = Pattern::read("*").unwrap();
+    let all = Pattern::parse("*").unwrap();
     registry
         .matching(&all, None)
         .map(|entry| (entry.name().to_owned(), entry.node.clone(), entry.number))
@@ -220,7 +220,7 @@ fn entries_are_unreachable_with_their_node_until_it_answers_or_is_gone() {
     registry.mark_present(&id(1), now, &mut events);
     registry.apply_changes(&id(1), 1, vec![up("a", Role::Actor)], &mut events);
     let states = |registry: &Registry| {
-        let all = Pattern::read("*").unwrap();
+        let all = Pattern::parse("*").unwrap();
         registry.matching(&all, None).map(|entry| entry.is_unreachable()).collect::<Vec<_>>()
     };
     assert_eq!(

@@ -140,7 +140,7 @@ impl Registry {
     /// Returns the local copy of a node's entries, and creates the copy if necessary. Returns `None` if the
     /// registry already stores too many copies for unknown nodes.
     fn copy_of(&mut self, node: &NodeId) -> Option<&mut NodeEntries> {
-        if !self.nodes.contains_key(node) && self.nodes.len() >= 2 * self.members() + MAX_UNKNOWN_NODES {
+        if !self.nodes.contains_key(node) && self.nodes.len() >= 2 * self.member_count() + MAX_UNKNOWN_NODES {
             return None;
         }
         Some(self.nodes.entry(node.clone()).or_default())
@@ -304,7 +304,7 @@ impl Registry {
     }
 
     /// Returns the number of current members.
-    pub(crate) fn members(&self) -> usize {
+    pub(crate) fn member_count(&self) -> usize {
         self.present_nodes().count()
     }
 

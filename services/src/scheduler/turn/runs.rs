@@ -18,7 +18,7 @@ use crate::scheduler::run::{Run, Stop};
 use crate::scheduler::status::JobOutcome;
 use crate::scheduler::store::Version;
 use crate::scheduler::time::{Millis, display, millis, system_time};
-use crate::singleton::node_jobs::NodeJobs;
+use crate::singleton::node_jobs::NodeSingletons;
 
 /// How a run ended. The strings give the cause, for the log and the job's history.
 enum RunEnd {
@@ -153,7 +153,7 @@ impl Turn<'_> {
 
     /// Calls the application's closure. Meanwhile, forwards stop requests to it, and executes operators' commands.
     async fn call_job(&self, record: &Record, call: Call, work: &mut impl Work) -> RunEnd {
-        let _in_progress = NodeJobs::of(self.mode.inner()).begin_run(&self.job.settings.name);
+        let _in_progress = NodeSingletons::of(self.mode.inner()).begin_run(&self.job.settings.name);
         let stop = watch::Sender::new(*self.stop.borrow());
         let run = Run {
             scheduled_for: system_time(call.scheduled_for),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::let_waiters_lock;
 
-use super::{Copies, Store, StoredSlot};
+use super::{SharedStore, Store, StoredSlot};
 use crate::keyed::backups::copy::Entry;
 use crate::keyed::saved_state::MIN_EXPIRY_INTERVAL;
 use crate::placement::hashing::{SLOTS, Slot};
@@ -22,7 +22,7 @@ const MAX_SCANS_PER_LIFETIME: u32 = 256;
 /// almost no traffic. States expire later by this fraction of their lifetime, and therefore never too early.
 pub(crate) const AGE_DIVISOR: u32 = 16;
 
-impl Copies {
+impl SharedStore {
     /// Removes the expired states of the owned slots for which `may_expire` returns `true`.
     pub(crate) fn expire(&self, may_expire: impl Fn(Slot) -> bool, now: Instant) {
         let mut store = self.lock();

@@ -88,17 +88,17 @@ impl Store {
         }
     }
 
-    /// Continues without a backup. Responses wait for a new backup, unless `may_be_alone`.
-    pub(crate) fn drop_backup(&mut self, slot: Slot, may_be_alone: bool) {
+    /// Continues without a backup. Responses wait for a new backup, unless `may_serve_without_backup`.
+    pub(crate) fn drop_backup(&mut self, slot: Slot, may_serve_without_backup: bool) {
         // A mutable access would make the host review all slots again on its next tick.
         match self.stored(slot).protection() {
-            Some(Protection::Alone) if may_be_alone => return,
-            Some(Protection::Wanted) if !may_be_alone => return,
+            Some(Protection::Alone) if may_serve_without_backup => return,
+            Some(Protection::Wanted) if !may_serve_without_backup => return,
             _ => {}
         }
 
         let StoredSlot { copy, ownership: Some(ownership), .. } = self.stored_mut(slot) else { return };
-        if !may_be_alone {
+        if !may_serve_without_backup {
             ownership.protection = Protection::Wanted;
             return;
         }
@@ -232,6 +232,6 @@ impl Store {
         let safe_version = Version { epoch: stored.copy.history.last().epoch, sequence };
         let safe_count = stored.held.partition_point(|response| response.version <= safe_version);
         let safe = stored.held.drain(..safe_count);
-        self.released.extend(safe.map(|response| (response.caller, response.outcome)));
+        self.safe_responses.extend(safe.map(|response| (response.caller, response.outcome)));
     }
 }

@@ -106,7 +106,7 @@ impl Store {
         // Dropping a response tells its caller that the outcome is unknown.
         for response in stored.held.drain(..) {
             if history.includes_from(&dropped_history, response.version) {
-                self.released.push((response.caller, response.outcome));
+                self.safe_responses.push((response.caller, response.outcome));
             }
         }
     }

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use super::expiry::AGE_DIVISOR;
 use super::limits::Rejection;
-use super::{Copies, HeldResponse, Protection, Responses, Store, StoredSlot};
+use super::{HeldResponse, Protection, Responses, SharedStore, Store, StoredSlot};
 use crate::keyed::backups::copy::{Activity, Entry};
 use crate::keyed::backups::history::Version;
 use crate::keyed::key::StateOrigin;
@@ -50,7 +50,7 @@ impl State<'_> {
     }
 }
 
-impl Copies {
+impl SharedStore {
     /// Records the end of a key's actor. Returns whether the key has a state.
     pub(crate) fn detach(&self, slot: Slot, key: &Arc<str>, activity: Activity) -> bool {
         let mut store = self.lock();
@@ -61,7 +61,8 @@ impl Copies {
 
     /// Wakes the host if the store has changes to send.
     pub(crate) fn wake_host(&self, store: &Store) {
-        if !store.changed.is_empty() || !store.deposed.is_empty() || !store.released.is_empty() {
+        if !store.changed.is_empty() || !store.claimed_by_peers.is_empty() || !store.safe_responses.is_empty()
+        {
             self.has_work.notify_one();
         }
     }
@@ -139,7 +140,8 @@ impl Store {
     /// Saves or removes an actor's state. Takes the `responses` that must wait for the backup.
     pub(crate) fn commit(
         &mut self,
-        (slot, key): (Slot, &Arc<str>),
+        slot: Slot,
+        key: &Arc<str>,
         change: Change<'_>,
         responses: &mut Responses,
         now: Instant,

@@ -12,7 +12,7 @@ use actix_memberlist::{AskError, Cluster};
 use super::late_state::{Collect, Collected, LateChange, Receipt};
 use super::{SlotKey, of_slot};
 use crate::keyed::backups::history::Version;
-use crate::keyed::backups::store::{Copies, Store};
+use crate::keyed::backups::store::{SharedStore, Store};
 use crate::keyed::clock::TICK_INTERVAL;
 use crate::keyed::handoff::protocol::{NO_HANDLER, RELEASE_TIMEOUT, TRANSFER_TIMEOUT};
 use crate::placement::hashing::{HostId, Slot, slot_of};
@@ -42,8 +42,8 @@ struct WrittenChange {
 
 impl Awaited {
     /// Issues the receipt for the latest change that has got its backup. Returns `false` if there is no such change.
-    fn update_receipt(&mut self, slot: Slot, copies: &Copies) -> bool {
-        let has_backup = |change: &WrittenChange| copies.lock().is_acknowledged(slot, change.version);
+    fn update_receipt(&mut self, slot: Slot, shared_store: &SharedStore) -> bool {
+        let has_backup = |change: &WrittenChange| shared_store.lock().is_acknowledged(slot, change.version);
         let Some(latest) = self.unacknowledged.iter().rposition(has_backup) else { return false };
 
         self.receipt = Receipt::Stored(self.unacknowledged[latest].number);
@@ -120,11 +120,11 @@ impl AwaitedKeys {
     }
 
     /// Returns the next request for each host that has awaited keys.
-    pub(crate) fn requests(&mut self, copies: Option<&Copies>) -> BTreeMap<HostId, Collect> {
+    pub(crate) fn requests(&mut self, shared_store: Option<&SharedStore>) -> BTreeMap<HostId, Collect> {
         let mut requests = BTreeMap::new();
-        for ((slot, key), awaited) in &mut self.keys {
-            let has_new_receipt = match copies {
-                Some(copies) => awaited.update_receipt(*slot, copies),
+        for (SlotKey { slot, key }, awaited) in &mut self.keys {
+            let has_new_receipt = match shared_store {
+                Some(shared_store) => awaited.update_receipt(*slot, shared_store),
                 None => false,
             };
             let collection = self.collections.entry(awaited.host.clone()).or_default();
@@ -179,7 +179,7 @@ impl AwaitedKeys {
         };
         collection.last_response = Some(now);
 
-        let keys = keys.into_iter().map(|(key, _)| (slot_of(&key), key));
+        let keys = keys.into_iter().map(|(key, _)| SlotKey { slot: slot_of(&key), key });
         keys.zip(collected).filter(|(key, _)| self.host_of(key) == Some(&host)).collect()
     }
 
@@ -210,7 +210,7 @@ impl AwaitedKeys {
     /// Writes a collected change to the store. The receipt follows when the change has a backup.
     pub(crate) fn write(&mut self, store: &mut Store, slot_key: &SlotKey, change: LateChange, now: Instant) {
         let Some(awaited) = self.keys.get_mut(slot_key) else { return };
-        let (slot, key) = slot_key;
+        let SlotKey { slot, key } = slot_key;
         if !store.owns(*slot) {
             return;
         }

@@ -59,11 +59,15 @@ impl Stragglers {
     pub(crate) fn changed_slots(&self) -> impl Iterator<Item = Slot> {
         let changed =
             self.by_key.iter().filter(|(_, straggler)| straggler.changes.lock().unstored().is_some());
-        changed.map(|((slot, _), _)| *slot)
+        changed.map(|(key, _)| key.slot)
     }
 
     /// Adds a straggler, and returns the place where it saves its state from now on.
-    pub(crate) fn add(&mut self, (slot, key): SlotKey, store: Option<&mut Store>) -> Arc<LateState> {
+    pub(crate) fn add(
+        &mut self,
+        SlotKey { slot, key }: SlotKey,
+        store: Option<&mut Store>,
+    ) -> Arc<LateState> {
         let mut base = None;
         let mut original = None;
         if let Some(store) = store {
@@ -73,7 +77,8 @@ impl Stragglers {
 
         self.count += 1;
         let changes = Arc::new(LateState::new(self.count << CHANGE_BITS, original));
-        self.by_key.insert((slot, key), Straggler { changes: changes.clone(), base, ended_at: None });
+        self.by_key
+            .insert(SlotKey { slot, key }, Straggler { changes: changes.clone(), base, ended_at: None });
         changes
     }
 
@@ -130,8 +135,7 @@ impl Stragglers {
         }
 
         if let Some(state) = &state {
-            let (_, key) = slot_key;
-            let size = state.size(key) + state.description.len();
+            let size = state.size(&slot_key.key) + state.description.len();
             *bytes_left = bytes_left.saturating_sub(size);
         }
         Collected::Changed(LateChange::new(number, straggler.base, state, now))

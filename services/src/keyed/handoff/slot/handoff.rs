@@ -61,7 +61,7 @@ impl SlotState {
             // owners is unknown.
             let generation = match mode {
                 PlacementMode::Fenced => owner.period.from,
-                PlacementMode::ByView => u64::MAX,
+                PlacementMode::BestEffort => u64::MAX,
             };
             if self.phase == Phase::Waiting {
                 self.min_generation = self.min_generation.max(generation);
@@ -190,7 +190,7 @@ impl SlotState {
     /// Takes over a late handoff. Outdated states are counted as lost here, because their sender stops being
     /// responsible for them.
     pub(crate) fn receive_late(&mut self, mode: PlacementMode, handoff: HandoffState) {
-        if mode == PlacementMode::ByView || handoff.generation >= self.generation {
+        if mode == PlacementMode::BestEffort || handoff.generation >= self.generation {
             self.adopt(handoff);
         } else if handoff.is_fresh {
             self.lose(Loss::Conflict, handoff.states.len());
@@ -216,7 +216,7 @@ impl SlotState {
     /// it is not the owner.
     pub(crate) fn may_release(&self, mode: PlacementMode, requester: &HostId) -> bool {
         let is_owner = self.owner.as_ref() == Some(requester);
-        let is_open_to_all = mode == PlacementMode::ByView && !self.has_custody();
+        let is_open_to_all = mode == PlacementMode::BestEffort && !self.has_custody();
         self.phase == Phase::Elsewhere && !self.is_draining && (is_owner || is_open_to_all)
     }
 
@@ -253,7 +253,7 @@ impl SlotState {
     }
 
     /// Ends this host's responsibility for the states, if `host` is their receiver or the slot's owner.
-    pub(crate) fn acknowledged(&mut self, host: &HostId, generation: u64) {
+    pub(crate) fn record_acknowledgement(&mut self, host: &HostId, generation: u64) {
         let Custody::Sent { receiver, sent_at } = &self.custody else { return };
         let may_acknowledge = receiver == host || self.owner.as_ref() == Some(host);
         if may_acknowledge && generation == self.generation {

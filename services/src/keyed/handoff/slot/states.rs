@@ -44,7 +44,7 @@ impl SlotState {
 
     /// Records that the actor for `key` has started. Returns the actor state that was handed off for that
     /// key, if any.
-    pub(crate) fn started(&mut self, key: &str) -> Option<HandedState> {
+    pub(crate) fn record_actor_start(&mut self, key: &str) -> Option<HandedState> {
         self.running_actors += 1;
         self.is_used = true;
 
@@ -55,7 +55,7 @@ impl SlotState {
 
     /// Records that an actor has stopped. Returns `true` if the slot was draining and this was its last
     /// actor.
-    pub(crate) fn ended(&mut self) -> bool {
+    pub(crate) fn record_actor_end(&mut self) -> bool {
         self.running_actors -= 1;
 
         let is_drained = self.is_draining && self.running_actors == 0;
