@@ -84,7 +84,7 @@ impl Host {
 
     /// Applies the releases, and returns the slots for which that was possible.
     ///
-    /// `requested_slots` has each slot's `wait` counter at the time of the request, which reveals outdated responses.
+    /// `requested_slots` has each slot's `wait_id` counter at the time of the request, which reveals outdated responses.
     fn receive_slots(
         &mut self,
         sender: &HostId,
