@@ -20,26 +20,31 @@ use tokio::time::{Instant, sleep};
 /// The name of a rejoin file.
 const FILE: &str = "n000.rejoin";
 
-/// Lists the files in a directory.
-fn files(dir: &Directory) -> Vec<String> {
-    let entries = fs::read_dir(dir.path()).expect("a directory");
-    let name = |entry: std::io::Result<fs::DirEntry>| entry.expect("an entry").file_name();
-    let mut names: Vec<_> = entries.map(|entry| name(entry).to_string_lossy().into_owned()).collect();
+/// Returns the sorted names of the files in a directory.
+fn file_names(dir: &Directory) -> Vec<String> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir.path()).expect("a directory") {
+        let name = entry.expect("an entry").file_name();
+        names.push(name.to_string_lossy().into_owned());
+    }
     names.sort();
     names
 }
 
-fn kept(store: &MemoryStore) -> Snapshot {
-    Snapshot::decode(&store.record().expect("the file should have been saved"))
-        .expect("the record should decode")
+/// Decodes the rejoin file in `store`.
+fn saved_snapshot(store: &MemoryStore) -> Snapshot {
+    let record = store.record().expect("the file should have been saved");
+    Snapshot::decode(&record).expect("the record should decode")
 }
 
 /// Starts two joined nodes. The first node has an in-memory rejoin file.
 async fn pair() -> (World, MemoryStore) {
     let store = MemoryStore::new();
-    (pair_with(Config::lan(), &store).await, store)
+    let world = pair_with(Config::lan(), &store).await;
+    (world, store)
 }
 
+/// Starts two joined nodes. The first node has its rejoin file in `store`.
 async fn pair_with(config: Config, store: &MemoryStore) -> World {
     let mut world = World::new(1, config);
     world.add(world.builder(0).memory_store(store)).await;
@@ -48,7 +53,7 @@ async fn pair_with(config: Config, store: &MemoryStore) -> World {
     world
 }
 
-fn failures(node: &Cluster) -> u64 {
+fn rejoin_failures(node: &Cluster) -> u64 {
     node.metrics().rejoin_failures
 }
 
@@ -59,7 +64,7 @@ fn rejoin_file_is_written_once_an_interval_at_most_and_only_on_change() {
         sleep(secs(30)).await;
         let saves = store.saves();
         assert!((2..=3).contains(&saves), "{saves} saves; expected one at startup and one after the join");
-        assert_eq!(kept(&store).peers.iter().map(|p| p.addr).collect::<Vec<_>>(), [addr(1)]);
+        assert_eq!(saved_snapshot(&store).peers.iter().map(|p| p.addr).collect::<Vec<_>>(), [addr(1)]);
         sleep(secs(1800)).await;
         assert_eq!(store.saves(), saves, "an unchanged state should not be saved");
         for i in 0..100 {
@@ -69,7 +74,7 @@ fn rejoin_file_is_written_once_an_interval_at_most_and_only_on_change() {
         sleep(secs(10)).await;
         assert!((4..=6).contains(&(store.saves() - saves)), "{} in 20 s", store.saves() - saves);
         let last = world.nodes[0].view().local().incarnation;
-        assert_eq!(kept(&store).incarnation, last, "the last state wins");
+        assert_eq!(saved_snapshot(&store).incarnation, last, "the last state wins");
         let saves = store.saves();
         sleep(secs(3700)).await;
         assert_eq!(store.saves(), saves + 1, "the timestamp should be refreshed after an hour");
@@ -86,16 +91,14 @@ fn rejoin_file_with_a_zero_interval_is_written_only_at_shutdown() {
         sleep(secs(60)).await;
         assert_eq!(store.saves(), 0);
         world.kill(0).await;
-        assert_eq!((store.saves(), kept(&store).peers.len()), (1, 1));
+        assert_eq!((store.saves(), saved_snapshot(&store).peers.len()), (1, 1));
     });
 }
 
-/// Waits until node `seen_by` declares node `i` dead.
-async fn dies(world: &World, i: usize, seen_by: usize) {
-    world
-        .wait_until(WAIT_LIMIT, |w| w.state(seen_by, i) == Some(MemberState::Dead))
-        .await
-        .expect("the member should be dead");
+/// Waits until the node `observer` declares the node `member` dead.
+async fn wait_until_dead(world: &World, member: usize, observer: usize) {
+    let is_dead = |world: &World| world.state(observer, member) == Some(MemberState::Dead);
+    world.wait_until(WAIT_LIMIT, is_dead).await.expect("the member should be dead");
 }
 
 #[test]
@@ -104,7 +107,7 @@ fn last_member_is_ready_after_a_crash_even_if_another_cluster_refuses_it_later()
         let (mut world, store) = pair().await;
         sleep(secs(10)).await;
         world.kill(1).await;
-        dies(&world, 1, 0).await;
+        wait_until_dead(&world, 1, 0).await;
         assert!(world.nodes[0].join_state().is_ready());
         world.kill(0).await;
         world.nodes[0] = started(world.builder(0).memory_store(&store)).await;
@@ -130,11 +133,11 @@ fn force_leave_stops_reconnects_to_a_member_from_the_rejoin_file() {
         world.add(world.builder(2).seeds(seed(0))).await;
         sleep(secs(30)).await;
         let names = |store: &MemoryStore| -> Vec<_> {
-            kept(store).peers.iter().map(|peer| peer.name.to_string()).collect()
+            saved_snapshot(store).peers.iter().map(|peer| peer.name.to_string()).collect()
         };
         assert_eq!(names(&store).len(), 2);
         world.kill(2).await;
-        dies(&world, 2, 1).await;
+        wait_until_dead(&world, 2, 1).await;
         world.kill(0).await;
         // Without its peer file, as after an upgrade, the node has only the rejoin file.
         let rejoin_file_only = |old: &MemoryStore| {
@@ -156,7 +159,7 @@ fn force_leave_stops_reconnects_to_a_member_from_the_rejoin_file() {
 
         // No peer remains that could know the member.
         world.kill(1).await;
-        dies(&world, 1, 0).await;
+        wait_until_dead(&world, 1, 0).await;
         world.kill(0).await;
         let store = rejoin_file_only(&store);
         world.nodes[0] = started(world.builder(0).memory_store(&store)).await;
@@ -177,7 +180,7 @@ fn node_that_left_restarts_with_a_higher_incarnation_and_does_not_rejoin() {
         world.nodes[0].leave(secs(5)).await.expect("the node should be running");
         let before = world.nodes[0].view().local().clone();
         world.kill(0).await;
-        assert!(kept(&store).left && kept(&store).peers.is_empty());
+        assert!(saved_snapshot(&store).left && saved_snapshot(&store).peers.is_empty());
 
         let node = started(world.builder(0).memory_store(&store)).await;
         let after = node.view().local().clone();
@@ -187,8 +190,8 @@ fn node_that_left_restarts_with_a_higher_incarnation_and_does_not_rejoin() {
         assert_eq!(node.metrics().discoveries, 0);
         node.join(&[&addr(1).to_string()]).await.expect("an explicit join should succeed");
         sleep(secs(10)).await;
-        assert!(!kept(&store).left);
-        assert_eq!(kept(&store).peers.len(), 1);
+        assert!(!saved_snapshot(&store).left);
+        assert_eq!(saved_snapshot(&store).peers.len(), 1);
     });
 }
 
@@ -210,12 +213,12 @@ fn corrupt_rejoin_file_is_logged_ignored_and_overwritten() {
             store.put(Some(bad));
             let node = started(world.builder(0).memory_store(&store)).await;
             assert_eq!(node.view().local().incarnation, 1);
-            assert_eq!(failures(&node), 1);
+            assert_eq!(rejoin_failures(&node), 1);
             let warnings = log.with("rejoin file is invalid");
             assert_eq!(warnings.len(), 1);
             assert!(warnings[0].fields.contains("file=memory"), "{}", warnings[0].fields);
             node.shutdown().await;
-            assert_eq!(kept(&store).incarnation, 1);
+            assert_eq!(saved_snapshot(&store).incarnation, 1);
         }
     });
 }
@@ -249,7 +252,7 @@ fn foreign_rejoin_file_is_not_modified() {
         }
         store.put(Some(record));
         let node = started(world.builder(0).label("shop").memory_store(&store)).await;
-        assert_eq!((node.view().local().incarnation, failures(&node)), (2, 0));
+        assert_eq!((node.view().local().incarnation, rejoin_failures(&node)), (2, 0));
     });
 }
 
@@ -264,10 +267,14 @@ fn rejoin_file_of_a_former_label_is_replaced_once_the_node_has_joined() {
         let right = started(world.builder(0).label("shop").memory_store(&store)).await;
         assert_eq!(log.with("until this node has joined peers under its configured label").len(), 1);
         sleep(secs(60)).await;
-        assert_eq!(kept(&store).label, "shpo", "the file may belong to another node and must be kept");
+        assert_eq!(
+            saved_snapshot(&store).label,
+            "shpo",
+            "the file may belong to another node and must be kept"
+        );
         right.join(&[&addr(1).to_string()]).await.expect("the join should succeed");
         sleep(secs(10)).await;
-        assert_eq!((kept(&store).label.as_str(), kept(&store).peers.len()), ("shop", 1));
+        assert_eq!((saved_snapshot(&store).label.as_str(), saved_snapshot(&store).peers.len()), ("shop", 1));
         other.shutdown().await;
     });
 }
@@ -279,7 +286,7 @@ fn stale_rejoin_file_provides_the_incarnation_but_no_members() {
         world.kill(0).await;
         world.kill(1).await;
         for (hours, stale) in [(71, 0), (73, 1)] {
-            let before = kept(&store).incarnation;
+            let before = saved_snapshot(&store).incarnation;
             log.clear();
             store.age(secs(hours * 3600));
             let node = started(world.builder(0).memory_store(&store)).await;
@@ -287,9 +294,13 @@ fn stale_rejoin_file_provides_the_incarnation_but_no_members() {
             sleep(secs(20)).await;
             assert_eq!(node.metrics().discoveries == 0, stale == 1, "after {hours} h");
             assert_eq!(log.with("rejoin file is too old").len(), stale);
-            assert_eq!(failures(&node), stale as u64);
+            assert_eq!(rejoin_failures(&node), stale as u64);
             node.shutdown().await;
-            assert_eq!(kept(&store).peers.len(), 1 - stale, "stale members should not be saved again");
+            assert_eq!(
+                saved_snapshot(&store).peers.len(),
+                1 - stale,
+                "stale members should not be saved again"
+            );
         }
     });
 }
@@ -302,7 +313,7 @@ fn full_disk_is_reported_periodically_and_writes_resume() {
         world.nodes[0].set_meta("new".into()).await.expect("the node should be running");
         sleep(secs(600)).await;
         let node = &world.nodes[0];
-        let failed = failures(node);
+        let failed = rejoin_failures(node);
         assert!((9..20).contains(&failed), "{failed} attempts in ten minutes");
         assert_eq!(node.metrics().rejoin_failing, 1);
         let told = log.with("cannot write the rejoin file");
@@ -311,7 +322,7 @@ fn full_disk_is_reported_periodically_and_writes_resume() {
         assert!(told[0].fields.contains("file=memory"), "{}", told[0].fields);
         store.fail(None);
         sleep(secs(61)).await;
-        assert_eq!(kept(&store).incarnation, node.view().local().incarnation);
+        assert_eq!(saved_snapshot(&store).incarnation, node.view().local().incarnation);
         assert_eq!(node.metrics().rejoin_failing, 0);
         assert_eq!(world.state(1, 0), Some(MemberState::Alive));
     });
@@ -324,10 +335,10 @@ fn unreadable_rejoin_file_logs_a_warning_and_the_node_starts() {
         store.fail(Some(io::ErrorKind::PermissionDenied));
         let node = started(world.builder(0).memory_store(&store)).await;
         assert_eq!(log.with("cannot read the rejoin file").len(), 1);
-        assert!(failures(&node) >= 1);
+        assert!(rejoin_failures(&node) >= 1);
         store.fail(None);
         sleep(secs(20)).await;
-        assert_eq!(kept(&store).incarnation, 1);
+        assert_eq!(saved_snapshot(&store).incarnation, 1);
     });
 }
 
@@ -353,26 +364,28 @@ fn slow_disk_only_delays_startup_by_a_second() {
     });
 }
 
-/// A store that blocks in `load` or `save` until it is released.
-struct Blocked {
-    load: bool,
+/// A store that blocks in `save`, and optionally in `load`, until it is released.
+struct BlockingStore {
+    blocks_load: bool,
     /// Signals the start of a load.
-    begun: mpsc::Sender<()>,
-    let_go: mpsc::Receiver<()>,
+    load_started: mpsc::Sender<()>,
+    /// A test releases the store by dropping the sender.
+    released: mpsc::Receiver<()>,
+    /// The number of completed saves.
     saved: Arc<AtomicU64>,
 }
 
-impl Store for Blocked {
+impl Store for BlockingStore {
     fn load(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let _ = self.begun.send(());
-        if self.load {
-            let _ = self.let_go.recv();
+        let _ = self.load_started.send(());
+        if self.blocks_load {
+            let _ = self.released.recv();
         }
         Ok(None)
     }
 
     fn save(&mut self, _: &[u8]) -> io::Result<()> {
-        let _ = self.let_go.recv();
+        let _ = self.released.recv();
         self.saved.fetch_add(1, SeqCst);
         Ok(())
     }
@@ -413,15 +426,17 @@ fn rejoin_file_is_written_in_a_write_only_directory() {
 }
 
 /// A store that panics at each call.
-struct Panics(Arc<AtomicU64>);
+struct PanickingStore {
+    save_calls: Arc<AtomicU64>,
+}
 
-impl Store for Panics {
+impl Store for PanickingStore {
     fn load(&mut self) -> io::Result<Option<Vec<u8>>> {
         panic!("a bug in load")
     }
 
     fn save(&mut self, _: &[u8]) -> io::Result<()> {
-        self.0.fetch_add(1, SeqCst);
+        self.save_calls.fetch_add(1, SeqCst);
         panic!("a bug in save")
     }
 
@@ -489,7 +504,7 @@ mod real_time {
             })
             .await;
             node.shutdown().await;
-            let is_written = || files(&dir) == [FILE, &format!("{FILE}.peers")];
+            let is_written = || file_names(&dir) == [FILE, &format!("{FILE}.peers")];
             wait_until("nothing is being written any more", is_written).await;
             #[cfg(unix)]
             {
@@ -515,12 +530,13 @@ mod real_time {
 
     #[test]
     fn blocked_store_does_not_block_startup_responses_or_shutdown() {
-        for load in [true, false] {
+        for blocks_load in [true, false] {
             real(async {
-                let (release, let_go) = mpsc::channel();
+                let (release, released) = mpsc::channel();
                 let saved = Arc::new(AtomicU64::new(0));
                 let start = std::time::Instant::now();
-                let store = Blocked { load, begun: mpsc::channel().0, let_go, saved: saved.clone() };
+                let (load_started, _) = mpsc::channel();
+                let store = BlockingStore { blocks_load, load_started, released, saved: saved.clone() };
                 let node = started(local("n000").store(store)).await;
                 let other = started(local("n001").seeds([node.view().local().addr.to_string()])).await;
                 assert_eq!(other.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
@@ -539,14 +555,14 @@ mod real_time {
     #[test]
     fn late_write_of_the_rejoin_file_is_never_reported_as_lost() {
         Log::of(async |log| {
-            let (release, let_go) = mpsc::channel();
+            let (release, released) = mpsc::channel();
             let saved = Arc::new(AtomicU64::new(0));
             let world = World::new(1, Config::lan());
             // The node has started without its old record. The load is still running, so the first write waits.
-            let (begin, begun) = mpsc::channel();
-            let store = Blocked { load: true, begun: begin, let_go, saved: saved.clone() };
+            let (load_started, started_loads) = mpsc::channel();
+            let store = BlockingStore { blocks_load: true, load_started, released, saved: saved.clone() };
             let node = started(world.builder(0).store(store)).await;
-            begun.recv().expect("the thread runs");
+            started_loads.recv().expect("the thread runs");
             sleep(secs(20)).await;
             assert_eq!(log.with("write is stalled").len(), 1);
             node.shutdown().await;
@@ -566,19 +582,22 @@ mod real_time {
         real(async {
             let calls = Arc::new(AtomicU64::new(0));
             let config = Config { rejoin_interval: ms(100), ..patient() };
-            let node = started(local("n000").config(config).store(Panics(calls.clone()))).await;
+            let store = PanickingStore { save_calls: calls.clone() };
+            let node = started(local("n000").config(config).store(store)).await;
             wait_until("a second save", || calls.load(SeqCst) >= 2).await;
-            wait_until("it is counted", || failures(&node) >= 3).await;
+            wait_until("it is counted", || rejoin_failures(&node) >= 3).await;
             assert!(node.metrics().restarts.values().all(|n| *n == 0));
             node.shutdown().await;
         });
     }
 
-    /// Starts a node with the given rejoin file, and asserts that the node works.
-    async fn survives(file: &Path, at: SocketAddr) {
+    /// Starts a node with an unusable rejoin file, and asserts that the node runs and counts the failures.
+    async fn assert_node_runs(file: &Path, bind_addr: SocketAddr) {
         let config = Config { rejoin_interval: ms(100), ..patient() };
-        let node = started(local("n000").config(config).bind(at).rejoin_file(file)).await;
-        wait_until("it is counted", || failures(&node) >= 2).await;
+        let builder = local("n000").config(config).bind(bind_addr).rejoin_file(file);
+        let node = started(builder).await;
+
+        wait_until("it is counted", || rejoin_failures(&node) >= 2).await;
         assert_eq!(node.view().local().incarnation, 1);
         node.shutdown().await;
     }
@@ -586,15 +605,15 @@ mod real_time {
     #[test]
     fn node_runs_with_an_unusable_rejoin_file_path() {
         real(async {
-            let (dir, any) = (Directory::new(), ([127, 0, 0, 1], 0).into());
+            let dir = Directory::new();
             dir.write("file", "");
             fs::create_dir(dir.file("dir")).expect("a directory");
+
+            let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
             for path in ["file/rejoin", "missing/rejoin", "dir"] {
-                survives(&dir.file(path), any).await;
+                assert_node_runs(&dir.file(path), any_port).await;
             }
-            let mut names = files(&dir);
-            names.sort();
-            assert_eq!(names, ["dir", "file"], "no temporary file should remain");
+            assert_eq!(file_names(&dir), ["dir", "file"], "no temporary file should remain");
         });
     }
 }
