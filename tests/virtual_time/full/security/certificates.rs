@@ -16,7 +16,7 @@ use tokio::time::sleep;
 type Change = fn(&str) -> Vec<u8>;
 
 /// Common variations of PEM files, each with the function that produces it.
-const CHANGED: [(&str, Change); 13] = [
+const PEM_VARIANTS: [(&str, Change); 13] = [
     ("as it is", |pem| pem.into()),
     ("CRLF", |pem| pem.replace('\n', "\r\n").into()),
     ("an escaped line end", |pem| pem.replace('\n', "\\n").into()),
@@ -36,22 +36,23 @@ const CHANGED: [(&str, Change); 13] = [
 ];
 
 /// Returns the base64 text between BEGIN and END.
-fn digits(pem: &str) -> String {
+fn base64_body(pem: &str) -> String {
     pem.lines().filter(|line| !line.starts_with('-')).collect()
 }
 
 /// Checks that an error contains no part of a key, neither as text nor as numbers.
-fn shows_nothing(error: &TlsError, key: &str, what: &str) {
-    let mut told = format!("{error} {error:?} {error:#?}").replace(['\n', ' '], "");
+fn assert_leaks_no_key(error: &TlsError, key: &str, case: &str) {
+    let mut output = format!("{error} {error:?} {error:#?}").replace(['\n', ' '], "");
     let mut source = error.source();
     while let Some(error) = source {
-        told += &format!("{error}{error:?}").replace(' ', "");
+        output += &format!("{error}{error:?}").replace(' ', "");
         source = error.source();
     }
-    for part in digits(key).as_bytes().windows(6) {
+
+    for part in base64_body(key).as_bytes().windows(6) {
         let numbers = part.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
         let text = std::str::from_utf8(part).expect("base64 should be ASCII");
-        assert!(!told.contains(text) && !told.contains(&numbers), "{what}: {told}");
+        assert!(!output.contains(text) && !output.contains(&numbers), "{case}: {output}");
     }
 }
 
@@ -63,7 +64,8 @@ fn certificates_and_keys_are_read_in_all_usual_text_forms() {
     let dir = Directory::new();
     let der =
         ("DER", [own.chain[0].to_vec(), own.key().secret_der().to_vec(), authority.certificate().to_vec()]);
-    let pems = CHANGED.map(|(how, change)| (how, [change(&certificate), change(&key), change(&trusted)]));
+    let pems =
+        PEM_VARIANTS.map(|(how, change)| (how, [change(&certificate), change(&key), change(&trusted)]));
     for (how, [certificate, key, trusted]) in pems.into_iter().chain([der]) {
         let read = Tls::from_pem(NAME, &certificate, &key, &trusted);
         assert!(read.is_ok(), "{how}: {read:?}");
@@ -80,7 +82,7 @@ fn unusable_key_error_names_the_format_and_leaks_no_key_material() {
     let (certificate, key) = own.pem();
     let trusted = authority.pem();
     let section = |label: &str, head: &str| {
-        format!("-----BEGIN {label}-----\n{head}{}\n-----END {label}-----\n", digits(&key)).into_bytes()
+        format!("-----BEGIN {label}-----\n{head}{}\n-----END {label}-----\n", base64_body(&key)).into_bytes()
     };
     // The first bytes of the output of `openssl pkcs12 -export`, `pkcs8 -topk8` and `crl2pkcs7`.
     let pkcs12 =
@@ -100,7 +102,7 @@ fn unusable_key_error_names_the_format_and_leaks_no_key_material() {
         assert!(matches!(&error, TlsError::Unusable(_, is) if *is == form), "{name}: {error}");
         let text = error.to_string();
         assert!(text.starts_with("cannot use the key: ") && text.contains(name), "{text}");
-        shows_nothing(&error, &key, name);
+        assert_leaks_no_key(&error, &key, name);
     }
     for (bytes, form) in [(pkcs12, Unusable::Pkcs12), (pkcs7, Unusable::Pkcs7)] {
         let error = Tls::from_pem(NAME, &certificate, &key, &bytes).expect_err("containers are unsupported");
@@ -115,7 +117,7 @@ fn errors_for_arguments_in_the_wrong_order_leak_no_key_material() {
     let (certificate, key) = own.pem();
     let trusted = authority.pem();
 
-    for (how, change) in CHANGED {
+    for (how, change) in PEM_VARIANTS {
         let Ok(value) = String::from_utf8(change(&key)) else { continue };
         for error in [
             Tls::from_pem(&value, &certificate, NAME, &trusted),
@@ -123,7 +125,7 @@ fn errors_for_arguments_in_the_wrong_order_leak_no_key_material() {
             Tls::from_pem_files(NAME, &value, &value, &value),
             Tls::with_configs(&value, authority.client(None), authority.server(&own)),
         ] {
-            shows_nothing(&error.expect_err(how), &key, how);
+            assert_leaks_no_key(&error.expect_err(how), &key, how);
         }
     }
 }
@@ -135,8 +137,9 @@ fn errors_for_damaged_keys_leak_no_key_material() {
     let trusted = authority.pem();
 
     // Keys with bytes missing or added, whose line ends are right, missing or escaped.
-    for (how, change) in
-        CHANGED.into_iter().filter(|(how, _)| ["as it is", "one line", "an escaped line end"].contains(how))
+    for (how, change) in PEM_VARIANTS
+        .into_iter()
+        .filter(|(how, _)| ["as it is", "one line", "an escaped line end"].contains(how))
     {
         let whole = change(&key);
         for (before, after) in (0..whole.len()).step_by(3).map(|at| whole.split_at(at)) {
@@ -148,7 +151,7 @@ fn errors_for_damaged_keys_leak_no_key_material() {
             ] {
                 for [own, key_value] in [[certificate.as_bytes(), broken], [broken, key.as_bytes()]] {
                     if let Err(error) = Tls::from_pem(NAME, own, key_value, &trusted) {
-                        shows_nothing(&error, &key, how);
+                        assert_leaks_no_key(&error, &key, how);
                     }
                 }
             }
@@ -159,8 +162,9 @@ fn errors_for_damaged_keys_leak_no_key_material() {
 const GOSSIP: &str = "gossip.shop.example";
 
 /// Returns TLS settings with only the certificate checks of rustls.
-fn lax(authority: &Authority, own: &Certified) -> Tls {
-    Tls::with_configs(GOSSIP, authority.client(Some(own)), authority.server(own)).expect("a valid name")
+fn with_rustls_checks_only(authority: &Authority, certified: &Certified) -> Tls {
+    let client = authority.client(Some(certified));
+    Tls::with_configs(GOSSIP, client, authority.server(certified)).expect("a valid name")
 }
 
 #[test]
@@ -182,8 +186,12 @@ fn a_wildcard_certificate_is_refused_whichever_side_dials() {
         world.join_to(0, 1).await;
 
         let web = authority.sign(&["*.shop.example"], |_| ());
-        let server =
-            world.builder(2).tls(lax(&authority, &web)).start().await.expect("the node should start");
+        let server = world
+            .builder(2)
+            .tls(with_rustls_checks_only(&authority, &web))
+            .start()
+            .await
+            .expect("the node should start");
         for (from, to) in [(&server, 0), (&world.nodes[0], 2)] {
             let joined = from.join(&[&seed(to)]).await;
             assert!(matches!(joined, Err(JoinError::Tls(..))), "to {to}: {joined:?}");

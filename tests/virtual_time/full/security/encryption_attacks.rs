@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_memberlist::network::{Connection, Endpoint, Network};
@@ -28,34 +29,46 @@ const READER: u64 = 2;
 const PEER: u64 = 1;
 const OUTSIDER: u64 = 77;
 
-fn guard_of(label: &str, n: u8, config: &Config) -> PacketCodec {
-    PacketCodec::new(config, Labels::new(label), Some(&[key(n)]), EncryptionMode::Required).unwrap()
+/// Returns a codec that requires encryption with the key that has the number `key_number`.
+fn codec_with_key(label: &str, key_number: u8) -> PacketCodec {
+    codec_with_config(label, key_number, &Config::lan())
 }
 
-fn guard(label: &str, n: u8) -> PacketCodec {
-    guard_of(label, n, &Config::lan())
+fn codec_with_config(label: &str, key_number: u8, config: &Config) -> PacketCodec {
+    let keys = [key(key_number)];
+    PacketCodec::new(config, Labels::new(label), Some(&keys), EncryptionMode::Required).unwrap()
 }
 
-/// Returns a message of each kind, and a broadcast of `bytes` bytes.
-fn messages(about: &NodeId, bytes: usize) -> Vec<Message> {
+/// Returns a message of each kind, and a broadcast of `broadcast_len` bytes.
+fn sample_messages(about: &NodeId, broadcast_len: usize) -> Vec<Message> {
     let cast = Cast { about: about.clone(), ..Cast::of("", "peer") };
     let mut messages = cast.each_kind();
-    messages.push(cast.user(9, b"news; ".repeat(bytes / 6)));
+
+    let text = b"news; ";
+    messages.push(cast.user(9, text.repeat(broadcast_len / text.len())));
     messages
 }
 
-fn body(messages: &[Message]) -> Vec<u8> {
-    let mut buf = vec![0; 2000];
-    let mut packer = Packer::body(&mut buf);
+fn packet_body(messages: &[Message]) -> Vec<u8> {
+    let mut buffer = vec![0; 2000];
+    let mut packer = Packer::body(&mut buffer);
     for message in messages {
         assert!(packer.push(message));
     }
     packer.finish().unwrap().to_vec()
 }
 
+/// Returns the packet in which the instance `sender` sends `body` to the instance `receiver`.
+fn packet(packet_codec: &mut PacketCodec, sender: u64, receiver: Option<u64>, body: &[u8]) -> Vec<u8> {
+    let mut packet = Vec::new();
+    packet_codec.wrap(sender, receiver, body, &mut packet).unwrap();
+    packet
+}
+
 /// Decodes a datagram as a node does.
-fn take(guard: &mut PacketCodec, datagram: &mut [u8]) -> Result<(), WireError> {
-    for part in PacketMessages::of(guard.unwrap(READER, datagram, |_| {})?.body)? {
+fn decode_datagram(packet_codec: &mut PacketCodec, datagram: &mut [u8]) -> Result<(), WireError> {
+    let decrypted = packet_codec.unwrap(READER, datagram, |_| {})?;
+    for part in PacketMessages::of(decrypted.body)? {
         codec::decode(part?)?;
     }
     Ok(())
@@ -63,18 +76,21 @@ fn take(guard: &mut PacketCodec, datagram: &mut [u8]) -> Result<(), WireError> {
 
 /// Reads datagrams as a node does, measures the memory and counts the errors.
 struct Reader {
-    guard: PacketCodec,
-    read: usize,
+    packet_codec: PacketCodec,
+    datagrams: usize,
+    /// The number of dropped datagrams, by error.
     reasons: BTreeMap<WireError, usize>,
 }
 
 impl Reader {
+    /// Returns whether the datagram was accepted.
     fn read(&mut self, datagram: &[u8]) -> bool {
         let mut datagram = datagram.to_vec();
         let mut outcome = Ok(());
-        let memory = measure(|| outcome = take(&mut self.guard, &mut datagram));
+        let memory = measure(|| outcome = decode_datagram(&mut self.packet_codec, &mut datagram));
         assert!(memory.bytes_total <= DATAGRAM_BUDGET, "{memory:?} for {} bytes", datagram.len());
-        self.read += 1;
+
+        self.datagrams += 1;
         if let Err(error) = outcome {
             *self.reasons.entry(error).or_default() += 1;
         }
@@ -86,109 +102,139 @@ impl Reader {
 fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
     for rng_seed in seeds(FUZZER_SEEDS) {
         let mut fuzzer = Fuzzer::new(rng_seed);
-        let mut reader = Reader { guard: guard("town", 1), read: 0, reasons: BTreeMap::new() };
+        let mut reader =
+            Reader { packet_codec: codec_with_key("town", 1), datagrams: 0, reasons: BTreeMap::new() };
         let compressing = Config { compress_packets: true, ..Config::lan() };
-        let mut peer = guard_of("town", 1, &compressing);
-        let mut out = Vec::new();
-        let mut sealed = |guard: &mut PacketCodec, own, to, body: &[u8]| {
-            guard.wrap(own, to, body, &mut out).unwrap();
-            out.clone()
+        let mut peer = codec_with_config("town", 1, &compressing);
+
+        let mut valid_packets = Vec::new();
+        for message in sample_messages(&NodeId::new("reader", READER), 1200) {
+            let body = packet_body(&[message]);
+            valid_packets.push(packet(&mut peer, PEER, Some(READER), &body));
+        }
+
+        for valid in &valid_packets {
+            read_damaged_packets(&mut reader, &mut fuzzer, valid);
+        }
+        read_random_bytes_after_valid_prefixes(&mut reader, &mut fuzzer, &valid_packets);
+        read_well_formed_but_unacceptable_packets(&mut reader, &mut peer, &valid_packets[0]);
+        read_encrypted_random_bodies(&mut reader, &mut fuzzer, &mut peer);
+
+        assert_all_errors_occurred(&reader);
+        let senders = reader.packet_codec.seals().senders();
+        assert!(senders < 10, "packets that fail to decrypt should leave no state");
+    }
+}
+
+/// Reads truncated and corrupted copies of a valid packet, and then the packet itself twice.
+fn read_damaged_packets(reader: &mut Reader, fuzzer: &mut Fuzzer, valid: &[u8]) {
+    for len in 0..valid.len() {
+        assert!(!reader.read(&valid[..len]), "{len} bytes of {}", valid.len());
+    }
+    for _ in 0..4000 {
+        let corrupted = fuzzer.corrupted(valid, 4);
+        // Random corruption may leave the packet unchanged.
+        if corrupted != valid {
+            assert!(!reader.read(&corrupted));
+        }
+    }
+
+    assert!(reader.read(valid), "a valid packet should still decrypt");
+    assert!(!reader.read(valid), "a replayed packet should be dropped");
+}
+
+fn read_random_bytes_after_valid_prefixes(
+    reader: &mut Reader,
+    fuzzer: &mut Fuzzer,
+    valid_packets: &[Vec<u8>],
+) {
+    for _ in 0..20_000 {
+        let len = fuzzer.below(300);
+        let mut bytes = fuzzer.bytes(len);
+        let prefix_len = fuzzer.below(48).min(len);
+        let valid = &valid_packets[fuzzer.below(valid_packets.len())];
+        bytes[..prefix_len].copy_from_slice(&valid[..prefix_len]);
+        assert!(!reader.read(&bytes));
+    }
+}
+
+/// Each packet must be dropped for its own reason. The reader has already accepted `replayed` once.
+fn read_well_formed_but_unacceptable_packets(reader: &mut Reader, peer: &mut PacketCodec, replayed: &[u8]) {
+    let messages = sample_messages(&NodeId::new("reader", READER), 60);
+    let body = packet_body(&messages);
+
+    let wrong_key = packet(&mut codec_with_key("town", 9), PEER, Some(READER), &body);
+    let wrong_label = packet(&mut codec_with_key("other", 1), PEER, Some(READER), &body);
+    let wrong_receiver = packet(peer, PEER, Some(3), &body);
+    let reflected = packet(&mut codec_with_key("town", 1), READER, Some(PEER), &body);
+    for (datagram, reason) in [
+        (wrong_key, WireError::Sealed),
+        (wrong_label, WireError::Label),
+        (wrong_receiver, WireError::Seal),
+        (reflected, WireError::Reflected),
+        (replayed.to_vec(), WireError::Replayed),
+    ] {
+        let drops_before = reader.reasons.get(&reason).copied().unwrap_or_default();
+        assert!(!reader.read(&datagram));
+        assert_eq!(reader.reasons[&reason], drops_before + 1, "{reason:?}");
+    }
+
+    let mut without_key =
+        PacketCodec::new(&Config::lan(), Labels::new("town"), None, EncryptionMode::Required).unwrap();
+    let unencrypted = packet(&mut without_key, PEER, None, &body);
+    assert!(!reader.read(&unencrypted));
+    assert!(reader.reasons[&WireError::Unsealed] > 0);
+}
+
+/// Reads correctly encrypted packets with random bodies, half of them marked as compressed.
+fn read_encrypted_random_bodies(reader: &mut Reader, fuzzer: &mut Fuzzer, peer: &mut PacketCodec) {
+    for round in 0..20_000_u32 {
+        let len = fuzzer.below(200);
+        let body = fuzzer.bytes(len);
+        let datagram = match round % 2 {
+            0 => forged_compressed(peer, &body),
+            _ => packet(peer, PEER, Some(READER), &body),
         };
-        let about = NodeId::new("reader", READER);
-        let honest: Vec<Vec<u8>> = messages(&about, 1200)
-            .iter()
-            .map(|message| sealed(&mut peer, PEER, Some(READER), &body(std::slice::from_ref(message))))
-            .collect();
-        for packet in &honest {
-            for len in 0..packet.len() {
-                assert!(!reader.read(&packet[..len]), "{len} bytes of {}", packet.len());
-            }
-            for _ in 0..4000 {
-                let corrupted = fuzzer.corrupted(packet, 4);
-                // Random corruption may leave the packet unchanged.
-                if corrupted != *packet {
-                    assert!(!reader.read(&corrupted));
-                }
-            }
-            assert!(reader.read(packet), "a valid packet should still decrypt");
-            assert!(!reader.read(packet), "a replayed packet should be dropped");
-        }
-        // Random bytes after valid prefixes of increasing length.
-        for _ in 0..20_000 {
-            let len = fuzzer.below(300);
-            let mut bytes = fuzzer.bytes(len);
-            let known = fuzzer.below(48).min(len);
-            let right = &honest[fuzzer.below(honest.len())];
-            bytes[..known].copy_from_slice(&right[..known]);
-            assert!(!reader.read(&bytes));
-        }
-        // Packets with the wrong key, label or receiver, a reflected packet and a replayed packet.
-        let good = body(&messages(&about, 60));
-        for (packet, reason) in [
-            (sealed(&mut guard("town", 9), PEER, Some(READER), &good), WireError::Sealed),
-            (sealed(&mut guard("other", 1), PEER, Some(READER), &good), WireError::Label),
-            (sealed(&mut peer, PEER, Some(3), &good), WireError::Seal),
-            (sealed(&mut guard("town", 1), READER, Some(PEER), &good), WireError::Reflected),
-            (honest[0].clone(), WireError::Replayed),
-        ] {
-            let before = reader.reasons.get(&reason).copied().unwrap_or_default();
-            assert!(!reader.read(&packet));
-            assert_eq!(reader.reasons[&reason], before + 1, "{reason:?}");
-        }
-        let mut plain =
-            PacketCodec::new(&Config::lan(), Labels::new("town"), None, EncryptionMode::Required).unwrap();
-        assert!(!reader.read(&sealed(&mut plain, PEER, None, &good)));
-        assert!(reader.reasons[&WireError::Unsealed] > 0);
-        // Correctly encrypted packets with random bodies, half of them marked as compressed.
-        for n in 0..20_000_u32 {
-            let len = fuzzer.below(200);
-            let bytes = fuzzer.bytes(len);
-            reader.read(&match n % 2 {
-                0 => forged_compressed(&mut peer, &bytes),
-                _ => sealed(&mut peer, PEER, Some(READER), &bytes),
-            });
-        }
-        assert!(reader.read > 60_000, "{}", reader.read);
-        for reason in [
-            WireError::Foreign,
-            WireError::Label,
-            WireError::Flags,
-            WireError::Sealed,
-            WireError::Unsealed,
-            WireError::Seal,
-            WireError::Replayed,
-            WireError::Reflected,
-            WireError::Truncated,
-            WireError::Compressed,
-            WireError::Empty,
-        ] {
-            assert!(
-                reader.reasons.contains_key(&reason),
-                "never dropped for {reason:?}: {:?}",
-                reader.reasons
-            );
-        }
-        assert!(reader.guard.seals().senders() < 10, "packets that fail to decrypt should leave no state");
+        reader.read(&datagram);
     }
 }
 
 /// Returns a validly encrypted packet with an arbitrary body that is flagged as compressed. The flag must be
 /// set before encryption.
 fn forged_compressed(peer: &mut PacketCodec, body: &[u8]) -> Vec<u8> {
-    let mut packet = b"\xB1\xF4\x04town\x0D".to_vec();
-    let head = packet.len();
-    packet.extend_from_slice(body);
-    peer.seals().seal(PEER, Some(READER), head, &mut packet).unwrap();
+    // The wire version, the label, and the flags `SEALED | COMPRESSED | ADDRESSED`.
+    let header = b"\xB1\xF4\x04town\x0D";
+    let mut packet = [header, body].concat();
+    peer.seals().seal(PEER, Some(READER), header.len(), &mut packet).unwrap();
     packet
+}
+
+fn assert_all_errors_occurred(reader: &Reader) {
+    assert!(reader.datagrams > 60_000, "{}", reader.datagrams);
+    for reason in [
+        WireError::Foreign,
+        WireError::Label,
+        WireError::Flags,
+        WireError::Sealed,
+        WireError::Unsealed,
+        WireError::Seal,
+        WireError::Replayed,
+        WireError::Reflected,
+        WireError::Truncated,
+        WireError::Compressed,
+        WireError::Empty,
+    ] {
+        assert!(reader.reasons.contains_key(&reason), "never dropped for {reason:?}: {:?}", reader.reasons);
+    }
 }
 
 #[test]
 fn unknown_instances_use_bounded_memory() {
-    let mut reader = guard("town", 1);
-    let good = body(&messages(&NodeId::new("reader", READER), 60));
+    let mut reader = codec_with_key("town", 1);
+    let good = packet_body(&sample_messages(&NodeId::new("reader", READER), 60));
     let mut out = Vec::new();
     for run in 100..8000 {
-        guard("town", 1).wrap(run, Some(READER), &good, &mut out).unwrap();
+        codec_with_key("town", 1).wrap(run, Some(READER), &good, &mut out).unwrap();
         reader.unwrap(READER, &mut out, |_| {}).unwrap();
         assert!(reader.seals().senders() <= 1024);
     }
@@ -198,27 +244,31 @@ fn unknown_instances_use_bounded_memory() {
 
 type Stream = Box<dyn Connection>;
 
-/// An attacker who can reach a live, encrypted node.
+/// An attacker who can reach node 0 of an encrypted cluster of two nodes.
 struct Intruder {
     world: World,
-    endpoint: std::sync::Arc<dyn Endpoint>,
-    guard: PacketCodec,
-    /// The initial revision of the node's view.
-    rev: u64,
+    endpoint: Arc<dyn Endpoint>,
+    packet_codec: PacketCodec,
+    /// The revision of the node's view before the attack.
+    initial_revision: u64,
 }
 
 impl Intruder {
-    async fn of(n: u8) -> Self {
+    /// Starts a cluster with key 1, and an attacker with the key that has the number `key_number`.
+    async fn with_key(key_number: u8) -> Self {
         let mut world = World::new(3, Config { tcp_timeout: secs(5), ..Config::lan() });
-        for i in 0..2 {
-            world.add(with_key(&world, i, 1).label("town")).await;
+        for index in 0..2 {
+            world.add(with_key(&world, index, 1).label("town")).await;
         }
         world.meet().await;
-        let endpoint = world.network.bind(SocketAddr::from(([10, 9, 9, 9], 1))).await.unwrap();
-        let rev = world.nodes[0].view().rev();
-        Self { world, endpoint, guard: guard("town", n), rev }
+
+        let address = SocketAddr::from(([10, 9, 9, 9], 1));
+        let endpoint = world.network.bind(address).await.unwrap();
+        let initial_revision = world.nodes[0].view().rev();
+        Self { world, endpoint, packet_codec: codec_with_key("town", key_number), initial_revision }
     }
 
+    /// Returns the node under attack.
     fn node(&self) -> &Cluster {
         &self.world.nodes[0]
     }
@@ -230,68 +280,86 @@ impl Intruder {
     /// Opens a stream as an honest node does.
     async fn open(&mut self) -> (Stream, StreamEncryption) {
         let mut stream = self.dial().await;
-        let StreamPreamble::Sealed(head, opening) = self.guard.open_stream(OUTSIDER) else { unreachable!() };
-        stream.write_all(&head).await.unwrap();
-        let mut answer = [0; 4 + KeyShare::LEN];
-        stream.read_exact(&mut answer).await.unwrap();
-        let half = KeyShare::read(*answer.last_chunk().unwrap());
-        let seals = self.guard.seals().stream(b"town", opening, half, StreamEnd::Dialled).unwrap();
-        (stream, seals)
+        let StreamPreamble::Sealed(preamble, opening) = self.packet_codec.open_stream(OUTSIDER) else {
+            unreachable!()
+        };
+        stream.write_all(&preamble).await.unwrap();
+
+        // The node responds with a length prefix and its key share.
+        let mut response = [0; size_of::<u32>() + KeyShare::LEN];
+        stream.read_exact(&mut response).await.unwrap();
+        let key_share = KeyShare::read(*response.last_chunk().unwrap());
+
+        let encryption = self.packet_codec.seals().stream(b"town", opening, key_share, StreamEnd::Dialled);
+        (stream, encryption.unwrap())
     }
 
     /// Reads until the node closes the stream. Returns the response and the elapsed time.
-    async fn end(&self, mut stream: Stream) -> (Vec<u8>, Duration) {
+    async fn read_to_end(&self, mut stream: Stream) -> (Vec<u8>, Duration) {
         let start = Instant::now();
-        let mut answer = Vec::new();
-        let ended = timeout(secs(60), stream.read_to_end(&mut answer)).await;
-        assert!(ended.is_ok(), "the node did not close the stream");
-        (answer, start.elapsed())
+        let mut response = Vec::new();
+        let closed = timeout(secs(60), stream.read_to_end(&mut response)).await;
+        assert!(closed.is_ok(), "the node did not close the stream");
+        (response, start.elapsed())
     }
 
-    /// Dials the node and sends these bytes as they are. Returns the answer.
+    /// Dials the node and sends these bytes as they are. Returns the response.
     async fn send(&self, bytes: &[u8]) -> Vec<u8> {
-        let mut stream = self.dial().await;
+        let stream = self.dial().await;
+        self.send_and_close(stream, bytes).await
+    }
+
+    /// Opens a stream as an honest node does, and sends this kind, length and body. Returns the response.
+    async fn send_encrypted(&mut self, kind: u8, declared_len: u32, body: &[u8]) -> Vec<u8> {
+        let (stream, mut encryption) = self.open().await;
+        let plaintext = [&[kind][..], &declared_len.to_le_bytes(), body].concat();
+        let record = encrypted_record(&mut encryption, &plaintext);
+        self.send_and_close(stream, &record).await
+    }
+
+    /// Sends the last bytes of a stream, and returns the response.
+    async fn send_and_close(&self, mut stream: Stream, bytes: &[u8]) -> Vec<u8> {
         stream.write_all(bytes).await.unwrap();
         let _ = stream.shutdown().await;
-        self.end(stream).await.0
-    }
-
-    /// Opens a stream as an honest node does, and sends this kind, length and body. Returns the answer.
-    async fn send_encrypted(&mut self, kind: u8, len: u32, body: &[u8]) -> Vec<u8> {
-        let (mut stream, mut seals) = self.open().await;
-        let said = [&[kind][..], &len.to_le_bytes(), body].concat();
-        stream.write_all(&record(&mut seals, &said)).await.unwrap();
-        let _ = stream.shutdown().await;
-        self.end(stream).await.0
+        let (response, _) = self.read_to_end(stream).await;
+        response
     }
 
     fn dropped(&self, reason: &str) -> u64 {
         self.node().metrics().dropped[reason]
     }
 
-    /// Asserts that the node's state is unchanged and that no stream remains open.
+    /// Asserts that the node's view is unchanged, that nothing panicked, and that the node still serves its
+    /// peer.
     async fn assert_unharmed(&self) {
         sleep(secs(10)).await;
         let view = self.node().view();
-        assert_eq!((view.rev(), view.count(MemberState::Alive)), (self.rev, 2));
+        assert_eq!(view.rev(), self.initial_revision);
+        assert_eq!(view.count(MemberState::Alive), 2);
+
         let metrics = self.node().metrics();
-        assert_eq!((metrics.restarts.values().sum::<u64>(), metrics.dropped["panicked"]), (0, 0));
-        self.world.nodes[1].ping("n000", addr(0)).await.unwrap();
-        self.world.nodes[1].join(&["10.0.0.1"]).await.unwrap();
+        assert_eq!(metrics.restarts.values().sum::<u64>(), 0);
+        assert_eq!(metrics.dropped["panicked"], 0);
+
+        let peer = &self.world.nodes[1];
+        peer.ping("n000", addr(0)).await.unwrap();
+        peer.join(&["10.0.0.1"]).await.unwrap();
     }
 }
 
-fn record(seals: &mut StreamEncryption, body: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    seals.seal(body, &mut out).unwrap();
-    out
+fn encrypted_record(encryption: &mut StreamEncryption, plaintext: &[u8]) -> Vec<u8> {
+    let mut record = Vec::new();
+    encryption.seal(plaintext, &mut record).unwrap();
+    record
 }
 
 #[test]
 fn truncated_or_corrupt_stream_header_closes_only_its_stream() {
     paused(async {
-        let mut intruder = Intruder::of(1).await;
-        let StreamPreamble::Sealed(head, _) = intruder.guard.open_stream(OUTSIDER) else { unreachable!() };
+        let mut intruder = Intruder::with_key(1).await;
+        let StreamPreamble::Sealed(head, _) = intruder.packet_codec.open_stream(OUTSIDER) else {
+            unreachable!()
+        };
         for len in 0..=head.len() {
             let answer = intruder.send(&head[..len]).await;
             // An answer is never longer than what was sent.
@@ -313,7 +381,7 @@ fn truncated_or_corrupt_stream_header_closes_only_its_stream() {
 #[test]
 fn undecryptable_record_closes_its_stream_with_one_refusal() {
     paused(async {
-        let mut intruder = Intruder::of(1).await;
+        let mut intruder = Intruder::with_key(1).await;
         let lengths = (0..=64).chain([1000, MAX_RECORD, MAX_RECORD + TAG, MAX_RECORD + TAG + 1, 65_533]);
         for len in lengths {
             let (mut stream, _) = intruder.open().await;
@@ -322,7 +390,7 @@ fn undecryptable_record_closes_its_stream_with_one_refusal() {
             // The node may have closed the stream before all is written.
             let _ = stream.write_all(&vec![0x55; len.into()]).await;
             let _ = stream.shutdown().await;
-            let (answer, took) = intruder.end(stream).await;
+            let (answer, took) = intruder.read_to_end(stream).await;
             assert!(answer.is_empty() || answer == StreamRejection::Key.answer(), "{len}: {answer:?}");
             assert!(took < secs(6), "{len}: {took:?}");
         }
@@ -336,15 +404,15 @@ fn undecryptable_record_closes_its_stream_with_one_refusal() {
 #[test]
 fn empty_encrypted_records_keep_no_stream_open() {
     paused(async {
-        let mut intruder = Intruder::of(1).await;
+        let mut intruder = Intruder::with_key(1).await;
         let before = intruder.dropped("empty");
         let (mut stream, mut seals) = intruder.open().await;
         for _ in 0..1000 {
-            if stream.write_all(&record(&mut seals, b"")).await.is_err() {
+            if stream.write_all(&encrypted_record(&mut seals, b"")).await.is_err() {
                 break;
             }
         }
-        let (_, took) = intruder.end(stream).await;
+        let (_, took) = intruder.read_to_end(stream).await;
         assert!(took < secs(1), "{took:?}");
         assert_eq!(intruder.dropped("empty"), before + 1);
         intruder.assert_unharmed().await;
@@ -354,7 +422,7 @@ fn empty_encrypted_records_keep_no_stream_open() {
 #[test]
 fn compressed_blocks_with_false_lengths_end_their_encrypted_stream() {
     paused(async {
-        let mut intruder = Intruder::of(1).await;
+        let mut intruder = Intruder::with_key(1).await;
         let head = |packed: u32, of: u32| [packed.to_le_bytes(), of.to_le_bytes()].concat();
         let lies = [
             head(0, 0),
@@ -381,7 +449,7 @@ fn compressed_blocks_with_false_lengths_end_their_encrypted_stream() {
 fn malformed_key_commands_and_states_are_dropped_also_when_encrypted() {
     for rng_seed in seeds(FUZZER_SEEDS) {
         paused(async {
-            let mut intruder = Intruder::of(1).await;
+            let mut intruder = Intruder::with_key(1).await;
             let mut fuzzer = Fuzzer::new(rng_seed);
             let orders = intruder.node().metrics().orders;
             for kind in 0..=255_u8 {
@@ -403,7 +471,7 @@ fn malformed_key_commands_and_states_are_dropped_also_when_encrypted() {
 #[test]
 fn only_the_addressed_member_applies_a_key_command() {
     paused(async {
-        let mut intruder = Intruder::of(1).await;
+        let mut intruder = Intruder::with_key(1).await;
         let own = intruder.node().view().local().id.clone();
         let other = intruder.world.nodes[1].view().local().id.clone();
         let former = NodeId::new(own.shared_name().clone(), own.run() ^ 1);
@@ -421,20 +489,22 @@ fn only_the_addressed_member_applies_a_key_command() {
 #[test]
 fn peer_without_the_key_is_refused_and_its_packets_are_counted() {
     paused(async {
-        let mut intruder = Intruder::of(9).await;
+        let mut intruder = Intruder::with_key(9).await;
         let local = intruder.node().view().local().id.clone();
         let mut plain =
             PacketCodec::new(&Config::lan(), Labels::new("town"), None, EncryptionMode::Off).unwrap();
-        let (mut out, all) = (Vec::new(), body(&messages(&local, 60)));
+        let (mut out, all) = (Vec::new(), packet_body(&sample_messages(&local, 60)));
         for _ in 0..100 {
-            intruder.guard.wrap(OUTSIDER, Some(local.run()), &all, &mut out).unwrap();
+            intruder.packet_codec.wrap(OUTSIDER, Some(local.run()), &all, &mut out).unwrap();
             intruder.endpoint.try_send(&out, addr(0)).unwrap();
             plain.wrap(OUTSIDER, None, &all, &mut out).unwrap();
             intruder.endpoint.try_send(&out, addr(0)).unwrap();
         }
         sleep(secs(1)).await;
         assert_eq!((intruder.dropped("sealed"), intruder.dropped("unsealed")), (100, 100));
-        let StreamPreamble::Sealed(head, _) = intruder.guard.open_stream(OUTSIDER) else { unreachable!() };
+        let StreamPreamble::Sealed(head, _) = intruder.packet_codec.open_stream(OUTSIDER) else {
+            unreachable!()
+        };
         assert_eq!(intruder.send(&head).await, StreamRejection::Key.answer());
         intruder.assert_unharmed().await;
     });
@@ -443,7 +513,7 @@ fn peer_without_the_key_is_refused_and_its_packets_are_counted() {
 #[test]
 fn peer_with_the_key_is_trusted_under_any_name() {
     paused(async {
-        let mut intruder = Intruder::of(1).await;
+        let mut intruder = Intruder::with_key(1).await;
         let (local, mut out) = (intruder.node().view().local().id.clone(), Vec::new());
         let other = intruder.world.nodes[1].view().local().clone();
         let accusation = Message::Suspect(Suspect {
@@ -454,12 +524,18 @@ fn peer_with_the_key_is_trusted_under_any_name() {
         });
         // The first packet is encrypted for any receiver, but members encrypt suspicions for a specific
         // receiver.
-        intruder.guard.wrap(OUTSIDER, None, &body(std::slice::from_ref(&accusation)), &mut out).unwrap();
+        intruder
+            .packet_codec
+            .wrap(OUTSIDER, None, &packet_body(std::slice::from_ref(&accusation)), &mut out)
+            .unwrap();
         intruder.endpoint.try_send(&out, addr(0)).unwrap();
         sleep(ms(50)).await;
         assert_eq!((intruder.dropped("unaddressed"), intruder.node().metrics().refuted_by_others), (1, 0));
         assert_eq!(intruder.world.state(0, 1), Some(MemberState::Alive));
-        intruder.guard.wrap(OUTSIDER, Some(local.run()), &body(&[accusation]), &mut out).unwrap();
+        intruder
+            .packet_codec
+            .wrap(OUTSIDER, Some(local.run()), &packet_body(&[accusation]), &mut out)
+            .unwrap();
         intruder.endpoint.try_send(&out, addr(0)).unwrap();
         let suspected = |w: &World| w.state(0, 1) == Some(MemberState::Suspect);
         intruder.world.wait_until(secs(1), suspected).await.expect("a peer with the key should be trusted");

@@ -31,12 +31,18 @@ use rand::rngs::Xoshiro256PlusPlus;
 /// Maximum memory for one stream beyond the bytes received, in bytes.
 const STREAM_BUDGET: u64 = 1 << 20;
 
+/// The bytes that an unlabelled packet needs in addition to its parts.
+const PACKET_OVERHEAD: usize = 3;
+
+/// The size of a part's length prefix, in bytes.
+const PART_OVERHEAD: usize = 2;
+
 /// Fills a datagram by cycling through `messages`.
 fn full_datagram(messages: &[Message]) -> Vec<u8> {
     let mut parts = Vec::new();
-    let mut len = 3;
+    let mut len = PACKET_OVERHEAD;
     for part in messages.iter().map(written).cycle().take(MAX_PARTS) {
-        len += 2 + part.len();
+        len += PART_OVERHEAD + part.len();
         if len > MAX_DATAGRAM {
             break;
         }
@@ -50,20 +56,29 @@ struct Reader {
     fuzzer: Fuzzer,
     envelope: Envelope,
     datagrams: usize,
+    /// The number of decoded messages, by kind.
     decoded: BTreeMap<usize, usize>,
+    /// The number of dropped datagrams, by error.
     reasons: BTreeMap<WireError, usize>,
-    most: u64,
+    /// The most bytes that were allocated for one datagram.
+    max_allocated: u64,
 }
 
 impl Reader {
     fn new(fuzzer: Fuzzer) -> Self {
-        let envelope = Envelope::new("").unwrap();
-        let (decoded, reasons) = Default::default();
-        Self { fuzzer, envelope, datagrams: 0, decoded, reasons, most: 0 }
+        Self {
+            fuzzer,
+            envelope: Envelope::new("").unwrap(),
+            datagrams: 0,
+            decoded: BTreeMap::new(),
+            reasons: BTreeMap::new(),
+            max_allocated: 0,
+        }
     }
 
-    fn read_spoilt(&mut self, datagram: &[u8], most: usize) {
-        let corrupted = self.fuzzer.corrupted(datagram, most);
+    /// Reads a copy of `datagram` in which up to `max_changes` bytes are changed.
+    fn read_corrupted(&mut self, datagram: &[u8], max_changes: usize) {
+        let corrupted = self.fuzzer.corrupted(datagram, max_changes);
         self.read(&corrupted);
     }
 
@@ -73,7 +88,8 @@ impl Reader {
         let memory = measure(|| result = Some(read(&self.envelope, datagram)));
         let (messages, error) = result.unwrap();
         assert!(memory.bytes_total <= DATAGRAM_BUDGET, "{memory:?} for {} bytes", datagram.len());
-        self.most = self.most.max(memory.bytes_total);
+
+        self.max_allocated = self.max_allocated.max(memory.bytes_total);
         self.datagrams += 1;
         for message in &messages {
             *self.decoded.entry(message.kind()).or_default() += 1;
@@ -91,111 +107,149 @@ fn no_datagram_makes_a_decoder_panic_or_allocate_more_than_256_kib() {
         let mut reader = Reader::new(Fuzzer::new(rng_seed));
         let cast = Cast::of("somebody", "anybody");
         let messages = cast.each_kind();
-
-        for _ in 0..20_000 {
-            let len = if reader.fuzzer.below(100) == 0 { MAX_DATAGRAM } else { reader.fuzzer.below(200) };
-            let mut bytes = reader.fuzzer.bytes(len);
-            // Up to twelve valid bytes come first, so that random bytes reach the inner decoders as well.
-            let message = messages[reader.fuzzer.below(Message::KINDS)].clone();
-            let right = packet("", &[Message::Nack(Nack { seq: 7 }), message]);
-            let known = reader.fuzzer.below(12).min(len);
-            bytes[..known].copy_from_slice(&right[..known]);
-            reader.read(&bytes);
-        }
         let longest = Cast::each_kind_at_its_longest();
+
+        read_random_datagrams(&mut reader, &messages);
         for message in messages.iter().chain(&longest) {
-            let honest = packet("", std::slice::from_ref(message));
-            assert_eq!(reader.read(&honest), std::slice::from_ref(message));
-            for cut in 0..honest.len() {
-                assert!(reader.read(&honest[..cut]).is_empty(), "cut at {cut} of {}", honest.len());
-            }
-            for _ in 0..1500 {
-                reader.read_spoilt(&honest, 6);
-            }
-            for bytes in nested(&cast, "", &honest) {
-                reader.read(&bytes);
-                reader.read_spoilt(&bytes, 6);
-            }
+            read_damaged_packets(&mut reader, &cast, message);
         }
         for message in &messages {
-            // Extreme values inside a message of the correct length, and in the enclosing packet.
-            for bytes in extremes(&written(message)) {
-                reader.read(&packet_of("", &[bytes]));
-            }
-            for bytes in extremes(&packet("", std::slice::from_ref(message))) {
-                reader.read(&bytes);
-            }
+            read_extreme_values(&mut reader, message);
         }
-        let mut deep = packet("", &messages);
-        while deep.len() < 60_000 {
-            deep = packet("", &[cast.user(1, deep), messages[3].clone()]);
-            reader.read(&deep);
-            // A deeply nested packet.
-            let parts = vec![&deep[..]; (MAX_DATAGRAM / (deep.len() + 2)).min(MAX_PARTS)];
-            reader.read(&packet_of("", &parts));
-        }
-        let fullest = messages.iter().map(|message| full_datagram(std::slice::from_ref(message)));
-        let longest = longest.iter().map(|message| full_datagram(std::slice::from_ref(message)));
-        let many_names =
-            full_datagram(&[cast.dead(3), cast.user(u64::MAX, vec![0; MAX_DATAGRAM / MAX_PARTS])]);
-        for datagram in fullest.chain(longest).chain([many_names]) {
-            assert!(reader.read(&datagram).len() > 20);
-            for _ in 0..30 {
-                reader.read_spoilt(&datagram, 3);
-            }
-        }
+        read_deeply_nested_packets(&mut reader, &cast, &messages);
 
-        assert!(reader.datagrams > 60_000, "{}", reader.datagrams);
-        assert_eq!(
-            reader.decoded.len(),
-            Message::KINDS,
-            "every message kind should be decoded: {:?}",
-            reader.decoded
-        );
-        // The other errors come from streams and from encryption.
-        let elsewhere = [
-            WireError::TooLong,
-            WireError::Unsealed,
-            WireError::Seal,
-            WireError::Replayed,
-            WireError::Reflected,
-            WireError::Unaddressed,
-        ];
-        for error in WireError::ALL.into_iter().filter(|error| !elsewhere.contains(error)) {
-            assert!(reader.reasons.contains_key(&error), "never dropped for {error:?}: {:?}", reader.reasons);
+        for message in messages.iter().chain(&longest) {
+            read_full_datagrams(&mut reader, std::slice::from_ref(message));
         }
-        // Guards against a broken allocation counter.
-        assert!(reader.most > 32 << 10, "{}", reader.most);
+        let many_names = [cast.dead(3), cast.user(u64::MAX, vec![0; MAX_DATAGRAM / MAX_PARTS])];
+        read_full_datagrams(&mut reader, &many_names);
+
+        assert_all_outcomes_occurred(&reader);
     }
 }
 
+fn read_random_datagrams(reader: &mut Reader, messages: &[Message]) {
+    for _ in 0..20_000 {
+        let is_full_size = reader.fuzzer.below(100) == 0;
+        let len = if is_full_size { MAX_DATAGRAM } else { reader.fuzzer.below(200) };
+        let mut bytes = reader.fuzzer.bytes(len);
+
+        // A few valid bytes come first, so that random bytes reach the inner decoders as well.
+        let message = messages[reader.fuzzer.below(Message::KINDS)].clone();
+        let valid = packet("", &[Message::Nack(Nack { seq: 7 }), message]);
+        let prefix_len = reader.fuzzer.below(12).min(len);
+        bytes[..prefix_len].copy_from_slice(&valid[..prefix_len]);
+        reader.read(&bytes);
+    }
+}
+
+/// Reads a packet with `message`: intact, truncated, corrupted, and nested in other packets.
+fn read_damaged_packets(reader: &mut Reader, cast: &Cast, message: &Message) {
+    let valid = packet("", std::slice::from_ref(message));
+    assert_eq!(reader.read(&valid), std::slice::from_ref(message));
+
+    for len in 0..valid.len() {
+        assert!(reader.read(&valid[..len]).is_empty(), "cut at {len} of {}", valid.len());
+    }
+    for _ in 0..1500 {
+        reader.read_corrupted(&valid, 6);
+    }
+    for bytes in nested(cast, "", &valid) {
+        reader.read(&bytes);
+        reader.read_corrupted(&bytes, 6);
+    }
+}
+
+/// Puts extreme values inside a message of the correct length, and then into the enclosing packet.
+fn read_extreme_values(reader: &mut Reader, message: &Message) {
+    for part in extremes(&written(message)) {
+        reader.read(&packet_of("", &[part]));
+    }
+
+    let valid = packet("", std::slice::from_ref(message));
+    for datagram in extremes(&valid) {
+        reader.read(&datagram);
+    }
+}
+
+/// Wraps a packet in user messages repeatedly, until it almost fills a datagram.
+fn read_deeply_nested_packets(reader: &mut Reader, cast: &Cast, messages: &[Message]) {
+    let mut deep = packet("", messages);
+    while deep.len() < 60_000 {
+        deep = packet("", &[cast.user(1, deep), messages[3].clone()]);
+        reader.read(&deep);
+
+        // As many copies as fit, as the parts of another packet.
+        let copies = (MAX_DATAGRAM / (deep.len() + PART_OVERHEAD)).min(MAX_PARTS);
+        let parts = vec![&deep[..]; copies];
+        reader.read(&packet_of("", &parts));
+    }
+}
+
+/// Reads a datagram that is full of `messages`, both intact and corrupted.
+fn read_full_datagrams(reader: &mut Reader, messages: &[Message]) {
+    let datagram = full_datagram(messages);
+    assert!(reader.read(&datagram).len() > 20);
+    for _ in 0..30 {
+        reader.read_corrupted(&datagram, 3);
+    }
+}
+
+/// Asserts that the datagrams have produced every kind of message, and every error that they can cause.
+fn assert_all_outcomes_occurred(reader: &Reader) {
+    assert!(reader.datagrams > 60_000, "{}", reader.datagrams);
+    assert_eq!(
+        reader.decoded.len(),
+        Message::KINDS,
+        "every message kind should be decoded: {:?}",
+        reader.decoded
+    );
+
+    let stream_and_encryption_errors = [
+        WireError::TooLong,
+        WireError::Unsealed,
+        WireError::Seal,
+        WireError::Replayed,
+        WireError::Reflected,
+        WireError::Unaddressed,
+    ];
+    for error in WireError::ALL.into_iter().filter(|error| !stream_and_encryption_errors.contains(error)) {
+        assert!(reader.reasons.contains_key(&error), "never dropped for {error:?}: {:?}", reader.reasons);
+    }
+
+    // Guards against a broken allocation counter.
+    assert!(reader.max_allocated > 32 << 10, "{}", reader.max_allocated);
+}
+
 /// Encodes a push/pull state.
-fn state(header: &StateHeader, members: usize, user: &[u8]) -> Bytes {
-    let remembered = |i| {
-        let alive = Cast::of(&format!("member-{i}"), "nobody").alive();
+fn encode_state(header: &StateHeader, members: usize, user: &[u8]) -> Bytes {
+    let remembered = |index| {
+        let alive = Cast::of(&format!("member-{index}"), "nobody").alive();
         let states = [MemberState::Alive, MemberState::Suspect, MemberState::Dead, MemberState::Left];
-        Remembered { alive, state: states[i % 4] }
+        Remembered { alive, state: states[index % states.len()] }
     };
     let members: Vec<_> = (0..members).map(remembered).collect();
     State::encode(header.clone(), members.into_iter(), user)
 }
 
-/// Decodes a whole state and checks the memory budget, which excludes the input bytes.
-fn take_in(fuzzer: &mut Fuzzer, bytes: Vec<u8>) -> Option<usize> {
+/// Decodes a whole state and checks the memory budget, which excludes the input bytes. Returns the number of
+/// members, or `None` if the bytes are malformed or a refusal.
+fn decode_state(fuzzer: &mut Fuzzer, bytes: Vec<u8>) -> Option<usize> {
     fuzzer.note(&bytes);
     let bytes = Bytes::from(bytes);
+
     let mut members = None;
     let memory = measure(|| {
-        if let Ok(Ok(mut state)) = State::decode(bytes, "me") {
-            let _ = state.sender();
-            let mut taken = 0;
-            while state.next_member().is_some() {
-                taken += 1;
-            }
-            assert!(state.is_empty());
-            members = Some(taken);
+        let Ok(Ok(mut state)) = State::decode(bytes, "me") else { return };
+        let _ = state.sender();
+        let mut count = 0;
+        while state.next_member().is_some() {
+            count += 1;
         }
+        assert!(state.is_empty());
+        members = Some(count);
     });
+
     assert!(memory.bytes_max <= STREAM_BUDGET, "{memory:?} for {} bytes", fuzzer.case.len());
     members
 }
@@ -203,69 +257,101 @@ fn take_in(fuzzer: &mut Fuzzer, bytes: Vec<u8>) -> Option<usize> {
 #[test]
 fn no_stream_makes_a_decoder_panic_or_hold_more_than_1_mib_beyond_its_bytes() {
     for rng_seed in seeds(FUZZER_SEEDS) {
+        // All steps draw from one fuzzer, so their order determines the inputs of a seed.
         let mut fuzzer = Fuzzer::new(rng_seed);
-        let cast = Cast::of("somebody", "anybody");
         let header = header_of(NodeId::new("member-0", 0x1122_3344_5566_7788));
-        let mut chunks = vec![
-            state(&header, 0, b""),
-            state(&header, 1, b"user"),
-            state(&header, 5, b""),
-            state(&header, 5, &packet("", &cast.each_kind())),
-        ];
-        let refusals = [Refusal::Label, Refusal::NameTaken, Refusal::Vetoed("no guests".into())];
-        chunks.extend(refusals.map(State::refuse));
-        chunks.extend([
-            written(&cast.ping(1)),
-            written(&Message::Ack(Ack { seq: 1, payload: Bytes::new(), digest: None })),
-        ]);
-        for chunk in &chunks {
-            for cut in 0..chunk.len() {
-                assert_eq!(take_in(&mut fuzzer, chunk[..cut].to_vec()), None, "a state truncated at {cut}");
-                let _ = codec::decode(&chunk[..cut]);
-            }
-            for bytes in extremes(chunk) {
-                let _ = codec::decode(&bytes);
-                take_in(&mut fuzzer, bytes);
-            }
-            for _ in 0..3000 {
-                let corrupted = fuzzer.corrupted(chunk, 6);
-                let _ = codec::decode(&corrupted);
-                take_in(&mut fuzzer, corrupted);
-            }
-            // A state nested in the user bytes and in the member list of another state.
-            take_in(&mut fuzzer, state(&header, 2, chunk).to_vec());
-            take_in(&mut fuzzer, [&state(&header, 0, b"")[..], chunk].concat());
-        }
-        for _ in 0..10_000 {
-            let len = fuzzer.below(300);
-            let bytes = fuzzer.bytes(len);
-            take_in(&mut fuzzer, bytes);
-        }
-        // Lengths without matching data, and states of maximum size, both intact and corrupted.
-        for (members, user_len) in [(u32::MAX, 0), (0, u32::MAX), (u32::MAX, u32::MAX), (1 << 20, 1 << 20)] {
-            let mut lie = Vec::new();
-            codec::encode_reply(&Ok(StateHeader { members, user_len, ..header.clone() }), &mut lie);
-            assert_eq!(take_in(&mut fuzzer, lie), None);
-        }
-        let large = state(&header, 50_000, &vec![7; 1 << 20]);
-        assert!(large.len() > 3 << 20);
-        assert_eq!(take_in(&mut fuzzer, large.to_vec()), Some(50_000));
-        for _ in 0..20 {
-            let corrupted = fuzzer.corrupted(&large, 3);
-            take_in(&mut fuzzer, corrupted);
-        }
-        let noise = "\u{1b}".repeat(2 << 20);
-        take_in(&mut fuzzer, State::refuse(Refusal::Vetoed(noise)).to_vec());
 
-        // The first bytes of a stream.
-        let right = [Envelope::new("").unwrap(), Envelope::new(LABEL).unwrap()];
-        for _ in 0..20_000 {
-            let envelope = &right[fuzzer.below(2)];
-            let corrupted = fuzzer.corrupted(&envelope.open_stream(StreamKind::PushPull), 3);
-            let cut = fuzzer.below(corrupted.len() + 1);
-            if let Ok([kind]) = envelope.strip(&corrupted[..cut]) {
-                let _ = StreamKind::of(*kind);
-            }
+        for frame in valid_frames(&header) {
+            decode_damaged_frames(&mut fuzzer, &header, &frame);
+        }
+        decode_random_states(&mut fuzzer);
+        decode_false_lengths(&mut fuzzer, &header);
+        decode_large_states(&mut fuzzer, &header);
+        decode_damaged_preambles(&mut fuzzer);
+    }
+}
+
+/// Returns frames that a stream may carry: states, refusals, a ping and an ack.
+fn valid_frames(header: &StateHeader) -> Vec<Bytes> {
+    let cast = Cast::of("somebody", "anybody");
+    vec![
+        encode_state(header, 0, b""),
+        encode_state(header, 1, b"user"),
+        encode_state(header, 5, b""),
+        encode_state(header, 5, &packet("", &cast.each_kind())),
+        State::refuse(Refusal::Label),
+        State::refuse(Refusal::NameTaken),
+        State::refuse(Refusal::Vetoed("no guests".into())),
+        written(&cast.ping(1)),
+        written(&Message::Ack(Ack { seq: 1, payload: Bytes::new(), digest: None })),
+    ]
+}
+
+/// Decodes damaged copies of `frame`, both as a state and as a message.
+fn decode_damaged_frames(fuzzer: &mut Fuzzer, header: &StateHeader, frame: &[u8]) {
+    for len in 0..frame.len() {
+        assert_eq!(decode_state(fuzzer, frame[..len].to_vec()), None, "a state truncated at {len}");
+        let _ = codec::decode(&frame[..len]);
+    }
+    for bytes in extremes(frame) {
+        let _ = codec::decode(&bytes);
+        decode_state(fuzzer, bytes);
+    }
+    for _ in 0..3000 {
+        let corrupted = fuzzer.corrupted(frame, 6);
+        let _ = codec::decode(&corrupted);
+        decode_state(fuzzer, corrupted);
+    }
+
+    // The frame is nested in a state.
+    let in_user_bytes = encode_state(header, 2, frame).to_vec();
+    decode_state(fuzzer, in_user_bytes);
+    let in_member_list = [&encode_state(header, 0, b"")[..], frame].concat();
+    decode_state(fuzzer, in_member_list);
+}
+
+fn decode_random_states(fuzzer: &mut Fuzzer) {
+    for _ in 0..10_000 {
+        let len = fuzzer.below(300);
+        let bytes = fuzzer.bytes(len);
+        decode_state(fuzzer, bytes);
+    }
+}
+
+/// Decodes headers that declare members or user bytes, but are followed by no data.
+fn decode_false_lengths(fuzzer: &mut Fuzzer, header: &StateHeader) {
+    for (members, user_len) in [(u32::MAX, 0), (0, u32::MAX), (u32::MAX, u32::MAX), (1 << 20, 1 << 20)] {
+        let false_header = StateHeader { members, user_len, ..header.clone() };
+        let mut bytes = Vec::new();
+        codec::encode_reply(&Ok(false_header), &mut bytes);
+        assert_eq!(decode_state(fuzzer, bytes), None);
+    }
+}
+
+/// Decodes a state of several megabytes, both intact and corrupted, and a refusal with a huge reason.
+fn decode_large_states(fuzzer: &mut Fuzzer, header: &StateHeader) {
+    let large = encode_state(header, 50_000, &vec![7; 1 << 20]);
+    assert!(large.len() > 3 << 20);
+    assert_eq!(decode_state(fuzzer, large.to_vec()), Some(50_000));
+    for _ in 0..20 {
+        let corrupted = fuzzer.corrupted(&large, 3);
+        decode_state(fuzzer, corrupted);
+    }
+
+    let reason = "\u{1b}".repeat(2 << 20);
+    let refusal = State::refuse(Refusal::Vetoed(reason));
+    decode_state(fuzzer, refusal.to_vec());
+}
+
+/// Decodes corrupted and truncated copies of the first bytes of a stream, with and without a label.
+fn decode_damaged_preambles(fuzzer: &mut Fuzzer) {
+    let envelopes = [Envelope::new("").unwrap(), Envelope::new(LABEL).unwrap()];
+    for _ in 0..20_000 {
+        let envelope = &envelopes[fuzzer.below(envelopes.len())];
+        let corrupted = fuzzer.corrupted(&envelope.open_stream(StreamKind::PushPull), 3);
+        let len = fuzzer.below(corrupted.len() + 1);
+        if let Ok([kind]) = envelope.strip(&corrupted[..len]) {
+            let _ = StreamKind::of(*kind);
         }
     }
 }

@@ -18,10 +18,12 @@ use tokio::time::{sleep, timeout};
 
 use super::sealed_cluster::{key, rotate, with_key};
 use super::streams::source;
-use super::tls_cluster::{Double, Store, WAIT_TIMEOUT, cluster, dropped, faults, peer, serve, start};
+use super::tls_cluster::{Double, Store, WAIT_TIMEOUT, cluster, dropped, peer, serve, start, tls_drops};
 
-fn pieces(n: u64, len: usize) -> impl Stream<Item = io::Result<Bytes>> + Send {
-    futures_util::stream::iter((0..n).map(move |_| Ok(Bytes::from(vec![3; len]))))
+/// Returns a body of `chunks` chunks, in which every byte is 3.
+fn upload_body(chunks: u64, chunk_len: usize) -> impl Stream<Item = io::Result<Bytes>> + Send {
+    let chunk = move |_| Ok(Bytes::from(vec![3; chunk_len]));
+    futures_util::stream::iter((0..chunks).map(chunk))
 }
 
 #[test]
@@ -40,7 +42,7 @@ fn tls_cluster_works_and_sends_no_plaintext() {
         for n in 0..100 {
             assert_eq!(to.ask(&Double(n), WAIT_TIMEOUT).await, Ok(2 * n));
         }
-        let uploaded = to.upload(&Store, pieces(300, 64 << 10)).await;
+        let uploaded = to.upload(&Store, upload_body(300, 64 << 10)).await;
         assert_eq!(uploaded, Ok((3 * 300 * (64 << 10), true)));
         to.send_bytes(vec![5; 5 << 20].into())
             .expect("the queue should have capacity")
@@ -49,7 +51,7 @@ fn tls_cluster_works_and_sends_no_plaintext() {
         // Long enough for periodic push/pull, and for idle links to close.
         sleep(secs(150)).await;
         for node in &world.nodes {
-            assert_eq!(faults(node), [], "{}", node.view().local().id);
+            assert_eq!(tls_drops(node), [], "{}", node.view().local().id);
             assert_eq!(dropped(node, "stream_broken"), 0);
         }
         let streams = tap.streams();
@@ -65,33 +67,61 @@ fn tls_cluster_works_and_sends_no_plaintext() {
     });
 }
 
-/// Returns TLS settings without a valid certificate, each with the drop reasons on that node and on the
-/// cluster's node.
-fn strangers(ours: &Authority, theirs: &Authority) -> Vec<(&'static str, Tls, &'static str, &'static str)> {
-    let bad = |certified: Certified| {
+/// A node whose certificate is not valid for the cluster.
+struct Outsider {
+    /// What is wrong with the certificate.
+    case: &'static str,
+    tls: Tls,
+    rejected_by: Side,
+}
+
+/// The side that rejects the other side's certificate when an [`Outsider`] dials a member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Member,
+    Outsider,
+}
+
+impl Side {
+    /// Returns the reason under which this side counts the failed handshake.
+    fn drop_reason(self, rejected_by: Self) -> &'static str {
+        if self == rejected_by { "tls_certificate" } else { "tls_alert" }
+    }
+}
+
+/// Returns an outsider for each kind of invalid certificate. The cluster trusts only the authority `ours`.
+fn outsiders(ours: &Authority, theirs: &Authority) -> Vec<Outsider> {
+    // Certificates outside their validity period.
+    let trusting_ours = |certified: Certified| {
         certified.trusting(NAME, &[ours]).expect("only peers should reject the certificate")
     };
+    let expired = trusting_ours(ours.expired());
+    let not_yet_valid = trusting_ours(ours.early());
+
+    // Certificates of another authority, and for another name.
+    let foreign = theirs.sign(&[NAME], |_| ());
+    let trusts_both = foreign.trusting(NAME, &[ours, theirs]).expect("valid if both authorities are trusted");
     let other_cluster = ours.sign(&["other.internal"], |_| ());
-    let configs = |own: &Certified| {
-        Tls::with_configs(NAME, ours.client(Some(own)), ours.server(own)).expect("a valid name")
+    let other_name = other_cluster.trusting("other.internal", &[ours]).expect("valid for its own name");
+
+    // Custom rustls configurations, which bypass the node's check of its own certificate.
+    let unchecked = |certified: &Certified| {
+        let client = ours.client(Some(certified));
+        Tls::with_configs(NAME, client, ours.server(certified)).expect("a valid name")
     };
-    let trusts_both = theirs.sign(&[NAME], |_| ()).trusting(NAME, &[ours, theirs]);
-    let other_name = other_cluster.trusting("other.internal", &[ours]);
-    let without_own = Tls::with_configs(NAME, ours.client(None), ours.server(&ours.sign(&[NAME], |_| ())));
+    let server = ours.server(&ours.sign(&[NAME], |_| ()));
+    let anonymous_client = Tls::with_configs(NAME, ours.client(None), server).expect("a valid name");
+
+    let outsider = |case, tls, rejected_by| Outsider { case, tls, rejected_by };
     vec![
-        ("expired", bad(ours.expired()), "tls_alert", "tls_certificate"),
-        ("early", bad(ours.early()), "tls_alert", "tls_certificate"),
-        (
-            "of another authority, which trusts both",
-            trusts_both.expect("valid if both authorities are trusted"),
-            "tls_alert",
-            "tls_certificate",
-        ),
-        ("of another authority", theirs.tls(), "tls_certificate", "tls_alert"),
-        ("of another cluster, which asks for less", configs(&other_cluster), "tls_alert", "tls_certificate"),
-        ("of another cluster", other_name.expect("valid for its own name"), "tls_certificate", "tls_alert"),
-        ("for servers alone", configs(&ours.of_server()), "tls_alert", "tls_certificate"),
-        ("none", without_own.expect("a valid name"), "tls_alert", "tls_certificate"),
+        outsider("expired", expired, Side::Member),
+        outsider("early", not_yet_valid, Side::Member),
+        outsider("of another authority, which trusts both", trusts_both, Side::Member),
+        outsider("of another authority", theirs.tls(), Side::Outsider),
+        outsider("of another cluster, which asks for less", unchecked(&other_cluster), Side::Member),
+        outsider("of another cluster", other_name, Side::Outsider),
+        outsider("for servers alone", unchecked(&ours.of_server()), Side::Member),
+        outsider("none", anonymous_client, Side::Member),
     ]
 }
 
@@ -101,21 +131,24 @@ fn node_without_a_valid_certificate_is_refused_and_both_sides_log_why() {
         let (ours, theirs) = (Authority::new(), Authority::new());
         let world = cluster(2, &ours, 2).await;
         let before = world.nodes[0].view().rev();
-        for (i, (who, tls, there, here)) in strangers(&ours, &theirs).into_iter().enumerate() {
+        for (i, Outsider { case, tls, rejected_by }) in outsiders(&ours, &theirs).into_iter().enumerate() {
             let stranger = world.builder(i + 2).tls(tls).start().await.expect("the node should start");
-            let counted = dropped(&world.nodes[0], here);
+            let member_reason = Side::Member.drop_reason(rejected_by);
+            let drops_before = dropped(&world.nodes[0], member_reason);
             log.clear();
+
             let joined = stranger.join(&["10.0.0.1:7946"]).await;
-            assert!(matches!(joined, Err(JoinError::Tls(at, _)) if at == addr(0)), "{who}: {joined:?}");
-            println!("{who}: {}", joined.expect_err("the join should fail"));
-            assert_eq!(faults(&stranger), [(there, 1)], "{who}");
-            let heard = |_: &World| dropped(&world.nodes[0], here) == counted + 1;
+            assert!(matches!(joined, Err(JoinError::Tls(at, _)) if at == addr(0)), "{case}: {joined:?}");
+            println!("{case}: {}", joined.expect_err("the join should fail"));
+            assert_eq!(tls_drops(&stranger), [(Side::Outsider.drop_reason(rejected_by), 1)], "{case}");
+            let is_counted = |_: &World| dropped(&world.nodes[0], member_reason) == drops_before + 1;
             assert!(
-                world.wait_until(WAIT_TIMEOUT, heard).await.is_some(),
-                "{who}: {:?}",
-                faults(&world.nodes[0])
+                world.wait_until(WAIT_TIMEOUT, is_counted).await.is_some(),
+                "{case}: {:?}",
+                tls_drops(&world.nodes[0])
             );
-            assert!(log.with("stream closed: ").len() <= 2, "{who}");
+            assert!(log.with("stream closed: ").len() <= 2, "{case}");
+
             stranger.shutdown().await;
             // Each kind of log line is limited to one per minute.
             sleep(secs(61)).await;
@@ -129,15 +162,15 @@ fn a_dialled_node_without_a_valid_certificate_learns_nothing() {
     paused(async {
         let (ours, theirs) = (Authority::new(), Authority::new());
         let world = cluster(3, &ours, 1).await;
-        for (i, (who, tls, ..)) in strangers(&ours, &theirs).into_iter().enumerate() {
+        for (i, Outsider { case, tls, .. }) in outsiders(&ours, &theirs).into_iter().enumerate() {
             let stranger = world.builder(i + 2).tls(tls).start().await.expect("the node should start");
             let joined = world.nodes[0].join(&[&addr(i + 2).to_string()]).await;
             // These nodes have a valid server certificate, so only their outgoing connections are refused.
-            if ["for servers alone", "none"].contains(&who) {
-                assert!(joined.is_ok(), "{who}: {joined:?}");
+            if ["for servers alone", "none"].contains(&case) {
+                assert!(joined.is_ok(), "{case}: {joined:?}");
             } else {
-                assert!(matches!(joined, Err(JoinError::Tls(..))), "{who}: {joined:?}");
-                assert_eq!(stranger.view().alive_count(), 1, "{who}");
+                assert!(matches!(joined, Err(JoinError::Tls(..))), "{case}: {joined:?}");
+                assert_eq!(stranger.view().alive_count(), 1, "{case}");
             }
             stranger.shutdown().await;
         }
@@ -160,7 +193,7 @@ fn nodes_with_and_without_tls_do_not_meet_and_both_sides_log_why() {
                 matches!(&joined, Err(JoinError::Tls(_, why)) if why.contains("does not use TLS, but")),
                 "{joined:?}"
             );
-            assert_eq!((faults(&tls), faults(&plain)), (vec![("no_tls", 1)], vec![("tls", 1)]));
+            assert_eq!((tls_drops(&tls), tls_drops(&plain)), (vec![("no_tls", 1)], vec![("tls", 1)]));
             sleep(WAIT_TIMEOUT).await;
             assert_eq!(
                 (log.with("does not use TLS, but").len(), log.with("unexpected TLS traffic").len()),
@@ -174,7 +207,7 @@ fn nodes_with_and_without_tls_do_not_meet_and_both_sides_log_why() {
                 matches!(&joined, Err(JoinError::Tls(_, why)) if why.contains("the peer uses TLS")),
                 "{joined:?}"
             );
-            assert_eq!((faults(&tls), faults(&plain)), (vec![("no_tls", 2)], vec![("tls", 2)]));
+            assert_eq!((tls_drops(&tls), tls_drops(&plain)), (vec![("no_tls", 2)], vec![("tls", 2)]));
             assert_eq!(log.with("does not use TLS, but").len(), 1);
             sleep(secs(61)).await;
             assert_eq!((tls.view().alive_count(), plain.view().alive_count()), (1, 1));
@@ -197,7 +230,7 @@ fn a_peer_without_tls_gets_an_alert_however_much_it_sends_first() {
             .expect("timed out waiting for the end")
             .expect("the stream should close without a reset");
         assert!(matches!(answer[..], [0x15, 3, _, 0, 2, 2, _]), "{answer:02x?}");
-        assert_eq!(faults(&world.nodes[0]), [("no_tls", 1)]);
+        assert_eq!(tls_drops(&world.nodes[0]), [("no_tls", 1)]);
     });
 }
 
@@ -275,26 +308,26 @@ fn pings_over_streams_are_answered_under_tls() {
         }
         sleep(secs(120)).await;
         assert!(world.all_hold(0..2, 0, MemberState::Alive) && world.all_hold(0..2, 1, MemberState::Alive));
-        assert_eq!(faults(&world.nodes[0]), []);
+        assert_eq!(tls_drops(&world.nodes[0]), []);
         tls.replace(&other.tls());
         // Certificates are checked only on new connections.
         world.network.reset_streams(addr(0), addr(1));
         let counted = |w: &World| dropped(&w.nodes[0], "tls_certificate") > 0;
-        assert!(world.wait_until(WAIT_TIMEOUT, counted).await.is_some(), "{:?}", faults(&world.nodes[0]));
+        assert!(world.wait_until(WAIT_TIMEOUT, counted).await.is_some(), "{:?}", tls_drops(&world.nodes[0]));
     });
 }
 
 /// Resets all connections between the first three nodes, and sends requests between each pair.
-async fn all_can_talk(world: &World, step: &str) {
-    for (a, b) in [(0, 1), (0, 2), (1, 2)] {
-        world.network.reset_streams(addr(a), addr(b));
+async fn assert_all_can_connect(world: &World, step: &str) {
+    for (first, second) in [(0, 1), (0, 2), (1, 2)] {
+        world.network.reset_streams(addr(first), addr(second));
     }
+
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
-        let asked = async {
-            let to = peer(&world.nodes[from], &world.nodes[to]);
-            while to.ask(&Double(4), secs(5)).await != Ok(8) {}
-        };
-        timeout(WAIT_TIMEOUT, asked).await.unwrap_or_else(|_| panic!("{step}: {from} cannot talk to {to}"));
+        let receiver = peer(&world.nodes[from], &world.nodes[to]);
+        let retry_until_answered = async { while receiver.ask(&Double(4), secs(5)).await != Ok(8) {} };
+        let result = timeout(WAIT_TIMEOUT, retry_until_answered).await;
+        assert!(result.is_ok(), "{step}: {from} cannot talk to {to}");
     }
 }
 
@@ -323,7 +356,7 @@ fn cluster_migrates_to_tls_in_three_steps_without_downtime() {
                 })
             };
             assert!(world.wait_until(WAIT_TIMEOUT * 3, all).await.is_some(), "{}", world.disagreements(3));
-            all_can_talk(&world, "heard").await;
+            assert_all_can_connect(&world, "heard").await;
         }
         let tap = Tap::default();
         for how in [TlsUse::Preferred, TlsUse::Required] {
@@ -331,7 +364,7 @@ fn cluster_migrates_to_tls_in_three_steps_without_downtime() {
                 tls.set_use(how);
                 // Replacing the certificates does not change the TLS mode.
                 tls.replace(&authority.tls());
-                all_can_talk(&world, &format!("{how:?} at {i}")).await;
+                assert_all_can_connect(&world, &format!("{how:?} at {i}")).await;
             }
             if how == TlsUse::Preferred {
                 let plain = world.builder(3).start().await.expect("the node should start");
@@ -345,7 +378,7 @@ fn cluster_migrates_to_tls_in_three_steps_without_downtime() {
         assert!(streams.len() > 10 && streams.iter().all(|stream| stream.of(true)[0] == 0x16));
         let late = world.builder(4).start().await.expect("the node should start");
         assert!(matches!(late.join(&["10.0.0.1:7946"]).await, Err(JoinError::Tls(..))));
-        for faults in world.nodes.iter().map(faults) {
+        for faults in world.nodes.iter().map(tls_drops) {
             assert!(faults.iter().all(|(reason, _)| ["no_tls", "tls_cut"].contains(reason)), "{faults:?}");
         }
     });

@@ -14,9 +14,10 @@ use serde::{Deserialize, Serialize};
 pub(super) const WAIT_TIMEOUT: Duration = secs(20);
 
 /// The reasons for which a node drops a stream because of TLS.
-pub(super) const REASONS: [&str; 6] =
+pub(super) const TLS_DROP_REASONS: [&str; 6] =
     ["tls", "no_tls", "tls_certificate", "tls_alert", "tls_cut", "tls_broken"];
 
+/// A request to double a number.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "u64")]
 pub(super) struct Double(pub(super) u64);
@@ -35,8 +36,9 @@ impl PeerMessage for Store {
 }
 
 #[derive(Default)]
-pub(super) struct TestHandler {
-    pub(super) received: Rc<RefCell<Vec<u64>>>,
+struct TestHandler {
+    /// The numbers of the [`Double`] requests, in the order of their arrival.
+    received: Rc<RefCell<Vec<u64>>>,
 }
 
 impl Actor for TestHandler {
@@ -75,19 +77,22 @@ pub(super) fn serve(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
     received
 }
 
+/// Returns the handle with which the node `from` sends to the node `to`.
 pub(super) fn peer(from: &Cluster, to: &Cluster) -> Peer {
     from.peer(&to.view().local().id).expect("the peer should be known")
 }
 
 /// Adds a node that uses TLS.
 pub(super) async fn start(world: &mut World, tls: &Tls) {
-    world.add(world.builder(world.nodes.len()).tls(tls.clone())).await;
+    let index = world.nodes.len();
+    let builder = world.builder(index).tls(tls.clone());
+    world.add(builder).await;
 }
 
-/// Starts a cluster of `n` nodes that use TLS.
-pub(super) async fn cluster(seed: u64, authority: &Authority, n: usize) -> World {
+/// Starts a cluster of `size` nodes that use TLS.
+pub(super) async fn cluster(seed: u64, authority: &Authority, size: usize) -> World {
     let mut world = World::new(seed, Config::lan());
-    for _ in 0..n {
+    for _ in 0..size {
         start(&mut world, &authority.tls()).await;
     }
     world.meet().await;
@@ -99,6 +104,7 @@ pub(super) fn dropped(node: &Cluster, reason: &str) -> u64 {
 }
 
 /// Counts the streams that a node dropped because of TLS, by reason.
-pub(super) fn faults(node: &Cluster) -> Vec<(&'static str, u64)> {
-    REASONS.map(|reason| (reason, dropped(node, reason))).into_iter().filter(|(_, n)| *n > 0).collect()
+pub(super) fn tls_drops(node: &Cluster) -> Vec<(&'static str, u64)> {
+    let counts = TLS_DROP_REASONS.map(|reason| (reason, dropped(node, reason)));
+    counts.into_iter().filter(|(_, count)| *count > 0).collect()
 }

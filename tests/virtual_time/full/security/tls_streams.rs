@@ -18,13 +18,14 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::streams::source;
-use super::tls_cluster::{Double, WAIT_TIMEOUT, cluster, dropped, faults, peer, serve, start};
+use super::tls_cluster::{Double, WAIT_TIMEOUT, cluster, dropped, peer, serve, start, tls_drops};
 
-/// Connects as a plain TLS client.
-async fn connect(stranger: &dyn Endpoint, client: ClientConfig) -> TlsStream<Box<dyn Connection>> {
-    let raw = stranger.dial(addr(0)).await.expect("the node should be listening");
+/// Connects to node 0 as a TLS client that is not a node, and completes the handshake.
+async fn connect(endpoint: &dyn Endpoint, config: ClientConfig) -> TlsStream<Box<dyn Connection>> {
+    let stream = endpoint.dial(addr(0)).await.expect("the node should be listening");
     let name = ServerName::try_from(NAME).expect("a name");
-    TlsConnector::from(Arc::new(client)).connect(name, raw).await.expect("the handshake should succeed")
+    let connector = TlsConnector::from(Arc::new(config));
+    connector.connect(name, stream).await.expect("the handshake should succeed")
 }
 
 #[test]
@@ -111,7 +112,7 @@ fn truncated_stream_is_distinguished_from_a_clean_close() {
             assert!(
                 world.wait_until(WAIT_TIMEOUT, counted).await.is_some(),
                 "{i}: {reason}: {:?}",
-                faults(node)
+                tls_drops(node)
             );
         }
     });
@@ -143,12 +144,28 @@ fn garbage_after_a_valid_handshake_breaks_only_that_stream() {
             assert!(
                 world.wait_until(WAIT_TIMEOUT, counted).await.is_some(),
                 "{i}: {:?}",
-                faults(&world.nodes[0])
+                tls_drops(&world.nodes[0])
             );
         }
         serve(&world.nodes[0]);
         assert_eq!(peer(&world.nodes[1], &world.nodes[0]).ask(&Double(4), WAIT_TIMEOUT).await, Ok(8));
     });
+}
+
+/// Overwrites one to three random bytes.
+fn overwrite_random_bytes(bytes: &mut [u8], rng: &mut Xoshiro256PlusPlus) {
+    for _ in 0..rng.random_range(1..4) {
+        let index = rng.random_range(0..bytes.len());
+        bytes[index] = rng.random();
+    }
+}
+
+/// Inserts a run of random bytes at a random position.
+fn insert_random_bytes(bytes: &mut Vec<u8>, rng: &mut Xoshiro256PlusPlus) {
+    let index = rng.random_range(0..bytes.len());
+    let len = rng.random_range(1..2000);
+    let noise: Vec<u8> = (0..len).map(|_| rng.random()).collect();
+    bytes.splice(index..index, noise);
 }
 
 #[test]
@@ -169,15 +186,8 @@ fn malformed_handshakes_do_not_harm_a_node() {
             let mut bytes = said.clone();
             match i % 3 {
                 0 => bytes.truncate(rng.random_range(0..bytes.len())),
-                1 => (0..rng.random_range(1..4)).for_each(|_| {
-                    let at = rng.random_range(0..bytes.len());
-                    bytes[at] = rng.random();
-                }),
-                _ => {
-                    let at = rng.random_range(0..bytes.len());
-                    let more: Vec<u8> = (0..rng.random_range(1..2000)).map(|_| rng.random()).collect();
-                    bytes.splice(at..at, more);
-                }
+                1 => overwrite_random_bytes(&mut bytes, &mut rng),
+                _ => insert_random_bytes(&mut bytes, &mut rng),
             }
             let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
             let _ = stream.write_all(&bytes).await;
@@ -202,7 +212,7 @@ fn malformed_handshakes_do_not_harm_a_node() {
         let node = &world.nodes[0];
         assert_eq!((dropped(node, "panicked"), node.metrics().streams_open), (0, 0));
         for reason in ["no_tls", "tls_cut", "tls_broken"] {
-            assert!(dropped(node, reason) > 5, "{:?}", faults(node));
+            assert!(dropped(node, reason) > 5, "{:?}", tls_drops(node));
         }
         start(&mut world, &authority.tls()).await;
         world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("the join should succeed");

@@ -10,14 +10,18 @@ use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::time::{sleep, timeout};
 
-async fn cluster(environment: Environment, nodes: usize, seed: u64) -> World {
+/// Starts a TLS cluster in `environment`, and lets it run for three to four seconds, depending on the seed.
+async fn cluster(environment: Environment, size: usize, seed: u64) -> World {
     let authority = Authority::new();
     let mut world = World::new(seed, Config::lan());
-    for i in 0..nodes {
-        world.add(environment.prepare(&world.network, addr(i), world.builder(i)).tls(authority.tls())).await;
+    for index in 0..size {
+        let builder = environment.prepare(&world.network, addr(index), world.builder(index));
+        world.add(builder.tls(authority.tls())).await;
     }
     world.meet().await;
-    sleep(secs(3) + ms(seed * 379 % 1000)).await;
+
+    let jitter = ms(seed * 379 % 1000);
+    sleep(secs(3) + jitter).await;
     world
 }
 
