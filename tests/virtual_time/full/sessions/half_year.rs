@@ -4,7 +4,7 @@
 //!
 //! The budgets and the traffic are scaled down by the same factor. Only the tier `nightly` runs all 183 days.
 //!
-//! The checks have these excuses, which are limits in the manual:
+//! The checks allow these exceptions, which the manual lists as limits:
 //!
 //! - Until a replica is back in contact, it may lack a login, and may accept a session that has ended.
 //! - A full store evicts the sessions that have been unused for longest, so the users stay active during a flood.
@@ -27,8 +27,10 @@ mod traffic;
 /// The factor by which the budgets and the traffic are scaled down.
 const SCALE: usize = 1000;
 
-/// The default of both budgets, and the part of a map's memory that does not grow with its entries.
+/// The default memory budget of the sessions, and of the revocations.
 const BUDGET: usize = 80 << 20;
+
+/// The part of a map's memory that does not grow with its entries.
 const FIXED_MEMORY: usize = 17 << 10;
 
 /// A crashed replica is replaced by one with the disk of one of this many earlier replicas, which is up to ten days old.
@@ -37,9 +39,21 @@ const OLD_DISKS: usize = 40;
 /// The number of days between two floods.
 const FLOOD_INTERVAL: usize = 8;
 
+/// An incident, which happens before the usual traffic of its hour.
+#[derive(Clone, Copy)]
+enum Event {
+    Deploy,
+    Crash,
+    Partition,
+    Pause,
+    Flood,
+    PasswordChange,
+}
+
 /// The sites are in the order of [`Adapter::ALL`].
 #[derive(Clone)]
 struct Replica {
+    /// These sites extend a session at every request.
     sliding: [Site; 3],
     /// These sites do not write a session that a request only reads.
     fixed: [Site; 3],
@@ -56,8 +70,9 @@ struct Simulation {
     users: Vec<User>,
     /// The copies of cookies that must not work, each with the reason.
     ended: Vec<(Browser, &'static str)>,
-    /// How many of those have been checked.
+    /// How many entries of `ended` have been checked.
     checked: usize,
+    /// The disks of the replicas that have stopped, newest first.
     old_disks: VecDeque<MemoryStore>,
     /// The disk of the next replica that starts. It gets a new disk otherwise.
     next_disk: Rc<RefCell<Option<MemoryStore>>>,
@@ -88,17 +103,20 @@ impl Simulation {
         }
     }
 
+    /// Returns the function that starts the application on a node.
     fn app(&self) -> impl AsyncFn(Cluster) -> Replica + use<> {
         let budget = BUDGET / self.scale + FIXED_MEMORY;
         let next_disk = self.next_disk.clone();
         async move |node| {
             let disk = next_disk.take().unwrap_or_default();
             let options = SessionOptions::new().max_bytes(budget).max_revocation_bytes(budget);
-            let store = app_with(options.persist_in_memory(disk.clone()))(node.clone()).await;
+            let open_store = app_with(options.persist_in_memory(disk.clone()));
+            let store = open_store(node.clone()).await;
             node.add_readiness_check(&store);
 
             let fixed = Adapter::ALL.map(|adapter| Site::new(adapter, store.clone()).with_ttl(Ttl::DAY));
-            Replica { sliding: fixed.each_ref().map(|site| site.sliding(Ttl::DAY)), fixed, disk }
+            let sliding = fixed.each_ref().map(|site| site.sliding(Ttl::DAY));
+            Replica { sliding, fixed, disk }
         }
     }
 
@@ -106,19 +124,29 @@ impl Simulation {
         self.cluster.app(number)
     }
 
+    /// Counts how often the run has exercised `subject`. The test fails if the total of a subject remains zero.
     fn cover(&mut self, subject: &'static str, count: u64) {
         *self.coverage.entry(subject).or_default() += count;
+    }
+
+    /// Like [`Self::cover`], for one opportunity to exercise `subject`.
+    fn cover_if(&mut self, subject: &'static str, is_exercised: bool) {
+        self.cover(subject, u64::from(is_exercised));
     }
 
     fn report(&mut self, violation: String) {
         self.violations.entry(violation).or_default().push(self.hour);
     }
 
-    fn set_clock(&mut self, number: usize) {
-        let offsets = [Duration::ZERO, SKEW, SKEW.mul_f64(self.rng.random())];
-        self.cluster.set_clock(number, self.cluster.now() + offsets[self.rng.random_range(0..3)]);
+    /// Sets a replica's clock ahead by nothing, by [`SKEW`], or by a random part of it.
+    fn skew_clock(&mut self, number: usize) {
+        let random_offset = SKEW.mul_f64(self.rng.random());
+        let offsets = [Duration::ZERO, SKEW, random_offset];
+        let offset = offsets[self.rng.random_range(0..offsets.len())];
+        self.cluster.set_clock(number, self.cluster.now() + offset);
     }
 
+    /// Checks the metrics of a replica that is about to stop, and keeps its disk.
     fn retire(&mut self, number: usize) {
         let sessions = metrics(&self.cluster.node(number), "");
         let revoked = metrics(&self.cluster.node(number), ".revoked");
@@ -131,6 +159,7 @@ impl Simulation {
         self.cover("evicted sessions", sessions.evictions);
         self.cover("evicted sessions of bots with cookies", sessions.evictions_in_use);
         self.cover("evicted revocations", revoked.evictions);
+
         self.old_disks.push_front(self.replica(number).disk);
         self.old_disks.truncate(OLD_DISKS);
     }
@@ -141,10 +170,11 @@ impl Simulation {
         }
         self.cluster.rolling_deploy(self.app()).await;
         for number in 0..3 {
-            self.set_clock(number);
+            self.skew_clock(number);
         }
     }
 
+    /// Kills a replica, sends traffic to the other two, and starts a replacement with an old disk.
     async fn crash(&mut self) {
         let number = self.rng.random_range(0..3);
         self.retire(number);
@@ -153,13 +183,15 @@ impl Simulation {
         self.visit().await;
         self.change_password().await;
 
-        let disk = self.old_disks.remove(self.rng.random_range(0..self.old_disks.len()));
+        let disk_index = self.rng.random_range(0..self.old_disks.len());
+        let disk = self.old_disks.remove(disk_index);
         self.next_disk.replace(disk);
         self.cluster.start(1, self.app()).await;
-        self.set_clock(2);
+        self.skew_clock(2);
         self.serving = vec![0, 1, 2];
     }
 
+    /// Separates replica 0 from its peers for a while, during which all replicas get requests.
     async fn partition(&mut self) {
         self.cluster.partition(&[0], &[1, 2]);
         self.visit().await;
@@ -168,11 +200,13 @@ impl Simulation {
         self.visit_lagging(0).await;
         self.use_ended().await;
 
-        self.cluster.run_for(secs(self.rng.random_range(0..30))).await;
+        let time_until_heal = secs(self.rng.random_range(0..30));
+        self.cluster.run_for(time_until_heal).await;
         self.cluster.heal();
         self.cluster.run_for(secs(45)).await;
     }
 
+    /// Pauses a replica, while the other two get the traffic.
     async fn pause(&mut self) {
         let number = self.rng.random_range(0..3);
         let duration = secs(self.rng.random_range(1..40));
@@ -192,20 +226,34 @@ impl Simulation {
         self.cluster.run_for(secs(45)).await;
     }
 
+    async fn run_event(&mut self, event: Event) {
+        match event {
+            Event::Deploy => self.deploy().await,
+            Event::Crash => self.crash().await,
+            Event::Partition => self.partition().await,
+            Event::Pause => self.pause().await,
+            Event::Flood => self.flood().await,
+            Event::PasswordChange => self.change_password().await,
+        }
+        self.abort_renewal().await;
+        self.check_ended().await;
+    }
+
+    /// Runs 24 hours of traffic. Each of the day's events happens in a different random hour.
     async fn run_day(&mut self, has_flood: bool) {
-        let events = rand::seq::index::sample(&mut self.rng, 24, 6).into_vec();
+        let events = [
+            Event::Deploy,
+            Event::Crash,
+            Event::Partition,
+            Event::Pause,
+            if has_flood { Event::Flood } else { Event::PasswordChange },
+            Event::PasswordChange,
+        ];
+        let event_hours = rand::seq::index::sample(&mut self.rng, 24, events.len()).into_vec();
+
         for hour in 0..24 {
-            if let Some(event) = events.iter().position(|time| *time == hour) {
-                match event {
-                    0 => self.deploy().await,
-                    1 => self.crash().await,
-                    2 => self.partition().await,
-                    3 => self.pause().await,
-                    4 if has_flood => self.flood().await,
-                    _ => self.change_password().await,
-                }
-                self.abort_renewal().await;
-                self.check_ended().await;
+            if let Some(index) = event_hours.iter().position(|event_hour| *event_hour == hour) {
+                self.run_event(events[index]).await;
             }
 
             self.visit().await;
@@ -230,7 +278,9 @@ fn no_login_fails_no_active_user_is_logged_out_and_no_ended_session_returns() {
 
             let Simulation { ended, coverage, violations, .. } = &simulation;
             println!("seed {seed}: {days} days, {} ended sessions, {coverage:?}", ended.len());
-            violations.iter().for_each(|(violation, hours)| println!("{violation}, in the hours {hours:?}"));
+            for (violation, hours) in violations {
+                println!("{violation}, in the hours {hours:?}");
+            }
             assert!(violations.is_empty(), "{:?}", violations.keys());
             assert!(coverage.values().min() > Some(&0), "the run is too short: {coverage:?}");
         });

@@ -1,4 +1,6 @@
 //! The users, thieves and bots of the simulation.
+//!
+//! A request is a script of steps such as `auth renew`, which [`crate::sessions::harness::site`] explains.
 
 use std::cell::Cell;
 
@@ -20,7 +22,7 @@ const BOTS_WITH_COOKIES_A_DAY: f64 = 5000.0;
 /// The sessions that a bot with cookies creates during a flood. They fill the store in about half an hour.
 const FLOOD_A_MINUTE: usize = 6000;
 
-/// A clone is a copy of the cookie.
+/// A client that always uses the same adapter. A clone has a copy of the cookie.
 #[derive(Clone)]
 pub struct Browser {
     adapter: Adapter,
@@ -28,6 +30,7 @@ pub struct Browser {
 }
 
 impl Browser {
+    /// Sends a request with the browser's cookie, and stores the cookie of the response.
     async fn send(&mut self, site: &Site, script: &str) -> Response {
         let response = site.send(script, &self.cookie).await;
         assert!(response.status < 500, "{script} with {:?}: {response:?}", self.adapter);
@@ -42,6 +45,7 @@ pub struct User {
     /// The hours of the next and of the last visit.
     next_visit: usize,
     last_visit: usize,
+    /// Whether the user logs out at the last visit, instead of abandoning the session.
     logs_out: bool,
     /// The user's latest event, for the report of a violation.
     last_event: &'static str,
@@ -56,19 +60,25 @@ impl Simulation {
         self.replica(number).sliding[browser.adapter as usize].clone()
     }
 
+    /// Returns a site that does not extend the sessions that it reads.
+    fn fixed_site(&self, number: usize, browser: &Browser) -> Site {
+        self.replica(number).fixed[browser.adapter as usize].clone()
+    }
+
     fn any_site(&mut self, browser: &Browser) -> Site {
         let number = self.any_replica();
         self.site(number, browser)
     }
 
     fn new_browser(&mut self) -> Browser {
-        Browser { adapter: *Adapter::ALL.choose(&mut self.rng).unwrap(), cookie: String::new() }
+        let adapter = *Adapter::ALL.choose(&mut self.rng).unwrap();
+        Browser { adapter, cookie: String::new() }
     }
 
     /// Lets a third of the handlers run in a task of their own, some of them after a layer has read the session.
     fn in_any_task(&mut self, script: &str) -> String {
         let is_spawned = self.rng.random_ratio(1, 3);
-        self.cover("spawned handlers", u64::from(is_spawned));
+        self.cover_if("spawned handlers", is_spawned);
         if !is_spawned {
             return script.to_owned();
         }
@@ -80,31 +90,38 @@ impl Simulation {
     /// Sometimes begins a request that outlasts the protection of a replaced key, and ignores its session until then.
     async fn draw_long_poll(&mut self, browser: &Browser) -> Option<PendingResponse> {
         let is_drawn = self.rng.random_ratio(1, 10);
-        self.cover("long polls", u64::from(is_drawn));
+        self.cover_if("long polls", is_drawn);
         if !is_drawn {
             return None;
         }
 
         let script =
             *["lazy wait=20000 done", "lazy wait=20000", "wait=20000"].choose(&mut self.rng).unwrap();
-        let poll = self.any_site(browser).spawn(&self.in_any_task(script), &browser.cookie);
+        let site = self.any_site(browser);
+        let script = self.in_any_task(script);
+        let poll = site.spawn(&script, &browser.cookie);
         sleep(ms(1)).await;
         Some(poll)
     }
 
-    /// Returns how many events happen in this hour.
-    fn count(&mut self, a_day: f64) -> usize {
-        (a_day / 24.0 / self.scale as f64 + self.rng.random::<f64>()) as usize
+    /// Returns how many events happen in this hour. The scaled rate is rounded up or down at random.
+    fn draw_hourly_count(&mut self, daily_rate: f64) -> usize {
+        let hourly_rate = daily_rate / 24.0 / self.scale as f64;
+        (hourly_rate + self.rng.random::<f64>()) as usize
     }
 
+    /// A new user opens the login form, which creates a guest session, and logs in, which renews that session.
     async fn log_in(&mut self) {
         let name = format!("user-{}", self.ended.len());
         let mut browser = self.new_browser();
-        assert_eq!(browser.send(&self.any_site(&browser), "user=guest").await.status, 200);
+        let site = self.any_site(&browser);
+        assert_eq!(browser.send(&site, "user=guest").await.status, 200);
         let form = browser.clone();
         let poll = self.draw_long_poll(&form).await;
+
         let script = self.in_any_task(&format!("auth renew user={name}"));
-        let login = browser.send(&self.any_site(&browser), &script).await;
+        let site = self.any_site(&browser);
+        let login = browser.send(&site, &script).await;
         if login.body != name {
             return self.report(format!("{:?}: a login form has lost its session", browser.adapter));
         }
@@ -114,8 +131,9 @@ impl Simulation {
         if self.rng.random_ratio(1, 5) {
             let script = *["me", "cart=tea"].choose(&mut self.rng).unwrap();
             let script = self.in_any_task(script);
-            browser.cookie =
-                self.any_site(&form).send(&script, &form.cookie).await.cookie_or(&browser.cookie);
+            let site = self.any_site(&form);
+            let response = site.send(&script, &form.cookie).await;
+            browser.cookie = response.cookie_or(&browser.cookie);
             last_event = "a request beside the login";
         }
         if let Some(poll) = poll {
@@ -125,14 +143,14 @@ impl Simulation {
         self.ended.push((form, "a renewal"));
 
         // A user usually stays for a few hours, and sometimes for weeks.
-        let stay = if self.rng.random_ratio(1, 50) { 48..28 * 24 } else { 1..5 };
-        let last_visit = self.hour + self.rng.random_range(stay);
+        let stay_hours = if self.rng.random_ratio(1, 50) { 48..28 * 24 } else { 1..5 };
+        let last_visit = self.hour + self.rng.random_range(stay_hours);
         let logs_out = self.rng.random_bool(LOGOUTS_A_DAY / LOGINS_A_DAY);
         self.users.push(User { name, browser, next_visit: self.hour + 1, last_visit, logs_out, last_event });
     }
 
     pub(super) async fn log_users_in(&mut self) {
-        for _ in 0..self.count(LOGINS_A_DAY) {
+        for _ in 0..self.draw_hourly_count(LOGINS_A_DAY) {
             self.log_in().await;
         }
     }
@@ -148,14 +166,19 @@ impl Simulation {
     /// Sends the newest user to a replica that may lack the session. The user's next visit checks the cookie.
     pub(super) async fn visit_lagging(&mut self, number: usize) {
         let Some(mut user) = self.users.pop() else { return };
-        let response = user.browser.send(&self.site(number, &user.browser), &self.in_any_task("me")).await;
-        self.cover("requests that a replica could not identify", u64::from(response.status == 401));
+        let site = self.site(number, &user.browser);
+        let script = self.in_any_task("me");
+        let response = user.browser.send(&site, &script).await;
+        self.cover_if("requests that a replica could not identify", response.status == 401);
         self.users.push(User { last_event: "a request to a lagging replica", ..user });
     }
 
     /// Shows a page, and returns whether the user is still logged in.
     async fn check_user(&mut self, user: &mut User, site: &Site) -> bool {
-        let is_known = user.browser.send(site, &self.in_any_task("me")).await.body == user.name;
+        let script = self.in_any_task("me");
+        let response = user.browser.send(site, &script).await;
+
+        let is_known = response.body == user.name;
         if !is_known {
             self.report(format!("{:?}: a user was logged out after {}", site.adapter, user.last_event));
         }
@@ -171,32 +194,41 @@ impl Simulation {
                 if !self.check_user(&mut user, &site).await {
                     continue;
                 }
-                user.next_visit = user.last_visit.min(self.hour + self.rng.random_range(1..22));
+                let hours_away = self.rng.random_range(1..22);
+                user.next_visit = user.last_visit.min(self.hour + hours_away);
             }
 
             if self.hour < user.last_visit {
                 self.users.push(user);
             } else if user.logs_out {
-                let logout =
-                    self.any_site(&user.browser).send(&self.in_any_task("logout"), &user.browser.cookie);
-                assert_eq!(logout.await.status, 401);
-                self.ended.push((user.browser, "a logout"));
+                self.log_out(user.browser).await;
             }
         }
+    }
+
+    /// Ends a session, and keeps its cookie for later checks.
+    async fn log_out(&mut self, browser: Browser) {
+        let site = self.any_site(&browser);
+        let script = self.in_any_task("logout");
+        let response = site.send(&script, &browser.cookie).await;
+        assert_eq!(response.status, 401);
+        self.ended.push((browser, "a logout"));
     }
 
     /// Two requests renew a user's session, and the browser aborts one of them.
     pub(super) async fn abort_renewal(&mut self) {
         let Some(mut user) = self.users.pop() else { return };
         let old = user.browser.clone();
-        let script = self.in_any_task("auth wait=5 renew wait=100");
-        let delay = ms(self.rng.random_range(0..30));
-        let aborted = timeout(delay, self.any_site(&old).send(&script, &old.cookie));
+
+        let slow_script = self.in_any_task("auth wait=5 renew wait=100");
+        let abort_after = ms(self.rng.random_range(0..30));
+        let slow_site = self.any_site(&old);
+        let slow_request = timeout(abort_after, slow_site.send(&slow_script, &old.cookie));
 
         let script = self.in_any_task("auth wait=10 renew");
         let site = self.any_site(&old);
-        let (aborted, _) = tokio::join!(biased; aborted, user.browser.send(&site, &script));
-        self.cover("aborted handlers", u64::from(aborted.is_err()));
+        let (slow_result, _) = tokio::join!(biased; slow_request, user.browser.send(&site, &script));
+        self.cover_if("aborted handlers", slow_result.is_err());
 
         // A spawned handler outlives its request.
         sleep(ms(200)).await;
@@ -209,7 +241,8 @@ impl Simulation {
         if self.users.is_empty() {
             return;
         }
-        let mut user = self.users.swap_remove(self.rng.random_range(0..self.users.len()));
+        let index = self.rng.random_range(0..self.users.len());
+        let mut user = self.users.swap_remove(index);
         let site = self.any_site(&user.browser);
         if !self.check_user(&mut user, &site).await {
             return;
@@ -220,24 +253,31 @@ impl Simulation {
         thief.cookie = browser::login(&thief_site, &user.name).await;
         self.ended.push((user.browser.clone(), "a password change"));
 
-        let duration = *[20, 500, 25_000].choose(&mut self.rng).unwrap();
-        let delay = ms(self.rng.random_range(0..2 * duration));
-        let is_done = Cell::new(false);
-        let renewal = self.in_any_task(&format!("auth renew wait={duration}"));
+        // The thief renews the session up to five times, until the password has changed.
+        let renewal_millis = *[20, 500, 25_000].choose(&mut self.rng).unwrap();
+        let change_delay = ms(self.rng.random_range(0..2 * renewal_millis));
+        let renewal = self.in_any_task(&format!("auth renew wait={renewal_millis}"));
+        let is_changed = Cell::new(false);
         let renewing = async {
-            for _ in (0..5).take_while(|_| !is_done.get()) {
+            for _ in 0..5 {
+                if is_changed.get() {
+                    break;
+                }
                 thief.send(&thief_site, &renewal).await;
             }
         };
-        let script = ["end=NAME renew user=NAME", "renew end=NAME user=NAME"].choose(&mut self.rng).unwrap();
+
+        // The change ends the user's other sessions. Meanwhile, the login of a second thief is in flight.
+        let template =
+            ["end=NAME renew user=NAME", "renew end=NAME user=NAME"].choose(&mut self.rng).unwrap();
+        let change = template.replace("NAME", &user.name);
         let mut late_thief = self.new_browser();
         let late_site = self.any_site(&late_thief);
         let late_login = self.in_any_task(&format!("wait=200 renew user={}", user.name));
         let changing = async {
-            sleep(delay).await;
-            let script = script.replace("NAME", &user.name);
-            tokio::join!(biased; late_thief.send(&late_site, &late_login), user.browser.send(&site, &script));
-            is_done.set(true);
+            sleep(change_delay).await;
+            tokio::join!(biased; late_thief.send(&late_site, &late_login), user.browser.send(&site, &change));
+            is_changed.set(true);
         };
         tokio::join!(biased; renewing, changing);
 
@@ -255,9 +295,12 @@ impl Simulation {
             let renews = reason != "a renewal" && self.rng.random();
             let script = if renews { "auth renew" } else { "auth cart=gold" };
 
-            let is_accepted =
-                thief.send(&self.any_site(&thief), &self.in_any_task(script)).await.status == 200;
-            self.cover("writes to ended sessions", u64::from(is_accepted));
+            let site = self.any_site(&thief);
+            let script = self.in_any_task(script);
+            let response = thief.send(&site, &script).await;
+
+            let is_accepted = response.status == 200;
+            self.cover_if("writes to ended sessions", is_accepted);
             if is_accepted {
                 self.ended.push((thief, reason));
             }
@@ -266,35 +309,44 @@ impl Simulation {
 
     /// Checks the latest ended sessions and a sample of those that an old disk may have, on every replica.
     pub(super) async fn check_ended(&mut self) {
-        let (earlier, latest) = self.ended.split_at(self.checked);
-        let recent = &earlier[earlier.len().saturating_sub(1_000_000 / self.scale)..];
-        let sample: Vec<_> = recent.sample(&mut self.rng, 10).chain(latest).cloned().collect();
+        let (checked, unchecked) = self.ended.split_at(self.checked);
+        let max_recent = 1_000_000 / self.scale;
+        let recent = &checked[checked.len().saturating_sub(max_recent)..];
+        let sample: Vec<_> = recent.sample(&mut self.rng, 10).chain(unchecked).cloned().collect();
         self.checked = self.ended.len();
 
         for (browser, reason) in sample {
             let sites = [0, 1, 2].map(|number| self.site(number, &browser));
-            if browser::users(&sites, &browser.cookie).await != "- - -" {
+            let is_rejected_everywhere = browser::users(&sites, &browser.cookie).await == "- - -";
+            if !is_rejected_everywhere {
                 self.report(format!("{:?}: a session works after {reason}", browser.adapter));
             }
         }
     }
 
+    /// Each bot creates a session, and returns once with its cookie.
     async fn run_bots_with_cookies(&mut self, count: usize) {
         for _ in 0..count {
             let mut bot = self.new_browser();
             for script in ["user=bot", "me"] {
                 let number = self.any_replica();
-                bot.send(&self.replica(number).fixed[bot.adapter as usize], script).await;
+                let site = self.fixed_site(number, &bot);
+                bot.send(&site, script).await;
             }
         }
     }
 
+    /// Runs one hour's crawlers, which never return their cookies, and its bots with cookies.
     pub(super) async fn run_bots(&mut self) {
-        let sites = [0, 1, 2].map(|number| self.replica(number).fixed[(number + self.hour) % 3].clone());
-        browser::crawl(&sites, self.count(CRAWLERS_A_DAY)).await;
+        let sites = [0, 1, 2].map(|number| {
+            let adapter_index = (number + self.hour) % Adapter::ALL.len();
+            self.replica(number).fixed[adapter_index].clone()
+        });
+        let crawlers = self.draw_hourly_count(CRAWLERS_A_DAY);
+        browser::crawl(&sites, crawlers).await;
 
-        let count = self.count(BOTS_WITH_COOKIES_A_DAY);
-        self.run_bots_with_cookies(count).await;
+        let bots = self.draw_hourly_count(BOTS_WITH_COOKIES_A_DAY);
+        self.run_bots_with_cookies(bots).await;
     }
 
     /// A bot with cookies fills the store, while each user reads a page every two minutes.
@@ -302,17 +354,19 @@ impl Simulation {
         // The bot's sessions last for a day, and a replica for up to two days.
         self.flooded_until = self.hour + 4 * 24;
         self.log_in().await;
+
+        let bots_per_round = (2 * FLOOD_A_MINUTE).div_ceil(self.scale);
         for _ in 0..24 {
             for mut user in std::mem::take(&mut self.users) {
                 let number = self.any_replica();
-                let site = self.replica(number).fixed[user.browser.adapter as usize].clone();
+                let site = self.fixed_site(number, &user.browser);
                 if self.check_user(&mut user, &site).await {
                     let next_visit = user.next_visit.min(self.hour + 1);
                     self.users.push(User { last_event: "a flood", next_visit, ..user });
                 }
             }
 
-            self.run_bots_with_cookies((2 * FLOOD_A_MINUTE).div_ceil(self.scale)).await;
+            self.run_bots_with_cookies(bots_per_round).await;
 
             // The pause between two marks of a session follows the monotonic clock, which does not jump.
             self.cluster.run_for(secs(30)).await;

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::site::{OTHER_COOKIE, Response, Script, Settings, Worker};
 
-async fn read(result: actix_web::Result<ServiceResponse>) -> Response {
+async fn read_response(result: actix_web::Result<ServiceResponse>) -> Response {
     let response = result.map_or_else(|error| error.error_response(), HttpResponse::from);
     let status = response.status().as_u16();
     let headers = response.headers().iter();
@@ -21,7 +21,7 @@ async fn read(result: actix_web::Result<ServiceResponse>) -> Response {
     Response::new(status, headers, &body)
 }
 
-/// This is a macro because actix-web does not export the type of the request.
+/// Turns an `App` into a [`Worker`]. This is a macro because actix-web does not export the type of the request.
 macro_rules! serve {
     ($app:expr) => {{
         let service = init_service($app).now_or_never().expect("the application starts immediately");
@@ -33,11 +33,13 @@ macro_rules! serve {
 
             let request = request.to_request();
             request.extensions_mut().insert(script);
-            service.call(request).then(read).boxed_local()
+            service.call(request).then(read_response).boxed_local()
         })
     }};
 }
 
+/// Defines `worker` for one version of `actix-session`, whose crate is `$upstream`. The calling module must define
+/// `plain`, which returns the builder of the framework's own middleware.
 macro_rules! application {
     ($upstream:ident, $middleware:ty) => {
         use $upstream::Session;
@@ -45,8 +47,9 @@ macro_rules! application {
 
         type Builder = SessionMiddlewareBuilder<ClusterSessionStore>;
 
+        /// Applies the steps of a script. Returns the body of the response, or `None` for status 401.
         async fn apply(session: Session, script: Script) -> Option<String> {
-            let mut shown = "user";
+            let mut shown_field = "user";
             for step in script.steps() {
                 match step {
                     ("me" | "spawn" | "spawned-read" | "read" | "lazy" | "save" | "reload", _) => {}
@@ -54,19 +57,20 @@ macro_rules! application {
                     ("remove", field) => _ = session.remove(field),
                     ("end-all", _) => _ = script.store.end_all().await.unwrap(),
                     (field @ ("user" | "cart"), value) => session.insert(field, value).unwrap(),
-                    ("show", field) => shown = field,
+                    ("show", field) => shown_field = field,
                     ("renew", _) => session.renew(),
                     ("clear", _) => session.clear(),
                     ("logout", _) => session.purge(),
                     ("end", user) => _ = script.store.end_where("user", user).await.unwrap(),
                     ("spawned-end", user) => script.end_in_other_task(user).await,
                     ("end-matching", user) => script.end_matching(user).await,
-                    ("wait", time) => sleep(ms(time.parse().unwrap())).await,
-                    ("auth", _) => _ = session.get::<String>("user").unwrap()?,
+                    ("wait", millis) => sleep(ms(millis.parse().unwrap())).await,
+                    ("auth", _) if session.get::<String>("user").unwrap().is_none() => return None,
+                    ("auth", _) => {}
                     _ => panic!("unknown step {step:?}"),
                 }
             }
-            session.get(shown).unwrap()
+            session.get(shown_field).unwrap()
         }
 
         async fn handle(session: Session, script: web::ReqData<Script>) -> HttpResponse {
@@ -94,7 +98,9 @@ macro_rules! application {
 
             let app = App::new().default_service(web::to(handle));
             if settings.is_plain {
-                return serve!(app.wrap(configure(plain(store, settings.key)).build()));
+                let builder = plain(store, settings.key);
+                let middleware = configure(builder).build();
+                return serve!(app.wrap(middleware));
             }
 
             let mut middleware = <$middleware>::new(store).configure(configure);
@@ -112,7 +118,10 @@ pub mod v0_12 {
     application!(actix_session, session::ClusterSessionMiddleware);
 
     fn plain(store: &ClusterSessionStore, key: Option<Key>) -> Builder {
-        key.map_or_else(|| store.middleware(), |key| store.middleware_with_key(key))
+        match key {
+            Some(key) => store.middleware_with_key(key),
+            None => store.middleware(),
+        }
     }
 }
 

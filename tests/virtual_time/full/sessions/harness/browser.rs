@@ -22,19 +22,23 @@ pub async fn start_with<const N: usize>(cluster: &TestCluster, options: SessionO
     std::array::from_fn(|number| site(cluster, first + number))
 }
 
+/// Starts one more replica, which persists its sessions on `disk`.
 pub async fn start_on(cluster: &TestCluster, disk: &MemoryStore) -> Site {
-    let [site] = start_with(cluster, SessionOptions::new().persist_in_memory(disk.clone())).await;
+    let options = SessionOptions::new().persist_in_memory(disk.clone());
+    let [site] = start_with(cluster, options).await;
     site
 }
 
-/// The fourth seed uses `store.middleware()`, and the next two use the plain middlewares of the other adapters.
+/// Lets a test with six seeds also cover [`Site::plain`]. The first three seeds keep the sites as they are. The fourth
+/// seed uses `store.middleware()`, and the next two use the plain middlewares of the other adapters.
 pub fn also_plain<const N: usize>(cluster: &TestCluster, sites: [Site; N]) -> [Site; N] {
-    if case(cluster, &[false, true]) { sites.map(|site| site.plain()) } else { sites }
+    let is_plain = case(cluster, &[false, true]);
+    if is_plain { sites.map(|site| site.plain()) } else { sites }
 }
 
 /// Sends a request that must succeed and set a cookie. Returns that cookie.
-pub async fn new_cookie(site: &Site, script: &str, old: &str) -> String {
-    let response = site.send(script, old).await;
+pub async fn new_cookie(site: &Site, script: &str, old_cookie: &str) -> String {
+    let response = site.send(script, old_cookie).await;
     assert!(
         response.status == 200 && response.cookie.is_some(),
         "{script:.60} with {:?}: {response:?}",
@@ -60,6 +64,7 @@ pub async fn renew(site: &Site, cookie: &str) -> String {
     new_cookie(site, "auth renew", cookie).await
 }
 
+/// Sends a request that extends the session to `ttl` from now.
 pub async fn extend(site: &Site, cookie: &str, ttl: Ttl) {
     assert_eq!(site.sliding(ttl).send("me", cookie).await.status, 200);
 }
@@ -103,11 +108,14 @@ pub fn assert_on(sites: &[Site], cookie: &str, expected: Option<&str>) {
 
 /// Creates sessions whose cookies never come back.
 pub async fn crawl(sites: &[Site], count: usize) -> Vec<String> {
+    const MAX_CONCURRENT_REQUESTS: usize = 20;
+
     let script = format!("user={}", "x".repeat(64));
     let mut cookies = Vec::new();
     while cookies.len() < count {
-        let batch = sites.iter().cycle().take(20.min(count - cookies.len()));
-        cookies.extend(join_all(batch.map(|site| new_cookie(site, &script, ""))).await);
+        let batch_size = MAX_CONCURRENT_REQUESTS.min(count - cookies.len());
+        let requests = sites.iter().cycle().take(batch_size).map(|site| new_cookie(site, &script, ""));
+        cookies.extend(join_all(requests).await);
     }
     cookies
 }

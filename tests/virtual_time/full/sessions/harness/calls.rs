@@ -19,6 +19,7 @@ pub const TTL: Ttl = Ttl::HOUR;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
+/// A store, which is called through the `SessionStore` trait of `adapter`.
 #[derive(Debug)]
 pub struct Calls {
     pub adapter: Adapter,
@@ -29,8 +30,14 @@ fn key_from<K: TryFrom<String, Error: Debug>>(key: &str) -> K {
     key.to_owned().try_into().expect("a short key")
 }
 
-fn texts(state: State) -> HashMap<String, String> {
+/// Converts a state to the form of `actix-session` 0.11, in which each value is a string of JSON.
+fn to_json_strings(state: State) -> HashMap<String, String> {
     state.into_iter().map(|(field, value)| (field, value.to_string())).collect()
+}
+
+/// The inverse of [`to_json_strings`].
+fn from_json_strings(state: HashMap<String, String>) -> Outcome<State> {
+    state.into_iter().map(|(field, json)| Ok((field, json.parse()?))).collect()
 }
 
 fn record(id: Id, state: State, ttl: &Ttl) -> Record {
@@ -46,7 +53,7 @@ impl Calls {
     pub async fn save(&self, state: State, ttl: &Ttl) -> Outcome<String> {
         Ok(match self.adapter {
             Adapter::Actix12 => Actix12::save(&self.store, state, ttl).await?.into(),
-            Adapter::Actix11 => Actix11::save(&self.store, texts(state), ttl).await?.into(),
+            Adapter::Actix11 => Actix11::save(&self.store, to_json_strings(state), ttl).await?.into(),
             Adapter::Tower => {
                 let mut record = record(Id(0), state, ttl);
                 Tower::create(&self.store, &mut record).await?;
@@ -59,14 +66,14 @@ impl Calls {
         Ok(match self.adapter {
             Adapter::Actix12 => Actix12::load(&self.store, &key_from(key)).await?,
             Adapter::Actix11 => {
-                let parse = |(field, text): (String, String)| Ok((field, text.parse()?));
                 let state = Actix11::load(&self.store, &key_from(key)).await?;
-                state.map(|state| state.into_iter().map(parse).collect::<Outcome<_>>()).transpose()?
+                state.map(from_json_strings).transpose()?
             }
             Adapter::Tower => {
                 // The middleware ignores a malformed ID.
                 let Ok(id) = key.parse() else { return Ok(None) };
-                Tower::load(&self.store, &id).await?.map(|record| record.data.into_iter().collect())
+                let record = Tower::load(&self.store, &id).await?;
+                record.map(|record| record.data.into_iter().collect())
             }
         })
     }
@@ -74,9 +81,12 @@ impl Calls {
     pub async fn update(&self, key: &str, state: State, ttl: &Ttl) -> Outcome<String> {
         Ok(match self.adapter {
             Adapter::Actix12 => Actix12::update(&self.store, key_from(key), state, ttl).await?.into(),
-            Adapter::Actix11 => Actix11::update(&self.store, key_from(key), texts(state), ttl).await?.into(),
+            Adapter::Actix11 => {
+                Actix11::update(&self.store, key_from(key), to_json_strings(state), ttl).await?.into()
+            }
             Adapter::Tower => {
-                Tower::save(&self.store, &record(key.parse().unwrap(), state, ttl)).await?;
+                let record = record(key.parse().unwrap(), state, ttl);
+                Tower::save(&self.store, &record).await?;
                 key.to_owned()
             }
         })
@@ -88,7 +98,8 @@ impl Calls {
             Adapter::Actix11 => Actix11::update_ttl(&self.store, &key_from(key), ttl).await,
             Adapter::Tower => {
                 let state = self.load(key).await?.unwrap_or_default();
-                return self.update(key, state, ttl).await.map(drop);
+                self.update(key, state, ttl).await?;
+                return Ok(());
             }
         };
         Ok(result.map_err(|error| error.downcast::<SessionError>().expect("a SessionError"))?)

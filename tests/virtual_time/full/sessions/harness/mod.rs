@@ -9,6 +9,7 @@ pub mod calls;
 pub mod site;
 mod tower;
 
+/// The session library in front of the store: `actix-session` 0.12 or 0.11, or `tower-sessions`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Adapter {
     Actix12,
@@ -26,5 +27,6 @@ impl Adapter {
 
 /// Returns the case that the seed selects. Three seeds for each case cover all combinations with the adapters.
 pub fn case<T: Clone>(cluster: &TestCluster, cases: &[T]) -> T {
-    cases[cluster.seed() as usize / Adapter::ALL.len() % cases.len()].clone()
+    let round = cluster.seed() as usize / Adapter::ALL.len();
+    cases[round % cases.len()].clone()
 }

@@ -51,6 +51,7 @@ pub type PendingResponse = LocalBoxFuture<'static, Response>;
 /// Serves a script with a cookie.
 pub(super) type Worker = Box<dyn Fn(Script, &str) -> PendingResponse>;
 
+/// The steps of a request, and the store on which steps such as `end` operate.
 #[derive(Clone)]
 pub(super) struct Script {
     pub text: String,
@@ -65,7 +66,8 @@ impl Script {
     pub async fn end_in_other_task(&self, user: &str) {
         let store = self.store.clone();
         let user = user.to_owned();
-        spawn(async move { store.end_where("user", &user).await }).await.unwrap().unwrap();
+        let task = spawn(async move { store.end_where("user", &user).await });
+        task.await.unwrap().unwrap();
     }
 
     pub fn has(&self, step: &str) -> bool {
@@ -114,6 +116,7 @@ impl Response {
     }
 }
 
+/// The configuration of a site's middleware. The methods of [`Site`] that set the fields explain them.
 #[derive(Clone, Default)]
 pub(super) struct Settings {
     pub ttl: Option<Ttl>,
@@ -124,7 +127,7 @@ pub(super) struct Settings {
     pub key: Option<Key>,
 }
 
-/// Clones share one worker, which the first request creates.
+/// The web application of one replica. Clones share one worker, which the first request creates.
 #[derive(Clone)]
 pub struct Site {
     pub adapter: Adapter,
@@ -188,13 +191,15 @@ impl Site {
 
     /// Serves a request in a task of its own, as a connection does.
     pub fn spawn(&self, script: &str, cookie: &str) -> PendingResponse {
-        spawn(self.send(script, cookie)).map(|response| response.expect("no panic")).boxed_local()
+        let task = spawn(self.send(script, cookie));
+        task.map(|response| response.expect("no panic")).boxed_local()
     }
 
     /// Loads the session now. The request then stays in flight until the caller awaits it.
     pub fn begin(&self, script: &str, cookie: &str) -> PendingResponse {
         let mut request = self.send(&format!("auth wait=1 {script}"), cookie);
-        assert!((&mut request).now_or_never().is_none(), "the request has not loaded a session");
+        let first_poll = (&mut request).now_or_never();
+        assert!(first_poll.is_none(), "the request has not loaded a session");
         request
     }
 }

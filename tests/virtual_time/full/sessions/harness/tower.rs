@@ -16,8 +16,9 @@ use tower_sessions::{Expiry, Session, SessionManagerLayer, SessionStore, session
 
 use super::site::{OTHER_COOKIE, Response, Script, Settings, Worker};
 
+/// Applies the steps of a script. Returns the body of the response, or `None` for status 401.
 async fn apply(session: Session, script: Script) -> Result<Option<String>, Error> {
-    let mut shown = "user";
+    let mut shown_field = "user";
     for step in script.steps() {
         match step {
             ("auth", _) if session.get_value("user").await?.is_none() => return Ok(None),
@@ -29,21 +30,22 @@ async fn apply(session: Session, script: Script) -> Result<Option<String>, Error
             ("save", _) => session.save().await?,
             ("reload", _) => session.load().await?,
             ("peek", id) => {
-                return Ok(Some(script.store.load(&id.parse().unwrap()).await?.is_some().to_string()));
+                let record = script.store.load(&id.parse().unwrap()).await?;
+                return Ok(Some(record.is_some().to_string()));
             }
             ("end-all", _) => _ = script.store.end_all().await.unwrap(),
-            ("show", field) => shown = field,
+            ("show", field) => shown_field = field,
             ("renew", _) => session.cycle_id().await?,
             ("clear", _) => session.clear().await,
             ("logout", _) => session.flush().await?,
             ("end", user) => _ = script.store.end_where("user", user).await.unwrap(),
             ("spawned-end", user) => script.end_in_other_task(user).await,
             ("end-matching", user) => script.end_matching(user).await,
-            ("wait", time) => sleep(ms(time.parse().unwrap())).await,
+            ("wait", millis) => sleep(ms(millis.parse().unwrap())).await,
             _ => panic!("unknown step {step:?}"),
         }
     }
-    session.get(shown).await
+    session.get(shown_field).await
 }
 
 async fn read_and_apply(session: Session, script: Script) -> Result<Option<String>, Error> {
@@ -53,6 +55,7 @@ async fn read_and_apply(session: Session, script: Script) -> Result<Option<Strin
     apply(session, script).await
 }
 
+/// Performs the reads that precede the handler, and then runs the handler in the task that the script selects.
 async fn run(session: Session, script: Script) -> Result<Option<String>, Error> {
     // A layer for authentication reads the session before the handler runs.
     if script.has("read") {
@@ -82,7 +85,8 @@ async fn serve(router: Router, request: Request<Body>) -> Response {
     let (head, body) = router.oneshot(request).await.unwrap().into_parts();
     let headers = head.headers.iter();
     let headers = headers.map(|(name, value)| (name.to_string(), value.to_str().unwrap().into())).collect();
-    Response::new(head.status.as_u16(), headers, &to_bytes(body, usize::MAX).await.expect("a body"))
+    let body = to_bytes(body, usize::MAX).await.expect("a body");
+    Response::new(head.status.as_u16(), headers, &body)
 }
 
 fn router(store: &ClusterSessionStore, settings: &Settings) -> Router {
@@ -90,16 +94,18 @@ fn router(store: &ClusterSessionStore, settings: &Settings) -> Router {
         Some(ttl) => sessions.with_expiry(Expiry::OnInactivity(ttl)).with_always_save(settings.is_sliding),
         None => sessions,
     };
+    let new_manager = || configure(SessionManagerLayer::new(store.clone()));
+
     let routes = Router::new().fallback(handle);
     if settings.has_own_manager {
-        return routes.layer(store.layer().map(|_| configure(SessionManagerLayer::new(store.clone()))));
+        routes.layer(store.layer().map(|_| new_manager()))
+    } else if settings.is_plain {
+        routes.layer(new_manager())
+    } else if settings.is_by_hand {
+        routes.layer(new_manager()).layer(ClusterSessionLayer::new(store))
+    } else {
+        routes.layer(store.layer().map(configure))
     }
-    if !settings.is_plain && !settings.is_by_hand {
-        return routes.layer(store.layer().map(configure));
-    }
-
-    let plain = routes.layer(configure(SessionManagerLayer::new(store.clone())));
-    if settings.is_plain { plain } else { plain.layer(ClusterSessionLayer::new(store)) }
 }
 
 pub(super) fn worker(store: &ClusterSessionStore, settings: &Settings) -> Worker {
@@ -109,6 +115,8 @@ pub(super) fn worker(store: &ClusterSessionStore, settings: &Settings) -> Worker
         if !cookie.is_empty() {
             request = request.header("cookie", cookie);
         }
-        serve(router.clone(), request.body(Body::empty()).unwrap()).boxed_local()
+
+        let request = request.body(Body::empty()).unwrap();
+        serve(router.clone(), request).boxed_local()
     })
 }
